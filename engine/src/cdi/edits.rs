@@ -87,7 +87,8 @@ impl Edits {
             process.env.retain(|old| old.split('=').next() != entry.split('=').next());
             process.env.push(entry.clone());
         }
-        // CDI does not let a device add a process to the group root.
+        // Add the device's supplementary groups to the process. Skip gid 0 (root), as the CDI
+        // specification requires.
         for gid in additional_gids.iter().filter(|gid| **gid != 0) {
             if !process.user.additional_gids.contains(gid) {
                 process.user.additional_gids.push(*gid);

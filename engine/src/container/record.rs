@@ -79,9 +79,9 @@ impl Record {
             };
             fields.retain(|_, value| !is_empty(value));
         }
-        // Put an invalid value where format version 1 kept the configuration, so that old shoal
-        // builds fail to parse this record. They would otherwise start the container with an empty
-        // configuration.
+        // Make old shoal builds fail to parse this record, by storing a plain string under the key
+        // where they expect the container's configuration. If the key were missing, they would
+        // start the container with an empty configuration.
         own[FORMER] = "of a newer version of shoal".into();
         own
     }

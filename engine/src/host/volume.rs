@@ -125,9 +125,9 @@ impl Volumes {
             let lock = File::create(draft.join("lock"))?;
             let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
             if !volume.maker.is_empty() {
-                // Register the creating container as a user of the volume before the volume becomes
-                // visible. If this command is killed, `forget` then finds the volume through that
-                // entry and can remove it.
+                // Record the container for which this volume is created as one of its users, before
+                // the volume becomes visible. If this command is killed, `forget` can then find the
+                // volume when it cleans up that container.
                 fs::create_dir(draft.join("users"))?;
                 File::create(draft.join("users").join(&volume.maker))?;
             }
@@ -384,8 +384,9 @@ impl Volumes {
         let fill = |place: &Path| copy::tree(from.as_fd(), File::open(place)?.as_fd(), &owners);
         if own {
             fs::create_dir(&draft).and_then(|()| fill(&draft)).step(step)?;
-            // The staging directory now holds the volume's future content. Give it the SELinux
-            // label of the empty volume, which an earlier container may have set.
+            // The staging directory now holds the volume's future content. Copy the SELinux label
+            // of the volume's data directory to it, because an earlier container may have
+            // relabelled the volume.
             let label = label::Contexts::host().and_then(|_| label::of(&to));
             label.map_or(Ok(()), |label| label::give(&draft, &label)).step(step)?;
             fs::rename(&draft, &whole).and_then(|()| move_in(&whole, &to)).step(step)?;

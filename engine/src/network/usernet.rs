@@ -205,9 +205,9 @@ pub(crate) fn share(
     let mut numbers = HashSet::new();
     for port in ports {
         let addresses = port.host_addresses();
-        // Give a port to pasta only if pasta has its IP family enabled and does not have this port
-        // number yet. pasta can forward each port number only once, even on different host
-        // addresses.
+        // Let pasta forward a port only if pasta has the port's IP family enabled and is not
+        // already forwarding the same port number. pasta can forward each port number only once,
+        // even on different host addresses.
         let takes = addresses.iter().any(has) && numbers.insert((port.protocol, port.host_port));
         if takes {
             taken.push(port);

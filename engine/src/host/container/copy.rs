@@ -223,8 +223,8 @@ impl Engine {
         let draft = container.data.join(format!("{DRAFT}{}", std::process::id()));
         fs::create_dir(&draft).map_err(EngineError::io(format!("create {}", draft.display())))?;
         // Lock the staging directory, because a concurrent `cp` deletes unlocked staging
-        // directories as leftovers. If that happens before we get the lock, this copy just fails
-        // with an error.
+        // directories as leftovers. If ours is deleted before we lock it, this copy fails with an
+        // error.
         let held = File::open(&draft).and_then(|folder| folder.lock().map(|()| folder));
         let _held = held.map_err(EngineError::io(format!("lock {}", draft.display())))?;
         let copied = unpack(&draft, input).and_then(|(folder, implied)| {
@@ -273,9 +273,9 @@ impl Engine {
         if container.state.status.is_active() && container.state.process.alive() {
             let root = Rootfs::open(Path::new(&format!("/proc/{}/root", container.state.process.pid)))
                 .map_err(EngineError::io(format!("open the root of container {name}")))?;
-            // We opened `/proc/PID/root` by PID. Check that the container's process is still alive,
-            // because otherwise the PID, and so the opened root, could belong to an unrelated
-            // process.
+            // Check that the container's process is still alive after opening `/proc/PID/root`. If
+            // it has exited, its PID may have been reused, and we may have opened the root
+            // directory of an unrelated process.
             if container.state.process.alive() {
                 return work(&root).map_err(step());
             }

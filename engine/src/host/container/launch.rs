@@ -267,9 +267,9 @@ impl Engine {
         let mut attachments: Vec<Attachment> = Vec::new();
         for (at, network) in found.iter().enumerate() {
             let first = at == 0;
-            // The first network that is not internal gets the default route and the published
-            // ports. If all are internal, choose the first anyway, so that attaching to it produces
-            // the warning that `-p` has no effect.
+            // Only one network provides the container's default route and published ports: the
+            // first that is not internal. If all networks are internal, pick the first one anyway.
+            // Attaching to it then warns the user that `-p` has no effect.
             let leads_out = outward.unwrap_or(0) == at;
             let own = match config.endpoints.get(&network.name) {
                 Some(own) => own.clone(),

@@ -260,9 +260,9 @@ impl Engine {
             if data.join("record.json").exists() {
                 continue;
             }
-            // A container directory without `record.json` is a leftover, unless a running `create`
-            // or `rm` holds its lock. Try to take the lock, creating the lock file if it is
-            // missing, and skip the directory if that fails.
+            // This container directory has no `record.json`. Either a killed command left it
+            // behind, or a running `create` or `rm` is working on it and holds its lock. Skip the
+            // directory unless we can take that lock.
             let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(data.join("lock"));
             let Ok(file) = file else { continue };
             let Ok(_lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { continue };

@@ -371,9 +371,10 @@ impl Engine {
         // versions reject the request; continue without this safeguard in that case.
         client.send(&Request::ThawAfterMe).map_err(speak())?;
         client.reply_within(ANSWER).map_err(speak())?;
-        // The monitor unpauses the container when the last copy of this connection closes. Pass a
-        // copy to the `shoal-runtime pause` process. Otherwise, if this command were killed now,
-        // the monitor could unpause before the runtime pauses, and the container would stay frozen.
+        // The monitor unpauses the container once all copies of the `client` socket are closed.
+        // Give the `shoal-runtime pause` child a copy, in case this command is killed while the
+        // child is running. Without the copy, the monitor could unpause first, the child would
+        // pause afterwards, and the container would stay frozen.
         let held = client.stream().try_clone().map_err(speak())?;
         self.runtime_command_with(container, "pause", Stdio::from(OwnedFd::from(held)))?;
         client.send(&Request::Paused { paused: true }).map_err(speak())?;

@@ -26,7 +26,8 @@ impl Engine {
             options::parse(&volume_options(mount))
                 .map_err(|error| EngineError::Invalid(format!("volume {}: {error}", mount.source)))?;
             check::subpath(&mount.subpath)?;
-            // A name with template variables is checked when a node has expanded them.
+            // Skip volume names that contain template variables such as `{{.Task.Slot}}`. They are
+            // validated later, after a node has expanded the variables.
             if !mount.source.is_empty() && !mount.source.contains("{{") {
                 check_name(&mount.source)?;
             }

@@ -106,9 +106,10 @@ impl Query {
                     Ok(true)
                 })?;
             }
-            // Reading may have started in the middle of a long line, so the first line of stdout
-            // and the first line of stderr may both be incomplete. Accept the result only if there
-            // were two lines to spare. Otherwise try again from an earlier position.
+            // We may have started reading in the middle of a long line, so the first stdout line
+            // and the first stderr line may be incomplete. Accept the result if we read at least
+            // `tail` + 2 lines, because those two are then not among the last `tail`. Otherwise
+            // start again from an earlier position.
             if !more || tail == 0 || count >= tail.saturating_add(2) {
                 return Ok(last);
             }
@@ -294,9 +295,9 @@ fn finish(
             break;
         }
         std::thread::sleep(PIECE_LOOK);
-        // Read records only until the unfinished line is complete, and leave later ones for the
-        // next query. Several reads may be needed, because records of the other stream (stdout or
-        // stderr) can lie between the pieces of the line.
+        // The last line read is incomplete. Read more log records until it is complete, but no
+        // further. One read may not be enough: a stderr record can lie between two pieces of a
+        // stdout line, and vice versa.
         for _ in 0..PIECES_SPARE {
             let Some(mut entry) = joiner.waits_since(0).then(|| reader.next(decode)).transpose()?.flatten() else {
                 break;
@@ -403,9 +404,9 @@ impl Reader {
             // Return the record only if it could be decoded. A full disk or a power failure can
             // leave damaged records, and those are skipped.
             if decoded.is_some() {
-                // If this is the first record of the file, remember its timestamp. A `Position`
-                // identifies a log file by that timestamp and the inode. `Reader::new` could not
-                // read the timestamp if the file was empty then.
+                // Remember the timestamp of the file's first record, because a `Position` uses it
+                // to identify the log file. `Reader::new` normally reads that timestamp, but the
+                // file may still have been empty at that time.
                 self.first = if is_first { entry.time } else { self.first };
                 return Ok(true);
             }

@@ -68,9 +68,9 @@ impl Listeners {
             let fd = match bound {
                 Ok(Some(fd)) => fd,
                 Ok(None) => continue,
-                // `beside` marks an additional socket for a port that is also bound on the wildcard
-                // address. Ignore a failure to bind it, because the wildcard socket receives its
-                // traffic anyway.
+                // Ignore a failure to bind a `beside` socket. Such a socket is optional: the same
+                // port is already bound on the wildcard address, and that socket then receives the
+                // traffic.
                 Err(_) if forward.beside => continue,
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                     if only_resolvers_have(forward.listen.ip(), forward.listen.port(), forward.protocol) {

@@ -114,13 +114,13 @@ impl Ring {
         }
     }
 
-    /// Handles a notification that another monitor has started or exited, and that this monitor
-    /// precedes it in order of container id. This monitor may then have to watch a different one.
+    /// Handles a notification that a monitor after this one in the ring has started or exited. This
+    /// monitor may then have to watch a different one.
     pub(super) fn joined(&mut self, plan: &Plan) {
         match self.place {
-            // This monitor does not watch others yet, because its container has not started. Pass
-            // the notification on to the nearest monitor with a preceding container id, so that
-            // that one watches the sender.
+            // Another monitor has asked to be watched, but this monitor cannot watch anyone until
+            // its own container has started. Forward the request to the nearest monitor before this
+            // one in order of container id.
             Place::Outside => self.told = walk(&plan.id, Direction::Back).find_map(|id| tell(&id)),
             Place::New | Place::Member => self.changed(),
         }

@@ -180,9 +180,10 @@ impl Monitor {
         fs::remove_file(SOCKET).ok();
         drop((listener, log, ports));
         drop(lock);
-        // Each monitor watches one other monitor to notice if it is killed. We stop doing that
-        // while we send the remaining output, which can take long with slow clients. So if clients
-        // are connected, hand the watching over to the preceding monitor now.
+        // Container monitors form a ring in which each one watches the next, to detect if it is
+        // killed. This monitor cannot watch while it sends the remaining output to its clients, and
+        // that can take long. So if any clients are connected, leave the ring now. The monitor that
+        // was watching this one then watches the next one instead.
         let told = if connections.is_empty() { None } else { ring.leave(&plan) };
         let clean_up = || {
             // Spawn the cleanup command and ignore errors. If it does not run, a later `start` or
@@ -335,9 +336,9 @@ impl Monitor {
             let Some(at) = self.connections.iter().position(|connection| connection.id == client) else { continue };
             let left = self.connections.remove(at);
             self.tell(Event::ClientLeft { client, remaining: self.connections.len() });
-            // For a foreground `run -i`, close the container's stdin when the last client attached
-            // to it disconnects. Do not do this if the container has a terminal, because the user
-            // may attach again.
+            // For a foreground `run -i`, close the container's stdin once no connected client is
+            // sending input any more. If the container has a terminal, keep stdin open, because the
+            // user may attach again.
             if left.stdin
                 && self.plan.stdin_once
                 && !self.plan.tty

@@ -310,8 +310,8 @@ impl Firewall {
                 let attributes = rule.payload.get(4..).unwrap_or_default();
                 let within = Attributes::find(attributes, 2).map(text).unwrap_or_default();
                 Attributes::find(attributes, 1).map(text).as_deref() == Some(&chain.table)
-                    // For an input chain, count only rules that are themselves in an input chain. A
-                    // forward rule would not let DNS queries reach the host.
+                    // A blocking input chain counts as fixed only by a rule in an input chain. A
+                    // rule in a forward chain would not let DNS queries reach the host.
                     && (!chain.input || within.to_ascii_lowercase().contains("input"))
                     && Attributes::find(attributes, 4)
                         .is_some_and(|body| body.windows(prefix.len()).any(|window| window == prefix.as_bytes()))

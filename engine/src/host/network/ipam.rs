@@ -57,8 +57,9 @@ impl Leases {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         fs::create_dir_all(&self.folder)?;
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Write the container id to a temporary file, which is later hard-linked under the leased
-        // IP address as its name. Other processes therefore never see an empty lease file.
+        // Write the container id to a temporary file first. The lease file, named after the IP
+        // address, is then created as a hard link to it. Other processes therefore never see an
+        // empty lease file.
         let draft = self.folder.join(format!(".{}-{number}-{container}", std::process::id()));
         fs::write(&draft, container)?;
         let taken = match wanted {

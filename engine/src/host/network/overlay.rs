@@ -126,8 +126,9 @@ impl Overlay {
         if refused.is_none() {
             self.applied = Some(wanted.clone());
         }
-        // The new routes and firewall rules are now in effect. If removing the old routes and
-        // conntrack entries fails, return the error but keep the new ones.
+        // The new routes and firewall rules are now in effect. Remove the obsolete routes and
+        // conntrack entries. If that fails, return the error, but do not undo the new
+        // configuration.
         let cleaned = self.clean_up(&mut socket, device, before.as_ref(), wanted);
         refused.map_or(cleaned, Err)
     }
@@ -250,9 +251,9 @@ fn loopback() -> io::Result<()> {
     fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/route_localnet"), "1")
 }
 
-/// Returns the routes through the VXLAN tunnel to one peer node. Some lead to the peer's container
-/// subnets. The others are default routes in a routing table for that peer, used for replies to
-/// connections that the peer forwarded to this node.
+/// Returns the routes through the VXLAN tunnel to one peer node. There are two per IP version:
+/// - A route to the peer's container subnet, in the main routing table.
+/// - A default route, in a separate routing table for this peer (see [`back_rules`]).
 fn routes(local: &Local, device: u32, peer: &Peer) -> Vec<Route> {
     let via = |gateway| Via::Tunnel { id: u64::from(local.vni), remote: peer.underlay, local: peer.local, gateway };
     let via4 = via(IpAddr::V4(device_address(peer.subnet)));
@@ -279,9 +280,11 @@ fn gateways(peer: &Peer) -> impl Iterator<Item = IpAddr> {
     std::iter::once(IpAddr::V4(device_address(peer.subnet))).chain(six)
 }
 
-/// Returns the policy routing rules for replies to connections that a peer node forwarded to this
-/// node. They send packets with that peer's mark to the peer's routing table. There is one rule per
-/// IP version in use.
+/// Returns the policy routing rules that send replies back through `peer`, one per IP version.
+///
+/// A connection that `peer` forwarded to a local container gets a mark that identifies `peer`.
+/// These rules match the container's replies by that mark. They select a routing table whose
+/// default route leads to `peer`.
 fn back_rules<'a>(local: &'a Local, peer: &Peer) -> impl Iterator<Item = route::Rule<'a>> + use<'a> {
     let slot = slot(peer.subnet);
     let families = if peer.subnet6.is_some() { &[false, true][..] } else { &[false] };
@@ -461,7 +464,9 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
                 .ct(ct::MARK, R1)
                 .meta_set(meta::MARK, R1),
         );
-    // A port with an address of its own takes precedence over the exceptions for DNS.
+    // Add the rules for ports published on one specific host address first. They then take
+    // precedence over the rules added by `questions`, which exempt local DNS queries from port
+    // forwarding.
     ports::frame(batch, local);
     questions(batch, local);
     for chain in ["prerouting", "output"] {

@@ -89,9 +89,9 @@ pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -
     let what = || format!("start the resolver of network {}", network.name);
     match lock(folder, FlockArg::LockExclusiveNonblock).step(what)? {
         None => return Ok(()),
-        // A running resolver holds this lock, so getting it shows that none is running. Release it
-        // so that the resolver we start next can take it. If another process starts one at the same
-        // time, whichever resolver loses the race for the lock exits.
+        // We got the lock, so no resolver is running. Release the lock again, because the resolver
+        // started below must take it. If two processes each start a resolver at the same time, the
+        // resolver that fails to get the lock exits.
         Some(lock) => drop(lock),
     }
     let path = folder.join("resolver.json");
@@ -226,9 +226,10 @@ pub fn main(arguments: &[OsString]) -> Result<(), Error> {
         redirect::close(&folder, config.listen.iter().copied()).ok();
         drop(server);
         drop(held);
-        // Check for attached containers once more after releasing the resolver lock. A container
-        // that was attached during our shutdown saw the lock held and did not start a new resolver.
-        // If there is one, resume serving, because it would otherwise have no DNS.
+        // A container may have joined the network while this resolver was shutting down. The
+        // command that attached it saw our lock still held, and so did not start a new resolver.
+        // Now that the lock is released, check for such a container, and resume serving DNS if one
+        // exists.
         if !is_needed(&folder) {
             break;
         }

@@ -161,9 +161,9 @@ fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut F
         fs::create_dir_all(run)?;
         let lock = Flock::lock(fs::File::create(run.with_file_name("apart.lock"))?, FlockArg::LockExclusive);
         let _lock = lock.map_err(|(_, errno)| io::Error::from(errno))?;
-        // Check again under the lock that IP forwarding is still off. `keep_apart` records which
-        // interfaces were forwarding before shoal enabled it. If another shoal process has enabled
-        // it in the meantime, all interfaces would wrongly be recorded as such.
+        // Check again under the lock, because another shoal process may have just enabled IP
+        // forwarding. `keep_apart` must run only while forwarding is still off. It assumes that any
+        // interface with forwarding on was configured by the administrator, and does not block it.
         if !is(switch, "1") {
             keep_apart(run, host, firewall, ipv6)?;
             if ipv6 {

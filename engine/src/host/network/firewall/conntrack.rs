@@ -138,9 +138,9 @@ fn forget(wanted: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
         }
         let mut b = Buffer::message(CT_DELETE, ACK, header);
         b.nest(CTA_TUPLE_ORIG, |b| b.inline(tuple));
-        // Include the entry's id and zone in the delete request. Since we listed the conntrack
-        // table, a new connection with the same addresses and ports may have replaced the entry,
-        // and it must not be deleted.
+        // Identify the conntrack entry by its id and zone as well. The listed entry may have been
+        // replaced by a new connection with the same addresses and ports, and that new connection
+        // must not be deleted.
         for kind in [CTA_ID, CTA_ZONE] {
             if let Some(value) = Attributes::find(attributes, kind) {
                 b.raw(kind, value);

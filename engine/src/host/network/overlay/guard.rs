@@ -205,9 +205,9 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
         let to_container = of_family().within(version.destination, subnet);
         batch.rule("inner", &to_container.verdict(Verdict::Jump("container")));
 
-        // Match packets that come from a container on another node, as opposed to the node itself.
-        // A node uses the address of its subnet whose host bits are all zero. That address is
-        // excluded here, because programs on a node may reach only published ports.
+        // Match packets sent by a container on another node, but not packets sent by that node's
+        // own programs, which may reach only published ports. The source address tells them apart:
+        // a node sends from the first address of its container subnet (all host bits zero).
         let of_host = octets(subnet.hostmask());
         let container = of_family()
             .network_header(version.source, version.length, R1)

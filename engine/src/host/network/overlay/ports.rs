@@ -27,9 +27,10 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
         let address = rule.destined_here().network_header(offset, length, R1);
         address.meta(meta::L4PROTO, next).transport_header(2, 2, next + 1).map(map, R1, 0)
     };
-    // Only the host's own packets, which pass `output`, may reach a port on a loopback address. A
-    // neighbour can send a frame addressed to 127.0.0.1, and translation would run before the
-    // kernel drops it.
+    // In the `prerouting` chain, do not forward packets addressed to 127.0.0.0/8. Another machine
+    // on the LAN can send such a packet, and DNAT would rewrite it before the kernel rejects it.
+    // That machine could then reach a port published only on loopback. The host's own packets are
+    // not affected, because they pass through the `output` chain instead.
     let not_loopback = Rule::new().family(IPV4).network_header(16, 1, R1).differs(R1, &[127]);
     batch
         .rule("prerouting", &look_up(not_loopback, (16, 4), ON_ONE4))

@@ -126,9 +126,9 @@ impl Forwarder {
                 .collect()
         };
         if self.pending.len() >= PENDING_MAX || self.floods(question.client.ip()) {
-            // Too many queries are pending, so reply with SERVFAIL. Drop `fallback`, the answer
-            // from a matching container name: it may be sent only if the upstream servers do not
-            // know the name, and they have not been asked.
+            // Too many queries are pending, so reply with SERVFAIL. Do not send the query's
+            // fallback answer (the address of a container with that name). The fallback is allowed
+            // only after the upstream servers have been asked.
             fail(&Question { fallback: None, ..question }, listeners);
             return;
         }
@@ -155,10 +155,10 @@ impl Forwarder {
     /// Tries the servers in turn until a send succeeds or no attempts are left.
     fn attempt(&mut self, mut pending: Pending, listeners: &[UdpSocket]) {
         let attempts = match pending.question.fallback {
-            // If the upstream servers do not respond, this query is answered with the address of a
-            // matching container (`fallback`). Make at least two attempts, so that one lost packet
-            // does not cause that. Make at most `ATTEMPTS_MAX`, so that the answer arrives before
-            // the client times out.
+            // This query has a fallback answer (the address of a container with that name), which
+            // is sent if no upstream server responds. Try upstream at least twice, so that a single
+            // lost packet does not trigger the fallback. Try at most `ATTEMPTS_MAX` times, so that
+            // the fallback reaches the client before the client times out.
             Some(_) => pending.servers.len().clamp(2, ATTEMPTS_MAX),
             None => ATTEMPTS_MAX.max(pending.servers.len()),
         };

@@ -153,8 +153,8 @@ fn read_further(folder: &Path, id: &str, names: &mut Names) {
         None
     };
     // If `names.json` exists but cannot be read, record an empty list of services instead of
-    // `None`. The resolver uses `None` to mean an ordinary network, as opposed to the network that
-    // connects the cluster's services.
+    // `None`. `None` would tell the resolver that this is an ordinary network, and not the network
+    // of the cluster's services.
     let known = further.filter(|further| further.version == FURTHER_VERSION);
     names.set_further(id, path.exists().then(|| known.unwrap_or_default()));
 }
