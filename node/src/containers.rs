@@ -366,7 +366,9 @@ impl Worker {
         operations: &mut mpsc::Receiver<Operation>,
     ) -> Option<Operation> {
         let request = Arc::new(request);
-        // Check this first. Claiming a missing directory would tie the replica to this node.
+        // Fail early if the source directory of a bind mount is missing on this host. This must
+        // happen before the replica's volumes are claimed below, because a claim would tie the
+        // replica to this node, where it cannot run.
         let (port, asked) = (Arc::clone(&self.port), Arc::clone(&request));
         if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&asked)).await {
             self.send(id, Observed::NoSource { path }).await;

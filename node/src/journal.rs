@@ -218,9 +218,9 @@ impl Journal {
         if let Some(entry) = state.entries.iter().rev().find(|entry| entry.id == last_id) {
             return Some(entry.serial + 1);
         }
-        // The client's last entry is not stored. It can still resume if that entry directly
-        // precedes the oldest stored one, because it has then missed nothing. This is also the case
-        // for a client that connected while the journal was empty.
+        // The last entry that the client saw is not in the journal. The client can still resume if
+        // its next entry is the oldest one that we have, because it has then missed nothing. This
+        // also covers a client that connected while the journal was empty.
         let (boot, serial) = last_id.split_once('-')?;
         let next = serial.parse::<u64>().ok()?.checked_add(1)?;
         let oldest = state.entries.front().map_or(state.next, |entry| entry.serial);

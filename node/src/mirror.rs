@@ -105,10 +105,10 @@ pub(crate) async fn follow(context: Context) {
             let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
             let look = move |core: &Core, _| {
                 of_policy.retain(|node, _| !core.is_reader(node));
-                // Compute when this node should run the mirror: at once if an image was just pushed
-                // and this node is responsible, and otherwise by the schedule. Run nothing until
-                // `core.settled()`, because a node that has just started does not know yet whether
-                // another node is running the mirror.
+                // Compute when this node should run the mirror job. It runs at once if an image was
+                // just pushed and this node is responsible for the job. Otherwise it follows the
+                // schedule. A node that has just started (`core.settled()` is false) runs nothing,
+                // because it does not know yet whether another node is running the job.
                 let places = |node: &&Node| !core.is_reader(&node.id);
                 if told && core.settled() && looks_now(&of, &me, core.nodes().filter(places), &of_policy) {
                     return Some(0);

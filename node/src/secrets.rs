@@ -95,8 +95,8 @@ impl Secrets {
     /// Fetches the key of each record as soon as the record arrives, until the mesh stops. This
     /// node can then decrypt every value even if it is the last one left.
     pub(crate) async fn fetch_keys(self) {
-        // Subscribe before reading the records, so that no change is missed. The mesh closes a
-        // subscription that falls behind.
+        // Subscribe to both tables before reading them, so that no change is missed. The loop
+        // subscribes again if a subscription is closed because this task fell behind.
         while let (Ok(secrets), Ok(configs)) =
             (self.mesh.watch(Table::SECRET).await, self.mesh.watch(Table::CONFIG).await)
         {
@@ -240,7 +240,9 @@ impl Secrets {
         }
         let part_keys: Vec<Key> = parts.iter().map(|(key, _)| key.clone()).collect();
         let written = self.write_rows(edit, &record, parts, actor).await;
-        // A disk error leaves open whether the record was stored, so the parts stay in that case.
+        // If the write was definitely rejected, delete the rows with the encrypted value, because
+        // nothing refers to them. Keep them after other errors, such as a disk error, because the
+        // record that refers to them may have been stored.
         if matches!(written, Err(mesh::Error::Changed { .. } | mesh::Error::Refused { .. })) {
             self.delete_parts(part_keys).await;
         }

@@ -250,8 +250,9 @@ fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) -> bool {
     let images: BTreeSet<String> =
         inventory.images.iter().map(|digest| short_digest(digest)).take(IMAGES_MAX).collect();
     let networks = Some(inventory.networks.into_iter().collect());
-    // Carry over the volume sizes that were measured earlier. A volume is measured only while
-    // several nodes hold a copy and no service may use it, so its size should not have changed.
+    // Keep the volume sizes that were measured earlier. They should still be accurate: a volume is
+    // measured only while several nodes have a copy of it, and no service may use the volume during
+    // that time.
     let known = |name: &String| facts.volumes.as_ref().and_then(|known| known.get(name)).cloned().unwrap_or_default();
     let volumes = inventory.volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name)));
     let volumes = Some(volumes.collect());

@@ -29,7 +29,8 @@ pub(super) async fn without_keys(context: &Context) -> Answer {
 
 pub(super) async fn with_keys(context: &Context, call: &Call) -> Answer {
     let BackupAsk { passphrase } = call.json()?;
-    // Read the rows first, so that the keys include those of the newest rows.
+    // Back up the tables before exporting the encryption keys. In the opposite order, a secret
+    // written in between could be in the backup without its key.
     let document = context.mesh.backup().await?;
     let keys = context.worker.secrets().export_keys(passphrase).await?;
     let add_keys = move || {
@@ -49,7 +50,8 @@ pub(super) async fn restore(context: &Context, call: &Call) -> Answer {
     let (fields, document) = read.await.map_err(|_| Problem::ending())?;
     let KeyFields { secret_keys, passphrase } =
         fields.map_err(|error| Problem::new(422, "refused", format!("not a backup: {error}")))?;
-    // Import the keys first, so that a wrong passphrase changes nothing.
+    // Import the encryption keys before restoring the tables. A wrong passphrase then fails the
+    // request before anything has changed.
     if let Some(keys) = secret_keys {
         context.worker.secrets().import_keys(keys, passphrase).await?;
     }

@@ -81,9 +81,9 @@ pub(super) async fn plan(context: &Context, node: &NodeId) -> Result<BTreeMap<St
         }
         let others = core.nodes().filter(|other| other.id != node && !core.is_reader(&other.id));
         let others: Vec<&Node> = others.collect();
-        // `has` tells whether a node already holds a volume of a given name, which rules it out as
-        // the target for moving that volume. Nodes that run an older shoal version do not report
-        // their volumes, so assume that they hold every name.
+        // A volume cannot move to a node that already has a volume of the same name; `has` checks
+        // for that. Nodes with an older shoal version do not report their volumes, so `has` always
+        // returns true for them.
         let names = |home: &VolumeHome, node: &Node| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
         let has = |node: &Node, volume: &str| {
             node.facts.volumes.as_ref().is_none_or(|volumes| volumes.contains_key(volume))

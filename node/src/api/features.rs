@@ -27,7 +27,8 @@ fn compare<'a>(
     needed: &BTreeSet<Feature>,
     before: Option<&BTreeSet<Feature>>,
 ) -> Result<Option<String>, String> {
-    // Version 0 means that the node's facts have not arrived yet.
+    // Skip nodes that have left, and nodes whose feature list we have not received yet (`facts.v`
+    // is 0).
     let members = nodes.filter(|node| node.facts.v != 0 && node.liveness != NodeLiveness::Left);
     let older: Vec<(&Node, Feature)> = members.filter_map(|node| Some((node, node.missing_feature(needed)?))).collect();
     let Some((_, feature)) = older.first() else { return Ok(None) };

@@ -197,9 +197,9 @@ pub(super) async fn resolve_conflict(context: &Context, call: &Call) -> Answer {
         Some(other) => return Err(Problem::bad_request(format!("take={other}: expected lost or current"))),
     };
     let id = call.part("id");
-    // If the conflict is about a service and the user wants the overwritten version back,
-    // `take_lost` applies that version as a normal rolling update. It is then the current version,
-    // so close the conflict with `KeepCurrent`.
+    // If the user wants to restore the losing version of a service, `take_lost` applies that
+    // version as a normal rolling update. The restored version is then the current one, so close
+    // the conflict with `KeepCurrent`.
     let how = match how {
         Resolve::TakeLost if services::take_lost(context, call, id).await?.is_some() => Resolve::KeepCurrent,
         how => how,

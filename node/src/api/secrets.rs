@@ -74,7 +74,8 @@ pub(super) async fn update(context: &Context, call: &Call, kind: FileKind) -> An
     if call.number::<u64>("generation")?.is_some_and(|wanted| wanted != before.generation) {
         return Err(Problem::conflict(format!("{kind} {} was changed by another request; try again", before.name)));
     }
-    // A value that cannot be decrypted counts as different, so that an update repairs it.
+    // Store the given value only if it differs from the current one. If the current value cannot be
+    // decrypted, treat it as different, so that the update replaces it.
     let value = match &given {
         Some(new) if store(context).value(kind, &before.name, &before.version).await.is_ok_and(|old| old == *new) => {
             None
@@ -85,13 +86,15 @@ pub(super) async fn update(context: &Context, call: &Call, kind: FileKind) -> An
     let changed = value.is_some() || labels != before.labels;
     let edit = Edit { kind, name: &before.name, before: Some(&before), labels, value, now_ms: context.clock.unix_ms() };
     let (record, durability) = if changed { apply(context, call, &edit).await? } else { (before.clone(), None) };
-    // Update the services even if the value is the same, so that repeating an interrupted request
-    // completes it.
+    // Update the services that use this secret or config even if its value is unchanged. An earlier
+    // request may have stored the value and been interrupted before it updated them.
     let (updated_services, failures) =
         if given.is_some() { update_services(context, call, kind, &record).await? } else { Default::default() };
     let consumers = consumers(context).await?;
     if value.is_some() && !call.flag("dry_run") {
-        // Keep the replaced version too: another node may just have given it to a new service.
+        // Delete old versions of the value that no service uses. Keep the version that was just
+        // replaced, because another node may have created a service with it that we have not seen
+        // yet.
         let mut needed = versions_in_specs(&consumers);
         needed.extend([record.version.clone(), before.version.clone()]);
         store(context).prune(kind, &record.name, &needed, edit.now_ms).await;

@@ -330,7 +330,9 @@ async fn commit(
 ) -> Answer {
     let Change { before, row, service } = change;
     let name = row.spec.name.clone();
-    // A job has no rolling updates. Its rollout row holds its results and is the scheduler's alone.
+    // Write a rollout record to track the rolling update, unless the service is a job. Jobs have no
+    // rolling updates. Their rollout record stores task results instead, and only the scheduler may
+    // write it.
     if let Some(state) = state.filter(|_| !row.spec.mode.is_job()) {
         let rollout = RolloutRow {
             v: 1,
@@ -346,9 +348,9 @@ async fn commit(
         };
         let (mesh, key) = (context.mesh.clone(), Key::global(Table::ROLLOUT, &name));
         let body = RowBody::json(&rollout).expect("the value serializes to JSON");
-        // The record that tracks the rolling update must be stored before the service record.
-        // Polling the write once puts it in the write queue first. Awaiting it would also wait for
-        // its replication and so delay the second write.
+        // The rollout record must be stored before the service record. Poll its write once, which
+        // puts it in the write queue ahead of the service record. Do not await it yet, because the
+        // service write would then have to wait for the rollout record to be replicated.
         let check = stands(&name, Some(before));
         let mut put = Box::pin(async move { mesh.put_if(None, key, body, check).await });
         match futures::poll!(&mut put) {

@@ -240,7 +240,8 @@ impl Containers for Host {
         containers.iter().filter(|container| container.abandoned).for_each(|container| self.cleanups.begin(container));
         let is_ours =
             |container: &&Container| container.record.labels().get(LABEL_NODE).is_some_and(|owner| owner == node);
-        // Files are left over if a start has failed, or if a user has removed a container.
+        // Remove the secret and config files of instances that have no container. Such files remain
+        // after a failed start, or after a user has removed the container.
         let mut leftover = self.files.instances();
         for instance in containers.iter().filter_map(|container| container.record.config.labels.get(LABEL_INSTANCE)) {
             leftover.remove(instance);

@@ -54,7 +54,8 @@ impl Files {
             return Ok(Vec::new());
         }
         let path = self.folder.join(instance);
-        // The id comes from another node, and must not lead out of the directory.
+        // Accept only alphanumeric instance ids, to prevent path traversal. The id comes from
+        // another node and is used as a directory name.
         let written = match !instance.is_empty() && instance.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             true => fill(&path, contents),
             false => Err(io::Error::other("the instance id is invalid")),
@@ -85,11 +86,14 @@ impl Files {
 
 fn fill(folder: &Path, contents: &[FileContent]) -> io::Result<Vec<Mount>> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    // An earlier node process may have stopped halfway through this function.
+    // Unmount any tmpfs that an earlier, interrupted call left at this path.
     detach(folder)?;
-    // Always mount a tmpfs: the run directory may be on a disk, or may forbid executing a config.
+    // Mount a separate tmpfs instead of writing to the run directory itself. The run directory may
+    // be on a disk, where secrets must not be stored. It may also be mounted `noexec`, which would
+    // break configs that are scripts.
     let mount_with = |options| mount("tmpfs", folder, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options);
-    // `noswap` needs Linux 6.4, and is refused in a user namespace.
+    // Use `noswap` to keep secrets out of swap. Retry without it if the mount fails, because the
+    // option needs Linux 6.4 and is not allowed in a user namespace.
     mount_with(c"mode=0711,noswap").or_else(|_| mount_with(c"mode=0711"))?;
     contents.iter().enumerate().map(|(index, content)| create(&folder.join(index.to_string()), content)).collect()
 }

@@ -227,7 +227,7 @@ fn read(path: &Path) -> io::Result<Keys> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Keys::default()),
         other => other?,
     };
-    // Drop the parser's message, because it can quote a key.
+    // Discard the JSON parser's error message, because it could contain part of a secret key.
     let file = serde_json::from_slice::<KeyFile>(&bytes).ok().filter(|file| file.v == FORMAT);
     let file = file.ok_or_else(|| io::Error::other("it is damaged, or a newer version of shoal wrote it"))?;
     Ok(Keys { by_id: file.keys.into_iter().map(|key| (key.id(), key)).collect(), own: file.own })

@@ -162,8 +162,9 @@ async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Re
         let new = volume.to_owned();
         let copy = Copy { id: id.clone(), volume: volume.to_owned(), to: to.clone(), new, moves: true };
         match copies.ask(&context.volumes, copy)? {
-            // The transfer with this id belongs to an earlier move to a different node. Cancel it,
-            // so that the next step starts a new one.
+            // The existing transfer of this volume goes to a different node, so it belongs to an
+            // earlier move. Cancel it. The next call of this function starts a transfer to the
+            // right node.
             state if state.to != *to => {
                 copies.forget(&id);
                 return Ok(());
