@@ -305,7 +305,8 @@ impl DeviceCatalog {
                 }
                 DeviceSelection::All => {
                     let (kind, names) = self.kind(&request.driver)?;
-                    // Prefer the vendor's own `all`, which may add more than the single devices do.
+                    // If the vendor's CDI file defines a device named `all`, use it. It may set up
+                    // more than the individual devices do. Otherwise select each individual device.
                     let all = names.aliases.iter().find(|name| *name == ALL).map(std::slice::from_ref);
                     selected.named.extend(all.unwrap_or(&names.distinct).iter().map(|name| format!("{kind}={name}")));
                 }
