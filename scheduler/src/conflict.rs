@@ -47,7 +47,8 @@ impl LostVersion {
     /// Returns `None` if an older shoal release wrote either version, because such a release does
     /// not record the number of live members that is needed to pick a winner.
     fn open(&self, stands: &ServiceRow) -> Option<&ServiceRow> {
-        // Never restore a version with features that this build lacks: it would lose their options.
+        // Ignore a losing version that this build does not fully understand. Restoring it would
+        // drop the options that this build does not know.
         let row = self.row.as_deref().filter(|row| row.accept().is_ok())?;
         let edit = row.edit();
         // `settled` lists the edits whose conflicts are already resolved, and drops its oldest
@@ -94,7 +95,7 @@ pub fn settle<'a>(
     // no partition, because only one side of a partition can have a majority.
     let fewest = all().map(ServiceRow::alive).min().unwrap_or_default();
     let was_partitioned = usize::try_from(fewest).is_ok_and(|fewest| fewest * 2 <= members);
-    // Recreating the tasks of a job would run its completed tasks again.
+    // Never recreate the replicas of a job, because its completed tasks would run again.
     let anew = was_partitioned && !winner.spec.mode.is_job();
     let most = |of: fn(&ServiceRow) -> u64| all().map(of).max().unwrap_or_default();
     let mut next = winner.clone();

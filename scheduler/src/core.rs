@@ -390,10 +390,10 @@ impl Core {
             }
             Event::Rollout(name, row) => {
                 if self.services.get(&name).is_some_and(|known| known.service.revision != row.revision) {
-                    // The rollout record has arrived before the service update that it belongs to.
-                    // Reset `changed_at`, so that the scheduler waits for that update. Otherwise it
-                    // would find no rollout for the revision that it knows and would start one of
-                    // its own.
+                    // This rollout record is for a different revision of the service than the one
+                    // we have, so a service update is probably on its way. Reset `changed_at` to
+                    // make the scheduler wait for that update. Otherwise the scheduler would start
+                    // a needless rollout of the old revision.
                     self.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
                 self.rollouts.insert(name.clone(), row);

@@ -33,7 +33,8 @@ pub enum Next {
 #[must_use]
 pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
     if last.failure == Some(FailureKind::MissingSource) {
-        // The program never ran, so the restart policy does not apply.
+        // The instance failed because a host path is missing on its node. Its program never ran, so
+        // retry regardless of the restart policy, and do not count the attempt.
         return Next::After { wait_ms: NO_SOURCE_RETRY_MS, attempt: last.attempt };
     }
     let failed = match last.phase {

@@ -84,9 +84,9 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
         Some(_) => Claim::Refused,
         None => {
             let mut row = VolumeHome { node: me.clone(), given_up: None, since_ms: now, ..row };
-            // `left` lists the nodes that still hold an abandoned copy of the volume. The scheduler
-            // chooses a node only after such a copy has been deleted from it, so remove this node
-            // from the list.
+            // Remove this node from `left`, the list of nodes that hold an abandoned copy of the
+            // volume. Any such copy here is gone, because the scheduler does not place the replica
+            // on a node that still has one.
             row.left.remove(me);
             Claim::Write(Box::new(row))
         }
@@ -115,9 +115,9 @@ pub fn without(row: &VolumeHome, node: &NodeId) -> Option<VolumeHome> {
     if !was_home && row.node != *node {
         return Some(row);
     }
-    // The volume now has no owner. The record is still needed if other nodes hold abandoned copies,
-    // which are listed in `left`. In that case, set `row.node` to one of those nodes: a `node` that
-    // is also in `left` means that the volume has no owner.
+    // The volume now has no owner. If no node holds an abandoned copy either (`left` is empty),
+    // return `None`. Otherwise keep the record and set `row.node` to a node from `left`, because
+    // that is how a record expresses "no owner".
     let given_up = row.left.first()?.clone();
     row.node = given_up;
     Some(row)

@@ -39,7 +39,8 @@ impl InstanceConfig {
         for mount in &mut container.mounts {
             *mount = self.filled_mount(mount)?;
         }
-        // The node chose the devices for requests with a count when it accepted the instance.
+        // Replace requests for a number of devices, such as two GPUs, with the specific devices
+        // that this node reserved when it accepted the instance.
         container.device_requests.retain(|request| !request.is_counted());
         if !self.instance.devices.is_empty() {
             container.device_requests.push(DeviceRequest::named(self.instance.devices.clone()));

@@ -102,7 +102,8 @@ mod tests {
         let mut newer = on_loopback();
         newer.features.insert("tomorrow".to_owned());
         assert_eq!(newer.accept(), Err(RowError::Unknown { name: "tomorrow".to_owned() }));
-        // Release 0.2.0 drops `host_ip` if it restores a row that lost a conflict.
+        // Simulate a service record that release 0.2.0 has rewritten while resolving a conflict.
+        // That release does not know `host_ip` and drops it.
         let mut stripped = on_loopback();
         stripped.spec.ports[0].host_ip = None;
         assert_eq!(stripped.accept(), Err(RowError::Stripped { name: "port-address".to_owned() }));

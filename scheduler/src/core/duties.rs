@@ -219,7 +219,9 @@ impl Core {
                 let own = self.own.entry(id.to_owned()).or_default();
                 row.ran_ms = own.running_since.map_or(row.ran_ms, |since| now - since);
                 row.exit_code = code;
-                // A task of a job that succeeds before its stop signal is due has done its work.
+                // A job's task may exit with code 0 after it was marked for stopping, but before
+                // the stop signal is due. Count it as completed and not as shut down, because it
+                // finished its work.
                 let in_time = is_task && code == Some(0) && own.stop_at.is_some_and(|at| at > now);
                 let ordered = row.phase == Phase::Stopping && !in_time;
                 let failing = own.failing.take();
@@ -504,7 +506,8 @@ impl Core {
             };
             let count = kept.entry((&row.service_id, row.slot.clone())).or_default();
             *count += 1;
-            // The row of a completed task keeps the job from running that task again.
+            // Keep the record of a job's completed task even if it exceeds the history limit.
+            // Without the record, the task could be run again.
             let is_result = row.phase == Phase::Complete && self.is_current_task(row);
             if beyond || (*count > HISTORY_MAX && !is_result) {
                 drop.insert(id.clone());

@@ -1,8 +1,11 @@
 //! Jobs: services whose tasks run to completion.
 //!
-//! A run of a job is one revision of its template. The results of a run only grow: each node merges
-//! the instance rows, the job's rollout row and the results that it saw earlier. The steward writes
-//! the merged results back to the rollout row, which outlives the nodes that ran the tasks.
+//! Each revision of a job's template is one run of the job. Every node works out which tasks of the
+//! run have finished from three sources: the instance records, the job's rollout record, and the
+//! results that the node saw earlier. A task that has finished stays finished.
+//!
+//! The node that schedules the job saves these results in the rollout record, so that they survive
+//! when a node that ran tasks leaves the mesh.
 
 use super::stewardship::Wake;
 use super::{Action, Core, Known};
@@ -57,7 +60,8 @@ impl Core {
         let known = self.services.get(name).filter(|known| known.service.spec.mode.is_job())?;
         let Results { completed, failed, .. } = self.results(known);
         let mut tasks: BTreeSet<Slot> = self.job_slots(known).into_iter().collect();
-        // The task of a global job still counts after its node has gone.
+        // A global job has one task per node. Also count the finished tasks of nodes that are no
+        // longer eligible or have left the mesh.
         tasks.extend(completed.iter().chain(&failed).filter(|slot| matches!(slot, Slot::Node(_))).cloned());
         Some(JobStatus {
             total: tasks.len(),
@@ -99,7 +103,9 @@ impl Core {
             wake.at(at);
             missing.clear();
         }
-        // Tasks of an earlier run or of a higher limit may still run outside the open slots.
+        // Enforce the job's concurrency limit. Count every slot that still has a live or pending
+        // instance, including tasks from an earlier run of the job and tasks started before the
+        // limit was lowered.
         let is_busy = |(slot, view): &(&Slot, &SlotView<'_>)| {
             let instances = [&view.current, &view.outdated, &view.leaving, &view.stopping];
             pending.contains(slot) || instances.iter().any(|rows| !rows.is_empty())
@@ -119,7 +125,8 @@ impl Core {
         let turn_at = watch.progress_at.saturating_add(rank.saturating_mul(PATIENCE_MS));
         let stored = self.rollouts.get(name).filter(|row| row.service_id == known.row.id);
         let current = stored.filter(|row| row.revision == known.service.revision);
-        // A row of a later generation belongs to a change that has not been replicated here yet.
+        // Do not overwrite a rollout record that is newer than our copy of the job. It belongs to
+        // an update of the job that this node has not received yet.
         let is_ahead = current.is_none() && stored.is_some_and(|row| row.generation > known.row.generation);
         let is_recorded = match current {
             Some(row) => results.completed.is_subset(&row.done) && results.failed.is_subset(&row.failed),
@@ -187,7 +194,8 @@ impl Core {
                 _ => {}
             }
         }
-        // A task can run on both sides of a partition. One success is enough.
+        // A task can run twice, for example on both sides of a network partition. If one attempt
+        // succeeded and another failed, count the task as completed.
         failed.retain(|slot| !completed.contains(slot));
         if completed.len() + failed.len() > NODE_RESULTS_MAX {
             let is_kept = |slot: &Slot| !matches!(slot, Slot::Node(node) if !self.nodes.contains_key(node));

@@ -18,7 +18,8 @@ impl Core {
         let is_recent =
             |row: &&InstanceRow| self.ended_seen.get(&row.id).is_some_and(|at| self.now < at + NO_SOURCE_MS);
         let failed = current().filter(|row| row.failure == Some(FailureKind::MissingSource)).filter(is_recent);
-        // A container on the node shows that the path was created in the meantime.
+        // Leave out nodes on which an instance of the service is now running, because the missing
+        // host path must have been created there since.
         let runs_there = |node: &&NodeId| current().any(|row| row.node == **node && row.works());
         failed.map(|row| &row.node).filter(|node| !runs_there(node)).cloned().collect()
     }

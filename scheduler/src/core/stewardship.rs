@@ -371,10 +371,10 @@ impl Core {
                 Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid).without(failing);
             let capacity = PENDING_MAX.saturating_sub(self.pending.len());
             if due.len() > capacity {
-                // This node has reached its limit of outstanding requests to other nodes, so some
-                // replicas must wait. Set a timer to retry. The outstanding requests may belong to
-                // other services, in which case their completion would not trigger a new evaluation
-                // of this service.
+                // This node has too many unanswered requests to other nodes, so some replicas must
+                // wait. Set a timer to retry them. We cannot rely on the answers to trigger the
+                // retry, because an answer only triggers a new evaluation of the service that it
+                // belongs to.
                 wake.at(self.now + CROWDED_MS);
             }
             for (slot, attempt) in due.into_iter().take(capacity) {

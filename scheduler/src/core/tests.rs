@@ -241,7 +241,8 @@ impl Sim {
             Action::Claim(row, service) => {
                 let _ = self.claim(n, &row, &service);
             }
-            // With the image `needs-N`, only node N has the host path that the service mounts.
+            // Simulate a missing bind mount source: a service with the image `needs-N` can start
+            // only on node N.
             Action::Start(row, _) if row.image.starts_with("needs-") && row.image != format!("needs-{n}") => {
                 let seen = Observed::NoSource { path: "/srv/data".to_owned() };
                 self.at(later, Due::Event(n, Box::new(Event::Container { id: row.id, seen })));

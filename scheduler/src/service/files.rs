@@ -142,7 +142,8 @@ impl FileRef {
         if *mode > 0o777 {
             return Err(FileError::Mode { mode: *mode });
         }
-        // chown(2) reads the highest id as "leave unchanged".
+        // Reject `u32::MAX` as a uid or gid, because chown(2) treats it as "leave the owner
+        // unchanged".
         if [*uid, *gid].contains(&u32::MAX) {
             return Err(FileError::Owner { id: u32::MAX });
         }
