@@ -150,7 +150,8 @@ fn as_written(args: &Args, options: &Options) -> Result<String, Error> {
     Ok(match (args.format, documents.as_slice()) {
         (Some(Format::Json), [document]) => serde_json::to_string_pretty(document)? + "\n",
         (Some(Format::Json), _) => serde_json::to_string_pretty(&documents)? + "\n",
-        // Compose merges the documents of one file as it merges several files.
+        // Print the files as one multi-document YAML stream. Compose merges such documents just as
+        // it merges separate files, so the output is equivalent to the input.
         (Some(Format::Yaml) | None, _) => documents.iter().map(yaml::write).collect::<Vec<_>>().join("---\n"),
     })
 }

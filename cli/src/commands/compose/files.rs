@@ -44,7 +44,8 @@ impl ProjectFlags {
         let current_dir = std::env::current_dir()
             .map_err(|error| Error::from(error).context("failed to read the current directory"))?;
         let mut environment: compose::Environment = std::env::vars_os().filter_map(unicode).collect();
-        // Many files use `$PWD`, which is not set under sudo, cron and systemd.
+        // Define `PWD` if it is missing. Many compose files use `$PWD`, but it is not set under
+        // sudo, cron and systemd.
         environment.entry("PWD".to_owned()).or_insert_with(|| current_dir.to_string_lossy().into_owned());
         Ok(Options {
             current_dir,

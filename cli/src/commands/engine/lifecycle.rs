@@ -141,9 +141,9 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
         }
         Ok(()) => Ok(Some(name.to_owned())),
     })?;
-    // `rm -f` also removes leftover container directories, but only if a removal failed or few
-    // containers remain. The search visits every container. If it always ran, removing N containers
-    // one by one would take O(N²) time.
+    // `rm -f` also searches for leftover container directories, but only if a removal failed or few
+    // containers remain. The search visits every container, so running it every time would make N
+    // separate `rm -f` commands take O(N²) time.
     if args.force && (!whole.load(Ordering::Relaxed) || engine.ids().map_err(explain)?.len() <= SWEPT_ALONG_MAX) {
         // Remove orphaned container directories left by killed commands.
         engine.sweep_folders().map_err(explain)?;

@@ -185,9 +185,8 @@ fn keep(folder: &Path, kept: SavedSettings) {
 async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: Up) {
     while let Ok(mut changes) = mesh.watch(Table::NODE).await {
         while let Some(change) = changes.recv().await {
-            // Check whether the node's name has changed, unless this notification is about another
-            // node's row. That covers changes to this node's own row and notifications that changes
-            // were missed.
+            // Skip changes to the records of other nodes. Any other notification may mean that this
+            // node was renamed: either its own record changed, or some changes were missed.
             let tells = !matches!(&change, Change::Row(row) if row.key.owner() != Some(mesh.id()));
             if tells
                 && let Ok(status) = mesh.status().await

@@ -347,7 +347,8 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     each(&rm.stacks, |stack| {
         let mut names = Vec::new();
         let files = secrets::stack::owned_by(&client, stack)?;
-        // A deploy that failed can leave secrets or configs without any service.
+        // A stack without services is normally an error. Accept it if the stack still has secrets
+        // or configs, because a failed deploy can leave only those behind.
         let services = if files.is_empty() { services_of(&client, stack)? } else { of_stack(&client, stack)? };
         for view in services {
             let name = view.service.spec.name;

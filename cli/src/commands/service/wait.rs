@@ -173,8 +173,9 @@ impl Progress {
             _ => {}
         }
         let state = view.rollout.as_ref().map(|rollout| rollout.state);
-        // Ignore a "paused" state if it was left behind by an earlier update. That is the case if
-        // the service is in its desired state and no poll has seen an update in progress.
+        // A "paused" state may be left over from an earlier update, and must then not fail this
+        // command. Assume that it is left over if the service is in its desired state and we have
+        // not seen an update in progress.
         let earlier = !self.begun && view.converged();
         if let Some(state @ (RolloutState::Paused | RolloutState::RollbackPaused)) = state.filter(|_| !earlier) {
             // Fail only if the paused state persists. Right after a change, the node may still

@@ -69,7 +69,9 @@ pub(crate) fn ensure(
     let update = |dry_run: bool| {
         send_update(client, kind, name, &request, &format!("skip_stack={}&dry_run={dry_run}", encode(stack)))
     };
-    // Try a dry run first: a real request would also update services that were rolled back.
+    // Use a dry run to find out whether the secret or config has changed. A real request has a side
+    // effect even if nothing changed: services that were rolled back to an older version of the
+    // value would be updated to the current one.
     let planned = update(true)?;
     match (planned.changed, is_ours) {
         (false, _) => Ok(prepared(planned.file, Outcome::Unchanged)),
