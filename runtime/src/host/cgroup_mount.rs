@@ -54,9 +54,9 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
     let only_unified = unified;
     let known = std::mem::take(tree.cgroups());
     let places = known.places.as_deref().filter(|_| namespace && known.usable).map(hierarchies);
-    // Use the copy of `/proc/self/cgroup` that was read before entering the cgroup namespace, if
-    // there is one. Bind-mounting a cgroup needs its path on the host, but inside the namespace
-    // that file shows every path as `/`.
+    // Bind-mounting a cgroup needs the cgroup's path on the host. Inside a cgroup namespace,
+    // `/proc/self/cgroup` shows every path as `/`. Therefore prefer `places`, which was read from
+    // that file before this process entered the namespace.
     let hierarchies = match &places {
         Some(places) => places.clone(),
         None => hierarchies(&read_file("/proc/self/cgroup")?),

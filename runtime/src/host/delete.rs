@@ -63,10 +63,11 @@ pub(super) fn roll_back(directory: Directory, record: &Record) -> Result<Vec<Err
 fn tear_down(directory: Directory, record: &Record, owns_processes: bool) -> Result<Vec<Error>> {
     let cgroup = record.cgroup.as_ref().map(Cgroup::open).transpose()?;
     if is_alive(record) {
-        // In two cases, killing only the init process might not make it exit, so kill the whole
-        // cgroup first. If a v1 cgroup is frozen, init cannot exit until the cgroup is thawed. If
-        // the pid namespace is shared, another container process could survive and delay init's
-        // exit through ptrace.
+        // Before waiting for the init process to exit, kill the whole cgroup in the two cases where
+        // SIGKILL to init alone may not be enough:
+        // - The cgroup is frozen. On cgroup v1, init cannot exit until `kill_all` thaws it.
+        // - The container has no pid namespace of its own. Its other processes then outlive init,
+        //   and one of them could use ptrace to keep init from exiting.
         let all_first = |cgroup: &&Cgroup| {
             owns_processes && cgroup.exists() && (!record.own_pids || cgroup.is_frozen().unwrap_or(false))
         };

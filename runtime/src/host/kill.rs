@@ -33,8 +33,9 @@ fn left_over(root: &Root, record: &Record) -> Result<Option<Cgroup>> {
     if !cgroup.is_ours() || cgroup.pids(true).is_ok_and(|pids| pids.is_empty()) {
         return Ok(None);
     }
-    // Return `None` if another container's state refers to the same cgroup. That container may have
-    // started in the cgroup after ours had exited, so the processes there may not be ours to kill.
+    // Return `None` if another container uses the same cgroup. The other container may have started
+    // after our init process exited, so the processes in the cgroup may belong to it and must not
+    // be killed.
     let shares =
         |other: &Record| other.id != record.id && other.cgroup.as_ref().is_some_and(|theirs| theirs.overlaps(state));
     let is_shared = root.ids()?.iter().filter_map(|id| root.record(id).ok()).any(|other| shares(&other));

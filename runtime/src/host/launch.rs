@@ -408,8 +408,9 @@ fn serve(
     // Save init's pid in `state.json`. If the runtime crashes before this point, init is not left
     // running: it sees EOF on its socket to the runtime and exits.
     directory.save(record)?;
-    // Set `oom_score_adj` for a container without a user namespace. With a user namespace,
-    // `map_ids` above has already set it, while the file was still writable.
+    // Set `oom_score_adj` here only if the container has no user namespace. With a user namespace,
+    // init is already non-dumpable and the file may no longer be writable. The value was therefore
+    // set earlier, by `map_ids` or by the `conceal` callback.
     if let Some(adjustment) = plan.process.oom_score_adj.filter(|_| !plan.namespaces.has(Kind::User)) {
         service.procfs.write(&format!("{}/oom_score_adj", spawned.pid), &adjustment.to_string())?;
     }

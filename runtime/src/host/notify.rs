@@ -81,9 +81,9 @@ impl Relay {
     /// Binds the container's notification socket. Returns `None` if the container was created
     /// without one. `main` is reported as `MAINPID`.
     pub fn listen(directory: &Directory, record: &Record, main: u32) -> Result<Option<Self>> {
-        // Forward to the `NOTIFY_SOCKET` in this process's environment. If that is not set, use the
-        // address that `create` saved. If `create` saved none, the container does not use
-        // sd_notify.
+        // Choose the host socket to forward messages to. Prefer this process's `NOTIFY_SOCKET`
+        // variable, and fall back to the address that the `create` command saved. If `create` saved
+        // no address, the container does not use sd_notify, so no relay is needed.
         let Some(host) = record.notify.as_ref().map(|kept| address().unwrap_or_else(|| kept.clone())) else {
             return Ok(None);
         };
@@ -107,8 +107,8 @@ impl Relay {
         let mut bytes = [0; DATAGRAM_LEN_MAX];
         let mut ready = false;
         // Use `recv` instead of `recvmsg`, so that the kernel closes any descriptors attached to a
-        // message. This also answers `BARRIER=1`, whose sender waits until the descriptor that it
-        // attached is closed.
+        // message. A process that sends `BARRIER=1` attaches a descriptor and waits until it is
+        // closed, so such messages need no further handling.
         while let Ok(length) = self.socket.recv(&mut bytes) {
             let (text, said) = passed(&bytes[..length], self.main);
             ready |= said;

@@ -103,8 +103,9 @@ impl RootDir {
                 Err(errno) => return Err(errno),
             }
             let target = match readlinkat(&parent, name) {
-                // The file existed a moment ago but is not a dangling symlink, so another process
-                // must have just created or removed it. Start the lookup again.
+                // Opening the path failed with ENOENT and creating it failed with EEXIST, yet it is
+                // not a dangling symlink. Another process must be creating or removing the file
+                // concurrently, so start the lookup again.
                 Err(Errno::EINVAL | Errno::ENOENT) => continue,
                 target => target?,
             };

@@ -42,8 +42,9 @@ pub fn ensure(args: &[OsString]) -> Result<()> {
             Ok(()) => return Ok(()),
             Err(detached) => detached,
         },
-        // The read-only mount of the executable failed. Continue without protection if we are not
-        // root and another user owns the executable, because the container then cannot write to it.
+        // Creating a read-only bind mount of the runtime's executable failed. If we are not root
+        // and another user owns the executable, the container cannot overwrite it anyway, so
+        // continue without that protection.
         Err(_) if belongs_to_another().during(operation)? => return Ok(()),
         Err(_) => match sealed_copy()? {
             Some(copy) => copy,

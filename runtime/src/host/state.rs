@@ -278,8 +278,8 @@ impl Directory {
         let operation = || format!("remove {}", self.path.display());
         for name in [CONFIG, RECORD, START_SOCKET, "state.json.new", "config.json.new"] {
             if name == START_SOCKET && std::fs::remove_dir(&self.path).is_ok() {
-                // Usually `config.json` and `state.json` are the only files. The directory could be
-                // removed right after them, so the remaining names do not need to be unlinked.
+                // The directory was empty after unlinking `config.json` and `state.json`, which is
+                // the usual case. It is now removed, so skip the remaining file names.
                 return Ok(());
             }
             match nix::unistd::unlinkat(&*self.fd, name, UnlinkatFlags::NoRemoveDir) {

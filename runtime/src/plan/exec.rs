@@ -46,8 +46,8 @@ impl Changes {
         if !self.capabilities.is_empty() {
             let sets = process.capabilities.get_or_insert_default();
             // Add the `--cap` capabilities to the bounding, effective and permitted sets, but not
-            // to the inheritable set. If they were inheritable, an unprivileged process in the
-            // container could gain them by executing a file that has inheritable file capabilities
+            // to the inheritable set. Otherwise an unprivileged process in the container could gain
+            // these capabilities by executing a file that has inheritable file capabilities
             // (CVE-2022-29162).
             for set in [&mut sets.bounding, &mut sets.effective, &mut sets.permitted] {
                 set.extend(self.capabilities.iter().cloned());

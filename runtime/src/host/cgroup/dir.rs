@@ -155,9 +155,9 @@ fn get(path: &Path) -> io::Result<String> {
     let mut text = vec![0; FIRST_READ];
     let length = file.read(&mut text)?;
     text.truncate(length);
-    // Skip the second read(2) if the first one filled at most half the buffer. For cgroup files,
-    // the kernel returns as many whole lines as fit in the buffer, so such a short result means
-    // that the file has ended.
+    // Read again only if the first read(2) filled more than half of the buffer. The kernel fills
+    // the buffer with as many whole lines of a cgroup file as fit, so a shorter result means that
+    // the whole file has been read.
     if length > FIRST_READ / 2 {
         file.take(FILE_BYTES_MAX).read_to_end(&mut text)?;
     }

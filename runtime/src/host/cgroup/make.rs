@@ -181,9 +181,9 @@ impl Cgroup {
         let mut rest = std::mem::take(&mut self.locations).into_iter();
         while let Some(location) = rest.next() {
             let systemds = location.version == Version::V2 || location.has("name=systemd");
-            // systemd may already have created this cgroup directory. Pass `made: false`, because
-            // `make` would otherwise treat an existing directory as a conflict with another
-            // container.
+            // systemd may already have created this cgroup directory. Pass `made: false`, which
+            // tells `make` that an existing directory is acceptable. With `made: true`, it would
+            // report that another container has taken the directory.
             let entered = self.make(Location { made: false, ..location.clone() }).and_then(|made| {
                 let attached = if systemds { Ok(()) } else { tree::attach(Dir::new(&made.dir), pid) };
                 self.locations.push(made);

@@ -95,8 +95,8 @@ impl OomWatch {
             }
             Source::V2 { memory, cgroup, kills: before } => {
                 // Read `memory.events` and `cgroup.events` before polling them. `poll` reports any
-                // change since the last read, so it would otherwise return immediately for an old
-                // change.
+                // change since the last read, so without these reads an old change would make it
+                // return immediately.
                 drain(memory);
                 drain(cgroup);
                 let mut fds =

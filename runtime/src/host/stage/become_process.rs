@@ -221,9 +221,10 @@ fn give_streams(process: &Process, streams: &Streams) -> Result<()> {
 pub fn finish(process: &Process, channel: &Channel) -> Result<()> {
     if process.no_new_privileges {
         sys::no_new_privileges().during(|| "set no_new_privs")?;
-        // A seccomp filter that uses `SCMP_ACT_NOTIFY` must be installed now instead of right
-        // before `execve`. Installing it yields a descriptor that the parent process must forward
-        // to the seccomp agent, and the parent may have exited by the time of `execve`.
+        // If the seccomp filter uses `SCMP_ACT_NOTIFY`, install it now instead of right before
+        // `execve`. Installing such a filter returns a notification descriptor, which our parent
+        // process has to pass on to the seccomp agent. By the time of `execve`, the parent may
+        // already have exited.
         if let Some(seccomp) = process.seccomp.as_ref().filter(|seccomp| seccomp.filter.notify) {
             install(seccomp, channel)?;
         }

@@ -232,8 +232,9 @@ fn apply(
 /// Reads `/proc/self/cgroup` if the plan has a cgroup mount.
 fn places(plan: &Plan, procfs: &Procfs) -> Option<String> {
     let wanted = plan.steps.iter().any(|step| matches!(step, Step::Mount(mount) if mount.is_cgroup()));
-    // Ignore a read error. The paths are needed only to bind-mount the host's cgroup directories,
-    // and without them new cgroup file systems are mounted instead.
+    // Ignore a read error. The cgroup paths in this file are needed only to bind-mount the host's
+    // cgroup directories into the container. If they are unknown, the runtime mounts new cgroup
+    // file systems instead.
     wanted.then(|| procfs.read("self/cgroup").ok()).flatten()
 }
 

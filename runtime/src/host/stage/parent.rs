@@ -83,9 +83,10 @@ pub fn spawn(
         .filter(|(kind, _)| around(*kind))
         .map(|(kind, _)| Ok((*kind, procfs.namespace("self", kind.proc_name())?)))
         .collect::<Result<_>>()?;
-    // This process has to enter some of the container's namespaces before the clone and return to
-    // its own afterwards. Test whether it may return by calling setns(2) on its current namespaces.
-    // If that is denied, an intermediate process enters the namespaces instead.
+    // Normally this process enters some of the container's namespaces, clones the child, and then
+    // returns to its original namespaces. Check that returning will be permitted, by calling
+    // setns(2) on the namespaces that this process is already in. If the check fails, leave the
+    // entering and cloning to a short-lived intermediate process.
     let returns = own.iter().all(|(kind, fd)| setns(fd.as_fd(), kind.flag()) != Err(Errno::EPERM));
     if namespaces.intermediate() || !returns {
         let spawn_child = || {

@@ -291,9 +291,9 @@ impl Tree {
         let below =
             self.fresh.as_ref().and_then(|(base, root)| Some((path.strip_prefix(base)?.strip_prefix('/')?, root)));
         if let Some((name, root)) = below.filter(|(name, _)| !name.is_empty() && !name.contains('/')) {
-            // For a direct child of the newly mounted `/dev`, create the directory through the open
-            // `/dev` descriptor, which saves path lookups. Ignore errors, because the call below
-            // tries again and reports them.
+            // Fast path for a directory directly below the container's new `/dev`: create it
+            // relative to the open descriptor of `/dev`, which saves path lookups. Ignore errors,
+            // because `root_dir.directory` below tries again and reports them.
             let _ = mkdirat(root, name, Mode::from_bits_truncate(0o755));
         }
         self.root_dir.directory(path, 0o755)
@@ -337,9 +337,10 @@ impl Tree {
             asked.clear |= libc::MOUNT_ATTR_NODIRATIME & !asked.set;
         }
         let set = |attr| mount::setattr(detached.as_fd(), attr, false);
-        // A container in a user namespace must not clear flags such as `ro` or `nosuid` of the
-        // source mount. The kernel normally enforces that, but not for a source that the privileged
-        // parent process opened, so check it here.
+        // A container in a user namespace must not lift restrictions such as `ro` or `nosuid` that
+        // the host's source mount has. The kernel enforces this only if the container opened the
+        // source itself. Here the privileged parent process may have opened it, so the runtime has
+        // to do the check.
         if self.keeps_flags {
             refuse_lifting_locked_flags(detached, asked, wanted)?;
             return set(asked).during(|| wanted.describe());

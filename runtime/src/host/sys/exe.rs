@@ -155,8 +155,9 @@ fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
         end_code: end(code),
         start_data: data.start as u64,
         end_data: end(data),
-        // The real start of the heap is not known here, so pass its current end. The kernel uses
-        // `start_brk` as the lower limit for shrinking the heap, which this process never does.
+        // `start_brk` should be the start of the heap, but that address is unknown here, so pass
+        // the heap's current end. This is harmless: the kernel only uses `start_brk` to limit how
+        // far the heap can shrink, and this process never shrinks it.
         start_brk: brk,
         brk,
         start_stack: words as u64,

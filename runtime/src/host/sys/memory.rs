@@ -114,8 +114,8 @@ unsafe impl GlobalAlloc for OneThread {
             return if layout.align() <= 4096 { map(layout.size().max(1)) as *mut u8 } else { null_mut() };
         }
         let Some((class, size)) = class(layout.size()) else { return map(layout.size()) as *mut u8 };
-        // SAFETY: no other reference to the allocator's state exists, because the program is
-        // single-threaded and the allocator does not call itself while this one is in use.
+        // SAFETY: `state` is the only reference to the allocator's state. The program is
+        // single-threaded, and nothing below calls back into the allocator.
         let state = unsafe { &mut *self.state.get() };
         match state.free[class] {
             0 => Self::fresh(state, size) as *mut u8,

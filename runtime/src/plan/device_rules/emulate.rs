@@ -79,10 +79,10 @@ impl Emulated {
     /// Returns the writes that change this state into `target`.
     pub fn transition(&self, target: &Self) -> Vec<Line> {
         let mut lines = Vec::new();
-        // Writing `a` resets the cgroup's device rules, after which all of them are written again.
-        // This is needed if the default policy changes. It is also needed if the cgroup currently
-        // allows by default, because `devices.list` then hides the deny rules that would have to be
-        // removed.
+        // Decide whether to reset the cgroup's device rules (by writing `a`) and write all of them
+        // again, instead of writing only the differences. A reset is the only way to change the
+        // default policy. It is also needed if the current default is "allow": the kernel then does
+        // not list the existing deny rules, so the differences are unknown.
         let start_over = self.allow || self.allow != target.allow;
         if start_over {
             lines.push(Line { allow: target.allow, text: "a".to_owned() });

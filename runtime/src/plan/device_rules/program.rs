@@ -127,9 +127,10 @@ fn group(allow: bool, kind: Kind, numbers: &[(u32, Option<u32>)]) -> Vec<u64> {
         let minors = run.iter().filter_map(|(_, minor)| *minor).map(u32::cast_signed);
         tests.extend(minors.map(|minor| (JUMP32_EQUAL_IMM, MINOR, minor, To::Answer)));
         if let Some(settled) = tests.last_mut().filter(|_| is_last) {
-            // The earlier comparisons jump to the group's return instructions on a match. The last
-            // one directly precedes those instructions, so invert it: a match falls through, and a
-            // mismatch jumps over them.
+            // Invert the final comparison. The other comparisons jump to the instructions that
+            // return the verdict if the device matches. Those instructions come right after the
+            // final comparison, so it must fall through on a match and jump over them on a
+            // mismatch.
             (settled.0, settled.3) = (JUMP32_NOT_EQUAL_IMM, To::Behind);
         }
     }

@@ -179,9 +179,9 @@ impl ReverseEmitter {
 
     fn answer(&mut self, value: u32) -> usize {
         match self.answers.iter_mut().find(|(known, _)| *known == value) {
-            // Reuse an existing instruction that returns this value if it is within half the
-            // maximum jump distance. The other half is a reserve, because more code may be emitted
-            // before the jump to that instruction.
+            // An instruction that returns `value` was already emitted. Reuse it only if it is less
+            // than half the maximum jump distance (`REACH`) away. More instructions may be emitted
+            // before the caller adds its jump, and the target should still be in range then.
             Some((_, place)) if self.code.len() - *place < REACH / 2 => *place,
             Some((_, place)) => {
                 *place = self.code.len();
@@ -208,10 +208,10 @@ impl ReverseEmitter {
             _ => {
                 let (low, high) = intervals.split_at(intervals.len() / 2);
                 let (mut right, mut left) = (self.tree(high), self.tree(low));
-                // A conditional jump reaches at most `REACH` instructions, so route a more distant
-                // target through an extra unconditional jump. The check for `right` is stricter by
-                // one, because an extra jump for `left` would move `right` one instruction further
-                // away.
+                // A conditional BPF jump can skip at most `REACH` instructions. For a more distant
+                // target, `leap` emits an unconditional jump to use as a trampoline. `right` is
+                // compared with `>=` instead of `>`, because a trampoline for `left` may be emitted
+                // next and would put `right` one instruction further away.
                 if self.distance(right) >= REACH {
                     right = self.leap(right);
                 }

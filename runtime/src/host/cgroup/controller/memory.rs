@@ -199,8 +199,9 @@ mod tests {
         let memory = LinuxMemory { limit: Some(300), swap: Some(400), ..LinuxMemory::default() };
         apply_v1(tree.dir(), &memory, &mut Vec::new()).unwrap();
         assert_eq!((tree.text(LIMIT), tree.text(MEMSW)), ("300".to_owned(), "400".to_owned()));
-        // Detect the write order by omitting the swap limit file, which makes the update fail at
-        // that write. The memory limit then has its new value only if it was written first.
+        // Check the order of the two writes by leaving out the swap limit file, so that the update
+        // fails when it reaches that file. The memory limit must stay unchanged when it grows (swap
+        // is written first), and must change when it shrinks.
         let tree = Tree::new(&[(LIMIT, "100\n")]);
         assert!(apply_v1(tree.dir(), &memory, &mut Vec::new()).is_err());
         assert_eq!(tree.text(LIMIT), "100\n");
