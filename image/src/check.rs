@@ -131,9 +131,9 @@ impl Store {
                 continue;
             };
             if layer.meta.below.needs.is_some() {
-                // Skip a layer that has no tar to verify. A layer that cannot be built without its
-                // lower layers is unpacked together with them elsewhere, and its own directory
-                // holds only metadata.
+                // This layer depends on its lower layers, so it is only ever unpacked together with
+                // them, into a separate directory. Its own directory holds just metadata, so there
+                // is no tar to verify.
                 continue;
             }
             checked.layers += 1;

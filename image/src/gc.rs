@@ -158,10 +158,10 @@ impl Item {
 /// Returns the digests of all blobs and layers reachable from tags, containers and the registry.
 fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError> {
     let mut needed = HashSet::new();
-    // The descriptors still to visit. The bool is true if the descriptor was listed by another
-    // manifest, and false for a starting point such as a tagged image. A listed descriptor that
-    // does not parse as a manifest is kept as a plain blob, whereas such a starting point is an
-    // error.
+    // The descriptors still to visit, each with a flag. The flag is `false` for a GC root, such as
+    // a tagged image, and `true` for a descriptor found inside another manifest. It matters when a
+    // supposed manifest does not parse: that is an error for a root, but any other descriptor is
+    // just kept as a plain blob.
     let mut todo: Vec<(Descriptor, bool)> =
         store.layout().index()?.manifests.into_iter().map(|entry| (entry, false)).collect();
     for (_, used) in rootfs::uses(store, true)? {
@@ -170,9 +170,10 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
         todo.push((Descriptor::new("", used.manifest, 0), false));
         todo.push((Descriptor::new(media::OCI_CONFIG, used.config, 0), false));
     }
-    // Track visited manifests and configs separately from `needed`. A malicious image could list
-    // another image's manifest as one of its layers, which adds that digest to `needed`. If that
-    // counted as visited, the other image's layers would never be marked and would be deleted.
+    // Track visited manifests and configs in their own sets instead of using `needed`. A malicious
+    // image can list a victim image's manifest as a layer, which adds the manifest's digest to
+    // `needed` without reading it. If `needed` meant "visited", the victim's manifest would be
+    // skipped and its layers would be deleted.
     let (mut documents, mut configs) = (HashSet::new(), HashSet::new());
     while let Some((target, within)) = todo.pop() {
         needed.insert(target.digest);
@@ -280,17 +281,18 @@ fn idle(
             items.push((path, Item::Leftover));
         }
     }
-    // Collect the layer lock files that no process holds. Deleting one is safe even if a process
-    // has just opened it: after locking, that process checks that the file still exists, and
-    // otherwise creates a new one.
+    // Collect the layer lock files that no process has locked. Deleting such a file is safe even if
+    // a process has opened it and is about to lock it. Once that process has the lock, it notices
+    // that the file was deleted and retries with a new file.
     for (path, name) in names(&store.path().join("layers"))? {
         if name.ends_with(".lock") && !name.starts_with('.') && is_idle(&path) {
             items.push((path, Item::Leftover));
         }
     }
-    // Collect temporary files left by interrupted writes to `uses/` and `index.json`. A writer
-    // holds the GC lock for `uses/`, and `index.lock` for the index. While we hold the same lock no
-    // write is in progress, so any temporary file is abandoned.
+    // Collect temporary files left by interrupted writes to `uses/` and `index.json`. Writers of
+    // `uses/` take the GC lock, which the caller already holds. Writers of `index.json` take
+    // `index.lock`, which we try to take here. While we hold a lock, none of its writers can be
+    // running, so their temporary files are abandoned.
     let mut halves = names(&store.path().join("uses"))?;
     let index_lock = layout::open_lock(&store.path().join("index.lock"))?;
     if index_lock.try_lock().is_ok() {

@@ -186,8 +186,9 @@ async fn pull_with(
     if unpack {
         layers.learn(store, &repository, &manifests, progress).await.map_err(|failure| failure.of(reference))?;
     }
-    // Choose the manifests whose blobs are downloaded. An index can list blobs directly, next to
-    // its per-platform manifests. Include indexes only when all platforms were requested.
+    // Choose the manifests whose blobs will be downloaded. A multi-platform index can itself refer
+    // to blobs that belong to no platform's image. Download those blobs only if all platforms were
+    // requested.
     let wanted: Vec<&Manifest> =
         manifests.iter().filter(|manifest| options.all_platforms || manifest.index().is_none()).collect();
     fetch_all(store, &repository, &wanted, layers, progress).await.map_err(|failure| failure.of(reference))?;

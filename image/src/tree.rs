@@ -92,9 +92,10 @@ impl Remover<'_> {
             if !found {
                 return Ok(());
             }
-            // Count only the passes that did not move a deeply nested directory to the top level.
-            // Such a move adds new entries by itself, so it must not be mistaken for another
-            // process refilling the directory.
+            // `passes` counts how often this directory was still not empty, in order to detect
+            // another process that keeps refilling it. Reset the count if this pass moved a deeply
+            // nested directory up to the top of the tree, because we then created the new entries
+            // ourselves.
             passes = if self.moved == moved { passes + 1 } else { 0 };
         }
         Err(io::Error::other("another process keeps writing into the tree"))

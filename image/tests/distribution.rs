@@ -703,9 +703,9 @@ async fn unreferenced_blobs_are_collected_after_the_grace_period() {
     image::gc::run(&store, image::gc::Options::default()).unwrap();
     assert!(store.has(&layer).unwrap(), "a referenced blob is kept regardless of age");
     fixture.ask(Method::DELETE, &format!("/v2/a/manifests/{digest}"), &[], "").await.is(202);
-    // Running a real garbage collection would prove nothing here, because the server protects
-    // recently uploaded blobs anyway. Check instead that the registry no longer lists these blobs
-    // as in use.
+    // Check that the registry no longer reports the deleted image's blobs as in use. The test
+    // cannot simply run garbage collection and expect them to be gone, because the server protects
+    // all recently uploaded blobs for a few minutes.
     let root = fixture.folder.path().join("images/registry");
     let mut needs = |digest: &Digest, declared: Option<&str>| {
         let manifest = store.manifest(digest, declared)?;

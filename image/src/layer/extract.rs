@@ -388,9 +388,9 @@ impl Extractor {
         if self.options.whiteouts.apply() {
             match there {
                 None => {}
-                // The whiteout names a directory that the current layer also provides. Whiteouts
-                // apply only to lower layers, so keep the directory and remove just the files that
-                // came from them.
+                // This layer contains both a directory and a whiteout (deletion marker) for the
+                // same path. A whiteout deletes only content of lower layers. So keep the
+                // directory, and remove only those files in it that came from lower layers.
                 Some(stat)
                     if self.made.contains(&place) && FileType::from_raw_mode(stat.st_mode) == FileType::Directory =>
                 {

@@ -161,7 +161,7 @@ impl Users {
             }
             hashes.insert(user.to_owned(), hash.to_owned());
         }
-        // A bcrypt hash contains its cost factor at bytes 4 and 5, such as the 12 in `$2y$12$…`.
+        // The cost factor of a bcrypt hash is the two digits at offset 4, such as 12 in `$2y$12$…`.
         let cost = |hash: &String| hash.get(4..6).and_then(|digits| digits.parse::<u32>().ok());
         let cost = hashes.values().filter_map(cost).max().unwrap_or(bcrypt::DEFAULT_COST).clamp(4, 31);
         let nobody = format!("$2b${cost:02}$abcdefghijklmnopqrstuuPBFUoLwAdOYSWSyMmFrwQoqAEyz0HaS");

@@ -354,9 +354,10 @@ impl<S: Unpin> Watched<S> {
         let mut state = self.activity.state();
         match &written {
             Poll::Ready(Ok(value)) => {
-                // A write, flush or shutdown has completed. If the slow-client timer is running,
-                // cancel it once the client has accepted `TAKEN_MIN` bytes in total. A flush or
-                // shutdown (`bytes` returns `None`) cancels it right away.
+                // A write, flush or shutdown has completed. `self.waits` holds the timeout that
+                // starts when a write blocks because the client is not reading. Cancel that timeout
+                // once the client has read `TAKEN_MIN` bytes since it started, or when a flush or
+                // shutdown completes (`bytes` returns `None`).
                 state.moved = Instant::now();
                 match (bytes(value), &mut self.waits) {
                     (Some(count), Some((_, taken))) if *taken + (count as u64) < TAKEN_MIN => *taken += count as u64,

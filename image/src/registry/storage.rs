@@ -200,8 +200,9 @@ impl Storage {
     /// Returns `true` if any repository has the blob. Used for cross-repository mount requests that
     /// do not name a source repository.
     pub fn any_holds(&self, digest: &Digest) -> io::Result<bool> {
-        // Check that the blob itself exists. A repository's link file is not enough, because an
-        // upload creates the link just before it moves the blob into the store.
+        // Check that the blob's data is in the store. A repository may already list a blob whose
+        // data is still missing, because an upload creates the repository's link file first and
+        // moves the data into the store afterwards.
         if self.blobs.size(digest)?.is_none() {
             return Ok(false);
         }

@@ -413,8 +413,9 @@ mod tests {
         }
         assert!(matches!(begin("one"), Err(refusal) if refusal.code == Code::TooManyRequests));
         touch(&storage, &old, ABANDONED_WHEN_FULL_AFTER + Duration::from_secs(60));
-        // One upload is now old enough to be removed, but a new upload must still be rejected. The
-        // previous attempt triggered a scan for abandoned uploads, and such scans are rate-limited.
+        // The upload `old` has now been idle long enough to be removed, but a new upload must still
+        // be rejected. The server rate-limits its scans for abandoned uploads, and the rejected
+        // request above has just triggered one.
         assert!(begin("one").is_err());
         uploads.state().swept = None;
         begin("one").unwrap();

@@ -31,9 +31,10 @@ pub(crate) fn hold(request: &RootfsRequest, layer: &LayerOnDisk) -> Result<PathB
     std::fs::File::create(&hold).map_err(StoreError::io("create", &hold))?;
     sys::create_dirs(&target).map_err(StoreError::io("create", &target))?;
     if !rootfs::is_mount_point(&target)? {
-        // Read the layer's tar with direct I/O, so that file data is not cached both for the tar
-        // and for the EROFS mount. Short-lived containers are the exception. The mount's cache is
-        // dropped on unmount, so only a cached tar can speed up their next run.
+        // Normally read the layer's tar with direct I/O, so that the page cache does not hold the
+        // file data twice, for the tar and for the EROFS mount. For a short-lived container, let
+        // the kernel cache the tar as well. The mount's cache is lost when the layer is unmounted,
+        // whereas the tar's cache survives and speeds up the next run.
         let direct = !ephemeral && supports_direct_io(&layer.tar());
         mount_index(&layer.index(), &layer.tar(), &target, direct)?;
     }

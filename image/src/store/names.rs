@@ -307,8 +307,9 @@ impl Store {
             .cloned()
             .collect();
         let here = ImageIndex::new(here);
-        // The store may have this image only for another platform, pulled with `--platform`. If the
-        // caller wants the host's platform, which is the default, fall back to that image.
+        // If the image was pulled with `--platform`, the store may have it only for a foreign
+        // platform. A request for the host's platform usually means that the user named no platform
+        // at all, so in that case fall back to any platform that is stored.
         let unasked = || here.manifests.iter().find(|child| !is_attestation(child));
         let fits = crate::platform::select(&here, platform)
             .or_else(|| if *platform == Platform::host() { unasked() } else { None });

@@ -45,8 +45,9 @@ pub(crate) fn make(
     }
     let alone = layers.iter().all(|layer| layer.meta.below == Below::default());
     let mut merged = if alone { None } else { merged_already(store, diff_ids)? };
-    // Try to mount the layers separately. If one depends on the layers below it, unpack them
-    // together into one directory and try again. Each retry merges more layers, so the loop ends.
+    // Try to use each layer as a separate overlay directory. If a layer turns out to depend on the
+    // layers below it, unpack it and all those layers into one directory and try again. Each retry
+    // merges more layers, so the loop ends.
     loop {
         let first = merged.as_ref().map_or(0, |(last, _)| last + 1);
         let rest = &layers[first..];
@@ -118,8 +119,8 @@ fn stands_alone(lower: &[PathBuf], below: &Below) -> Result<bool, StoreError> {
         let opened = sys::open_no_links(&view, path.as_slice(), OFlags::RDONLY | OFlags::DIRECTORY);
         match opened {
             Ok(directory) if is_plain(&directory).map_err(StoreError::errno("stat a directory of", &lower[0]))? => {}
-            // No lower layer has a directory at this path, so the default owner and mode of this
-            // layer's directory override nothing.
+            // The lower layers have no directory at this path. There is thus no existing owner or
+            // mode to preserve, and this path does not prevent mounting the layer as it is.
             Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR) => {}
             Ok(_) => return Ok(false),
             Err(errno) => return Err(StoreError::errno("stat a directory of", &lower[0])(errno)),

@@ -285,9 +285,10 @@ impl Repository {
         if !matches!(error, Error::TooLarge { .. }) && self.blob_size(&blob.digest).await?.is_some() {
             return Ok(None);
         }
-        // A registry reports `Range: 0-0` both for an empty upload and for one that holds a single
-        // byte, and `upload_status` returns offset 0 for both. If the registry has just rejected a
-        // chunk at offset 0, the upload is not empty after all, so start a new one.
+        // Ask the registry where to resume. Its answer `Range: 0-0` is ambiguous: the upload may be
+        // empty or hold one byte, and `upload_status` returns offset 0 in both cases. If the
+        // registry has just rejected a chunk at offset 0, resuming at 0 would fail again, so start
+        // a new upload instead.
         let refused = offset == 0 && is_out_of_order(error);
         Ok(Some(match self.upload_status(&place).await? {
             Some((place, at)) if at <= blob.size && !(refused && at == 0) => (place, at),

@@ -329,9 +329,9 @@ impl Tree {
         for (name, child) in children {
             self.unlink(id, &name, child);
         }
-        // Mark this directory as removed by setting its link count to 0. This must happen after the
-        // loop above, where removing each subdirectory decrements that count and would otherwise
-        // underflow it.
+        // Mark this directory as removed by setting its link count to 0. Do this only after the
+        // loop above. Unlinking a subdirectory decrements this directory's link count, which would
+        // underflow if it were already 0.
         self.nodes[id].links = 0;
     }
 
@@ -417,8 +417,8 @@ mod tests {
 
     #[test]
     fn path_resolution_is_linear_in_the_number_of_components() {
-        // Create 200 directories below a common path that is 2000 levels deep. Adding each one must
-        // take about 2000 lookup steps, not a multiple of that.
+        // Create 200 directories below a common path that is 2000 levels deep. Adding a directory
+        // must look up each path component only once, which makes about 2000 steps per directory.
         let deep = "d/".repeat(2000);
         let tree = tree((0..200).map(|number| format!("{deep}{number}/file"))).unwrap();
         assert_eq!(tree.implied().len(), 2200);
