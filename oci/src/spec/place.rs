@@ -26,9 +26,10 @@ fn steps(text: &[u8]) -> Vec<Step> {
         match byte {
             b'{' => open.push(Step::Key(String::new())),
             b'[' => open.push(Step::Index(0)),
-            // A closing bracket ends the current object or array, so remove it from the field path.
-            // The exception is a bracket right at the error position. The error is then about that
-            // object or array itself, so it stays in the path.
+            // A closing bracket ends the current object or array, so remove that level from the
+            // field path. Keep the level if the bracket is the last byte of `text`. `text` ends
+            // where the parse error occurred, so the error then concerns that object or array as a
+            // whole.
             b'}' | b']' if bytes.len() > 0 => drop(open.pop()),
             b':' => {
                 if let Some(Step::Key(key)) = open.last_mut() {
