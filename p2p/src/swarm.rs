@@ -345,9 +345,9 @@ impl Task {
 
     fn keep_epoch(&mut self, epoch: u64) {
         let handed = self.store.as_ref().and_then(|store| store.try_keep_epoch(epoch).ok());
-        // `handed` is `None` if the database has failed. In that case, do not wait for the epoch
-        // (restart counter) to be saved, because it never would be. The database failure is
-        // reported elsewhere.
+        // Hold back outgoing messages until the new epoch (restart counter) is on disk. If the
+        // database has failed, `handed` is `None` and nothing is held back, because the write would
+        // never complete. The database failure is reported elsewhere.
         self.epoch_awaited = handed.map(|handed| (handed, epoch));
     }
 
@@ -475,9 +475,10 @@ impl Task {
         let Some(peer) = self.peer_id(node) else { return };
         let addresses: Vec<String> = addresses.to_vec();
         let events = self.events.clone();
-        // libp2p still counts a peer as connected while its connection is being closed, but
-        // `self.connections` does not. If `self.connections` has no entry for the peer, tell libp2p
-        // to dial even if it considers the peer connected.
+        // Choose when libp2p may dial. libp2p treats a peer as connected until its connection has
+        // fully closed, and would normally refuse to dial it. `self.connections` drops the peer as
+        // soon as closing starts. If the peer is missing there, dial even if libp2p still considers
+        // it connected.
         let condition = match self.connections.contains_key(&node) {
             true => PeerCondition::DisconnectedAndNotDialing,
             false => PeerCondition::NotDialing,

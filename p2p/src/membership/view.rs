@@ -744,9 +744,10 @@ mod tests {
         let observers = view.rings().observers(subject, "a");
         let mut turned = None;
         for (n, observer) in observers.iter().take(3).enumerate() {
-            // So far, at most two of the four monitoring nodes have reported the peer as failed,
-            // which is not a majority. The peer must therefore still count as alive. The exception
-            // is a report by the local node (node 0), which alone makes the peer suspect.
+            // Before this iteration's report, at most two of the peer's four monitoring nodes have
+            // reported it as failed. That is no majority, so the peer must still be `Alive`. If one
+            // of those reports came from the local node (node 0), the peer must be `Suspect`
+            // instead, because a node always trusts its own report.
             let own = observers[..n].contains(&NodeId(0));
             assert_eq!(view.liveness(subject), Some(if own { Liveness::Suspect } else { Liveness::Alive }));
             turned = view.set_watch(*observer, subject, Verdict::Missing, (1, 1), 9).0.or(turned);

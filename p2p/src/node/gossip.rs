@@ -187,10 +187,10 @@ impl Node {
         for packed in rows {
             let taken = self.absorb(now, peer, packed);
             whole &= matches!(taken, Ok(ReceiveOutcome::New | ReceiveOutcome::Known));
-            // Decide whether to forward the row to other peers. A row from a read-only sender is
-            // forwarded only if this node has just validated and stored it. Other peers trust rows
-            // that come from this node, so forwarding unchecked rows would let the sender bypass
-            // the limits of its role.
+            // Decide whether to forward the row to other peers. If the sender has the read-only
+            // role, forward the row only if this node has just validated and stored it. The other
+            // peers would apply this node's permissions to a forwarded row, so an unchecked row
+            // would let the sender bypass the limits of its role.
             let goes_on = match taken {
                 Ok(ReceiveOutcome::New) => true,
                 Ok(ReceiveOutcome::Known | ReceiveOutcome::Early) => !only_reads,

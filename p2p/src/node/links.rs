@@ -284,10 +284,11 @@ impl Node {
         link.catch_up = self.marks.get(&peer).copied();
         self.tries.remove(&peer);
         self.roles.insert(peer, leaf.role);
-        // `your_epoch` is the highest restart counter that the peer has seen for this node. If it
-        // exceeds our own counter, for example after a restore from backup, raise ours above it. Do
-        // not take this value from a read-only peer, which could abuse it to force a disk write and
-        // a broadcast with every handshake.
+        // `your_epoch` is this node's restart counter as the peer last saw it. It can exceed our
+        // actual counter, for example after our disk was restored from a backup. In that case,
+        // raise our counter above it. Ignore the value if the peer has the read-only role, because
+        // such an untrusted peer could otherwise force a disk write and a broadcast with every
+        // handshake.
         if hello.your_epoch > self.replica.epoch() && leaf.role > Role::Reader {
             self.bump(now, hello.your_epoch, false);
         }
@@ -335,9 +336,10 @@ impl Node {
 
     pub(super) fn beat_arrived(&mut self, now: Now, peer: NodeId, beat: Beat) {
         let Some(link) = self.links.get_mut(&peer) else { return };
-        // After a new process has connected with this peer's key, check whether the old process is
-        // still running. A heartbeat from the old process is not enough, because it may have been
-        // delayed in transit. The heartbeat must also echo a timestamp that we sent after the new
+        // Detect a key that is in use on two machines. `link.former` is set if a second process has
+        // connected with this peer's key, which normally just means that the peer restarted. A
+        // heartbeat from the first process could have been delayed in transit. It proves that the
+        // first process still runs only if it echoes a timestamp that we sent after the second
         // process connected.
         let lives = |(former, since): (u64, u64)| beat.instance == short(former) && beat.echo_ms >= since;
         if beat.echo_ms > 0 && link.former.is_some_and(lives) {
@@ -372,10 +374,10 @@ impl Node {
         *beats += 1;
         let measure = *beats % MEASURE_EVERY < 2;
         let observers = self.view.observers().to_vec();
-        // Any message counts as a heartbeat. If a table sync is due soon, save traffic by starting
-        // it now with one of the peers that expect a heartbeat, and send that peer no separate
-        // heartbeat. Skip this shortcut one time in four, so that the regular timer also starts
-        // syncs with the other connected peers.
+        // Peers accept any message as a heartbeat. If the periodic table sync is due soon, save a
+        // message: pick one peer, and send it the sync request in place of its heartbeat. One time
+        // in four, leave the sync to its regular timer. The timer chooses among all connected
+        // peers, including those that receive no heartbeats from this node.
         let due = !measure && now.ms + self.view.beat_ms() / 2 >= self.repair_at && self.rng.below(4) > 0;
         let checked = due.then(|| self.rng.index(observers.len().max(1)));
         let checked = checked.and_then(|at| observers.get(at).copied()).filter(|peer| self.is_linked(*peer));
@@ -526,9 +528,10 @@ impl Node {
         if turned.from == Liveness::Down
             && let Some(tried) = self.tries.get_mut(&turned.node)
         {
-            // The peer is back after being down. Reset the timer that measures how long dials to it
-            // have been failing. Otherwise the failures during its downtime would be mistaken for a
-            // network problem, such as NAT.
+            // The peer is back after being down. Reset the timer that measures how long our
+            // connection attempts to it have been failing. Otherwise the attempts that failed while
+            // it was down would suggest that a live peer is unreachable, for example because of
+            // NAT.
             tried.begin_anew(now.ms);
         }
     }

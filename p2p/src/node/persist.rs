@@ -86,9 +86,9 @@ impl Node {
     }
 
     pub(super) fn flush_store(&mut self) {
-        // If there are no rows to save, normally send no batch to the disk. An empty batch is still
-        // sent if a pending write waits for the next batch number to be confirmed, because that
-        // write would otherwise never complete.
+        // Skip the disk write if there are no rows to save, unless a pending write is waiting for
+        // the next batch. Such a write completes only when the disk confirms that batch, so the
+        // batch must be sent even if it is empty.
         if self.unsaved.is_empty() && self.writes.values().all(|pending| pending.durable_at <= self.batch) {
             return;
         }
@@ -103,9 +103,10 @@ impl Node {
     pub(super) fn forget_tombstones(&mut self, now: Now) {
         let held: Vec<(u32, rows::Sum)> =
             self.replica.rows().tombstone_days().filter(|(day, _)| tombstone::is_closed(*day, now.unix_ms)).collect();
-        // Publish the digest of a day's tombstones (deletion markers) only after they are on the
-        // local disk. Peers drop their copies once they see the digest. If this node then crashed
-        // and lost its unsaved tombstones, the deleted rows on its disk would come back.
+        // Publish the digest of a day's tombstones (deletion markers) only after those tombstones
+        // are saved on the local disk. The digest allows peers to discard their copies. If it were
+        // published earlier and this node crashed, no copy of the tombstones would remain, and the
+        // deleted rows would reappear from this node's disk.
         let batch = self.batch + u64::from(!self.unsaved.is_empty());
         let safe = self.closing.take().filter(|(batch, _)| *batch <= self.durable).map(|(_, days)| days);
         let closed: Vec<(u32, rows::Sum)> =

@@ -112,10 +112,11 @@ impl Circuits {
     /// All such relays are closed after being unneeded for [`KEPT`]. If they are needed but no peer
     /// connects through them, one is closed so that another can be tried.
     pub(crate) fn need(&mut self, unreached: bool, now: Instant) -> Vec<ListenerId> {
-        // Relays are needed if some member is unreachable. Once in use, they also stay needed while
-        // a peer is connected through one, or until some peer has dialled this node directly. Only
-        // such a dial proves that this node is reachable: in a large mesh few members ever dial it,
-        // so a lack of failures proves nothing.
+        // Start using relays when some member is unreachable. Keep using them while a peer is
+        // connected through a relay (`led`), or while no peer has dialled this node directly
+        // (`callers`). Only an incoming direct connection proves that this node is reachable
+        // without a relay. The absence of failed connections does not, because in a large mesh few
+        // members ever try to dial this node.
         if unreached || (self.needed.is_some() && (!self.led.is_empty() || self.callers.is_empty())) {
             self.needed = Some(now);
         }

@@ -480,9 +480,9 @@ async fn task(
     let clock = Clock::new();
     let facts = Facts {
         name: config.name,
-        // Mark the node's name as newly chosen on every start. When two nodes have the same name,
-        // the one with this mark renames itself. A node that took the name while this one was down
-        // can therefore keep it.
+        // Mark this node's name as newly chosen on every start. If two nodes have the same name,
+        // the marked node renames itself. So if another node took the name while this node was
+        // down, the other node keeps it.
         name_is_new: true,
         site,
         key: hex::encode(public),
@@ -515,9 +515,9 @@ async fn task(
         limiters.push(lanes::listen(&mut control, lane, admitted.clone(), told, &mut acceptors).map_err(wrong)?);
     }
     admit::listen(&mut control, events.clone(), rand::random, &mut acceptors).map_err(wrong)?;
-    // Peers that connected before this point have not exchanged the `Hello` handshake with this
-    // node. Their connections are closed further down, once the task is built, so that they
-    // reconnect and do the handshake.
+    // Build the mesh task. Peers that connected before the task existed, for example while this
+    // node was joining, never received our `Hello` handshake. The end of this function disconnects
+    // them, so that they reconnect and do the handshake.
     let mut task = Task {
         control,
         node,

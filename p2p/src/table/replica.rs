@@ -285,8 +285,8 @@ impl Replica {
         // by publishing a signed revocation.
         let beyond =
             self.readers.contains(&writer) && !head.table.is_signed() && !(owned && head.table.is_of_readers());
-        // Reject a row whose owner has been evicted. Audit log rows are exempt, because operators
-        // may still need them. So are shared rows, which have no owner: they stay valid even if an
+        // Reject a row that is owned by an evicted node. Keep that node's audit log rows, because
+        // operators may still need them. Shared rows have no owner, so they stay valid even if an
         // evicted node wrote them.
         if (owned && head.table != Table::AUDIT && self.evicted.contains(&writer)) || beyond {
             return Err(Refusal::Writer { key: key(), writer });
@@ -437,9 +437,9 @@ impl Replica {
 fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -> Version {
     match held {
         Some(Version::Shared { generation, time_ms, id: parent, ancestors, .. }) => Version::Shared {
-            // Cap the write counter at the largest value that the decoder accepts. A later write
-            // with the same capped counter still replaces this one, because it lists this write in
-            // its `ancestors`.
+            // Increment the row's write counter, but not beyond the largest value that the decoder
+            // accepts. The row stays writable at that limit, because a new write also wins by
+            // listing the write that it replaces in `ancestors`.
             generation: generation.saturating_add(1).min(codec::COUNT_MAX),
             // Use the later of the current time and the replaced row's timestamp, so that
             // timestamps do not go backwards. Ignore the old timestamp if it is more than a day

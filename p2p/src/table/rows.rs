@@ -234,9 +234,10 @@ impl Rows {
                 (true, true) => loser = Some(entry.packed.clone()),
             }
         }
-        // If the row is a tombstone (deletion marker), track it for garbage collection, but only if
-        // it is replicated to every node. Tombstones are collected once all nodes have the same
-        // set, which never happens for site-local or memory-only rows.
+        // If the row is a tombstone (deletion marker) that is replicated to every node, register it
+        // for garbage collection. Do not register tombstones of site-local or memory-only rows.
+        // Collection waits until all nodes hold the same set of registered tombstones, and some
+        // nodes never have those rows.
         let everywhere = incoming.site.is_none() && !incoming.table.is_hot();
         self.insert(at, packed, (incoming.deleted && everywhere).then(|| tombstone::day_of(incoming.body)));
         (at, loser.map_or(Merged::Replaced, Merged::Won))

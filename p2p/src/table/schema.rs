@@ -96,7 +96,8 @@ tables! {
     CLAIM = 24 "claim" Anyone false;
     /// Availability and labels of nodes, set by operators.
     NODE_POLICY = 25 "node-policy" Anyone false;
-    /// Each node's digests of past days' tombstones, used for garbage collection.
+    /// Checksums of deletion markers (tombstones), one per node and past day. A day's tombstones
+    /// are garbage-collected once all nodes have published the same checksum for that day.
     TOMBSTONES = 26 "tombstones" Owner false;
     /// The health status of service instances. It is separate from the `instance` table because it
     /// changes more often.
