@@ -180,8 +180,9 @@ impl Host {
                 return self.killed();
             }
         }
-        // Count the stop request as confirmed only now that all actions are done, because the real
-        // monitor sends its replies to clients last.
+        // If the monitor answered a stop request above, record the container as stopped only now.
+        // The real monitor sends its replies after all other actions, so a client gets no reply if
+        // the monitor is killed inside the loop.
         self.is_stopped |= std::mem::take(&mut self.is_answered);
         let due = self.core.poll_timeout();
         if is_tick {

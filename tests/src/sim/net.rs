@@ -102,9 +102,9 @@ impl Net {
             self.stuck_until.insert(pair, now + rng.below(now - since + 1));
         }
         self.healed.extend(halves.into_iter().map(|halves| (halves, now)));
-        // Forget all but the most recent partitions. They are kept to simulate TCP connections that
-        // are still stalled, and a connection that has been unused since an older partition is
-        // assumed to be closed.
+        // `healed` lists past partitions, so that TCP connections that crossed one can stay stalled
+        // for a while after it ends. Keep only the latest `HEALED_MAX` entries. Assume that any
+        // connection stalled by an older partition has been closed by now.
         let old = self.healed.len().saturating_sub(HEALED_MAX);
         self.healed.drain(..old);
     }

@@ -152,8 +152,8 @@ fn act(world: &mut World, rng: &mut Rng, keys: &[Key], seed: u64, step: u64) {
         21 => world.fault(&Fault::Skew(at, i64::try_from(rng.below(600_000)).unwrap_or(0) - 300_000)),
         22 => world.fault(&Fault::Loss(rng.below(500))),
         _ => {
-            // Start a machine that is off. In a large cluster, a randomly chosen machine is almost
-            // always running already, so search for one that is off.
+            // Start a machine. In a large cluster, the randomly chosen machine `at` is almost
+            // always running already, so start the next one that is off instead.
             let off = (0..count).map(|step| (at + step) % count).find(|at| !world.runs(*at));
             world.fault(&Fault::Start(off.filter(|_| count >= LARGE).unwrap_or(at)));
         }

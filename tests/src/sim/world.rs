@@ -326,9 +326,10 @@ impl World {
     fn facts(number: usize, site: &str, start: u64) -> Facts {
         Facts {
             name: format!("n{number}"),
-            // A real node marks its name as newly chosen on every start, and later publishes an
-            // update to remove the mark. Skip the mark on the first start, so that the simulation
-            // begins like a cluster that has been running for a long time.
+            // A real node sets `name_is_new` on every start and later broadcasts an update that
+            // clears it. Leave the flag unset on a machine's first start, so that the simulation
+            // begins without those broadcasts, like a cluster that has been running for a long
+            // time.
             name_is_new: start > 1,
             site: site.to_owned(),
             key: String::new(),
