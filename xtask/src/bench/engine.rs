@@ -520,9 +520,9 @@ impl Bench {
         // Each container keeps running after its read. This keeps the image layer mounted, so its
         // cached pages remain available to the next container.
         let read = || data::cache_of_reader(&self.ours);
-        // Discard the first container's measurement and assume that it cached one full copy of the
-        // file. The file may already be in the page cache from the image import, and the
-        // container's cgroup would then show no usage.
+        // The first container should load one full copy of the file into the page cache. Its cgroup
+        // may show less, because importing the image may already have cached the file. So discard
+        // this measurement and count the file's size instead.
         let _ = read()?;
         let mut others = 0.0;
         for _ in 1..READERS / self.part {

@@ -265,9 +265,9 @@ fn settle(rig: &Rig) {
 fn rest(rig: &Rig, figures: &mut Figures) {
     let count = rig.nodes.len();
     settle(rig);
-    // Measure up to `RESTS_MAX` times and keep the attempt with the least replication traffic. The
-    // mesh may not stay idle: all nodes share this machine's CPUs, so unrelated activity makes each
-    // of them publish its changed CPU load.
+    // Measure up to `RESTS_MAX` times and keep the attempt with the least replication traffic. A
+    // single attempt may not catch the mesh idle. All nodes run on this machine, so any unrelated
+    // CPU activity makes every node broadcast its new CPU load.
     let mut watched: Option<(u64, Vec<rig::Cost>, Vec<rig::Cost>, f64)> = None;
     for _ in 0..RESTS_MAX {
         let told = sends(rig);

@@ -103,9 +103,9 @@ pub(crate) fn in_own_mounts(words: &[&str]) -> Result<bool> {
     }
     let me = std::env::current_exe().map_err(|error| format!("find xtask itself: {error}"))?;
     let mut command = std::process::Command::new("unshare");
-    // Create a mount namespace that does not propagate to the host, then mark its mounts as shared
-    // again. If the runtime fails to keep a container's mount private, that mount then appears in
-    // this namespace and is counted as a leak.
+    // Create a private mount namespace, so that no mount reaches the host. Inside it, make all
+    // mounts shared, as they are on a typical host. A container mount that the runtime fails to
+    // keep private then propagates into this namespace and is counted as a leak.
     command.args(["--mount", "--propagation", "private", "--"]);
     command.args(["sh", "-c", "mount --make-rshared / && exec \"$@\"", "sh"]);
     command.arg(me).args(words).env(MARK, "1").env("SHOAL_BIN_DIR", shell::bin_dir());

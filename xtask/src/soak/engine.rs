@@ -50,9 +50,9 @@ const OPERATIONS: &[(&[&str], &str)] = &[
     (&["run -d --name box IMAGE sleep 1000"], "pause box"),
     (&["run -d --name box IMAGE sleep 1000"], "rename box crate"),
     (&["run -d --name box --health-cmd true --health-interval 50ms IMAGE sleep 1000"], "healthcheck run box"),
-    // The next three scenarios also run a second container (`OTHER`). Its `shoal-monitor` process
-    // can detect that the monitor of the container under test was killed, so that code is tested
-    // too.
+    // The next three scenarios also run a second container (`OTHER`). Each container has a
+    // `shoal-monitor` process, and the monitors watch each other. The second container is there to
+    // exercise the code that reacts when another container's monitor is killed.
     (&[OTHER, "run -d --name box --restart always -p 8080:80 IMAGE sleep 1000"], "ps -a"),
     (&[OTHER, "run -d --name box --restart always --stop-signal KILL IMAGE sleep 1000"], "exec box sleep 0.5"),
     (&[OTHER], "run --rm --stop-signal KILL IMAGE sleep 0.3"),

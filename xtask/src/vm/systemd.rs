@@ -137,8 +137,8 @@ impl Kernel {
     /// Finds the kernel that an earlier run unpacked, or fetches its package.
     fn find() -> Result<Self> {
         let folder = shell::target().join("vm/kernel");
-        // Do not reword this error. The VM test suite searches for this text, so that it does not
-        // fail when the kernel package cannot be downloaded.
+        // Do not reword this error. The VM test suite searches for this text to detect that the
+        // kernel package cannot be downloaded, and then skips the test instead of failing.
         let fetch = || Self::fetch(&folder).map_err(|error| format!("no kernel for the machine: {error}"));
         Self::in_folder(&folder).map_or_else(fetch, Ok)
     }
