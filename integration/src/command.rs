@@ -232,9 +232,10 @@ fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
                     Ok(0) | Err(_) => return bytes,
                     Ok(count) => {
                         bytes.extend_from_slice(&buffer[..count]);
-                        // After the command has exited, read at most as many more bytes as a pipe
-                        // can hold; `left` counts them down. Any further output must come from a
-                        // background process that inherited the pipe and might write forever.
+                        // Once the command has exited, stop after reading one pipe buffer's worth
+                        // of bytes; `left` is the remaining allowance. The command cannot have left
+                        // more than that in the pipe. Any further output comes from a background
+                        // process that inherited the pipe and might write forever.
                         left -= count.min(left) * usize::from(seen.is_some());
                         if left == 0 {
                             return bytes;

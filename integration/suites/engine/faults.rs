@@ -296,8 +296,9 @@ fn container_is_manageable_if_the_client_dies_after_spawning_the_monitor() {
             .all(|pid| !fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default().contains("monitor"))
             .then_some(())
     });
-    // Interrupt the `shoal` command during a start once more, but this time leave the container in
-    // place. The container must still start, and must then stop normally.
+    // Again let `shoal run` die right after it spawns the container's monitor process, but this
+    // time do not remove the container. The container must still start, and must then stop
+    // normally.
     launch();
     place.await_state("box", "Status", "running");
     let _ = place.ok("stop -t 0 box");

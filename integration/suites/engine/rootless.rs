@@ -214,8 +214,8 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
             (!place.host.cmd("sh").args(["-c", ask]).run().stdout.is_empty()).then_some(())
         });
         // `sleep 2` keeps the stdin of `nc` open, so that the server closes the connection before
-        // the client does. This works around a bug in the 2023 versions of the rootless network
-        // helper pasta: if the client closes first, they duplicate data and never deliver EOF.
+        // the client does. This avoids a bug in the 2023 releases of pasta, the rootless network
+        // helper. If the client closes first, pasta duplicates data and never delivers EOF.
         let hear = format!("sleep 2 | nc {other} 7000");
         assert_eq!(place.ok(&["exec", "web", "sh", "-c", &hear]), "hello");
         assert_eq!(place.ok(&["port", "web", "81"]).lines().next(), Some("0.0.0.0:18091"));
@@ -225,8 +225,8 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
         let _ = answers(&place.host, "http://127.0.0.1:18080/");
         let _ = place.ok(&["rm", "-f", "web"]);
         assert_eq!(get(&place.host, "http://127.0.0.1:18080/"), None);
-        // Add a default route to the test host. The next loop iteration tests the slirp4netns
-        // backend, and should do so on a host that has a default route.
+        // The first iteration (pasta) ran on a host without a default route. Add one now, so that
+        // the second iteration (slirp4netns) covers a host that has a default route.
         let _ = place.host.cmd("ip").args(["route", "replace", "default", "via", &other]).ok();
     }
 }

@@ -64,9 +64,9 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     let _ = second.host.cmd("nft").args(["flush", "ruleset"]).ok();
     eventually("the published port answers again", PATIENCE, || mesh.ask(second, 8087));
 
-    // Wait until shoal's nftables maps contain the host's address. This prepares a later check: a
-    // container's outgoing connections must survive a brief loss of the host's network link, even
-    // if the remote end is the first to send afterwards.
+    // After the flush, wait until shoal has put the host's address back into its nftables maps. A
+    // check further down depends on these maps: it briefly takes the host's network link down and
+    // expects the containers' outgoing connections to survive.
     for table in ["shoal", "shoal-mesh"] {
         eventually(&format!("table {table} has the host's address"), PATIENCE, || {
             let known = second.host.cmd("nft").args(["list", "map", "inet", table, "sources4"]).run().stdout;

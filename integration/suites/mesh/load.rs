@@ -283,8 +283,8 @@ fn updates_drains_and_restarts_lose_no_request() {
         });
         mesh.lan.cable(nodes[2].plug, true);
         let _ = mesh.answers(nodes[2], PORT);
-        // Before starting the load, wait until the hosts can reach each other again. They must
-        // first redo ARP resolution after the network partition.
+        // Before sending requests, wait until the hosts can reach each other again. After the
+        // network partition, they first have to rediscover each other's MAC addresses with ARP.
         for (node, other) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
             let (from, to) = (nodes[node].host.netns_path(), nodes[other].address);
             eventually("the machines reach each other", PATIENCE, || crate::rig::ask(&from, to, PORT));

@@ -134,8 +134,8 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
     // Kill the node that is mirroring the image in the middle of the transfer. Another node must
     // finish the copy, and must write the tag only after all blobs.
     let limit = ["qdisc", "add", "dev", "eth0", "root", "tbf", "rate", "6mbit", "burst", "64kb", "latency", "100ms"];
-    // Removes the `tc` bandwidth limit. The test sets that limit so that a transfer lasts long
-    // enough to be interrupted.
+    // This closure removes the `tc` bandwidth limit again. The limit makes an image transfer last
+    // long enough for the test to interrupt it.
     let full_speed = || {
         let _ = near.host.cmd("tc").args(["qdisc", "del", "dev", "eth0", "root"]).ok();
     };

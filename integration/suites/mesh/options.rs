@@ -59,7 +59,9 @@ fn a_port_with_an_address_is_open_only_there() {
         }
     }
 
-    // A neighbour sends a datagram for 127.0.0.1 to the node. It must not even reach the service.
+    // Make another machine on the LAN route 127.0.0.1 through the node, and send a UDP datagram to
+    // that address. The service is published only on the node's loopback address, so it must
+    // neither answer nor receive the datagram.
     let route =
         "ip address flush dev lo; echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet; ip route add 127.0.0.1 via";
     let _ = mesh.client.cmd("sh").args(["-ec", &format!("{route} {}", first.address)]).ok();
@@ -130,12 +132,14 @@ fn containers_get_the_options_of_their_service() {
 fn replicas_go_where_their_storage_is() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-    // The test's nodes share a file system, so the node's name makes the path differ.
+    // Simulate a bind mount source that exists only on node n2. All test nodes share one file
+    // system, so put the node's name into the source path and create only n2's directory.
     let shared = Scratch::new("sources");
     std::fs::create_dir(shared.join("n2")).expect("the scratch folder is writable");
     let bind = |name: &str| format!("--mount type=bind,src={}/{name},dst=/data", shared.path().display());
     let _ = create(first, "found", &format!("-d --replicas 2 {}", bind("{{.Node.Hostname}}"))).ok();
-    // Like NFS, a tmpfs volume keeps no data on the node's disk.
+    // Use a tmpfs volume as a stand-in for NFS. Neither stores data on the node's disk, so such a
+    // volume must not tie the service to one node.
     let volume = "--mount src=cache,dst=/cache,volume-opt=type=tmpfs,volume-opt=device=tmpfs";
     let _ = create(first, "free", &format!("-d --constraint node.name==n1 {volume}")).ok();
 

@@ -64,7 +64,8 @@ fn secrets_reach_containers_in_memory_and_follow_updates_and_rollbacks() {
     assert_eq!(seen, format!("5 6 440\ntmpfs\nconfigured\n{FIRST}"));
     assert!(refusal(shoal(first, "secret rm app_db.pw")).contains("in use by these services: web"));
 
-    // The files outlive the node process, and a restart of the container while that is stopped.
+    // Stop the shoal node process, then restart the container. The container must still be able to
+    // read its secret file.
     let _ = shoal(second, "mesh down").ok();
     let _ = second.shoal(["restart", "-t", "0", &container(second)]).ok();
     assert_eq!(inside(second, "cat /run/secrets/pw"), FIRST);
@@ -85,7 +86,8 @@ fn secrets_reach_containers_in_memory_and_follow_updates_and_rollbacks() {
     let inspect = format!("inspect {}", container(second));
     for line in ["secret inspect app_db.pw", "secret inspect -o json app_db.pw", "mesh audit", &inspect] {
         let shown = shoal(second, line).ok();
-        // The last text is the start of the first password in base64.
+        // The output must contain neither password. `Zmlyc3QtcGFz` is the start of `FIRST` in
+        // base64, which catches a leak in encoded form.
         assert!([FIRST, SECOND, "Zmlyc3QtcGFz"].iter().all(|value| !shown.contains(value)), "{shown}");
     }
     mesh.nodes.iter().for_each(assert_not_on_disk);

@@ -206,9 +206,13 @@ struct Worker<'a> {
     rig: &'a Rig,
     repository: String,
     random: Random,
-    /// Possible digests of each tag on the server.
+    /// The state that the test expects on the registry server: for each tag, the set of digests
+    /// that it may point to. A set can have several entries after a push or delete was killed,
+    /// because that operation may or may not have taken effect. `None` means that the tag is
+    /// absent.
     there: BTreeMap<String, Maybe>,
-    /// Possible digests of each tag in the client's store.
+    /// The state that the test expects in the client's local image store: for each tag, the set of
+    /// digests that it may point to. `None` means that the tag is absent.
     here: BTreeMap<String, Maybe>,
 }
 

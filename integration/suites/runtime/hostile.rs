@@ -181,9 +181,9 @@ fn a_program_is_never_found_through_a_descriptor_of_the_host(subject: &Subject) 
         assert!(!outcome.status.success() && !outcome.stdout.contains("cwd"), "{}", outcome.stdout);
     };
     for number in 3..14 {
-        // Try to execute a host binary through a leaked descriptor. The empty suffix works if the
-        // descriptor refers to the host's `/`, and `/1/root` works if it refers to the host's
-        // `/proc`.
+        // Try to execute a host binary through `/proc/self/fd/N`, in case the runtime leaked
+        // descriptor N. If N is the host's `/`, the binary's path can be appended directly. If N is
+        // the host's `/proc`, the host's root is reached through `/1/root`.
         for way in ["", "/1/root"] {
             attempt(&|process| process["args"][0] = format!("/proc/self/fd/{number}{way}{probe}").into());
         }
@@ -239,9 +239,9 @@ fn a_created_container_holds_no_descriptor_of_the_host(subject: &Subject) {
 fn init_of_a_created_container_cannot_be_inspected(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "true"]);
     let container = subject.create(&bundle);
-    // Until `start`, the container's PID 1 is still a runtime process, and it must be marked
-    // non-dumpable. The command below has the same user and capabilities as PID 1, so only that
-    // mark keeps it from reading the links in `/proc/1`.
+    // Until `start`, the container's PID 1 is still a runtime process, which must be non-dumpable.
+    // The command below has the same user and capabilities as PID 1, so it could read the links in
+    // `/proc/1` if PID 1 were dumpable.
     let outcome = container.exec(&["sh", "-c", "readlink /proc/1/exe || readlink /proc/1/fd/0 || echo hidden"]);
     assert_eq!(outcome.expect_success().stdout, "hidden\n");
 }
@@ -273,9 +273,9 @@ impl Drop for Shared {
 }
 
 fn a_mount_inside_a_bind_stays_in_the_container(subject: &Subject) {
-    // Run the container in a user namespace, because the runtime then sets up bind mounts
-    // differently. It opens the mount's source outside the container, since the container's user
-    // may not be allowed to open it.
+    // Use a user namespace, to test the runtime's separate code path for bind mounts in that case.
+    // On that path, the runtime opens the mount's source outside the container, because the
+    // container's user may lack permission to open it.
     let shared = Shared::new();
     let mut bundle = Bundle::new(&["mount", "-t", "tmpfs", "inner", "/shared/below"]);
     own_users(&mut bundle);

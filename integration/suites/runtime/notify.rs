@@ -163,8 +163,9 @@ fn the_socket_of_the_host_is_not_in_the_container(subject: &Subject) {
     let said = run.env("NOTIFY_SOCKET", &manager.path).run().stdout;
     let lines: Vec<&str> = said.lines().collect();
     assert!(lines.first().is_some_and(|line| line.starts_with("/run/notify/")), "{said}");
-    // Check in the container's output that it could neither remove the notification socket nor
-    // create files in the socket's directory.
+    // The container tried to delete its notification socket and to create a file next to it. Both
+    // must have failed, so its `ls /run/notify` must print exactly one name. The `ls` lines are the
+    // only output lines without a slash.
     assert_eq!(lines.iter().filter(|line| !line.contains('/')).count(), 1, "{said}");
     assert!(!said.contains(&manager.path.display().to_string()), "{said}");
     manager.hears("READY=1");
