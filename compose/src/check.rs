@@ -54,7 +54,7 @@ impl Check<'_> {
     }
 
     fn fail_at(&mut self, place: &Place, key: &str, reason: &str) {
-        if !self.report.has_error_at(place) {
+        if !self.report.is_settled(place) {
             let dot = if key.is_empty() { "" } else { "." };
             self.report.error(place, format!("{}{dot}{key}: {reason}", self.section));
         }
@@ -138,6 +138,7 @@ impl Check<'_> {
         }
         for (name, dependency) in service.depends_on.iter().filter(|(name, _)| !project.services.contains_key(*name)) {
             let reason = match project.disabled.get(name) {
+                _ if self.report.is_settled(&dependency.origin.place) => continue,
                 Some(_) if !dependency.is_required() => continue,
                 Some(other) => {
                     format!("service {name} is disabled; enable the profile {}", other.profiles.join(" or "))
@@ -152,7 +153,7 @@ impl Check<'_> {
 
     /// Reports `name` unless the top-level key `kind` declares it.
     fn declared<T>(&mut self, place: &Place, kind: &str, name: &str, declared: &BTreeMap<String, T>) {
-        if !declared.contains_key(name) && !self.report.has_error_at(place) {
+        if !declared.contains_key(name) && !self.report.is_settled(place) {
             let hint = suggestion(name, declared.keys().map(String::as_str));
             self.fail_at(place, kind, &format!("{name} is not declared in the top-level {kind}{hint}"));
         }
@@ -175,23 +176,24 @@ fn is_name(name: &str) -> bool {
 fn cycles(project: &Project, report: &mut Report) {
     let dependencies =
         |name: &str| project.services.get(name).into_iter().flat_map(|service| service.depends_on.keys());
-    // Repeatedly drop the services that wait for no remaining service. Every service that is left
-    // waits for another one that is left, so following those dependencies must end in a cycle.
-    let mut left: BTreeSet<&str> = project.services.keys().map(String::as_str).collect();
-    let waits_for = |left: &BTreeSet<&str>, name: &str| dependencies(name).find(|other| left.contains(other.as_str()));
-    loop {
-        let waiting: BTreeSet<&str> = left.iter().copied().filter(|name| waits_for(&left, name).is_some()).collect();
-        if waiting.len() == std::mem::replace(&mut left, waiting.clone()).len() {
-            break;
+    // A depth-first search. `is_on_path` has an entry for each visited service, which is true while
+    // the search is still following that service's dependencies.
+    let mut is_on_path: BTreeMap<&str, bool> = BTreeMap::new();
+    for start in project.services.keys() {
+        let mut path = vec![(start.as_str(), dependencies(start))];
+        while let Some((name, remaining)) = path.last_mut() {
+            let next = remaining.next();
+            is_on_path.insert(name, next.is_some());
+            match next.map(|next| (next, is_on_path.get(next.as_str()))) {
+                None => drop(path.pop()),
+                Some((next, None)) => path.push((next, dependencies(next))),
+                Some((_, Some(false))) => {}
+                Some((next, Some(true))) => {
+                    let cycle: Vec<&str> = path.iter().map(|(name, _)| *name).skip_while(|name| name != next).collect();
+                    let place = project.services[next].origin.of("depends_on");
+                    return report.error(place, format!("dependency cycle detected: {} -> {next}", cycle.join(" -> ")));
+                }
+            }
         }
-    }
-    let mut path: Vec<&str> = left.first().copied().into_iter().collect();
-    while let Some(next) = path.last().and_then(|name| waits_for(&left, name)) {
-        if let Some(start) = path.iter().position(|name| name == next) {
-            let cycle = path[start..].join(" -> ");
-            let place = project.services[next].origin.of("depends_on");
-            return report.error(place, format!("dependency cycle detected: {cycle} -> {next}"));
-        }
-        path.push(next);
     }
 }

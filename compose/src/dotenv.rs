@@ -25,7 +25,8 @@ pub(crate) fn parse(file: &str, text: &str, lookup: Lookup<'_>, variables: &mut 
         rest = match statement(rest) {
             Ok((Statement::Comment, rest)) => rest,
             Ok((Statement::Inherit(name), rest)) => {
-                variables.extend(lookup(name).map(|value| (name.to_owned(), value)));
+                let value = lookup(name).filter(|value| report.allow_copy(&place, value.len()));
+                variables.extend(value.map(|value| (name.to_owned(), value)));
                 rest
             }
             Ok((Statement::Set(name, template), rest)) => {
@@ -89,6 +90,9 @@ fn statement(text: &str) -> Result<(Statement<'_>, &str), String> {
             (line.split(" #").next().unwrap_or_default().trim_end().to_owned(), rest)
         }
     };
+    if value.contains(char::REPLACEMENT_CHARACTER) {
+        return Err(format!("the value of {name} is not UTF-8"));
+    }
     Ok((Statement::Set(name, value), rest))
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use yaml::{Node, Place, Value};
 
-/// Maximum number of files that are parsed for one project. Files that each include the next one
+/// Maximum number of YAML documents that are parsed for one project. Files that each include the next one
 /// twice would otherwise double the work with every file.
 const FILES_MAX: usize = 1_000;
 /// Maximum length of a chain of `include` or `extends`.
@@ -29,9 +29,13 @@ pub fn load(options: &Options, read: ReadFile<'_>, report: &mut Report) -> Optio
     let Sources { files: paths, folder, env_files, mut environment } = options.sources(files, report)?;
     let mut loader = Loader { files, report, parsed: 0, including: Vec::new(), bases: BTreeMap::new() };
     let documents = loader.parse_all(&paths, &Place::default())?;
+    if documents.iter().all(Document::is_empty) {
+        report.error(&Place { file: files.name(paths.first()?).into(), line: 1, column: 1 }, "empty compose file");
+        return None;
+    }
     let name = project_name(options, &documents, &folder, &environment, loader.report);
     environment.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
-    let mut project = loader.merge(documents, &folder, &environment);
+    let mut project = loader.merge(Project::default(), documents, &folder, &environment);
     (project.name, project.folder, project.files) = (name, folder, paths);
     (project.env_files, project.environment) = (env_files, environment);
 
@@ -63,7 +67,8 @@ fn project_name(
     environment: &Environment,
     report: &mut Report,
 ) -> String {
-    let in_file = documents.iter().rev().find_map(|document| document.root.get("name")?.text());
+    let in_file =
+        documents.iter().rev().find_map(|document| document.root.get("name")?.text().filter(|name| !name.is_empty()));
     // Problems with variables in `name` are reported later, when the whole file is expanded.
     let lookup = |name: &str| environment.get(name).cloned();
     let in_file = in_file.map(|name| variable::expand(name, &Place::default(), &lookup, &mut Report::default()));
@@ -120,6 +125,13 @@ struct Document {
     root: Node,
 }
 
+impl Document {
+    /// Returns true if the document has no key other than `version`.
+    fn is_empty(&self) -> bool {
+        matches!(&self.root.value, Value::Map(entries) if entries.iter().all(|(key, _)| key.text() == Some("version")))
+    }
+}
+
 /// The folder and the variables with which a group of files is read.
 #[derive(Clone, Copy)]
 struct Scope<'a> {
@@ -130,7 +142,7 @@ struct Scope<'a> {
 struct Loader<'a> {
     files: Files<'a>,
     report: &'a mut Report,
-    /// The number of files parsed so far.
+    /// The number of YAML documents parsed so far. An empty file counts as one.
     parsed: usize,
     /// The files whose `include` is being followed, outermost first.
     including: Vec<PathBuf>,
@@ -154,12 +166,16 @@ impl Loader<'_> {
         }
         let name = self.files.name(file);
         let text = self.files.required(file, place, self.report)?;
+        if let Some(line) = text.lines().position(|line| line.contains(char::REPLACEMENT_CHARACTER)) {
+            self.report.error(&Place { file: name.into(), line: line + 1, column: 1 }, "the line is not UTF-8");
+            return None;
+        }
         let mut roots =
             yaml::parse(&name, &text).map_err(|error| self.report.error(&error.place, error.reason)).ok()?;
         roots.retain(|root| root.value != Value::Null);
-        let has_content = |root: &Node| !matches!(&root.value, Value::Map(keys) if keys.len() == usize::from(root.get("version").is_some()));
-        if self.parsed == 1 && !roots.iter().any(has_content) {
-            self.report.error(&Place { file: name.into(), line: 1, column: 1 }, "empty compose file");
+        self.parsed += roots.len().saturating_sub(1);
+        if self.parsed > FILES_MAX || !self.report.allow_copy(place, roots.iter().map(Node::bytes).sum()) {
+            self.report.error(place, format!("failed to read {name}: the project has too many documents"));
             return None;
         }
         Some(roots.into_iter().map(|root| Document { file: file.to_owned(), root }).collect())
@@ -180,24 +196,30 @@ impl Loader<'_> {
         }
     }
 
-    /// Lays `documents` over each other.
-    fn merge(&mut self, documents: Vec<Document>, folder: &Path, environment: &Environment) -> Project {
+    /// Lays `documents` over `project`, one after the other.
+    fn merge(
+        &mut self,
+        mut project: Project,
+        documents: Vec<Document>,
+        folder: &Path,
+        environment: &Environment,
+    ) -> Project {
         let scope = Scope { folder, environment };
-        let mut project = Project::default();
         for (index, mut document) in documents.into_iter().enumerate() {
             self.expand(&mut document, environment);
             let document = Rc::new(document);
-            let earlier = project.clone();
+            let includes = document.root.get("include").filter(|node| node.value != Value::Null);
+            let includes = includes.map(|node| (node, project.clone()));
             for entry in self.reader(scope, false, &[]).entries(&document.root) {
                 match entry.key {
                     "services" => self.services(&mut project.services, entry.node, &document, scope, index > 0),
                     _ => top_level_key(&mut project, &entry, &mut self.reader(scope, index > 0, &[])),
                 }
             }
-            if let Some(node) = document.root.get("include") {
+            if let Some((node, earlier)) = includes {
                 self.including.push(document.file.clone());
                 for node in self.reader(scope, false, &["include"]).list(node) {
-                    if let Some(included) = self.include(node, scope) {
+                    if let Some(included) = self.include(node, &earlier, scope) {
                         import(&mut project, &earlier, included, &node.place, self.report);
                     }
                 }
@@ -232,8 +254,11 @@ impl Loader<'_> {
             let service = services.entry(key.to_owned()).or_default();
             for (document, name, folder) in self.chain(document, key, scope).iter().rev() {
                 let node = document.root.get("services").and_then(|services| services.get(name)).unwrap_or(node);
-                service.merge(node, &mut self.reader(Scope { folder, ..scope }, is_override, &["services", name]));
-                is_override = true;
+                let is_empty_base = node.value == Value::Null && name != key;
+                if !is_empty_base && self.report.allow_copy(place, node.bytes() + size_of::<Service>()) {
+                    service.merge(node, &mut self.reader(Scope { folder, ..scope }, is_override, &["services", name]));
+                    is_override = true;
+                }
             }
             (service.extends, service.origin.place) = (None, place.clone());
             // The default context is the project's folder, even if `build` came from another file.
@@ -288,8 +313,8 @@ impl Loader<'_> {
         self.bases.get(file)?.clone()
     }
 
-    /// Loads one entry of `include` as a project with its own folder and its own `.env`.
-    fn include(&mut self, node: &Node, scope: Scope<'_>) -> Option<Project> {
+    /// Lays one entry of `include`, with its own folder and its own `.env`, over a copy of `earlier`.
+    fn include(&mut self, node: &Node, earlier: &Project, scope: Scope<'_>) -> Option<Project> {
         let mut reader = self.reader(scope, false, &["include"]);
         let Include { path, env_file, project_directory, .. } = match node.text() {
             Some(path) => Include { path: vec![path.to_owned()], ..Include::default() },
@@ -313,7 +338,7 @@ impl Loader<'_> {
         self.files.add_variables(&env_files, &mut environment, &node.place, self.report);
         let documents = self.parse_all(&paths, &node.place)?;
         let outer_bases = std::mem::take(&mut self.bases);
-        let project = self.merge(documents, &folder, &environment);
+        let project = self.merge(earlier.clone(), documents, &folder, &environment);
         self.bases = outer_bases;
         Some(project)
     }
@@ -339,13 +364,14 @@ fn top_level_key(project: &mut Project, &Entry { key, place, node }: &Entry<'_>,
 }
 
 /// Adds the services and resources of `included` to `project`. `earlier` is the project before the
-/// including file was read: its entries may be replaced, but those of the including file may not.
+/// including file was read: its entries may be changed, but those of the including file may not.
 fn import(project: &mut Project, earlier: &Project, included: Project, place: &Place, report: &mut Report) {
     fn add<T: PartialEq>(
         own: &mut BTreeMap<String, T>,
         earlier: &BTreeMap<String, T>,
-        new: BTreeMap<String, T>,
+        mut new: BTreeMap<String, T>,
     ) -> Vec<String> {
+        new.retain(|name, value| earlier.get(name) != Some(value));
         let conflicts =
             |name: &String, value: &T| own.get(name).is_some_and(|own| own != value && Some(own) != earlier.get(name));
         let names = new.iter().filter(|(name, value)| conflicts(name, value)).map(|(name, _)| name.clone()).collect();

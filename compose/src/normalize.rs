@@ -40,9 +40,7 @@ fn service_defaults(service: &mut Service) {
         }
         build.args.retain(|_, value| value.is_some());
     }
-    for secret in service.secrets.iter_mut().filter(|secret| secret.target.is_empty()) {
-        secret.target = format!("/run/secrets/{}", secret.source);
-    }
+    service.dns.retain(|server| !server.is_empty());
     for dependency in service.depends_on.values_mut() {
         dependency.condition.get_or_insert_default();
         dependency.required.get_or_insert(true);
@@ -106,8 +104,14 @@ fn read_all(
             continue;
         }
         let text = files.required(path, &origin.place, report).unwrap_or_default();
+        if !report.allow_copy(&origin.place, text.len()) {
+            break;
+        }
         match format.as_str() {
             "" => dotenv::parse(&files.name(path), &text, lookup, &mut variables, report),
+            "raw" if text.contains(char::REPLACEMENT_CHARACTER) => {
+                report.error(&origin.place, format!("{} is not UTF-8", files.name(path)));
+            }
             "raw" => dotenv::parse_raw(&text, lookup, &mut variables),
             other => report.error(origin.of("format"), format!("unknown format {other:?}; use raw or leave it out")),
         }

@@ -10,7 +10,8 @@ use yaml::Place;
 pub type Environment = BTreeMap<String, String>;
 
 /// A function that returns the content of a file. It receives an absolute path or [`STDIN`], and
-/// may be called more than once for the same file.
+/// may be called more than once for the same file. It replaces bytes that are not UTF-8 with
+/// U+FFFD, which is an error everywhere but in the comments of env files.
 pub type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 /// The file name that stands for standard input.

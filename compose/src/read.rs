@@ -66,7 +66,7 @@ impl Reader<'_> {
     /// Reports an error about the current key. Only the first error at a position is kept, because
     /// later ones follow from it.
     pub(crate) fn fail(&mut self, place: &Place, reason: impl Display) {
-        if !self.report.has_error_at(place) {
+        if !self.report.is_settled(place) {
             self.report.error(place, self.message(reason));
         }
     }
@@ -123,13 +123,13 @@ impl Reader<'_> {
         parse(&text).map_err(|error| self.fail(&node.place, format!("invalid value {text:?}: {error}"))).ok()
     }
 
-    /// Returns the items of a list, or reports that `node` is none.
-    pub(crate) fn list<'n>(&mut self, node: &'n Node) -> &'n [Node] {
+    /// Returns the items of a list without those tagged `!reset`, or reports that `node` is no list.
+    pub(crate) fn list<'n>(&mut self, node: &'n Node) -> Vec<&'n Node> {
         let Value::List(nodes) = &node.value else {
             self.expected(node, "a list");
-            return &[];
+            return Vec::new();
         };
-        nodes
+        nodes.iter().filter(|node| !is_reset(node)).collect()
     }
 
     /// Returns the entries of a mapping, or reports that `node` is none.

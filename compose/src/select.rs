@@ -16,6 +16,11 @@ impl Project {
     /// Disables each service that has profiles, unless one of them is among `profiles` or among the
     /// profiles of the services `named` on the command line.
     pub(crate) fn apply_profiles(&mut self, mut profiles: Vec<String>, named: &[String]) {
+        // Without an active profile, docker compose enables `profiles: [""]`. Files use this to
+        // turn a service off through a variable.
+        if profiles.is_empty() {
+            profiles.push(String::new());
+        }
         let is_enabled = |own: &[String], active: &[String]| {
             own.is_empty() || active.iter().any(|profile| profile == "*" || own.contains(profile))
         };

@@ -102,6 +102,8 @@ fn files_that_multiply_their_content_hit_a_limit() {
 
     let doubling = format!("A=x\n{}", "A=$A$A\n".repeat(25));
     assert!(errors(&[("compose.yaml", "services: {}"), (".env", &doubling)]).contains("larger than 1 MiB"));
+    let copies = format!("A=x\n{}{}", "A=$A$A\n".repeat(19), "B=$A\n".repeat(300));
+    assert!(errors(&[("compose.yaml", "services: {}"), (".env", &copies)]).contains("expands to more than"));
 }
 
 #[test]
@@ -138,6 +140,15 @@ fn naming_a_service_enables_its_profile_and_selects_its_dependencies() {
     assert_eq!(project.select(&["d".to_owned()], true).unwrap_err().to_string(), "no such service: d");
     project.select(&names, true).unwrap();
     assert_eq!(project.services.keys().collect::<Vec<_>>(), ["a", "b"]);
+}
+
+#[test]
+fn a_mount_with_a_relative_target_is_refused() {
+    let project =
+        project(&options("/srv/shop", &[]), &[("compose.yaml", "services: {a: {image: x, volumes: ['/a:ro']}}")]);
+    let mut report = Report::default();
+    assert_eq!(project.container("a", &project.services["a"], 1, &mut report).mounts, []);
+    assert!(lines(&report.errors).contains("the target \"ro\" is not an absolute path"));
 }
 
 #[test]

@@ -153,7 +153,11 @@ impl Expander<'_> {
                 Part::Literal(literal) => out.push_str(literal),
                 Part::Variable { name, operator, argument } if depth < DEPTH_MAX => {
                     let argument = self.expand(argument, depth + 1);
-                    out.push_str(&self.value(name, operator, argument));
+                    let value = self.value(name, operator, argument);
+                    if !self.report.allow_copy(self.place, value.len()) {
+                        return String::new();
+                    }
+                    out.push_str(&value);
                 }
                 Part::Variable { .. } => self.fail(format!("variables are nested deeper than {DEPTH_MAX} levels")),
                 Part::Invalid => self.fail("invalid interpolation format after ${; write $$ for a literal $"),

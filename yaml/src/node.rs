@@ -64,6 +64,18 @@ impl Node {
         entries.iter().find(|(name, _)| name.text() == Some(key)).map(|(_, node)| node)
     }
 
+    /// Returns the approximate memory that the tree takes, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let inner = match &self.value {
+            Value::Text(text) => text.len(),
+            Value::List(nodes) => nodes.iter().map(Self::bytes).sum(),
+            Value::Map(entries) => entries.iter().map(|(key, node)| key.bytes() + node.bytes()).sum(),
+            _ => 0,
+        };
+        size_of::<Self>() + inner
+    }
+
     /// Calls `visit` on every scalar value in the tree. Keys are not visited.
     pub fn visit_scalars(&mut self, visit: &mut impl FnMut(&mut Self)) {
         match &mut self.value {

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 /// Maximum size of a text.
 const BYTES_MAX: usize = 4 << 20;
+/// Maximum length of a key. Messages about a value repeat all keys above it.
+const KEY_BYTES_MAX: usize = 4_096;
 /// Maximum nesting depth, aliases included. It bounds the recursion of code that walks the tree.
 const DEPTH_MAX: usize = 64;
 /// Maximum memory that the values of one text may take. Without a limit, a few lines of aliases can
@@ -137,6 +139,9 @@ impl<'a> Reader<'a> {
             let key = self.node(event, place.clone(), depth)?;
             let name = written.or_else(|| key.text().map(str::to_owned));
             let name = name.ok_or_else(|| invalid(&place, "a key must be a string"))?;
+            if name.len() > KEY_BYTES_MAX {
+                return Err(invalid(&place, format!("the key is longer than {KEY_BYTES_MAX} bytes")));
+            }
             let (event, value_place) = self.next()?.ok_or_else(|| invalid(&place, "the key has no value"))?;
             let node = self.node(event, value_place, depth)?;
             if !seen.insert(name.clone()) {

@@ -30,6 +30,10 @@ fn mount(project: &Project, volume: &ServiceVolume, keys: &mut Keys<'_>) -> Opti
     let kind = keys.report.check(&origin.place, &subject, mount_kind(kind.unwrap_or_default()))?;
     let (bind, volume) = (bind.clone().unwrap_or_default(), volume.clone().unwrap_or_default());
     let tmpfs = tmpfs.clone().unwrap_or_default();
+    if !target.starts_with('/') {
+        keys.report.error(&origin.place, format!("{subject}: the target {target:?} is not an absolute path"));
+        return None;
+    }
     if !volume.labels.is_empty() {
         keys.report.warn(&origin.place, format!("{subject}: labels have no effect here; label a top-level volume"));
     }
@@ -39,8 +43,7 @@ fn mount(project: &Project, volume: &ServiceVolume, keys: &mut Keys<'_>) -> Opti
     Some(Mount {
         kind,
         source: declared.map_or(source, |volume| &volume.name).clone(),
-        // docker treats a relative target as relative to the container's root.
-        target: if target.starts_with('/') { target.clone() } else { format!("/{target}") },
+        target: target.clone(),
         read_only: *read_only,
         tmpfs_bytes: Some(tmpfs.size.or_zero()).filter(|bytes| *bytes > 0),
         options: bind_options(&bind).chain(mode).collect(),

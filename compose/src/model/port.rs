@@ -1,6 +1,6 @@
 //! The `ports` of a service.
 
-use crate::read::{Item, Reader, append, forms, is_reset, sections};
+use crate::read::{Item, Reader, append, forms, sections};
 use std::net::IpAddr;
 use yaml::{Node, Value};
 
@@ -41,7 +41,7 @@ impl Item for Port {
 
 /// Reads a list of ports. An entry with a range of container ports becomes one port for each.
 pub(super) fn ports(ports: &mut Vec<Port>, node: &Node, reader: &mut Reader<'_>) {
-    let nodes = reader.list(node).iter().filter(|node| !is_reset(node));
+    let nodes = reader.list(node).into_iter();
     let new = nodes.flat_map(|node| match node.value {
         Value::Map(_) => vec![long_form(node, reader)],
         _ => short_form(node, reader),
@@ -62,6 +62,9 @@ fn long_form(node: &Node, reader: &mut Reader<'_>) -> Port {
 
 fn short_form(node: &Node, reader: &mut Reader<'_>) -> Vec<Port> {
     let mut mappings = reader.parse(node, container::port::parse).unwrap_or_default();
+    if !reader.report.allow_copy(&node.place, mappings.len() * size_of::<Port>()) {
+        return Vec::new();
+    }
     // docker compose sorts the ports of a range as text, so that 100 comes before 99.
     mappings.sort_by_cached_key(|mapping| format!("{}/", mapping.container_port));
     let any_port = if node.text().is_some_and(|text| text.rsplit(':').nth(1) == Some("0")) { "0" } else { "" };

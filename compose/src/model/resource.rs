@@ -2,7 +2,7 @@
 //!
 //! After loading, each `name` holds the name on the host, which defaults to `PROJECT_KEY`.
 
-use crate::read::{Item, Merge, Reader, Section, forms, merge_keys, sections};
+use crate::read::{Merge, Reader, Section, forms, merge_keys, sections};
 use std::collections::BTreeMap;
 use yaml::{Node, Value};
 
@@ -24,7 +24,7 @@ sections! {
     /// The address management of a network.
     pub struct Ipam {
         driver: String,
-        config: Vec<IpamPool>,
+        config: Vec<IpamPool> = pools,
         options: BTreeMap<String, String>,
     }
 
@@ -69,9 +69,15 @@ sections! {
     }
 }
 
-impl Item for IpamPool {
-    fn identity(&self) -> Option<String> {
-        Some(self.subnet.clone())
+/// Reads the subnets of a network. They replace those of earlier files, but a subnet that is listed
+/// again keeps its earlier settings.
+fn pools(pools: &mut Vec<IpamPool>, node: &Node, reader: &mut Reader<'_>) {
+    let earlier = std::mem::take(pools);
+    for node in reader.list(node) {
+        let subnet = node.get("subnet").and_then(Node::text);
+        let mut pool = earlier.iter().find(|pool| Some(pool.subnet.as_str()) == subnet).cloned().unwrap_or_default();
+        pool.merge(node, reader);
+        pools.push(pool);
     }
 }
 

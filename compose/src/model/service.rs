@@ -28,7 +28,7 @@ sections! {
         cpus: Cpus,
         cpuset: String,
         cpu_shares: i64,
-        /// `None` keeps the image's command. An empty list clears it.
+        /// `None` and an empty list keep the image's command, unless `entrypoint` is set.
         command: Option<Vec<String>> = forms::command,
         configs: Vec<FileReference>,
         container_name: String,
@@ -89,7 +89,7 @@ sections! {
         restart: String,
         runtime: String,
         scale: Option<u32>,
-        secrets: Vec<FileReference>,
+        secrets: Vec<FileReference> = secrets,
         security_opt: Vec<String>,
         shm_size: Bytes,
         stdin_open: bool,
@@ -97,7 +97,7 @@ sections! {
         stop_signal: String,
         storage_opt: BTreeMap<String, String> = forms::options,
         sysctls: BTreeMap<String, String> = forms::labels,
-        tmpfs: Vec<String> = forms::one_or_many,
+        tmpfs: Vec<String> = forms::tmpfs,
         tty: bool,
         ulimits: BTreeMap<String, Ulimit>,
         use_api_socket: bool,
@@ -329,9 +329,19 @@ impl Item for DeviceMapping {
 
 impl Item for FileReference {
     fn identity(&self) -> Option<String> {
-        let target = if self.target.is_empty() { &self.source } else { &self.target };
-        Some(target.trim_start_matches("/run/secrets").trim_start_matches('/').to_owned())
+        Some(if self.target.is_empty() { format!("/{}", self.source) } else { self.target.clone() })
     }
+}
+
+/// Reads the secrets of a service. A secret without a target is mounted in `/run/secrets`.
+fn secrets(secrets: &mut Vec<FileReference>, node: &Node, reader: &mut Reader<'_>) {
+    let with_target = |mut secret: FileReference| {
+        if secret.target.is_empty() {
+            secret.target = secret.path(true);
+        }
+        secret
+    };
+    append(secrets, reader.list(node).into_iter().map(|node| with_target(reader.read(node))));
 }
 
 fn dependencies(map: &mut BTreeMap<String, Dependency>, node: &Node, reader: &mut Reader<'_>) {

@@ -1,6 +1,6 @@
 //! Functions that read keys with several allowed forms, such as a list or a mapping.
 
-use super::{Entry, Item, Merge, Reader, append, merge_entries, words};
+use super::{Entry, Item, Merge, Reader, append, is_reset, merge_entries, words};
 use std::collections::BTreeMap;
 use yaml::{Node, Value};
 
@@ -20,9 +20,23 @@ pub(crate) fn one_or_many<T: Item>(list: &mut Vec<T>, node: &Node, reader: &mut 
     }
 }
 
+/// Reads `tmpfs`. An entry replaces an earlier one for the same path.
+pub(crate) fn tmpfs(list: &mut Vec<String>, node: &Node, reader: &mut Reader<'_>) {
+    let mut new: Vec<String> = Vec::new();
+    one_or_many(&mut new, node, reader);
+    let mut indexes: BTreeMap<String, usize> = BTreeMap::new();
+    for entry in std::mem::take(list).into_iter().chain(new) {
+        let index = *indexes.entry(entry.split(':').next().unwrap_or_default().to_owned()).or_insert(list.len());
+        match list.get_mut(index) {
+            Some(earlier) => *earlier = entry,
+            None => list.push(entry),
+        }
+    }
+}
+
 /// Reads a list of strings or numbers. Numbers become strings.
 pub(crate) fn scalars(list: &mut Vec<String>, node: &Node, reader: &mut Reader<'_>) {
-    append(list, reader.list(node).iter().filter_map(|node| reader.scalar(node)));
+    append(list, reader.list(node).into_iter().filter_map(|node| reader.scalar(node)));
 }
 
 /// Reads a string that may be written as a number or be left empty.
@@ -51,23 +65,23 @@ pub(crate) fn options(map: &mut BTreeMap<String, String>, node: &Node, reader: &
     merge_entries(map, node, reader, scalar);
 }
 
-/// Reads a mapping or a list of `KEY=VALUE`. `convert` receives each key with its value, if any.
+/// Reads a mapping or a list of `KEY=VALUE`. `convert` receives the value of each key, if any.
 fn pairs<T: Default>(
     map: &mut BTreeMap<String, T>,
     node: &Node,
     reader: &mut Reader<'_>,
-    convert: impl Fn(&str, Option<String>) -> T,
+    convert: impl Fn(Option<String>) -> T,
 ) {
     match &node.value {
-        Value::List(nodes) => {
-            for text in nodes.iter().filter_map(|node| reader.text(node)) {
+        Value::List(_) => {
+            for text in reader.list(node).into_iter().filter_map(|node| reader.text(node)) {
                 let (key, value) = text.split_once('=').map_or((text, None), |(key, value)| (key, Some(value)));
-                map.insert(key.to_owned(), convert(key, value.map(str::to_owned)));
+                map.insert(key.to_owned(), convert(value.map(str::to_owned)));
             }
         }
         Value::Map(_) => merge_entries(map, node, reader, |slot, node, reader| {
             let value = if node.value == Value::Null { None } else { reader.scalar(node) };
-            *slot = convert(reader.keys.last().map_or("", String::as_str), value);
+            *slot = convert(value);
         }),
         _ => reader.expected(node, "a mapping or a list"),
     }
@@ -75,18 +89,21 @@ fn pairs<T: Default>(
 
 /// Reads labels. A key without a value gets an empty one.
 pub(crate) fn labels(map: &mut BTreeMap<String, String>, node: &Node, reader: &mut Reader<'_>) {
-    pairs(map, node, reader, |_, value| value.unwrap_or_default());
+    pairs(map, node, reader, Option::unwrap_or_default);
 }
 
 /// Reads variables. A name without a value stays without one.
 pub(crate) fn variables(map: &mut BTreeMap<String, Option<String>>, node: &Node, reader: &mut Reader<'_>) {
-    pairs(map, node, reader, |_, value| value);
+    pairs(map, node, reader, |value| value);
 }
 
 /// Reads variables. A name without a value gets the value that the user's environment has, if any.
 pub(crate) fn environment(map: &mut BTreeMap<String, Option<String>>, node: &Node, reader: &mut Reader<'_>) {
-    let environment = reader.environment;
-    pairs(map, node, reader, |name, value| value.or_else(|| environment.get(name).cloned()));
+    variables(map, node, reader);
+    for (name, value) in map.iter_mut().filter(|(_, value)| value.is_none()) {
+        *value =
+            reader.environment.get(name).filter(|value| reader.report.allow_copy(&node.place, value.len())).cloned();
+    }
 }
 
 /// Reads a list of arguments, or a string that is split into arguments. The result replaces the
@@ -114,7 +131,7 @@ pub(crate) fn test(test: &mut Vec<String>, node: &Node, reader: &mut Reader<'_>)
 }
 
 fn arguments(node: &Node, reader: &mut Reader<'_>) -> Vec<String> {
-    reader.list(node).iter().map(|node| reader.read(node)).collect()
+    reader.list(node).into_iter().map(|node| reader.read(node)).collect()
 }
 
 /// Reads `extra_hosts` into sorted `NAME=ADDRESS` entries. The file has a list of `NAME=ADDRESS` or
@@ -130,7 +147,11 @@ pub(crate) fn hosts(hosts: &mut Vec<String>, node: &Node, reader: &mut Reader<'_
         hosts.extend(nodes.iter().filter_map(|node| reader.parse(node, parse)).flatten());
     } else {
         for Entry { key, place: _, node } in reader.entries(node) {
-            hosts.extend(items(node).iter().filter_map(|node| reader.text(node)).map(|address| entry(key, address)));
+            if node.tag.is_some() {
+                hosts.retain(|earlier| earlier.split('=').next() != Some(key));
+            }
+            let addresses = items(node).iter().filter(|_| !is_reset(node));
+            hosts.extend(addresses.filter_map(|node| reader.text(node)).map(|address| entry(key, address)));
         }
     }
     hosts.sort();
@@ -140,7 +161,7 @@ pub(crate) fn hosts(hosts: &mut Vec<String>, node: &Node, reader: &mut Reader<'_
 /// Reads a mapping from names to optional settings, or a list of names without settings.
 pub(crate) fn names_or_settings<T: Merge>(map: &mut BTreeMap<String, Option<T>>, node: &Node, reader: &mut Reader<'_>) {
     match &node.value {
-        Value::List(nodes) => nodes.iter().filter_map(|node| reader.text(node)).for_each(|name| {
+        Value::List(_) => reader.list(node).into_iter().filter_map(|node| reader.text(node)).for_each(|name| {
             map.entry(name.to_owned()).or_default();
         }),
         _ => merge_entries(map, node, reader, nullable),

@@ -114,7 +114,7 @@ impl Item for String {
 
 impl<T: Item> Merge for Vec<T> {
     fn merge(&mut self, node: &Node, reader: &mut Reader<'_>) {
-        let nodes = reader.list(node).iter().filter(|node| !is_reset(node));
+        let nodes = reader.list(node).into_iter();
         let items: Self = nodes.map(|node| reader.read(node)).collect();
         if !append(self, items) {
             reader.fail(&node.place, "the list is too long");

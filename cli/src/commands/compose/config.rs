@@ -81,7 +81,7 @@ enum Format {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let options = Options {
-        skip_env_files: args.no_env_resolution,
+        skip_env_files: args.no_env_resolution || list(args, &Project::default()).is_some(),
         skip_consistency: args.no_consistency,
         skip_normalization: args.no_normalize,
         ..global.compose.project.options(&args.names)?

@@ -100,5 +100,5 @@ fn read(source: impl Read) -> io::Result<String> {
     if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20)));
     }
-    String::from_utf8(bytes).map_err(|_| io::Error::other("the file is not UTF-8"))
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

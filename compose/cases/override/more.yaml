@@ -1,0 +1,2 @@
+services: {included: {image: new}}
+volumes: {data: }
