@@ -93,6 +93,9 @@ pub(super) fn networks(project: &Project, service: &Service, keys: &mut Keys<'_>
     for (key, own) in service.networks.iter().filter_map(|(key, own)| Some((key, own.as_ref()?))) {
         check_attachment(own, &mut keys.below(&format!("networks.{key}"), &own.origin));
     }
+    if let Some(mode) = outside_mesh(project, service).filter(|_| service.networks.len() > 1) {
+        keys.warn("networks", format!("the networks other than {mode} have no effect"));
+    }
     match service.network_mode.as_str() {
         "" | HOST | NONE => {}
         "bridge" | "default" => keys.warn("network_mode", "has no effect: instances join the mesh's network"),

@@ -25,6 +25,9 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     if let Some(platform) = Some(platform).filter(|text| !text.is_empty())
         && let Some(platform) = keys.check("platform", platform.parse::<oci::Platform>())
     {
+        if platform.variant.is_some() {
+            keys.warn("platform", "the variant has no effect: nodes are only told apart by their architecture");
+        }
         spec.placement.constraints.push(format!("node.platform.os == {}", platform.os));
         spec.placement.constraints.push(format!("node.platform.arch == {}", platform.architecture));
     }
@@ -103,6 +106,7 @@ fn restart(text: &str, keys: &mut Keys<'_>) -> RestartPolicy {
 /// Reports the keys that only have a meaning on one host.
 fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
     let has_image = !service.image.is_empty();
+    let has_policy = service.deploy.as_ref().is_some_and(|deploy| deploy.restart_policy.is_some());
     let pulls = !["never", "build"].contains(&service.pull_policy.as_str());
     let harmless = [
         ("attach", service.attach.is_some(), "`stack deploy` prints no logs"),
@@ -112,6 +116,7 @@ fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
         ("develop", service.develop.is_some(), "`stack deploy` watches no files"),
         ("expose", !service.expose.is_empty(), "services reach all of each other's ports"),
         ("links", !service.links.is_empty(), "services find each other by name and by the link's alias"),
+        ("restart", !service.restart.is_empty() && has_policy, "deploy.restart_policy overrides it"),
         ("pull_policy", !service.pull_policy.is_empty() && pulls, "--resolve-image decides when tags are looked up"),
         (
             "pull_refresh_after",

@@ -58,7 +58,7 @@ services:
       resources: {reservations: {cpus: "0.25", memory: 128M}, limits: {cpus: 1, memory: 512M, pids: 200}}
       placement: {constraints: ["node.labels.disk == ssd"], preferences: [{spread: node.site}]}
       update_config: {parallelism: 2, order: start-first, monitor: 10s, failure_action: rollback}
-  agent: {image: a, restart: always, networks: [node], deploy: {mode: global, restart_policy: {condition: none}}}
+  agent: {image: a, networks: [node], deploy: {mode: global, restart_policy: {condition: none}}}
   migrate: {image: m, platform: linux/arm64, deploy: {mode: replicated-job, replicas: 2}}
 volumes: {data: {}}
 networks: {node: {external: true, name: host}}

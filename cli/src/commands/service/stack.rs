@@ -12,11 +12,12 @@ use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
-use container::ContainerConfig;
+use container::{ContainerConfig, HostPort};
 use file::File;
 use node::api::view::{Done, PinView, ServiceView};
 use scheduler::service::STACK_LABEL;
-use scheduler::service::ServiceSpec;
+use scheduler::service::{Port, PortMode, ServiceSpec};
+use scheduler::stack::Stack;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
@@ -136,6 +137,7 @@ pub(crate) struct Rm {
 pub(crate) fn plan(global: &Global, plan: &Plan) -> Result<ExitCode, Error> {
     let client = Client::new(global, &plan.at)?;
     let mut stack = plan.file.read(plan.stack.as_deref())?;
+    check_ports(&client, &stack)?;
     let files = file::store(&client, &mut stack, true)?;
     let steps = steps(&client, &stack.name, stack.services, plan.prune, plan.resolve_image)?;
     files.iter().for_each(|file| println!("{file}"));
@@ -237,9 +239,8 @@ fn steps(
         let before = &view.service.spec;
         spec.template.force = before.template.force;
         for port in spec.ports.iter_mut().filter(|port| port.published == 0) {
-            let same = |old: &&scheduler::service::Port| {
-                (old.target, old.protocol, old.host_ip) == (port.target, port.protocol, port.host_ip)
-            };
+            let same =
+                |old: &&Port| (old.target, old.protocol, old.host_ip) == (port.target, port.protocol, port.host_ip);
             port.published = before.ports.iter().find(same).map_or(0, |old| old.published);
         }
         keep_order(&mut spec.template.container, &before.template.container);
@@ -273,6 +274,7 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error
     let client = Client::new(global, &deploy.at)?;
     let mut stack = deploy.file.read(deploy.stack.as_deref())?;
     stack.services.iter().for_each(|spec| warn_of_missing_sources(spec, &deploy.at));
+    check_ports(&client, &stack)?;
     let files = file::store(&client, &mut stack, deploy.dry_run)?;
     files.iter().for_each(|file| println!("{file}"));
     let steps = steps(&client, &stack.name, stack.services, deploy.prune, deploy.resolve_image)?;
@@ -303,6 +305,24 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error
         }
     }
     wait_for(&client, &names, &deploy.wait)
+}
+
+/// Fails if a service outside `stack` publishes one of its ports. The node checks this too, but by
+/// then a deploy has stored the secrets and created the earlier services.
+fn check_ports(client: &Client, stack: &Stack) -> Result<(), Error> {
+    let ingress = |spec: &ServiceSpec| -> Vec<HostPort> {
+        let fixed = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && port.published != 0);
+        fixed.map(Port::on_host).collect()
+    };
+    let wanted: Vec<HostPort> = stack.services.iter().flat_map(ingress).collect();
+    let deployed: Vec<ServiceView> = client.get("/v1/services")?;
+    let specs = deployed.into_iter().map(|view| view.service.spec);
+    for other in specs.filter(|spec| spec.labels.get(STACK_LABEL) != Some(&stack.name)) {
+        if let Some(port) = ingress(&other).into_iter().find(|port| wanted.iter().any(|own| own.overlaps(port))) {
+            return Err(Error::new(format!("port {port} is published by service {}", other.name)).code(5));
+        }
+    }
+    Ok(())
 }
 
 fn of_stack(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> {
