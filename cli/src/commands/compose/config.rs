@@ -1,6 +1,8 @@
 //! `shoal compose config`: prints a project in canonical form, or lists its parts.
 
 use super::files;
+use super::source::Source;
+use super::template::hash;
 use crate::commands::Global;
 use crate::commands::image::open_store;
 use crate::commands::image::registry_args::{self, block_on};
@@ -9,7 +11,7 @@ use crate::output::file::{FOR_ALL, write_file};
 use crate::output::table::aligned;
 use clap::ValueEnum;
 use compose::{Options, Project, Report, Service};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -50,6 +52,9 @@ pub(crate) struct Args {
     /// Print the environment from which variables take their values
     #[arg(long)]
     environment: bool,
+    /// Print the configuration hash of these services, separated by commas, or of `*` for all
+    #[arg(long, value_name = "SERVICES")]
+    hash: Option<String>,
     /// Ask the registries for the digest of each image, and add it to the image's name
     #[arg(long)]
     resolve_image_digests: bool,
@@ -86,9 +91,10 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         skip_normalization: args.no_normalize,
         ..global.compose.project.options(&args.names)?
     };
-    let text = match args.no_interpolate || args.variables {
-        true => as_written(args, &options)?,
-        false => merged(global, args, &options)?,
+    let text = match &args.hash {
+        Some(services) => hashes(global, services)?,
+        None if args.no_interpolate || args.variables => as_written(args, &options)?,
+        None => merged(global, args, &options)?,
     };
     match &args.output {
         _ if args.quiet => {}
@@ -118,6 +124,20 @@ fn merged(global: &Global, args: &Args, options: &Options) -> Result<String, Err
         (None, Some(Format::Json)) => project.to_json()?,
         (None, Some(Format::Yaml) | None) => project.to_yaml()?,
     })
+}
+
+/// Returns a line with the name and the configuration hash of each service in the list `services`.
+fn hashes(global: &Global, services: &str) -> Result<String, Error> {
+    let mut names: Vec<String> = services.split(',').filter(|name| *name != "*").map(str::to_owned).collect();
+    let source = Source::load(&global.compose.project, &names)?;
+    if names.is_empty() {
+        names = source.project.services.keys().cloned().collect();
+    }
+    let line = |name: &String| {
+        let settings = (source.container(name, &BTreeMap::new())?, source.inline_files(name)?);
+        Ok(format!("{name} {}\n", hash(&settings)?))
+    };
+    names.iter().map(line).collect()
 }
 
 /// Returns the lines of the list that the flags ask for, if any.

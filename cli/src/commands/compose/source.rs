@@ -141,7 +141,14 @@ impl Source {
     pub(super) fn check(&self, graph: &Graph) -> Result<(), Error> {
         let mut report = Report::default();
         for name in graph.services() {
-            self.project.container(name, self.service(name)?, 1, &mut report);
+            let service = self.service(name)?;
+            self.project.container(name, service, 1, &mut report);
+            let secrets = service.secrets.iter().filter_map(|secret| self.project.secrets.get(&secret.source));
+            let configs = service.configs.iter().filter_map(|config| self.project.configs.get(&config.source));
+            for source in secrets.chain(configs).filter(|source| !source.file.is_empty()) {
+                let subject = format!("failed to read {}", source.file);
+                report.check(source.origin.of("file"), &subject, std::fs::metadata(&source.file));
+            }
         }
         files::finish(&report, Some(()))
     }
