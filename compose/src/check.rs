@@ -140,6 +140,12 @@ impl Check<'_> {
             let reason = match project.disabled.get(name) {
                 _ if self.report.is_settled(&dependency.origin.place) => continue,
                 Some(_) if !dependency.is_required() => continue,
+                // The output of `compose config` keeps such an entry, but not the disabled service.
+                None if !dependency.is_required() => {
+                    let message = format!("{}.depends_on: the optional service {name} is not defined", self.section);
+                    self.report.warn(&dependency.origin.place, message);
+                    continue;
+                }
                 Some(other) => {
                     format!("service {name} is disabled; enable the profile {}", other.profiles.join(" or "))
                 }

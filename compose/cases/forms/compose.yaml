@@ -20,7 +20,7 @@ services:
     labels: [bare, empty=, a=b=c]
     ports: [80, "9-11:99-101/UDP", "[::1]::3", "1.2.3.4:5-9:4", "0:7", "::1:8:8", "8080:80", "8080:80"]
     expose: [1, 2/udp]
-    volumes: [./a:/a, ~/b:/b:ro, /c/, "data:/d:nocopy", "/h/../h/:/h:rslave,Z", "..:/up:cached"]
+    volumes: [./a:/a, ~/b:/b:ro, /c/, "data:/d:nocopy", "/h/../h/:/h:rslave,Z", "./a/../up:/up:cached"]
     tmpfs: /tmp
     dns: 10.0.0.53
     extra_hosts: ["b:1.1.1.1", "a=[::1]", "b:2.2.2.2"]

@@ -312,7 +312,7 @@ configs: {site: {content: ' and a config'}}",
 
     stack("deploy").arg("--wait").ok();
     assert_eq!(files(), "one and a config");
-    stack("plan").run().expect_code(0);
+    stack("plan").ok();
 
     write("password.txt", "two");
     let plan = stack("plan").run().expect_code(10).stdout;
