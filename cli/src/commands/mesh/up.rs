@@ -61,7 +61,7 @@ pub(crate) struct Up {
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<String>,
     /// Join a mesh with this token; `-` reads it from stdin, which hides it from process listings.
-    /// An existing member can use this to reconnect after all addresses have changed
+    /// A member can also pass --join to reconnect if all other nodes have new addresses
     #[arg(long, value_name = "TOKEN[@HOST:PORT]")]
     join: Option<String>,
     /// Number of CPUs that services may reserve on this node
