@@ -55,9 +55,9 @@ fn every_case_gives_the_project_that_docker_compose_prints() {
         assert_eq!(value(&printed), value(&expected), "{}", case.display());
 
         // Both printed forms are compose files that load to the same services again.
-        for text in [printed, expected] {
-            let again = self::project(&self::options("/srv/shop", &[]), &[("compose.yaml", &text)]);
-            assert_eq!(again.services, project.services, "{}", case.display());
+        for text in [&printed, &expected] {
+            let again = self::project(&self::options("/srv/shop", &[]), &[("compose.yaml", text)]);
+            assert_eq!(value(&again.to_yaml().unwrap())["services"], value(&printed)["services"], "{}", case.display());
         }
     }
 }
