@@ -140,7 +140,8 @@ impl Check<'_> {
             let reason = match project.disabled.get(name) {
                 _ if self.report.is_settled(&dependency.origin.place) => continue,
                 Some(_) if !dependency.is_required() => continue,
-                // The output of `compose config` keeps such an entry, but not the disabled service.
+                // Only warn about an undefined optional dependency. `compose config` omits disabled
+                // services but keeps `depends_on` entries for them, and its output must load again.
                 None if !dependency.is_required() => {
                     let message = format!("{}.depends_on: the optional service {name} is not defined", self.section);
                     self.report.warn(&dependency.origin.place, message);

@@ -36,7 +36,7 @@ impl Keys<'_> {
 }
 
 impl Project {
-    /// Returns the image of a service. One that is only built is named `PROJECT-SERVICE`.
+    /// Returns the image name of a service. Without an `image` key, it is `PROJECT-SERVICE`.
     #[must_use]
     pub fn image(&self, name: &str, service: &Service) -> String {
         if service.image.is_empty() { format!("{}-{name}", self.name) } else { service.image.clone() }
@@ -46,7 +46,8 @@ impl Project {
     /// Keys that shoal cannot honour anywhere are reported.
     pub fn template(&self, name: &str, service: &Service, report: &mut Report) -> ContainerConfig {
         let keys = &mut Keys { name, service, report };
-        // Every field is named, so that a new key does not compile until it is handled.
+        // List every field without `..`, so that adding a compose key is a compile error until the
+        // key is handled here.
         let Service {
             annotations,
             cap_add,
@@ -116,7 +117,8 @@ impl Project {
             runtime: _,
             storage_opt: _,
             use_api_socket: _,
-            // One host and a mesh each handle these keys in their own way.
+            // These keys mean different things on a single host and on a mesh, so `Self::container`
+            // and the `compose` and `stack` commands handle them.
             attach: _,
             build: _,
             configs: _,
@@ -194,7 +196,8 @@ impl Project {
             resources: limits::resources(service),
             oom_score_adj: i32::try_from(*oom_score_adj).ok().filter(|adjustment| *adjustment != 0),
             platform: platform.clone(),
-            // `Self::container` sets these fields, and a mesh chooses them itself.
+            // On a single host, `Self::container` sets these fields. On a mesh, they are set when
+            // the service is deployed or run.
             name: String::new(),
             interactive: false,
             detach: false,

@@ -5,7 +5,7 @@
 use crate::model::{Condition, Project, Service};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The terms on which one service depends on another.
+/// The settings of one `depends_on` entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Edge {
     pub condition: Condition,
@@ -111,7 +111,8 @@ impl Graph {
         Self::new(self.services)
     }
 
-    /// Keeps only the dependencies with `restart: true`, which are those that order a restart.
+    /// Keeps only the dependencies with `restart: true`. Only these affect the order in which
+    /// services are restarted.
     #[must_use]
     pub fn restart_order(mut self) -> Self {
         self.services.values_mut().for_each(|dependencies| dependencies.retain(|_, dependency| dependency.restart));
@@ -132,8 +133,9 @@ impl Graph {
 
     /// Returns, for each service, the services that must be processed directly before it.
     ///
-    /// The result has no cycle. Labels that were written from different versions of a compose file
-    /// can form one, and it is then cut at an arbitrary service.
+    /// The result has no cycle. A graph built from container labels can have one, if the containers
+    /// were created from different versions of a compose file. Such a cycle is broken at an
+    /// arbitrary service.
     pub fn predecessors(&self, direction: Direction) -> BTreeMap<&str, Vec<&str>> {
         let before = |service: &str| -> Vec<&str> {
             match direction {

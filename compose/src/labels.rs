@@ -41,7 +41,8 @@ const WORKING_DIR: &str = "com.docker.compose.project.working_dir";
 const ENVIRONMENT_FILE: &str = "com.docker.compose.project.environment_file";
 
 impl Project {
-    /// Returns the labels of a service's containers that follow from the compose files alone.
+    /// Returns the labels that all containers of a service get and that depend only on the compose
+    /// files.
     #[must_use]
     pub fn labels(&self, service: &str) -> BTreeMap<String, String> {
         let joined = |paths: &[PathBuf]| paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(",");

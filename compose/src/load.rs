@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use yaml::{Node, Place, Value};
 
-/// Maximum number of YAML documents that are parsed for one project. Files that each include the next one
-/// twice would otherwise double the work with every file.
+/// Maximum number of YAML documents that are parsed for one project. Without a limit, a chain of
+/// files that each include the next one twice would take exponential time.
 const FILES_MAX: usize = 1_000;
 /// Maximum length of a chain of `include` or `extends`.
 const CHAIN_MAX: usize = 64;
@@ -146,12 +146,13 @@ struct Loader<'a> {
     parsed: usize,
     /// The files whose `include` is being followed, outermost first.
     including: Vec<PathBuf>,
-    /// The files that `extends` has named in the current scope, with their variables expanded.
+    /// A cache of the files that `extends` keys refer to, with their variables expanded. It is
+    /// valid only for the current [`Scope`].
     bases: BTreeMap<PathBuf, Option<Rc<Document>>>,
 }
 
 impl Loader<'_> {
-    /// Parses every file of `paths`. `place` is the position that names them.
+    /// Parses every file of `paths`. An unreadable file is reported at `place`.
     fn parse_all(&mut self, paths: &[PathBuf], place: &Place) -> Option<Vec<Document>> {
         // Parse all files before giving up, so that each one's syntax error is reported.
         let parsed: Vec<_> = paths.iter().map(|file| self.parse(file, place)).collect();
@@ -196,7 +197,7 @@ impl Loader<'_> {
         }
     }
 
-    /// Lays `documents` over `project`, one after the other.
+    /// Merges `documents` into `project` in order, so that later ones override earlier ones.
     fn merge(
         &mut self,
         mut project: Project,
@@ -313,7 +314,8 @@ impl Loader<'_> {
         self.bases.get(file)?.clone()
     }
 
-    /// Lays one entry of `include`, with its own folder and its own `.env`, over a copy of `earlier`.
+    /// Loads the files of one `include` entry and merges them into a copy of `earlier`. They are
+    /// read with their own project directory and their own `.env` file.
     fn include(&mut self, node: &Node, earlier: &Project, scope: Scope<'_>) -> Option<Project> {
         let mut reader = self.reader(scope, false, &["include"]);
         let Include { path, env_file, project_directory, .. } = match node.text() {
@@ -363,8 +365,9 @@ fn top_level_key(project: &mut Project, &Entry { key, place, node }: &Entry<'_>,
     }
 }
 
-/// Adds the services and resources of `included` to `project`. `earlier` is the project before the
-/// including file was read: its entries may be changed, but those of the including file may not.
+/// Adds the services and resources of `included` to `project`. `earlier` is the project as it was
+/// before the including file was read. An included file may override entries of `earlier`. It is an
+/// error if it conflicts with an entry that was added or changed since then.
 fn import(project: &mut Project, earlier: &Project, included: Project, place: &Place, report: &mut Report) {
     fn add<T: PartialEq>(
         own: &mut BTreeMap<String, T>,

@@ -10,8 +10,8 @@ use yaml::Place;
 pub type Environment = BTreeMap<String, String>;
 
 /// A function that returns the content of a file. It receives an absolute path or [`STDIN`], and
-/// may be called more than once for the same file. It replaces bytes that are not UTF-8 with
-/// U+FFFD, which is an error everywhere but in the comments of env files.
+/// may be called more than once for the same file. It must replace invalid UTF-8 with U+FFFD. The
+/// parsers reject that character everywhere except in the comments of env files.
 pub type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 /// The file name that stands for standard input.
@@ -35,7 +35,8 @@ pub struct Options {
     pub project_dir: Option<PathBuf>,
     /// `-p`. Defaults to `COMPOSE_PROJECT_NAME`, then to `name`, then to the directory's name.
     pub name: Option<String>,
-    /// Accepts any `name`. The names of stacks follow other rules, which the caller checks.
+    /// If true, the project name is not validated. `stack deploy` sets this, because stack names
+    /// follow other rules, which it checks itself.
     pub any_name: bool,
     /// `--env-file`. Defaults to `COMPOSE_ENV_FILES`, then to `.env` in the project directory.
     pub env_files: Vec<PathBuf>,

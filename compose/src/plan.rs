@@ -74,11 +74,11 @@ pub fn actions(wanted: &Wanted<'_>, existing: &[Existing<'_>]) -> Vec<Action> {
     actions
 }
 
-/// The infix of a [`draft_name`].
+/// The text between the final name and the random suffix in a [`draft_name`].
 const DRAFT: &str = ".draft-";
 
-/// Returns the name that a container has until it is complete and its predecessor is removed.
-/// `random` makes the name unique.
+/// Returns the temporary name of a new container. The container is renamed to `name` once it is
+/// fully set up and the container that it replaces is removed. `random` makes the name unique.
 pub fn draft_name(name: &str, random: u32) -> String {
     format!("{name}{DRAFT}{random:08x}")
 }

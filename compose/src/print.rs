@@ -42,7 +42,8 @@ impl Project {
     }
 }
 
-/// Replaces each [`EXTENSIONS`] entry with the `x-` keys in it, or removes it unless `keep` is set.
+/// Replaces each [`EXTENSIONS`] entry with the `x-` keys in it. If `keep` is false, removes the
+/// entry and its keys instead.
 fn place_extensions(node: &mut Node, keep: bool) {
     match &mut node.value {
         Value::List(nodes) => nodes.iter_mut().for_each(|node| place_extensions(node, keep)),

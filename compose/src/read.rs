@@ -1,8 +1,9 @@
 //! Reads YAML nodes into the types of the model.
 //!
-//! Reading and merging are one operation: [`Merge::merge`] lays a node over the value that earlier
-//! files left. Scalars replace the old value, mappings merge key by key, and lists grow. The first
-//! file is laid over default values. Source: the Compose specification, chapter "Merge".
+//! Reading and merging are one operation: [`Merge::merge`] merges a node into the value built from
+//! earlier files. Scalars replace the old value, mappings merge key by key, and lists are appended.
+//! The first file is merged into default values. Source: the Compose specification, chapter
+//! "Merge".
 
 pub(crate) mod forms;
 mod section;
@@ -20,7 +21,7 @@ use yaml::{Node, Place, Value};
 
 /// A type that can be read from a compose file.
 pub(crate) trait Merge: Default {
-    /// Lays `node` over `self`. Problems go to the reader's report, and leave `self` usable.
+    /// Merges `node` into `self`. Problems go to the reader's report, and leave `self` usable.
     fn merge(&mut self, node: &Node, reader: &mut Reader<'_>);
 }
 
@@ -30,15 +31,16 @@ pub(crate) struct Reader<'a> {
     pub(crate) environment: &'a Environment,
     /// The folder against which relative paths are resolved.
     pub(crate) folder: PathBuf,
-    /// True if an earlier file was read into the same values. An empty key then changes nothing.
+    /// True if this file overrides an earlier one. A key without a value then keeps the earlier
+    /// value.
     pub(crate) is_override: bool,
     /// The keys that lead to the current node, such as `services`, `web`, `ports`.
     pub(crate) keys: Vec<String>,
 }
 
 impl Reader<'_> {
-    /// Lays the `node` of `key` over `value` with the function `merge`, after applying the tags
-    /// `!reset` and `!override`.
+    /// Merges `node`, the YAML value of `key`, into `value` with the function `merge`. The tags
+    /// `!reset` and `!override` are applied first.
     pub(crate) fn apply<T: Default>(
         &mut self,
         key: &str,
@@ -96,7 +98,7 @@ impl Reader<'_> {
         self.fail(&node.place, format!("expected {kind}, found {found}"));
     }
 
-    /// Returns the text of a string, or reports that `node` is none.
+    /// Returns the text of `node`. Reports an error if it is not a string.
     pub(crate) fn text<'n>(&mut self, node: &'n Node) -> Option<&'n str> {
         if node.text().is_none() {
             self.expected(node, "a string");
@@ -123,7 +125,8 @@ impl Reader<'_> {
         parse(&text).map_err(|error| self.fail(&node.place, format!("invalid value {text:?}: {error}"))).ok()
     }
 
-    /// Returns the items of a list without those tagged `!reset`, or reports that `node` is no list.
+    /// Returns the items of the list `node`, except those tagged `!reset`. Reports an error if it
+    /// is not a list.
     pub(crate) fn list<'n>(&mut self, node: &'n Node) -> Vec<&'n Node> {
         let Value::List(nodes) = &node.value else {
             self.expected(node, "a list");
@@ -132,7 +135,7 @@ impl Reader<'_> {
         nodes.iter().filter(|node| !is_reset(node)).collect()
     }
 
-    /// Returns the entries of a mapping, or reports that `node` is none.
+    /// Returns the entries of `node`. Reports an error if it is not a mapping.
     pub(crate) fn entries<'n>(&mut self, node: &'n Node) -> Vec<Entry<'n>> {
         let Value::Map(entries) = &node.value else {
             self.expected(node, "a mapping");

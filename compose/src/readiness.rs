@@ -5,8 +5,8 @@ use container::HealthStatus;
 use std::time::Duration;
 
 /// How long a container without a health check must run before `up --wait` accepts it. docker
-/// compose first looks after this time, so scripts rely on it to notice a program that fails at
-/// once.
+/// compose makes its first check after this delay, and scripts rely on that to detect a program
+/// that exits right after it starts.
 const STABLE_AFTER: Duration = Duration::from_millis(500);
 /// Number of restarts after which a container that keeps exiting counts as failed.
 const RESTARTS_MAX: u32 = 3;
@@ -51,7 +51,8 @@ pub enum Readiness {
     Failed(Failure),
 }
 
-/// The reason why a container will not reach its goal. The text follows the container's name.
+/// The reason why a container will not reach its goal. The message is meant to be printed after the
+/// container's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     #[error("exited ({0})")]

@@ -54,7 +54,7 @@ impl Report {
         add(&mut self.warnings, place, message.into());
     }
 
-    /// Returns the value of `result`, or records its error after the words `subject`.
+    /// Returns the value of `result`, or records its error as `SUBJECT: ERROR`.
     pub fn check<T>(&mut self, place: &Place, subject: &str, result: Result<T, impl fmt::Display>) -> Option<T> {
         result.map_err(|error| self.error(place, format!("{subject}: {error}"))).ok()
     }

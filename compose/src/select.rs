@@ -16,8 +16,8 @@ impl Project {
     /// Disables each service that has profiles, unless one of them is among `profiles` or among the
     /// profiles of the services `named` on the command line.
     pub(crate) fn apply_profiles(&mut self, mut profiles: Vec<String>, named: &[String]) {
-        // Without an active profile, docker compose enables `profiles: [""]`. Files use this to
-        // turn a service off through a variable.
+        // As in docker compose, the profile with the empty name is active if no other is. Files
+        // rely on this in `profiles: ["${VAR}"]`, where the service runs unless `VAR` is set.
         if profiles.is_empty() {
             profiles.push(String::new());
         }

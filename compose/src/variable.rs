@@ -9,8 +9,8 @@ use yaml::{Node, Place, Value};
 
 /// Maximum nesting of `${A:-${B:-…}}`. It bounds the recursion.
 const DEPTH_MAX: usize = 32;
-/// Maximum size of an expanded value. An env file whose lines each repeat the previous variable
-/// would otherwise double its size with every line.
+/// Maximum size of an expanded value. Without a limit, an env file in which each variable contains
+/// the previous one twice would expand to an exponential size.
 const BYTES_MAX: usize = 1 << 20;
 
 /// A function that returns the value of a variable, or `None` if it is not set.
@@ -171,7 +171,7 @@ impl Expander<'_> {
     }
 
     fn value(&mut self, name: &str, operator: &str, argument: String) -> String {
-        // After a colon, the operator treats an empty variable like an unset one.
+        // The operators with a colon (`:-`, `:+`, `:?`) treat an empty variable as unset.
         let value = (self.lookup)(name).filter(|value| !(value.is_empty() && operator.starts_with(':')));
         match (operator.trim_start_matches(':'), value) {
             ("+", Some(_)) | ("-", None) => return argument,

@@ -13,10 +13,10 @@ use std::str::FromStr;
 const CDI_DRIVER: &str = "cdi";
 /// The name that vendors give to the CDI device that stands for all devices of a kind.
 const ALL: &str = "all";
-/// The kinds that a request without a driver prefers, in this order.
+/// The CDI kinds that are tried first, in this order, for a GPU request that names no driver.
 const USUAL_GPUS: [&str; 2] = ["nvidia.com/gpu", "amd.com/gpu"];
-/// The capabilities that a GPU request may name. A CDI file provides all parts of the driver, so
-/// each of them is always present.
+/// The capabilities that a GPU request may name. They do not affect the choice of devices, because
+/// a CDI file always provides the whole GPU driver.
 const GPU_CAPABILITIES: [&str; 9] =
     ["gpu", "nvidia", "compute", "compat32", "graphics", "utility", "video", "display", "ngx"];
 

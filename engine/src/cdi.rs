@@ -11,7 +11,8 @@ use container::{DeviceCatalog, DeviceNames, DeviceRequest, DeviceShortage, Selec
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// Maximum number of device names that a host knows. A node sends them to all its peers.
+/// Maximum number of CDI device names on one host. It is limited because a node sends all the names
+/// to its peers.
 const NAMES_MAX: usize = 1_024;
 
 /// An error from adding CDI devices to a container.
@@ -21,7 +22,8 @@ pub enum CdiError {
     #[error("failed to add devices to the container: {shortage}{}", skipped.iter().map(|why| format!("; {why}")).collect::<String>())]
     Shortage {
         shortage: DeviceShortage,
-        /// The reasons why files or devices were skipped. One of them may be the missing one.
+        /// The reasons why CDI files or devices were skipped. They may explain why the requested
+        /// device is missing.
         skipped: Vec<String>,
     },
     /// A CDI file names a device node that the host does not have.
@@ -106,8 +108,9 @@ impl Registry {
         DeviceCatalog(kinds)
     }
 
-    /// Returns the edits for `requests`, in the order in which they apply. The edits that a file
-    /// has for all its devices come once, before those of its first requested device.
+    /// Returns the container edits for `requests`, in the order in which to apply them. A CDI file
+    /// can have edits that all its devices share. These appear once, before the edits of the first
+    /// device requested from that file.
     pub fn edits(&self, requests: &[DeviceRequest]) -> Result<Vec<&Edits>, CdiError> {
         let SelectedDevices { named, counted } = self
             .catalog()

@@ -156,7 +156,7 @@ fn commands_work_from_labels_without_a_compose_file() {
         ok(line);
         assert_eq!(ok("ps -a --format {{.State}}").lines().nth(1).unwrap_or_default(), state, "{line}");
     }
-    // The exit code is not checked, because docker compose exits with 1 at the end of the period.
+    // Do not check the exit code, because docker compose exits with 1 when it reaches `--until`.
     assert!(app.cmd("-p labels events --since 5m --until 0s").run().stdout.contains(" container unpause "));
     let removed = app.cmd("-p labels down").run().expect_success().stderr;
     assert!(removed.contains("Network labels_default  Removed"), "{removed}");
@@ -244,7 +244,8 @@ fn secrets_and_configs_come_from_files_variables_and_content() {
 fn a_project_comes_back_after_a_reboot() {
     let app = App::of_shoal("reboot", SECRETS);
     start_with_secrets(&app);
-    // This leaves `linked` older than the container that it links to.
+    // Recreate these two services but not `linked`, so that `linked` is older than the container
+    // that it links to.
     app.ok("up -d --force-recreate web sidecar");
     // Imitate a reboot: no process runs, and the saved states are from another boot.
     let folders = std::fs::read_dir(app.host.root().join("data/containers")).expect("containers exist").flatten();

@@ -92,8 +92,8 @@ impl Secrets {
         Ok(Self { mesh: mesh.clone(), keyring })
     }
 
-    /// Fetches the key of each record as soon as the record arrives, until the mesh stops. This
-    /// node can then decrypt every value even if it is the last one left.
+    /// Fetches the decryption key of each secret and config as soon as its record arrives, until
+    /// the mesh stops. This node can then decrypt every value even if all other nodes are lost.
     pub(crate) async fn fetch_keys(self) {
         // Subscribe to both tables before reading them, so that no change is missed. The loop
         // subscribes again if a subscription is closed because this task fell behind.
@@ -173,7 +173,7 @@ impl Secrets {
         record.keys.first().is_some_and(|id| self.keyring.get(id).is_some())
     }
 
-    /// Fails if this node is a reader.
+    /// Fails if this node has the role `reader`, which gets no keys for secrets and configs.
     pub(crate) async fn check_access(&self) -> Result<(), SecretError> {
         self.keyring.check_access().await
     }
@@ -204,8 +204,8 @@ impl Secrets {
         key.decrypt(&rows::context(kind, name, version), &encrypted).ok_or_else(damaged)
     }
 
-    /// Decrypts the files of an instance. Waits for missing rows and keys, because a service can
-    /// reach this node before them.
+    /// Decrypts the secrets and configs of an instance. Waits for missing rows and keys, because
+    /// the service's row can reach this node before they do.
     pub(crate) async fn contents(&self, files: &[FileRef]) -> Result<Vec<FileContent>, SecretError> {
         let deadline = tokio::time::Instant::now() + ARRIVE_WITHIN;
         let (mut contents, mut delay) = (Vec::new(), RETRY_MIN);

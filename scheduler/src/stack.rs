@@ -1,7 +1,7 @@
 //! Turns a compose project into the services, secrets and configs of a stack.
 //!
-//! A key without which a service works the same causes a warning. Any other key that a service
-//! cannot honour is an error. No key is ignored silently.
+//! No compose key is ignored silently. An unsupported key causes a warning if the service works the
+//! same without it, and an error otherwise.
 
 mod deploy;
 mod files;
@@ -62,7 +62,8 @@ impl Stack {
         for (name, service) in &project.services {
             let keys = &mut Keys { section: format!("services.{name}"), origin: &service.origin, report };
             let spec = service::spec(&project, name, service, keys);
-            // An invalid stack name would make every service name and volume name invalid too.
+            // Skip this validation if the stack name is invalid. Service and volume names start
+            // with the stack name, so each of them would repeat the same error.
             if is_named {
                 service::validate(&spec, keys);
             }

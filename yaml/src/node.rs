@@ -22,7 +22,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// A YAML value with its position. Two nodes are equal if their values are, wherever they stand.
+/// A YAML value with its position. Comparisons ignore the position.
 #[derive(Debug, Clone, Default)]
 pub struct Node {
     pub place: Place,

@@ -9,14 +9,16 @@ use std::sync::Arc;
 
 /// Maximum size of a text.
 const BYTES_MAX: usize = 4 << 20;
-/// Maximum length of a key. Messages about a value repeat all keys above it.
+/// Maximum length of a mapping key. It is limited because each error message about a value includes
+/// all the keys that lead to that value.
 const KEY_BYTES_MAX: usize = 4_096;
 /// Maximum nesting depth, aliases included. It bounds the recursion of code that walks the tree.
 const DEPTH_MAX: usize = 64;
 /// Maximum memory that the values of one text may take. Without a limit, a few lines of aliases can
 /// expand to billions of values.
 const TREE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of missing spaces that [`parse`] inserts. Each one costs another pass.
+/// Maximum number of spaces that [`parse`] inserts to accept text that go-yaml allows but YAML 1.2
+/// does not (see [`missing_space`]). The text is parsed again after each one.
 const REPAIRS_MAX: usize = 64;
 
 /// Parses every document in `text`. `file` is the name that positions show.
@@ -152,7 +154,8 @@ impl<'a> Reader<'a> {
                 false => entries.push((Node { place, tag: None, value: Value::Text(name) }, node)),
             }
         }
-        // The mapping's own keys win over merged ones, and earlier sources win over later ones.
+        // Append the entries merged in with `<<`, skipping keys that are already present. So the
+        // mapping's own keys take precedence, followed by the merged mappings in their order.
         entries.extend(merged.into_iter().filter(|(key, _)| seen.insert(key.text().unwrap_or_default().to_owned())));
         Ok(entries)
     }

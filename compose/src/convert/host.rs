@@ -36,7 +36,8 @@ impl Project {
         }
         config.volumes_from = service.volumes_from.iter().map(|from| self.volumes_from(from)).collect();
         self.connect(&mut config, keys);
-        // A single host reserves nothing. As in docker, reserved memory becomes the soft limit.
+        // Reservations only affect scheduling on a mesh, so drop them. As in docker, a memory
+        // reservation becomes the container's soft memory limit.
         let Amount { memory_bytes, .. } = std::mem::take(&mut config.resources.reservations);
         if memory_bytes > 0 {
             config.resources.limits.memory_reservation = memory_bytes.try_into().ok();
@@ -71,7 +72,9 @@ impl Project {
             let (name, alias) = text.split_once(':').unwrap_or((text, text));
             format!("{}:{alias}", container(name))
         };
-        // On a shared network, a service already answers to its name. Only an alias needs a link.
+        // Skip links without an alias, because DNS on a shared network already resolves service
+        // names. A service with `network_mode` is not on the project's networks and keeps all
+        // links.
         let links = service.links.iter().filter(|link| link.contains(':') || !service.network_mode.is_empty());
         config.links = links.map(|text| link(text, &|service| self.container_name(service, 1))).collect();
         config.links.extend(service.external_links.iter().map(|text| link(text, &str::to_owned)));
@@ -81,7 +84,8 @@ impl Project {
         }
         let mut networks: Vec<_> =
             service.networks.iter().map(|(key, own)| (key, own.clone().unwrap_or_default())).collect();
-        // The first network provides the default route and gets the service's `mac_address`.
+        // Sort the networks by descending priority. The first one provides the default route and
+        // gets the service's `mac_address`.
         networks.sort_by_key(|(_, own)| Reverse((own.gw_priority, own.priority)));
         for (key, own) in networks {
             let name = self.networks.get(key).map_or(key, |network| &network.name).clone();

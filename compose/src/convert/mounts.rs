@@ -12,7 +12,8 @@ pub(super) fn mounts(project: &Project, keys: &mut Keys<'_>) -> Vec<Mount> {
 }
 
 fn mount(project: &Project, volume: &ServiceVolume, keys: &mut Keys<'_>) -> Option<Mount> {
-    // `consistency` only matters to Docker Desktop, and `image` belongs to an unsupported type.
+    // Two fields are ignored. `consistency` only matters to Docker Desktop, and `image` holds the
+    // options of `type: image` mounts, which shoal does not support.
     let ServiceVolume {
         kind,
         source,

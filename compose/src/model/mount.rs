@@ -91,8 +91,8 @@ fn mount(mount: &mut ServiceVolume, node: &Node, reader: &mut Reader<'_>) {
     mount.target = path::clean(mount.target.as_ref()).to_string_lossy().into_owned();
 }
 
-/// Reads `[SOURCE:]TARGET[:OPTIONS]`. Unlike docker compose, this takes the `d` in `d:/data` for
-/// the name of a volume and not for a Windows drive.
+/// Reads `[SOURCE:]TARGET[:OPTIONS]`. In `d:/data`, the `d` is a volume name here, whereas docker
+/// compose treats it as a Windows drive letter.
 fn short_form(mount: &mut ServiceVolume, text: &str, node: &Node, reader: &mut Reader<'_>) {
     let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
         ref parts if parts.contains(&"") => {
@@ -109,7 +109,8 @@ fn short_form(mount: &mut ServiceVolume, text: &str, node: &Node, reader: &mut R
         mount.bind.get_or_insert_default().create_host_path = true;
     } else {
         mount.kind = Some(MountType::Volume);
-        // docker compose prints an empty `volume` for every such entry but the shortest ones.
+        // Match the output of `docker compose config`, which prints `volume: {}` for a volume in
+        // short form unless the whole entry has at most two characters.
         mount.volume = (text.len() > 2).then(VolumeOptions::default);
     }
     for option in options.split(',') {

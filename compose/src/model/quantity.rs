@@ -53,7 +53,8 @@ impl Merge for Nanos {
 impl fmt::Display for Nanos {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         const MINUTE: u64 = 60_000_000_000;
-        // `show_cpus` prints billionths as a decimal number without trailing zeros.
+        // Reuse `show_cpus` to format nanoseconds as seconds. It divides by one billion and prints
+        // the result without trailing zeros.
         let (minutes, seconds) = (self.0 / MINUTE, show_cpus(self.0 % MINUTE));
         match self.0 {
             1..1_000 => write!(out, "{}ns", self.0),

@@ -33,8 +33,8 @@ sections! {
         configs: Vec<FileReference>,
         container_name: String,
         credential_spec: BTreeMap<String, String>,
-        /// After loading, this includes the services that `links`, `volumes_from` and the
-        /// `service:NAME` values name.
+        /// After loading, this also includes the services that are referred to by `links`, by
+        /// `volumes_from` or by a value of the form `service:NAME`.
         depends_on: BTreeMap<String, Dependency> = dependencies,
         deploy: Option<Deploy> = forms::nullable,
         device_cgroup_rules: Vec<String>,
@@ -46,7 +46,8 @@ sections! {
         /// `None` keeps the image's entrypoint. An empty list clears it.
         entrypoint: Option<Vec<String>> = forms::command,
         provider: Option<Provider>,
-        /// A variable without a value is not set in the user's environment either.
+        /// After loading, a value is `None` only if both the file and the user's environment give
+        /// none.
         environment: BTreeMap<String, Option<String>> = forms::environment,
         /// Empty after loading, which moves the variables of these files into `environment`.
         env_file: Vec<EnvFile> = forms::one_or_many,
@@ -116,13 +117,13 @@ sections! {
 
     /// shoal's own settings for a service, for which Compose has no keys.
     pub struct MeshOptions {
-        /// The time from when a node is first suspected until its instances are replaced.
+        /// How long a node may be suspected of having failed before its instances are replaced.
         lost_after: Option<Nanos>,
         partition: Option<PartitionClass>,
         umask: Option<FileMode> = umask,
     }
 
-    /// The service whose settings another service starts from.
+    /// The `extends` key, which names the service whose settings this service inherits.
     pub struct Extends = extends {
         service: String,
         file: String = forms::path,
@@ -165,7 +166,8 @@ sections! {
         options: BTreeMap<String, String> = forms::options,
     }
 
-    /// One entry of a service's `secrets` or `configs`. `source` is a key of the project's map.
+    /// One entry of a service's `secrets` or `configs`. `source` names an entry of the top-level
+    /// `secrets` or `configs`.
     pub struct FileReference = file_reference {
         source: String,
         target: String,

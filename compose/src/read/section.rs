@@ -1,5 +1,5 @@
-//! The macros that declare the model. One declaration of a key gives its field, the code that reads
-//! and merges it, and the code that prints it.
+//! The macros that declare the model. From one declaration of a compose key, they generate the
+//! struct field, the code that reads and merges it, and the code that prints it.
 
 use super::{Entry, Reader, is_reset};
 use crate::report::suggestion;
@@ -45,14 +45,14 @@ impl PartialEq for Origin {
 pub(crate) trait Section {
     const KEYS: &'static [&'static str];
 
-    /// Lays `node` over the field of `key`, which is one of [`Self::KEYS`].
+    /// Merges `node` into the field for `key`, which is one of [`Self::KEYS`].
     fn merge_key(&mut self, key: &str, node: &Node, reader: &mut Reader<'_>);
 
     /// Returns the positions and the `x-` keys of the section.
     fn common(&mut self) -> (&mut Origin, &mut BTreeMap<String, Node>);
 }
 
-/// Lays the mapping `node` over `section`, and reports unknown keys.
+/// Merges the mapping `node` into `section`, and reports unknown keys.
 pub(crate) fn merge_keys<T: Section>(section: &mut T, node: &Node, reader: &mut Reader<'_>) {
     section.common().0.place = node.place.clone();
     for Entry { key, place, node } in reader.entries(node) {

@@ -1,11 +1,11 @@
-//! Reads and merges scalars, lists and mappings with free keys.
+//! Reads and merges scalars, lists, and mappings whose keys the user chooses.
 
 use super::{Entry, Merge, Reader, is_reset};
 use std::collections::{BTreeMap, HashMap};
 use yaml::{Node, Value};
 
-/// Maximum number of entries in one list. It equals the number of TCP and UDP ports, since a port
-/// range is the only short text that expands to many entries.
+/// Maximum number of entries in one list. Only port ranges expand to many entries, so the limit is
+/// just enough for all TCP and UDP ports.
 const LIST_MAX: usize = 2 << 16;
 
 impl Merge for String {
@@ -50,7 +50,8 @@ impl<T: Merge> Merge for Option<T> {
         if node.value != Value::Null {
             self.get_or_insert_default().merge(node, reader);
         } else {
-            // Let the type decide whether an empty value is an error.
+            // Keep `self` unchanged, but read the null as a `T`, so that `T` reports an error if it
+            // does not allow an empty value.
             reader.read::<T>(node);
         }
     }
@@ -82,7 +83,7 @@ impl<T: Merge> Merge for BTreeMap<String, T> {
     }
 }
 
-/// Lays each entry of the mapping `node` over the entry of `map` that has the same key.
+/// Merges each entry of the mapping `node` into the entry of `map` that has the same key.
 pub(crate) fn merge_entries<T: Default>(
     map: &mut BTreeMap<String, T>,
     node: &Node,

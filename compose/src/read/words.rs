@@ -37,7 +37,8 @@ pub(crate) fn split(line: &str) -> Result<Words, &'static str> {
                 continue;
             }
             (';' | '&' | '|' | '<' | '>', None) => {
-                // In `2>file`, the digit belongs to the redirection.
+                // In `2>file`, the `2` is part of the redirection, so do not keep it as an
+                // argument.
                 word.take_if(|word| letter == '>' && word.starts_with(|first: char| first.is_ascii_digit()));
                 cut_at = Some(letter);
                 break;

@@ -1,6 +1,7 @@
 //! The `containerEdits` of a CDI file, and their effect on a runtime spec.
 //!
-//! Unknown edits make a file invalid, because a device would not work with only some of them.
+//! A file with an unknown kind of edit is rejected, because its devices might not work if that edit
+//! were skipped.
 
 use super::CdiError;
 use super::file::nullable;
@@ -195,7 +196,8 @@ impl NodeEdit {
 }
 
 impl MountEdit {
-    /// Inserts the mount after the mounts that contain it and before those that it contains.
+    /// Adds the mount to `mounts`, after mounts on its parent directories and before mounts below
+    /// it.
     fn add_to(&self, mounts: &mut Vec<Mount>) {
         let Self { host_path, container_path, kind, options } = self;
         let target = std::path::Path::new(container_path);

@@ -8,8 +8,9 @@ use scheduler::model::{Node, NodeLiveness, ServiceRow};
 use scheduler::service::{Feature, Port};
 use std::collections::BTreeSet;
 
-/// Returns a warning that names the members which will ignore `row`. Fails if one of them
-/// understands the stored row `before`, because that member would keep applying it.
+/// Returns a warning that names the members that lack a feature of `row` and will ignore it. Fails
+/// instead if such a member supports the service's current row, `before`, because it would keep
+/// running that outdated version of the service.
 pub(super) async fn check_members(
     context: &Context,
     row: &ServiceRow,
@@ -46,8 +47,9 @@ fn compare<'a>(
     )))
 }
 
-/// Returns a warning for each port that an update moves from one host address to all addresses.
-/// The command line of release 0.2.0 does this unasked, because it drops `host_ip`.
+/// Returns a warning for each port that an update moves from one host address to all addresses. An
+/// update from the CLI of release 0.2.0 does this by accident, because that CLI does not know
+/// `host_ip` and drops it.
 pub(super) fn widened_ports<'a>(before: &'a [Port], after: &'a [Port]) -> impl Iterator<Item = String> + 'a {
     let widened = before.iter().filter(|old| old.host_ip.is_some() && after.contains(&Port { host_ip: None, ..**old }));
     widened.map(|old| format!("port {} is now published on all addresses", old.on_host()))

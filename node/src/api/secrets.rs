@@ -162,8 +162,9 @@ async fn apply(context: &Context, call: &Call, edit: &Edit<'_>) -> Result<(Recor
     Ok((record, Some(word(durability))))
 }
 
-/// Starts a rolling update of each service that uses another version than the record's. Returns the
-/// names of the updated services, and a message for each service that could not be updated.
+/// Starts a rolling update of each service that uses an outdated version of the secret or config
+/// `record`. Returns the names of the updated services, and a message for each service that could
+/// not be updated.
 async fn update_services(
     context: &Context,
     call: &Call,
@@ -189,7 +190,8 @@ async fn update_services(
     Ok((updated, failures))
 }
 
-/// Gives one service the record's version, through the handler of `PUT /v1/services/{name}`.
+/// Updates one service to the current version of the secret or config `record`, through the handler
+/// of `PUT /v1/services/{name}`.
 async fn update_service(
     context: &Context,
     call: &Call,

@@ -106,8 +106,9 @@ impl Keyring {
                     return Err(Refusal::new(format!("node {peer} is a reader")));
                 }
                 keyring.add(calls::read(&bytes)?, None).await?;
-                // The connection of an evicted node stays open for a moment. Take the keys before
-                // this check, so that they include no key that was generated after the eviction.
+                // An evicted node's connection stays open for a moment, so check for eviction here.
+                // Copy the keys before the check. In the opposite order, the peer could be evicted
+                // in between and receive a key that was generated after its eviction.
                 let keys = keyring.all();
                 if keyring.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some() {
                     return Err(Refusal::new(format!("node {peer} is no longer a member")));
@@ -153,7 +154,7 @@ impl Keyring {
         self.exchange(&[], REQUESTS_MAX).await
     }
 
-    /// Fails if this node is a reader.
+    /// Fails if this node has the role `reader`, which gets no keys for secrets and configs.
     pub(super) async fn check_access(&self) -> Result<(), SecretError> {
         if self.mesh.role(self.mesh.id()).await? < Role::Member { Err(SecretError::Reader) } else { Ok(()) }
     }
@@ -192,8 +193,9 @@ impl Keyring {
         Ok(ids)
     }
 
-    /// Writes the key file. At the limit, it drops the keys that are not `in_use`, so that a member
-    /// cannot block new keys by sending many useless ones.
+    /// Adds the `new` keys and writes the key file. If there are too many keys, those that are not
+    /// `in_use` are dropped. A member could otherwise fill the file with useless keys and leave no
+    /// space for real ones.
     fn save(&self, new: Vec<MeshKey>, own: Option<OwnKey>, in_use: &BTreeSet<String>) -> Result<(), SecretError> {
         let _saving = self.saving.lock().expect("the lock is not poisoned");
         let mut keys = self.lock().clone();

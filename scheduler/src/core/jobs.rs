@@ -17,14 +17,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time for which a node schedules no tasks of a job that it has learned of late. The node's tables
-/// may lack tasks that completed while it was away, and it fetches them in this time.
+/// How long a node waits before it schedules tasks of a job that it learned of late. Its tables may
+/// lack tasks that completed while it was offline, and the wait lets it fetch them.
 const CATCH_UP_MS: Ms = 5_000;
-/// A service row that arrives this long after it was written was not received by broadcast. The
-/// node was stopped or cut off at that time.
+/// If a service row arrives more than this long after it was written, the node assumes that it
+/// missed the broadcast because it was stopped or disconnected.
 const LATE_MS: Ms = 2_000;
-/// Number of results of a global job above which those of former members are dropped. This keeps
-/// the rollout row below the size limit of rows.
+/// If a global job has more task results than this, the results of nodes that have left the mesh
+/// are dropped. This keeps the job's rollout row below the size limit of rows.
 const NODE_RESULTS_MAX: usize = 4_000;
 
 /// The progress of a job's current run.
@@ -116,8 +116,9 @@ impl Core {
         }
     }
 
-    /// Remembers a job's results, and writes them to its rollout row if the row lacks some. A node
-    /// waits in proportion to its `rank` before it writes.
+    /// Remembers a job's task results, and writes them to its rollout row if the row lacks some.
+    /// The node delays the write in proportion to its `rank`, so that usually only the first-ranked
+    /// node writes.
     pub(super) fn record_results(&mut self, known: &Known, rank: u64, wake: &mut Wake) {
         let (name, results) = (&known.row.spec.name, self.results(known));
         let watch = self.watches.entry(name.clone()).or_default();
@@ -161,8 +162,8 @@ impl Core {
         })
     }
 
-    /// Returns the time from which this node trusts its results of a job, or `None` if it has
-    /// followed the job from the start.
+    /// If this node learned of a job late, returns the time by which it should have fetched the
+    /// job's earlier task results. Returns `None` if it has followed the job from the start.
     fn caught_up_at(&self, known: &Known) -> Option<Ms> {
         let learned_at = self.watches.get(&known.row.spec.name)?.changed_at;
         let is_late = known.row.updated_ms < self.begun || learned_at > known.row.updated_ms.saturating_add(LATE_MS);

@@ -1,14 +1,16 @@
 //! Handles nodes that lack a host path which a service needs, such as the source of a bind mount.
 //!
-//! Only the node itself can tell, so it fails the instance before it creates a container. Placement
-//! then prefers other nodes, and the failure is permanent once none is left.
+//! Only the node itself can see that a path is missing. It then marks the instance as failed
+//! without creating a container, and placement prefers other nodes. The failure is permanent once
+//! every suitable node has failed in this way.
 
 use super::homes::Affinity;
 use super::{Core, Known};
 use crate::model::{FailureKind, InstanceRow, Node, NodeId, Slot};
 use std::collections::BTreeSet;
 
-/// Time for which placement prefers other nodes. It is long enough to try some dozen nodes.
+/// How long placement avoids a node that lacked a host path. This is long enough to try a few dozen
+/// other nodes.
 const NO_SOURCE_MS: u64 = 300_000;
 
 impl Core {

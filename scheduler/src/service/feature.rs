@@ -18,7 +18,8 @@ use std::fmt;
 /// A group of service options that was added after release 0.2.0.
 ///
 /// To add one, extend this enum, [`Self::ALL`] and the two matches below. Never add options to a
-/// released feature: nodes of that release announce the feature without knowing them.
+/// feature that is already released. Nodes of that release would announce the feature but ignore
+/// the new options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
     /// A port that is published on one address of the hosts.

@@ -67,8 +67,9 @@ impl ServiceSpec {
         Err(ServiceError { service: self.name.clone(), field: "mode".to_owned(), reason })
     }
 
-    /// Gives a job whose template differs from that of `before` a revision that it never had.
-    /// Otherwise the completed tasks of an earlier run with the same template would count again.
+    /// If a job's template differs from that of `before`, increments its `force` counter, so that
+    /// the new run gets a revision that the job never had. Otherwise, going back to an earlier
+    /// template would reuse its revision, and the tasks of that earlier run would count as done.
     pub fn number_job_run(&mut self, before: &Self) {
         if !self.mode.is_job() {
             return;

@@ -5,7 +5,8 @@ use crate::service::{RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS
 use compose::model::{Project, Service, VolumeOptions};
 use container::{ContainerConfig, HealthCheck};
 
-/// Docker's defaults for a health check, which the spec of a service states explicitly.
+/// Docker's default timing and retries for a health check. They are written into the service spec
+/// if the compose file gives none.
 const CHECK_NANOS: u64 = 30_000_000_000;
 const CHECK_RETRIES: u32 = 3;
 
@@ -20,7 +21,8 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
         spec.lost_after_ms = lost_after.millis();
     }
-    // The mesh fetches the image for each node's own platform, so `platform` selects the nodes.
+    // Turn `platform` into placement constraints. Each node pulls the image for its own platform,
+    // so the only way to honour the key is to choose matching nodes.
     let platform = std::mem::take(&mut spec.template.container.platform);
     if let Some(platform) = Some(platform).filter(|text| !text.is_empty())
         && let Some(platform) = keys.check("platform", platform.parse::<oci::Platform>())
@@ -75,8 +77,9 @@ fn container(project: &Project, name: &str, service: &Service, keys: &mut Keys<'
         *retries = if *retries == 0 { CHECK_RETRIES } else { *retries };
     }
     for volume in &service.volumes {
-        // The short form creates a missing folder on one host. On a mesh, that would give the
-        // service an empty folder on every node that lacks it, so only an explicit key does.
+        // Create a missing bind source only if the file sets `create_host_path` explicitly. The
+        // short form `SOURCE:TARGET` implies that option, but on a mesh it would silently give the
+        // service an empty folder on every node that lacks the source.
         let is_explicit = volume.bind.as_ref().is_some_and(|bind| bind.origin.has("create_host_path"));
         let target = volume.target.trim_start_matches('/');
         for mount in config.mounts.iter_mut().filter(|mount| mount.target.trim_start_matches('/') == target) {

@@ -21,9 +21,9 @@ use std::sync::Mutex;
 pub(super) struct Options<'a> {
     /// The services that the user named, or none for the whole project.
     pub(super) named: &'a [String],
-    /// The policy for the named services.
+    /// Which containers of the named services are recreated.
     pub(super) recreate: Recreate,
-    /// The policy for the dependencies of the named services.
+    /// Which containers are recreated for the services that the named ones depend on.
     pub(super) recreate_dependencies: Recreate,
     /// If true, a recreated container gets new anonymous volumes.
     pub(super) renew_volumes: bool,
@@ -35,7 +35,7 @@ pub(super) struct Options<'a> {
 }
 
 impl Options<'_> {
-    /// Returns the options of a command without flags for these settings.
+    /// Returns the options that apply if the user gives no flags.
     pub(super) fn standard() -> Self {
         Self {
             named: &[],
@@ -58,8 +58,9 @@ pub(super) struct Converged {
     pub(super) images: Images,
 }
 
-/// Brings the containers of the services in `graph` in line with the compose file. Images, networks
-/// and volumes are provided for all services of `needed`, which includes `graph`.
+/// Creates, recreates and removes containers of the services in `graph` until they match the
+/// compose file. `needed` is a superset of `graph`. The images, networks and volumes of all
+/// services in `needed` are pulled or created first.
 pub(super) fn run(
     session: &Session<'_>,
     graph: &Graph,
@@ -73,7 +74,8 @@ pub(super) fn run(
     let _lock = session.lock()?;
     let existing = session.members()?;
     let converger = Converger::new(session, graph, options, &images, &existing);
-    // Most runs change nothing. They need no threads, and no checks of what they would create.
+    // Most runs change no container. In that case, skip checking whether the containers could be
+    // created, unless `needed` has further services (as in `compose run`).
     let is_unchanged = converger.is_unchanged();
     if !is_unchanged || graph != needed {
         Template::check_all(session, needed)?;
@@ -92,7 +94,8 @@ pub(super) fn run(
     Ok(Converged { members, images })
 }
 
-/// Removes or names the containers that no service of the compose file accounts for.
+/// Removes the project's orphans if the user asked for that, and otherwise warns about them. See
+/// [`Session::is_orphan`] for which containers are orphans.
 fn handle_orphans(session: &Session<'_>, members: &[Member], options: &Options<'_>) -> Result<(), Error> {
     let orphans: Vec<&Member> = members.iter().filter(|member| session.is_orphan(member)).collect();
     if session.removes_orphans(options.remove_orphans) {
@@ -115,11 +118,13 @@ struct Converger<'a> {
     images: &'a Images,
     /// The project's containers before any change.
     existing: &'a [Member],
-    /// The id of the first replica of each service, for services that share its namespaces.
+    /// The container id of each service's first replica. Other services use this id to join the
+    /// replica's namespaces.
     first_ids: Mutex<BTreeMap<String, String>>,
     /// The ids of containers that were stopped because a dependency was recreated.
     stopped: Mutex<HashSet<String>>,
-    /// The containers that the services have afterwards. In a dry run, some do not exist.
+    /// The containers that the services have once their plans are applied. In a dry run, this
+    /// includes containers that were not really created.
     planned: Mutex<Vec<Member>>,
 }
 

@@ -8,7 +8,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-/// Maximum size of a compose file or an env file. It also ends the reading of a device or a pipe.
+/// Maximum size of a compose file or an env file. The limit also stops reading from an endless
+/// device or pipe.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The flags that select a project.

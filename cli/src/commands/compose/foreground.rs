@@ -25,7 +25,7 @@ const INTERRUPTED: i32 = 130;
 /// Capacity of the message queue. A full queue only makes the sending thread wait.
 const MESSAGES_MAX: usize = 64;
 
-/// The exits of a container that stop the whole project.
+/// Selects which container exits make `up` stop the whole project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Abort {
     Never,
@@ -119,7 +119,8 @@ impl Foreground<'_> {
         mut starts: Starts,
     ) -> Result<ExitCode, Error> {
         let mut stage = Stage::Starting;
-        // The exit code is set as soon as there is a reason to stop the project.
+        // `code` is set by the first Ctrl-C or container exit that stops the project. `chosen_code`
+        // is the exit code of the `--exit-code-from` service, and takes precedence.
         let (mut code, mut chosen_code, mut interrupts) = (None, None, 0);
         loop {
             let mut rescan = starts.any()?;
@@ -169,7 +170,8 @@ impl Foreground<'_> {
         }
     }
 
-    /// Starts a container. A watched container is attached first, so that no output is lost.
+    /// Starts a container. If the command waits for the container's service, it attaches to the
+    /// container before the start, so that no output is lost.
     fn launch(&self, member: &Member) -> Result<Vec<String>, EngineError> {
         let engine = &self.session.engine;
         if !self.options.watches(&member.service) {
@@ -181,7 +183,8 @@ impl Foreground<'_> {
                 self.watch(member, launch, true);
                 Ok(warnings)
             }
-            // Another command may have started the container. It is attached later in that case.
+            // Another command may have started the container already. In that case,
+            // `attach_to_running` attaches to it later.
             Err(EngineError::State { .. }) => engine.start(member.id()),
             Err(error) => Err(error),
         }
@@ -221,7 +224,8 @@ impl Foreground<'_> {
         });
     }
 
-    /// Kills all containers, without waiting for `--parallel` permits that a slow stop may hold.
+    /// Kills all containers of the started services. This ignores the `--parallel` limit, because
+    /// slow graceful stops may already have used it up.
     fn kill(&self) -> Result<(), Error> {
         let mut members = self.session.members_of(self.graph, OneOffs::Exclude)?;
         members.retain(Member::is_active);
@@ -234,7 +238,8 @@ impl Foreground<'_> {
 
 /// Prints a container's output and reports its exits, until it has exited for the last time.
 fn relay(member: &Member, launch: &mut Launch, printer: &Printer, sender: &SyncSender<Message>) {
-    // Ignore a closed stdout. The container would block if its output were no longer read.
+    // Ignore write errors, such as a closed stdout, and keep reading. The container would block if
+    // nobody read its output.
     let mut print = |text: &[u8]| _ = printer.write(&mut std::io::stdout(), engine::host::clock::now(), text);
     let (mut stdout, mut stderr) = (Lines::default(), Lines::default());
     while let Ok(Some(received)) = launch.client.receive() {

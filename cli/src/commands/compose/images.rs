@@ -76,8 +76,8 @@ pub(crate) struct PushArgs {
     names: Services,
 }
 
-/// Returns the local images of the services in `graph`, after pulling those that their policy asks
-/// for.
+/// Pulls images as the pull policies of the services in `graph` require, and returns the local
+/// image of each service.
 pub(super) fn provide(session: &Session<'_>, graph: &Graph, flags: &Pull) -> Result<Images, Error> {
     let services = of_services(session, graph, flags.pull.as_deref())?;
     let mut found: BTreeMap<(&str, &str), Option<FoundImage>> = BTreeMap::new();
@@ -120,7 +120,7 @@ pub(super) fn provide(session: &Session<'_>, graph: &Graph, flags: &Pull) -> Res
     for (key, image) in pulls {
         found.insert(key, find(session, image)?);
     }
-    // An image can still be missing in a dry run. It then gets an empty id.
+    // A dry run pulls nothing, so an image can still be missing. Use an empty image id for it.
     Ok(services.iter().map(|image| (image.service.clone(), found[&image.key()].clone().unwrap_or_default())).collect())
 }
 
@@ -144,8 +144,8 @@ fn find(session: &Session<'_>, image: &ServiceImage) -> Result<Option<FoundImage
     }
 }
 
-/// Runs `shoal pull` or `shoal push` for an image. Their own progress is not shown, because several
-/// of them run at once.
+/// Runs `shoal pull` or `shoal push` for an image. The child's progress output is turned off,
+/// because several transfers run at once.
 fn transfer(session: &Session<'_>, verb: &str, image: &ServiceImage, quiet: bool) -> Result<(), Error> {
     let progress = session.progress.quiet_if(quiet);
     let mut command = session.shoal()?;
@@ -163,7 +163,8 @@ fn transfer(session: &Session<'_>, verb: &str, image: &ServiceImage, quiet: bool
             if output.status.success() {
                 return Ok(());
             }
-            // Keep only the last message. Earlier ones report retries.
+            // Keep only the last message on the child's stderr. Earlier messages only report
+            // retries.
             let text = format!("\n{}", String::from_utf8_lossy(&output.stderr));
             let message = text.rsplit("\nshoal: ").next().unwrap_or_default().trim();
             Err(Error::new(if message.is_empty() {
@@ -228,8 +229,9 @@ fn transfer_all(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes the images of the services in `graph` (`down --rmi`). Unless `all` is set, only images
-/// named after their service are removed. `removed` are the containers that the services had.
+/// Removes the images of the services in `graph` (`down --rmi`). Unless `all` is set, this removes
+/// only images with the default name `PROJECT-SERVICE`. `removed` lists the containers that `down`
+/// has just removed.
 pub(super) fn remove(session: &Session<'_>, graph: &Graph, removed: &[Member], all: bool) -> Result<(), Error> {
     let names: BTreeSet<String> = if session.source.is_some() {
         of_services(session, graph, None)?

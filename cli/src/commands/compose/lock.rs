@@ -24,7 +24,8 @@ impl ProjectLock {
             loop {
                 let file = File::create(&path)?;
                 file.lock()?;
-                // The previous holder deletes the file. A lock on a deleted file excludes nobody.
+                // The previous holder may have deleted the file while we waited. Other commands
+                // would then lock a new file at the same path, so retry if ours is deleted.
                 if file.metadata()?.nlink() > 0 {
                     return Ok(file);
                 }

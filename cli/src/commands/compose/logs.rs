@@ -108,7 +108,8 @@ fn copy(
 #[derive(Debug, Clone, Copy)]
 enum Reader {
     Reading,
-    /// The log has been printed up to `until`. It is read again if the container starts after that.
+    /// The log has been printed up to the time `until`. Reading resumes if the container starts
+    /// again after that time.
     Finished {
         until: Nanos,
     },

@@ -17,8 +17,8 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Returns `None` if the container belongs to no project. Labels inherited from the image do
-    /// not count, because an image can claim any project.
+    /// Reads a container's compose labels. Returns `None` if it belongs to no project. Labels
+    /// inherited from the image are ignored, because an image could name any project in them.
     pub(super) fn of(container: Container) -> Option<Self> {
         let label = |key: &str| container.record.config.labels.get(key).cloned();
         let (project, service) = (label(labels::PROJECT)?, label(labels::SERVICE)?);
@@ -66,7 +66,8 @@ impl Member {
         self.status().is_active()
     }
 
-    /// Returns true if the container runs under its monitor, so that it needs no start.
+    /// Returns true if the container is running or restarting and its monitor process is alive.
+    /// Such a container does not need to be started.
     pub(super) fn is_up(&self) -> bool {
         self.container.monitored && matches!(self.status(), Status::Running | Status::Restarting)
     }

@@ -126,7 +126,7 @@ fn event_line(event: &Event, service: &str, as_json: bool) -> String {
         });
         return line.to_string();
     }
-    // docker compose prints microseconds, which end at the 26th character.
+    // Cut the timestamp after the microseconds (26 characters), as docker compose does.
     let time: String = time.replace('T', " ").chars().take(26).collect();
     let attributes: Vec<String> = attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
     format!("{time} container {action} {id} ({})", attributes.join(", "))

@@ -36,7 +36,8 @@ pub(super) fn start(
         stopped.retain(|member| !member.is_up());
         let started = await_dependencies(session, graph, members, service)
             .and_then(|()| parallel::each(&stopped, |member| session.start(member, launch)));
-        // After a failure, end the waits of other services, which could take minutes.
+        // If this service fails, cancel the command. Other services could otherwise keep waiting
+        // for their dependencies for minutes.
         started.inspect_err(|_| session.cancel())
     })
 }

@@ -43,7 +43,8 @@ pub(super) fn in_order(
     last_of(errors)
 }
 
-/// Marks a service as failed unless it has succeeded, so that its successors never wait forever.
+/// A guard that marks a service as failed when it is dropped, unless a result was already set.
+/// Services that wait for this result therefore never wait forever.
 struct FailedOnDrop<'a>(&'a OnceLock<bool>);
 
 impl Drop for FailedOnDrop<'_> {
@@ -87,7 +88,7 @@ fn last_of(errors: Mutex<Vec<Error>>) -> Result<(), Error> {
     last.map_or(Ok(()), Err)
 }
 
-/// Locks a mutex whose value stays valid even if another thread has panicked.
+/// Locks a mutex and ignores poisoning. Use it only for values that stay valid after a panic.
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -103,7 +103,7 @@ const COLUMNS: [Column; 7] = [
     Column { field: "Ports", heading: "PORTS" },
 ];
 
-/// Columns that only `table` templates show, besides those of `shoal ps`.
+/// Further columns that a `--format` template can select, besides those of `shoal ps`.
 const MORE: [Column; 4] = [
     Column { field: "Project", heading: "PROJECT" },
     Column { field: "Health", heading: "HEALTH" },

@@ -24,7 +24,7 @@ pub(super) struct Needed {
     volumes: Vec<Resource<VolumeSettings>>,
 }
 
-/// The effect that providing networks and volumes had on containers.
+/// Tells whether [`Needed::provide`] had to stop containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Effect {
     None,
@@ -175,8 +175,8 @@ fn is_ours(session: &Session<'_>, kind: &str, name: &str, labels: &BTreeMap<Stri
     is_ours
 }
 
-/// Adds the compose labels to the labels of a network or volume. `key` is the label that holds its
-/// key in the compose file, with that key.
+/// Adds the compose labels to the `own` labels of a network or volume. `key` is one more label, as
+/// name and value. It records what the network or volume is called in the compose file.
 fn with_labels(
     session: &Session<'_>,
     own: &BTreeMap<String, String>,
@@ -190,7 +190,8 @@ fn with_labels(
     all
 }
 
-/// Removes the project's networks, or `only` those of some services. Returns how many it found.
+/// Removes the project's networks, and returns how many it found. If `only` is given, this is
+/// limited to the networks that its services use.
 pub(super) fn remove_networks(session: &Session<'_>, only: Option<&Graph>) -> Result<usize, Error> {
     let networks = session.engine.networks().list()?;
     let owned = owned(session, networks.iter().map(|network| (&network.name, &network.labels)), |source| {
@@ -207,7 +208,8 @@ pub(super) fn remove_networks(session: &Session<'_>, only: Option<&Graph>) -> Re
     })
 }
 
-/// Removes the project's volumes, or `only` those of some services. Returns how many it found.
+/// Removes the project's volumes, and returns how many it found. If `only` is given, this is
+/// limited to the volumes that its services use.
 pub(super) fn remove_volumes(session: &Session<'_>, only: Option<&Graph>) -> Result<usize, Error> {
     if only.is_some() && session.source.is_none() {
         warn(&["named volumes are kept: without a compose file, their services are unknown".to_owned()]);

@@ -23,7 +23,8 @@ use std::time::Instant;
 /// Default number of containers that are created, started or removed at once. Removing a container
 /// can take about 60 file descriptors, and the usual limit is 1024.
 const PARALLEL: usize = 12;
-/// Maximum number of containers of one service. A mistyped number must not exhaust the memory.
+/// Maximum number of containers of one service. It keeps a mistyped replica count from exhausting
+/// the memory.
 const REPLICAS_MAX: u32 = 10_000;
 
 /// Selects whether containers created by `compose run` are included.
@@ -65,7 +66,8 @@ impl<'a> Session<'a> {
             Some(name) => return Self::of_labels(global, name)?.having(services),
             None => Source::load(&global.compose.project, services),
         };
-        // With COMPOSE_PROJECT_NAME, the labels are used only if the files cannot be loaded.
+        // If the compose files cannot be loaded but `COMPOSE_PROJECT_NAME` is set, find the project
+        // through the labels of its containers instead.
         let name = std::env::var("COMPOSE_PROJECT_NAME").ok().filter(|name| compose::check_project_name(name).is_ok());
         match (source, name) {
             (Err(_), Some(name)) if global.compose.project.file.is_empty() => Self::of_labels(global, name),
@@ -243,8 +245,8 @@ impl<'a> Session<'a> {
         self.permits.with(action)
     }
 
-    /// Performs and reports one change to the container `name`. `words` describe it before and
-    /// after.
+    /// Runs `action` on the container `name` and prints progress. `words` are the statuses to print
+    /// before and after it, such as `Starting` and `Started`.
     pub(super) fn change(
         &self,
         name: &str,
@@ -266,7 +268,8 @@ impl<'a> Session<'a> {
         if self.progress.dry_run || self.hooks(member, Hook::PostStart).is_empty() {
             return start();
         }
-        // Of two concurrent commands, only the one that starts the container may run the hooks.
+        // Two commands may try to start this container at once, and its hooks must run only once.
+        // So check and start it under the project lock, and skip the hooks if it already runs.
         let lock = self.lock()?;
         if self.engine.load(member.id()).map_err(explain)?.state.status == Status::Running {
             return Ok(());
@@ -308,8 +311,9 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Runs an action that waits for a container to exit. Only an explicit `--parallel` limits such
-    /// actions, because the grace periods of many containers should not add up.
+    /// Runs an action that waits for a container to exit. The default limit on parallel actions
+    /// does not apply, because containers would then be stopped in batches, and their grace periods
+    /// would add up. An explicit `--parallel` does apply.
     fn waiting<T>(&self, action: impl FnOnce() -> T) -> T {
         if self.global.compose.parallel().is_some() { self.limited(action) } else { action() }
     }
@@ -357,7 +361,8 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Treats a container that another command has removed as stopped and removed.
+/// Turns a "no such container" error into success. If another command has already removed the
+/// container, there is nothing left to stop or remove.
 pub(super) fn unless_gone(result: Result<(), EngineError>) -> Result<(), EngineError> {
     match result {
         Err(EngineError::NoSuchContainer { .. }) => Ok(()),

@@ -92,7 +92,8 @@ impl ServiceImage {
 
     /// Returns the error for an image that would have to be built for this `reason`.
     pub(super) fn not_built(&self, reason: &str) -> Error {
-        // buildah would put a short name into the registry `localhost`.
+        // Put the fully qualified image name into the hint. buildah would prefix a short name with
+        // `localhost/`, and the service would then not find the image.
         let full = self.name.parse::<oci::Reference>().map_or_else(|_| self.name.clone(), |name| name.to_string());
         Error::new(reason)
             .context(format!(
@@ -159,7 +160,8 @@ impl Source {
         let service = self.service(name)?;
         let mut config = self.project.container(name, service, 1, &mut Report::default());
         config.seccomp_profile = flags::seccomp_profile(&config.security_opt, &self.project.folder)?;
-        // Named volumes are created before their containers, with the options and the labels.
+        // Drop the driver options from the mounts. Named volumes are created separately, with their
+        // options and labels, before any container that uses them.
         config.mounts.iter_mut().for_each(|mount| mount.driver_options.clear());
         for (other, id) in service.depends_on.keys().filter_map(|other| first_ids.get_key_value(other)) {
             compose::plan::refer_by_id(&mut config, &self.project.container_name(other, 1), id);
@@ -222,13 +224,14 @@ impl Source {
         })
     }
 
-    /// Returns the top-level networks, or `only` those that some services use.
+    /// Returns the top-level networks. If `only` is given, returns just those that its services
+    /// use.
     pub(super) fn networks(&self, only: Option<&Graph>) -> impl Iterator<Item = (&String, &model::Network)> {
         let used: BTreeSet<&String> = self.services_in(only).flat_map(|service| service.networks.keys()).collect();
         self.project.networks.iter().filter(move |(key, _)| only.is_none() || used.contains(key))
     }
 
-    /// Returns the top-level volumes, or `only` those that some services use.
+    /// Returns the top-level volumes. If `only` is given, returns just those that its services use.
     pub(super) fn volumes(&self, only: Option<&Graph>) -> impl Iterator<Item = (&String, &model::Volume)> {
         let mounts = self.services_in(only).flat_map(|service| &service.volumes);
         let used: BTreeSet<&String> =
@@ -249,7 +252,7 @@ pub(super) fn network((key, network): (&String, &model::Network)) -> Result<Reso
 }
 
 fn network_settings(network: &model::Network) -> Result<network::Create, Error> {
-    // Every network on one host is attachable.
+    // `attachable` is ignored, because any container can attach to any network on a single host.
     let model::Network {
         name,
         driver: kind,

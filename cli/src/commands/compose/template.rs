@@ -43,7 +43,8 @@ impl<'a> Template<'a> {
         if !source.inline_files(service)?.is_empty() && config.read_only {
             return Err(Error::new("a read-only service can use only secrets and configs that have a `file`"));
         }
-        // The engine would notice an unknown capability only when the container starts.
+        // Validate the capability names now. The engine would reject an unknown one only when the
+        // container starts.
         container::conversion::capability::effective(config.privileged, &config.cap_add, &config.cap_drop)?;
         match session.engine.check_but_image(&config) {
             // The project's networks may not have been created yet.
@@ -53,8 +54,8 @@ impl<'a> Template<'a> {
     }
 
     /// Builds the template of a service. `first_ids` holds a container id for each service whose
-    /// namespaces or volumes this one may share. The ids are part of the hash, so that a container
-    /// is recreated with the container whose namespace it has joined.
+    /// namespaces or volumes this one may share. The ids that it uses are part of the hash. So when
+    /// such a container is recreated, the containers of this service are recreated too.
     pub(super) fn of(
         session: &'a Session<'a>,
         service: &'a str,
@@ -95,9 +96,9 @@ impl<'a> Template<'a> {
         config
     }
 
-    /// Creates a container and reports it with `words`, if given. `remove_old` removes the
-    /// container that it replaces. In a dry run, the result describes a container that does not
-    /// exist.
+    /// Creates a container. `words`, if given, are the progress statuses to print before and after.
+    /// If the container replaces another one, `remove_old` must remove the old one. In a dry run,
+    /// the result describes a container that does not exist.
     pub(super) fn create(
         &self,
         config: ContainerConfig,
@@ -117,8 +118,9 @@ impl<'a> Template<'a> {
             .ok_or_else(|| failed(Error::new("its compose labels are invalid")))
     }
 
-    /// Creates a container with its inline files. If that takes several steps, the container has a
-    /// draft name until the last one, so that the next `up` replaces it after an interruption.
+    /// Creates a container, copies its inline files into it and calls `remove_old`. If there are
+    /// files or an old container, the new one has a temporary name until these steps are done.
+    /// After an interruption, the next `up` recognises that name and replaces the container.
     fn create_complete(
         &self,
         config: &ContainerConfig,
@@ -135,7 +137,8 @@ impl<'a> Template<'a> {
         if is_draft {
             let prepared = self.copy_files(&created.id).and_then(|()| remove_old.map_or(Ok(()), |remove| remove()));
             if prepared.is_err() {
-                // Keep the anonymous volumes of a replacement: they may hold inherited data.
+                // Remove the unfinished container. If it was to replace another one, keep its
+                // anonymous volumes, because it may have taken them over from the old container.
                 engine.remove(&created.id, true, remove_old.is_none()).ok();
             }
             prepared?;

@@ -4,7 +4,7 @@ use crate::commands::Global;
 use crate::error::Error;
 use std::process::ExitCode;
 
-/// Any arguments.
+/// Accepts and ignores all arguments, so that the user sees why the command is not supported.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(hide = true, trailing_var_arg = true, allow_hyphen_values = true)]

@@ -28,8 +28,8 @@ pub(crate) struct BackupFile {
     /// [default: prompt if one is needed]
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// Omit the keys for secrets and configs; only a mesh that still has the keys can then decrypt
-    /// them
+    /// Do not back up or restore the encryption keys for secrets and configs; only a mesh that
+    /// already has the keys can then decrypt their values
     #[arg(long, conflicts_with = "passphrase_file")]
     without_keys: bool,
     #[command(flatten)]

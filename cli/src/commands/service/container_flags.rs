@@ -18,7 +18,7 @@ pub(crate) struct ContainerFlags {
     /// Add a DNS name for the service
     #[arg(long, visible_alias = "network-alias-add", value_name = "NAME")]
     network_alias: Vec<String>,
-    /// Add a DNS server for names that are not those of services
+    /// Add a DNS server for resolving names other than service names
     #[arg(long, visible_alias = "dns-add", value_name = "IP")]
     dns: Vec<IpAddr>,
     /// Add a DNS search domain
@@ -43,8 +43,8 @@ pub(crate) struct ContainerFlags {
     /// vendor.com/class=name
     #[arg(long, visible_alias = "device-add", value_name = "SPEC", value_parser = reason_only(DeviceOption::from_str))]
     device: Vec<DeviceOption>,
-    /// Give each instance GPUs: a count reserves them, while all or '"device=0,1"' shares them.
-    /// Replaces the service's earlier request, and 0 removes it
+    /// Give each instance GPUs: a number reserves that many, while `all` or '"device=0,1"' uses
+    /// GPUs without reserving them. Replaces the service's earlier GPU request; 0 removes it
     #[arg(long, value_name = "REQUEST", value_parser = reason_only(DeviceRequest::from_str))]
     gpus: Vec<DeviceRequest>,
     /// Add a rule to the cgroup's list of allowed devices: 'TYPE MAJOR:MINOR ACCESS'

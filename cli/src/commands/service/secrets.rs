@@ -21,7 +21,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Defines a module with the handlers of one kind, in the form that the command table needs.
+/// Defines a module of command handlers for either secrets or configs. Each handler calls the
+/// function of the same name in this file with that [`FileKind`].
 macro_rules! handlers {
     ($module:ident, $kind:ident: $($function:ident($args:ident)),*) => {
         pub(crate) mod $module {

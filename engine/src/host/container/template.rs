@@ -16,7 +16,8 @@ impl Engine {
     /// Rejects a configuration that no host can run. Nothing here depends on the processors, files
     /// or security modules of this host, because the container may run on another one.
     pub fn check_template(config: &ContainerConfig) -> Result<(), EngineError> {
-        // The length of the host name is known only after its template variables are expanded.
+        // Leave the host name out of the checks. It may contain template variables, so its final
+        // length is not known yet.
         let config = &ContainerConfig { hostname: String::new(), ..config.clone() };
         check::config(config, &Processors { count: usize::MAX, online: String::new() }, false)?;
         check::namespaces(config)?;
@@ -36,8 +37,8 @@ impl Engine {
     }
 
     /// Returns the first host path that the container needs and this host lacks: the source of a
-    /// bind mount, the directory behind a volume, or a device.
-    /// Also names a missing volume that would need a plugin.
+    /// bind mount, the directory behind a volume, or a device. If a volume does not exist and only
+    /// a volume plugin could create it, returns a description of that volume instead.
     pub fn missing_source(&self, config: &ContainerConfig) -> Option<String> {
         if let Some(mount) = config.mounts.iter().find(|mount| self.lacks_plugin_volume(mount)) {
             return Some(format!("volume {} (shoal has no plugin {})", mount.source, mount.driver));

@@ -103,8 +103,9 @@ fn bring_up(corpus: &Path, file: &str) -> Checked<Counts> {
     }
 }
 
-/// Writes an override file that removes each ulimit that `prlimit` cannot set either, and returns
-/// their names. No engine can raise a hard limit on a machine that lacks `CAP_SYS_RESOURCE`.
+/// Writes a compose override file that removes the ulimits which this machine does not allow, and
+/// returns their names. Each limit is tried with `prlimit`. Without `CAP_SYS_RESOURCE`, no
+/// container engine could raise a hard limit either.
 fn remove_refused_ulimits(project: &Project, overrides: &Path) -> Vec<String> {
     let is_refused = |(limit, value): &(&String, &Value)| {
         let hard = value.get("hard").unwrap_or(value).to_string().replace("-1", "unlimited");
@@ -240,7 +241,8 @@ fn peers<'a>(
     containers: &'a Containers,
     service: &Value,
 ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
-    // A service that uses the network stack of another one knows the same names.
+    // A service that shares another service's network namespace resolves the same names as that
+    // service, so use that service's networks.
     let owner = text(&service["network_mode"]).split_once(':').and_then(|(_, owner)| {
         project.services().find(|(name, other)| *name == owner || other["container_name"] == owner)
     });

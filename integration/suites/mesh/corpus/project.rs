@@ -99,7 +99,8 @@ impl Project {
 fn create_bind_sources(host: &Host, service: &Value, all_folders: bool) -> Checked<()> {
     for bind in items(&service["volumes"]).filter(|mount| mount["type"] == "bind") {
         let (source, target) = (Path::new(text(&bind["source"])), Path::new(text(&bind["target"])));
-        // A mount hides the substitutes of the image, so its source needs them too.
+        // A bind mount hides the substitute programs that the stand-in image has below its target.
+        // Create those programs in the mount's source too.
         for program in stand_in::programs(service) {
             if let Ok(rest) = Path::new(&program).strip_prefix(target) {
                 create_file(host, source.join(rest).components().as_path(), stand_in::SUBSTITUTE)?;
@@ -110,7 +111,8 @@ fn create_bind_sources(host: &Host, service: &Value, all_folders: bool) -> Check
         } else if all_folders || bind["bind"]["create_host_path"] != true {
             create_folder(host, source)?;
         }
-        // The runtime cannot create a mount point inside a read-only mount.
+        // Create the mount points for mounts nested in a read-only bind mount, because the runtime
+        // cannot create them there.
         for inner in items(&service["volumes"]).filter(|inner| bind["read_only"] == true && *inner != bind) {
             match Path::new(text(&inner["target"])).strip_prefix(target) {
                 Ok(rest) if is_file(inner) => create_file(host, &source.join(rest), "")?,

@@ -16,7 +16,7 @@ use std::sync::OnceLock;
 
 /// The port on which a stand-in answers.
 pub(super) const PORT: u16 = 39_999;
-/// The text of a substitute.
+/// The script that replaces each program that an entry point or health check calls.
 pub(super) const SUBSTITUTE: &str = "#!/bin/sh\nexec /stand-in/run\n";
 
 const NAME: &str = "localhost/stand-in:1";
@@ -122,8 +122,9 @@ pub(super) fn programs(service: &Value) -> BTreeSet<String> {
     called_by(&format!("{}\n{}", entry_point.join(" "), health_check.join(" ")))
 }
 
-/// Returns the first word of each command in a shell script, looking through `sh -c`. It ignores
-/// quoting, so it may return extra words, which only cause unused substitutes.
+/// Returns the first word of each command in a shell script, including commands inside `sh -c`.
+/// Quoting is ignored, so the result may have extra words. That is harmless: each only adds an
+/// unused substitute program to the image.
 fn called_by(script: &str) -> BTreeSet<String> {
     let precedes_program = |word: &&str| {
         let is_shell = SHELLS.contains(&word.trim_start_matches("/bin/"));

@@ -16,7 +16,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 const SERVICES: usize = 20;
-/// Number of services that can start together. Each depends on one service of the group before.
+/// Number of services in a group. The services of a group can start in parallel, and each depends
+/// on one service of the previous group.
 const GROUP: usize = 5;
 /// Number of timed rounds, after one warm-up round.
 const ROUNDS: usize = 7;

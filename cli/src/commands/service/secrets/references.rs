@@ -40,8 +40,9 @@ impl CreateFiles {
 }
 
 impl UpdateFiles {
-    /// Applies the flags to a service's references. An added reference takes the place of one with
-    /// the same target, because a changed order would restart every instance.
+    /// Applies the flags to a service's list of secrets and configs. An added entry replaces one
+    /// with the same target path in place, because reordering the list would restart every
+    /// instance.
     pub(crate) fn apply(&self, files: &mut Vec<FileRef>) -> Result<(), Error> {
         let Self { secret_add, secret_rm, config_add, config_rm } = self;
         let mut added = parse_all(secret_add, config_add)?;

@@ -18,7 +18,8 @@ use std::fmt;
 pub(crate) struct Prepared {
     pub(crate) kind: FileKind,
     pub(crate) name: String,
-    /// The current version. After a dry run with a new value, no such version exists.
+    /// The id of the current version. After a dry run with a new value, this id names a version
+    /// that was never stored.
     pub(crate) version: String,
     pub(crate) outcome: Outcome,
 }
@@ -42,12 +43,15 @@ impl fmt::Display for Prepared {
     }
 }
 
-/// Creates a secret or config of `stack`, updates it if its value or labels differ, or leaves it.
-/// Adds the stack's label to `labels`. The node compares the values, so no hash is stored.
+/// Creates a secret or config of `stack`, or updates it if its value or labels differ. Adds the
+/// stack's label to `labels`. The node compares the old and new values itself, so no hash of the
+/// value has to be stored.
 ///
-/// Services outside the stack are updated to a new version at once. The caller updates those of the
-/// stack, so that they are replaced only once. An existing secret or config that does not belong to
-/// the stack is never changed; it is accepted only if it has the same value.
+/// If the value changes, the node updates the services outside the stack at once. It skips the
+/// stack's own services, which the caller updates, so that their instances are replaced only once.
+///
+/// An existing secret or config that does not belong to the stack is never changed. It is accepted
+/// only if it has the same value.
 pub(crate) fn ensure(
     client: &Client,
     stack: &str,
@@ -115,8 +119,9 @@ pub(crate) fn owned_by(client: &Client, stack: &str) -> Result<Vec<(FileKind, Fi
     Ok(owned)
 }
 
-/// Removes the secrets and configs from [`owned_by`] after the stack's `services` were removed, and
-/// returns a line for each. Keeps those that other services use, with a warning.
+/// Removes a stack's secrets and configs, as listed by [`owned_by`], and returns an output line for
+/// each. Call it after removing the stack's `services`. A secret or config that another service
+/// still uses is kept, with a warning.
 pub(crate) fn remove(
     client: &Client,
     owned: Vec<(FileKind, FileView)>,

@@ -48,7 +48,8 @@ impl File {
             let profile = container.security_opt.iter().rev().find_map(|option| seccomp_file(option));
             container.seccomp_profile =
                 profile.map(|file| read(&folder.join(file)).map_err(|error| error.code(1))).transpose()?;
-            // The node repeats this check, but by then it has created the services before this one.
+            // Validate every service before deploying any. The node runs the same check, but one
+            // service at a time, so a failure there would leave the stack partly deployed.
             Engine::check_template(container)
                 .map_err(|error| Error::from(error).context(format!("service {} cannot run", spec.name)).code(1))?;
         }

@@ -18,7 +18,8 @@ const ON_ONE6: &str = "ingress6";
 
 type Ports = BTreeMap<HostPort, BTreeSet<Backend>>;
 
-/// Creates the maps of ports on one address, and the rules that look packets up in them.
+/// Creates the verdict maps for ports that are published on a single host address, and the rules
+/// that look up each packet's destination in these maps.
 pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
     let key = |address| Type::concat(&[address, Type::PROTOCOL, Type::PORT]);
     batch.set(ON_ONE4, key(Type::IPV4_ADDR), Kind::VerdictMap).set(ON_ONE6, key(Type::IPV6_ADDR), Kind::VerdictMap);
@@ -59,7 +60,8 @@ pub(super) fn change(batch: &mut Batch<'_>, before: &Ports, wanted: &Ports) {
 }
 
 /// Returns the name of a port's chain, such as `tcp-80` or `tcp-80-on-127.0.0.1`. The map of the
-/// port's IPv4 backends has the same name. The `nft` tool cannot parse names with colons.
+/// port's IPv4 backends has the same name. Colons in an IPv6 address become dots, because the `nft`
+/// tool cannot parse names with colons.
 fn chain_name(HostPort { port, protocol, address }: &HostPort) -> String {
     match address {
         Some(address) => format!("{protocol}-{port}-on-{address}").replace(':', "."),
@@ -137,8 +139,9 @@ pub(super) fn forget_gone(before: Option<&Ports>, wanted: &Ports) -> Result<(), 
     conntrack::forget_udp_beside(&changed).map(|_| ()).step(|| "delete conntrack entries of gone backends".to_owned())
 }
 
-/// Returns the numbers of the changed UDP ports, each with the backends whose flows may stay. No
-/// flow stays if the port was closed on an address, because the flow may be using that address.
+/// Returns the number of each changed UDP port, with the backends whose conntrack entries may be
+/// kept. If the port is no longer published on some host address, none are kept, because any of
+/// them could belong to a flow to that address.
 fn changed_udp(before: Option<&Ports>, wanted: &Ports) -> BTreeMap<u16, BTreeSet<IpAddr>> {
     let is_udp = |port: &&HostPort| port.protocol == Protocol::Udp;
     let mut changed = BTreeMap::new();
