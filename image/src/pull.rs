@@ -206,8 +206,8 @@ async fn pull_with(
     })
 }
 
-/// Returns the top-level manifest `top` and fetches the manifests that it lists. If `platform` is
-/// given, only that platform's entry of each index is fetched.
+/// Fetches the manifests that the top-level manifest `top` lists, and returns them together with
+/// `top`. If `platform` is given, only that platform's entry of each index is fetched.
 pub(crate) async fn collect(
     repository: &Repository,
     top: Manifest,

@@ -138,8 +138,8 @@ pub trait Network: Send + Sync + 'static {
     /// Applies the routes to other nodes, the published ports and the DNS names of services. Only
     /// changes since the previous call are written to the kernel.
     fn route(&self, traffic: &Traffic) -> Result<(), HostError>;
-    /// Closes connections to the containers that earlier calls to [`Self::route`] removed. This can
-    /// be slow.
+    /// Closes the connections to containers that no longer have a route since an earlier call to
+    /// [`Self::route`]. This can be slow.
     fn sweep(&self) -> Result<(), HostError>;
     /// Ensures that the network's DNS resolver is running, even if there are no containers yet.
     /// Must be cheap, because it is called every few seconds.

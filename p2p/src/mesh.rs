@@ -643,7 +643,7 @@ impl Mesh {
         self.ask(|answer| Command::Restore(rows, actor, answer)).await?
     }
 
-    /// Stops the task after everything written is on disk. The node stays a member.
+    /// Shuts down this node once all its writes are on disk. The node stays a member of the mesh.
     ///
     /// # Errors
     /// [`Error::Stopped`] when it had stopped already.

@@ -273,9 +273,8 @@ impl Drop for Shared {
 }
 
 fn a_mount_inside_a_bind_stays_in_the_container(subject: &Subject) {
-    // Use a user namespace, to test the runtime's separate code path for bind mounts in that case.
-    // On that path, the runtime opens the mount's source outside the container, because the
-    // container's user may lack permission to open it.
+    // With a user namespace, the runtime opens the source of a bind mount outside the container,
+    // because the container's user may lack permission to open it. Test that code path.
     let shared = Shared::new();
     let mut bundle = Bundle::new(&["mount", "-t", "tmpfs", "inner", "/shared/below"]);
     own_users(&mut bundle);

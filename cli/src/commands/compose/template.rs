@@ -54,8 +54,8 @@ impl<'a> Template<'a> {
     }
 
     /// Builds the template of a service. `first_ids` holds a container id for each service whose
-    /// namespaces or volumes this one may share. The ids that it uses are part of the hash. So when
-    /// such a container is recreated, the containers of this service are recreated too.
+    /// namespaces or volumes this one may share. The id of a shared container goes into
+    /// [`Self::hash`], so recreating that container also recreates the containers of this service.
     pub(super) fn of(
         session: &'a Session<'a>,
         service: &'a str,

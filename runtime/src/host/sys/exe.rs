@@ -183,8 +183,8 @@ fn replace_data(part: &Part) -> nix::Result<()> {
     let copy = usize::try_from(copy).map_err(|_| Errno::EOVERFLOW)?;
     // SAFETY: both regions are `length` bytes long, readable and writable. The program is
     // single-threaded, so nothing writes to the segment between the copy and `mremap`. `mremap`
-    // therefore atomically replaces the pages with identical ones. The segment may contain `errno`,
-    // but that is written only if `mremap` fails, and then the old pages stay in place.
+    // therefore atomically replaces the pages with identical ones. The one possible write is to
+    // `errno`. It happens only if `mremap` fails, and then the old pages stay in place.
     check(unsafe {
         std::ptr::copy_nonoverlapping(part.start as *const u8, copy as *mut u8, part.length);
         libc::syscall(
