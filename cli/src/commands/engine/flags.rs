@@ -314,8 +314,8 @@ pub(crate) struct Flags {
     /// Cgroup namespace to use: private or host
     #[arg(long, value_name = "MODE")]
     cgroupns: Option<String>,
-    /// Mount a host file read-only under /run/secrets: SOURCE[:TARGET]
-    #[arg(long, value_name = "FILE")]
+    /// Mount the host file FILE read-only at /run/secrets/TARGET (default: the file's name)
+    #[arg(long, value_name = "FILE[:TARGET]")]
     secret: Vec<String>,
     /// Replace an existing container with the same name
     #[arg(long)]

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 /// Authentication and TLS flags for registry access.
 #[derive(Debug, Args)]
 pub(crate) struct RegistryArgs {
-    /// Read credentials from this file [default: $REGISTRY_AUTH_FILE, containers' auth.json,
+    /// Read credentials from this file [default: $REGISTRY_AUTH_FILE, Podman's auth.json,
     /// ~/.docker/config.json]
     #[arg(long, value_name = "FILE")]
     pub(crate) authfile: Option<PathBuf>,
