@@ -266,6 +266,7 @@ const SYSTEM: &[Command] = &[
     command!("events", engine::events::run(&engine::events::Args)),
     command!("prune", engine::system::prune(&engine::system::PruneArgs)),
     command!("info", engine::info::info(&engine::info::InfoArgs)),
+    command!("service", engine::service::run(&engine::service::Args)),
 ];
 
 const MESH: &[Command] = &[

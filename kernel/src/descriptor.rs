@@ -89,3 +89,20 @@ pub(crate) fn owned(answer: i64) -> io::Result<OwnedFd> {
         _ => Err(io::Error::last_os_error()),
     }
 }
+
+/// Takes the first socket that systemd passed to this process (`sd_listen_fds(3)`), and marks it
+/// close-on-exec. Returns `None` if there is none, or if it was already taken.
+pub fn activation_socket() -> Option<OwnedFd> {
+    /// The number of the first passed descriptor, `SD_LISTEN_FDS_START`.
+    const FIRST: i32 = 3;
+    static TAKEN: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+    let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
+    let is_passed = number("LISTEN_PID") == Some(std::process::id()) && number("LISTEN_FDS")? > 0;
+    if !is_passed || TAKEN.swap(true, std::sync::atomic::Ordering::Relaxed) {
+        return None;
+    }
+    // SAFETY: `fcntl` touches no memory, and fails if the descriptor is not open.
+    let is_open = unsafe { libc::fcntl(FIRST, libc::F_SETFD, libc::FD_CLOEXEC) } == 0;
+    // SAFETY: The descriptor is open and was inherited for this purpose. `TAKEN` ensures one owner.
+    is_open.then(|| unsafe { OwnedFd::from_raw_fd(FIRST) })
+}

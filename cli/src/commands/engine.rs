@@ -17,6 +17,7 @@ pub(super) mod logs;
 mod ports;
 pub(super) mod ps;
 pub(super) mod run;
+pub(super) mod service;
 pub(super) mod stats;
 pub(super) mod system;
 #[cfg(test)]

@@ -1,0 +1,5 @@
+//! Endpoints that copy files into and out of containers.
+
+use super::router::Route;
+
+pub(super) const ROUTES: &[Route] = &[];

@@ -1,0 +1,1 @@
+//! Docker's JSON documents. The API sends them, and the command line prints them.

@@ -1,0 +1,107 @@
+//! Errors with docker's status codes and texts.
+
+use engine::{EngineError, network, volume};
+use hyper::StatusCode;
+
+/// A failed request. The client receives `{"message": ...}` with the status code.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ApiError {
+    pub(super) status: StatusCode,
+    pub(super) message: String,
+}
+
+impl ApiError {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into() }
+    }
+
+    pub(super) fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    pub(super) fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, message)
+    }
+
+    pub(super) fn not_found(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, message)
+    }
+
+    pub(super) fn conflict(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, message)
+    }
+
+    pub(super) fn not_implemented(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_IMPLEMENTED, message)
+    }
+
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// Builds a 500 error from `error` and its causes.
+    pub(super) fn internal(error: &dyn std::error::Error) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, describe(error))
+    }
+}
+
+/// Joins an error and its causes with colons. Causes that the text already includes are skipped.
+pub(super) fn describe(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
+impl From<std::io::Error> for ApiError {
+    fn from(error: std::io::Error) -> Self {
+        Self::internal(&error)
+    }
+}
+
+impl From<EngineError> for ApiError {
+    fn from(error: EngineError) -> Self {
+        match error {
+            EngineError::NoSuchContainer { name, .. } => Self::not_found(format!("No such container: {name}")),
+            EngineError::State { .. } | EngineError::NameTaken { .. } => Self::conflict(describe(&error)),
+            EngineError::Image { missing: true, .. } => Self::not_found(describe(&error)),
+            EngineError::Ambiguous { .. }
+            | EngineError::Invalid(_)
+            | EngineError::NoSource { .. }
+            | EngineError::Parse(_)
+            | EngineError::Conversion(_)
+            | EngineError::Log(_) => Self::bad_request(describe(&error)),
+            EngineError::Network(error) => error.into(),
+            EngineError::Volume(error) => error.into(),
+            _ => Self::internal(&error),
+        }
+    }
+}
+
+impl From<network::Error> for ApiError {
+    fn from(error: network::Error) -> Self {
+        use network::Error;
+        match error {
+            Error::NotFound { .. } => Self::not_found(describe(&error)),
+            Error::Exists { .. } => Self::conflict(describe(&error)),
+            Error::InUse { .. } | Error::Predefined { .. } => Self::forbidden(describe(&error)),
+            Error::Ambiguous { .. } | Error::Invalid { .. } => Self::bad_request(describe(&error)),
+            _ => Self::internal(&error),
+        }
+    }
+}
+
+impl From<volume::Error> for ApiError {
+    fn from(error: volume::Error) -> Self {
+        use volume::Error;
+        match error {
+            Error::NotFound { name } => Self::not_found(format!("get {name}: no such volume")),
+            Error::InUse { .. } | Error::Differs { .. } => Self::conflict(describe(&error)),
+            Error::Invalid { .. } => Self::bad_request(describe(&error)),
+            _ => Self::internal(&error),
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! The stream of events.
+
+use super::router::Route;
+
+pub(super) const ROUTES: &[Route] = &[];

@@ -1,0 +1,5 @@
+//! Endpoints for volumes.
+
+use super::router::Route;
+
+pub(super) const ROUTES: &[Route] = &[];

@@ -1,0 +1,5 @@
+//! HTTP APIs that other programs already speak.
+
+#![recursion_limit = "256"]
+
+pub mod docker;

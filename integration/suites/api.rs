@@ -1,0 +1,6 @@
+//! Tests of `shoal system service`, the Docker Engine API.
+//!
+//! With `SHOAL_API_SERVER=dockerd`, tests of standard behaviour run against Debian's dockerd.
+
+#[path = "api/rig.rs"]
+mod rig;
