@@ -1,8 +1,8 @@
 //! The Docker Engine API, versions 1.24 to 1.50.
 //!
-//! [`Server`] reads requests from a unix socket and runs each handler on a thread of its own, because
-//! the engine blocks. Containers, images and services are stored elsewhere, so killing the process
-//! loses only its open connections. `docs/docker-api.md` lists the endpoints.
+//! [`Server`] reads requests from a unix socket and runs each handler on a thread of its own,
+//! because the engine blocks. Containers, images and services are stored elsewhere, so killing the
+//! process loses only its open connections. `docs/docker-api.md` lists the endpoints.
 
 mod archive;
 mod containers;

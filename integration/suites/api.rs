@@ -4,3 +4,5 @@
 
 #[path = "api/rig.rs"]
 mod rig;
+#[path = "api/server.rs"]
+mod server;

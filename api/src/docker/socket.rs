@@ -53,7 +53,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Returns the socket that systemd passed to this process, if there is one (`sd_listen_fds(3)`).
+    /// Returns the socket that systemd passed to this process, if any (`sd_listen_fds(3)`).
     pub fn activated() -> Result<Option<Self>, SocketError> {
         let Some(descriptor) = kernel::descriptor::activation_socket() else { return Ok(None) };
         let is_listening = socket::getsockopt(&descriptor, sockopt::AcceptConn) == Ok(true);

@@ -1,6 +1,6 @@
 //! Starts a server of the Docker API on a simulated host, and sends requests to it.
 
-use integration::image::Image;
+use integration::image::Builder;
 use integration::{Cmd, Host, binaries, eventually};
 use serde_json::Value;
 use std::os::unix::net::UnixStream;
@@ -52,7 +52,7 @@ impl Api {
         let socket = host.root().join("docker.sock");
         let api = Self { server: spawn(&host, &socket), host, socket };
         api.wait_until_ready();
-        let archive = Image::busybox(IMAGE).archive_in(api.host.root());
+        let archive = Builder::busybox(IMAGE).archive_in(api.host.root());
         let load = if is_dockerd() { api.docker(["load", "-i"]) } else { api.host.shoal(["load", "-i"]) };
         let _ = load.arg(archive).deadline(PATIENCE).ok();
         api
