@@ -53,8 +53,12 @@ impl Api {
         let api = Self { server: spawn(&host, &socket), host, socket };
         api.wait_until_ready();
         let archive = Builder::busybox(IMAGE).archive_in(api.host.root());
-        let load = if is_dockerd() { api.docker(["load", "-i"]) } else { api.host.shoal(["load", "-i"]) };
-        let _ = load.arg(archive).deadline(PATIENCE).ok();
+        let _ = api.host.shoal(["load", "-i"]).arg(&archive).deadline(PATIENCE).ok();
+        if is_dockerd() {
+            // dockerd 20.10 cannot read OCI archives, so shoal converts the image.
+            let _ = api.host.shoal(["save", IMAGE, "-o"]).arg(&archive).ok();
+            let _ = api.docker(["load", "-i"]).arg(&archive).ok();
+        }
         api
     }
 
