@@ -2,7 +2,7 @@
 
 use crate::shell::Result;
 use crate::view::View;
-use crate::{build, corpus, counts, failures, shell, soak, suite};
+use crate::{build, clients, corpus, counts, failures, shell, soak, suite};
 use std::process::Command;
 use std::time::Instant;
 
@@ -12,11 +12,13 @@ pub(crate) fn run() -> Result<()> {
     step("fmt", || shell::cargo(&["fmt", "--all", "--check"], &[]))?;
     // Run clippy in parallel with the build of the static binaries, because linking those takes
     // minutes on a single core. The two cargo processes use different output directories, so they
-    // do not block each other.
+    // do not block each other. The Docker clients are downloaded meanwhile.
     std::thread::scope(|scope| {
+        let clients = scope.spawn(|| step("install clients", clients::install));
         let lean = scope.spawn(|| step("lean binaries", || build::lean_in(build::CHECKED)));
         step("clippy", || shell::cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"], &[]))?;
-        lean.join().map_err(|_| "the build of the lean binaries panicked".to_owned())?
+        lean.join().map_err(|_| "the build of the lean binaries panicked".to_owned())??;
+        clients.join().map_err(|_| "the installation of the clients panicked".to_owned())?
     })?;
     step("build", build::checked)?;
     step("hermetic", || hermetic(&[]))?;
@@ -49,6 +51,7 @@ fn demo() -> Result<()> {
 pub(crate) fn test(filter: &[String]) -> Result<()> {
     hermetic(filter)?;
     build::all()?;
+    clients::install()?;
     integration(filter)
 }
 

@@ -5,6 +5,7 @@
 mod bench;
 mod build;
 mod ci;
+mod clients;
 mod corpus;
 mod counts;
 mod dist;
@@ -33,6 +34,7 @@ const HELP: &str = "cargo xtask COMMAND
                         (engine run|ps|data and image pull|unpack|serve run one part; image
                         --without-sha hashes without SHA instructions; SHOAL_BASELINE=DIR
                         adds an older build to runtime and engine)
+  clients               install the Docker clients that the `clients` suite runs, into target/clients
   corpus FOLDER         compare `shoal compose config` with docker compose on every YAML file below FOLDER
   soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
@@ -65,6 +67,7 @@ fn main() -> ExitCode {
         Some("ci") => ci::run(),
         Some("demo") => shell::run("./demo", rest),
         Some("bench") => bench::run(rest),
+        Some("clients") => clients::install(),
         Some("corpus") => corpus::run(rest),
         Some("soak") => soak::run(rest),
         Some("fuzz") => fuzz::run(rest),

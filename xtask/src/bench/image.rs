@@ -6,7 +6,7 @@ mod serving;
 
 use super::figure::Figures;
 use super::measured::{Cost, cost};
-use crate::shell::{self, Result};
+use crate::shell::{self, Result, find};
 use fixture::{Daemon, Disk, Image, free_address, listens};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -288,13 +288,4 @@ fn docker_registry(disk: &Disk, program: &Path, name: &str) -> Result<(Daemon, S
     let (config, log) = (config.display().to_string(), disk.join(&format!("registry-{name}.log")));
     let daemon = Daemon::start(program, &["serve", &config], &log, || listens(&address))?;
     Ok((daemon, address))
-}
-
-/// Searches `PATH` and `/usr/sbin` for a program.
-fn find(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path)
-        .chain([Path::new("/usr/sbin").to_owned()])
-        .map(|folder| folder.join(name))
-        .find(|path| path.exists())
 }

@@ -12,11 +12,11 @@ use super::bundle::Bundle;
 use super::figure::Figures;
 use super::measured::{Cost, cost, least_and_median, rss_mb, words};
 use super::{value, youki};
-use crate::shell::{self, Result};
+use crate::shell::{self, Result, find};
 use crate::view::View;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use tool::{Bench, Tool, find, interleave};
+use tool::{Bench, Tool, interleave};
 
 /// Size goal for the static binary, in bytes.
 const SIZE_MAX: f64 = 1.5e6;

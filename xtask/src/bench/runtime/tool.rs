@@ -3,7 +3,7 @@
 use super::super::bundle::{Bundle, NO_OP};
 use crate::shell::Result;
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// A runtime under measurement.
 #[derive(Debug)]
@@ -89,13 +89,4 @@ pub(super) fn interleave<T>(
         }
     }
     all
-}
-
-/// Finds a program in `PATH` or `/usr/sbin`.
-pub(super) fn find(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path)
-        .chain([Path::new("/usr/sbin").to_owned()])
-        .map(|folder| folder.join(name))
-        .find(|path| path.exists())
 }
