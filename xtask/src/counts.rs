@@ -104,6 +104,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_CORPUS_FILES"),
     },
     Count {
+        name: "api",
+        round: "runs of the clients suite against dockerd; the first run records the suite's snapshots",
+        ci: 0,
+        soak: 2,
+        variable: None,
+    },
+    Count {
         name: "upgrade",
         round: "runs of updates and kills under load on two current nodes and one older node (--from COMMIT)",
         ci: 0,

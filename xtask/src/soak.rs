@@ -43,6 +43,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "kills" => load(0, number),
         "data" => data(number, args),
         "corpus" => corpus(number, args),
+        "api" => api(number),
         "upgrade" => upgrade(number, args),
         "sim" => sim::run(number, args),
         _ => Err(format!("soak test {name} has no runner")),
@@ -99,6 +100,20 @@ fn corpus(files: u32, args: &[String]) -> Result<()> {
         command.env("SHOAL_CORPUS_ONLY", text);
     }
     shell::status(command)
+}
+
+/// Records the snapshots of the `clients` suite from dockerd. Further runs check that dockerd
+/// gives the same results again.
+fn api(runs: u32) -> Result<()> {
+    crate::clients::install()?;
+    let suite = suite::binary("clients")?;
+    for run in 0..runs {
+        let mut command = Command::new(&suite);
+        command.env("SHOAL_API_SERVER", "dockerd").env("SHOAL_BIN_DIR", shell::bin_dir());
+        command.envs((run == 0).then_some(("SHOAL_API_RECORD", "1")));
+        shell::status(command)?;
+    }
+    Ok(())
 }
 
 /// Tests a mesh that mixes the current version of shoal with an older one. The older version is
