@@ -165,6 +165,7 @@ const CONTAINER: &[Command] = containers![
     command!("inspect", engine::inspect::run(&engine::inspect::Args)),
     command!("prune", engine::container::run(&engine::container::PruneArgs)),
     command!("cleanup", engine::container::cleanup(&engine::container::CleanupArgs)).hidden(),
+    command!("supervise-exec", engine::exec::supervise(&engine::exec::SuperviseArgs)).hidden(),
 ];
 
 const COMPOSE: &[Command] = &[

@@ -33,7 +33,7 @@ pub mod selinux;
 pub mod stop;
 
 #[cfg(feature = "client")]
-pub use detach::detach_keys;
+pub use detach::{Keys, detach_keys};
 #[cfg(feature = "client")]
 pub use exec::ExecOptions;
 #[cfg(feature = "client")]

@@ -1,5 +1,9 @@
 //! Container, image, network and volume events, named as in docker.
 
+mod filter;
+
+pub use filter::Filter;
+
 use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

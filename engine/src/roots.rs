@@ -2,6 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+/// Number of leading digits of a container's id that name its streams directory.
+pub(crate) const STREAMS_NAME_DIGITS: usize = 24;
+
 /// The directories of one engine. Engines with different roots are independent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roots {
@@ -35,6 +38,13 @@ impl Roots {
     /// Returns the directory that holds a container's socket, bundle and mounts.
     pub fn container_run(&self, id: &str) -> PathBuf {
         self.run.join("containers").join(id)
+    }
+
+    /// Returns a container's streams directory, which holds its exec instances and the sockets of
+    /// clients that wait for its start. Unlike the run directory, it is kept when the container
+    /// stops.
+    pub fn container_streams(&self, id: &str) -> PathBuf {
+        self.run.join("streams").join(id.get(..STREAMS_NAME_DIGITS).unwrap_or(id))
     }
 
     /// Returns the runtime's state directory (its `--root`).

@@ -25,19 +25,20 @@ pub fn detach_keys(text: &str) -> Result<Vec<u8>, EngineError> {
 
 /// A matcher for the detach sequence in user input.
 #[derive(Debug)]
-pub(crate) struct Keys<'a> {
+pub struct Keys<'a> {
     keys: &'a [u8],
     matched: usize,
 }
 
 impl<'a> Keys<'a> {
-    pub(crate) fn new(keys: &'a [u8]) -> Self {
+    /// Creates a matcher for the sequence `keys`. An empty sequence never matches.
+    pub fn new(keys: &'a [u8]) -> Self {
         Self { keys, matched: 0 }
     }
 
     /// Returns the bytes to forward to the container, or `None` once the full sequence was typed. A
     /// partial match is buffered until it completes or fails.
-    pub(crate) fn filter(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+    pub fn filter(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut out = Vec::with_capacity(bytes.len());
         for &byte in bytes {
             if self.keys.get(self.matched) == Some(&byte) {
@@ -60,7 +61,7 @@ impl<'a> Keys<'a> {
 
     /// Returns the input bytes that were buffered because they could be the start of the detach key
     /// sequence. Call this at the end of input, so that those bytes still reach the container.
-    pub(crate) fn rest(&mut self) -> &'a [u8] {
+    pub fn rest(&mut self) -> &'a [u8] {
         &self.keys[..std::mem::take(&mut self.matched)]
     }
 }

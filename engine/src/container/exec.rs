@@ -4,7 +4,7 @@ use crate::error::EngineError;
 use oci::spec::{ConsoleSize, Process};
 
 /// Options of `exec`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct ExecOptions {
     /// Program and arguments.
     pub args: Vec<String>,

@@ -254,6 +254,16 @@ impl Record {
         Ok(container::conversion::argv(&image.entrypoint, &image.cmd, config.entrypoint.as_deref(), &config.args)?)
     }
 
+    /// Returns the configured user, or else the image's. An empty text stands for root.
+    pub fn user(&self) -> &str {
+        if self.config.user.is_empty() { &self.defaults.user } else { &self.config.user }
+    }
+
+    /// Returns the configured working directory, or else the image's. An empty text stands for `/`.
+    pub fn workdir(&self) -> &str {
+        if self.config.workdir.is_empty() { &self.defaults.workdir } else { &self.config.workdir }
+    }
+
     /// Returns the configured host name, or the short id by default.
     pub(crate) fn hostname(&self) -> String {
         if self.config.hostname.is_empty() {

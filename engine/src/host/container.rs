@@ -6,6 +6,7 @@ mod commit;
 mod connect;
 mod copy;
 mod create;
+mod early_attach;
 mod exec;
 mod files;
 mod images;
@@ -25,8 +26,10 @@ mod template;
 
 pub use attach::{AttachEnd, AttachOptions, own_streams, proxy, stdin_is_terminal};
 pub use commit::CommitOptions;
-pub use copy::CopyOptions;
+pub use copy::{CopyOptions, PathStat, UnpackOptions};
 pub use create::Created;
+pub use early_attach::{Attaching, EarlyAttach};
+pub use exec::ExecInstance;
 pub use images::FoundImage;
 pub use launch::{Launch, Streams};
 pub use list::Listed;
@@ -34,7 +37,7 @@ pub use read::{Change, Sample};
 
 use crate::container::Container;
 use crate::container::name::distance;
-use crate::container::record::{Record, State};
+use crate::container::record::{Record, State, Status};
 use crate::error::EngineError;
 use crate::event::{self, Event};
 use crate::host::clock::now;
@@ -58,6 +61,8 @@ use std::time::{Duration, Instant};
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Polling interval while waiting for a container to finish starting or stopping.
 const SETTLE_POLL: Duration = Duration::from_millis(2);
+/// Polling interval of [`Engine::await_effect`]. It is short, because `docker run` waits that long.
+const EFFECT_POLL: Duration = Duration::from_micros(500);
 
 /// A handle for managing the containers in one pair of data and run directories ([`Roots`]). It is
 /// cheap to open and needs no cleanup.
@@ -302,12 +307,40 @@ impl Engine {
         }
     }
 
+    /// Waits until commands can see the change that a recent event reports. The events `die` and
+    /// `destroy` are written shortly before the container's files change.
+    pub fn await_effect(&self, event: &Event) {
+        let is_recent = || Duration::from_nanos(now().abs_diff(event.time)) < SETTLE_TIMEOUT;
+        let is_pending = |container: Container| match event.action.as_str() {
+            "die" => {
+                matches!(container.state.status, Status::Running | Status::Paused)
+                    && container.state.started < event.time
+            }
+            _ => true,
+        };
+        if event.kind == "container" && matches!(event.action.as_str(), "die" | "destroy") {
+            while is_recent() && self.load(&event.id).is_ok_and(is_pending) {
+                std::thread::sleep(EFFECT_POLL);
+            }
+        }
+    }
+
     /// Appends a network event to the event log.
     pub fn network_event(&self, network: &Network, action: &str, container: Option<&str>) {
         let (name, driver) = (network.name.clone(), network.driver.to_string());
         let mut attributes = BTreeMap::from([("name".to_owned(), name), ("type".to_owned(), driver)]);
         attributes.extend(container.map(|id| ("container".to_owned(), id.to_owned())));
         self.happened("network", action, &network.id, attributes);
+    }
+
+    /// Appends the `connect` or `disconnect` event of a container that starts or has stopped.
+    fn attachment_event(&self, attachment: &crate::network::Attachment, action: &str) {
+        let attributes = BTreeMap::from([
+            ("name".to_owned(), attachment.network.clone()),
+            ("type".to_owned(), attachment.driver.to_string()),
+            ("container".to_owned(), attachment.container.clone()),
+        ]);
+        self.happened("network", action, &attachment.network_id, attributes);
     }
 
     /// Returns the path of the `shoal-runtime` executable.

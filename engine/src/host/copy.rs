@@ -1,7 +1,7 @@
 //! Copies directory trees with owners, modes, times, links and extended attributes.
 //!
 //! All operations are relative to open descriptors and never follow symlinks, so the copy cannot
-//! escape either tree, even under concurrent modification.
+//! escape either tree, even under concurrent modification. The one exception is [`Unpacked::open`].
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2, readlinkat};
@@ -17,12 +17,15 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 /// Maximum directory depth of a copy. It is limited because the copy keeps file descriptors open
 /// for each level.
 const DEPTH_MAX: usize = 200;
 /// Maximum number of attempts to replace a file that another process keeps recreating.
 const REPLACE_MAX: usize = 8;
+/// Flags that open a directory, but not a symlink to one.
+const DIRECTORY: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
 /// Maps a source file's (uid, gid) to the owner of its copy.
 pub(crate) type Owners<'a> = &'a (dyn Fn(u32, u32) -> (u32, u32) + Sync);
@@ -41,14 +44,22 @@ pub(crate) struct Merge<'a> {
     pub(crate) owners: Owners<'a>,
     /// Copy all extended attributes, not only `user.*`.
     pub(crate) attributes: bool,
-    /// Inode numbers of the source directories that a tar archive did not list, and that were
-    /// created only as parents of its entries. Their owner and mode are arbitrary, so they are not
-    /// copied to a target directory that already exists.
-    pub(crate) implied: &'a BTreeSet<u64>,
+    /// Set if the source is an unpacked tar archive.
+    pub(crate) unpacked: Option<Unpacked<'a>>,
 }
 
-/// An empty set for [`Merge::implied`].
-pub(crate) static NONE_IMPLIED: BTreeSet<u64> = BTreeSet::new();
+/// Options for copying the contents of an unpacked tar archive.
+#[derive(Clone, Copy)]
+pub(crate) struct Unpacked<'a> {
+    /// Inode numbers of the source directories that the archive did not list, and that were created
+    /// only as parents of its entries. They never change or replace an existing target.
+    pub(crate) implied: &'a BTreeSet<u64>,
+    /// Opens a directory by its path relative to the target. Follows symlinks, but only within the
+    /// container's root.
+    pub(crate) open: &'a dyn Fn(&Path) -> io::Result<OwnedFd>,
+    /// Replace a directory with a file, or the reverse, instead of failing.
+    pub(crate) replaces: bool,
+}
 
 impl Merge<'_> {
     /// Copies the entry `name` of the directory `from` into the directory `to`, under the name
@@ -63,7 +74,7 @@ impl Merge<'_> {
     /// Copies the contents of `from` into `to`, leaving the metadata of `to` unchanged.
     pub(crate) fn content(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<u64> {
         let mut copier = Copier::new(to, self.owners, self.attributes, true)?;
-        copier.implied = self.implied;
+        copier.unpacked = self.unpacked;
         copier.directory(from, to, &mut Vec::new(), false)?;
         Ok(copier.bytes)
     }
@@ -85,7 +96,7 @@ struct Copier<'a> {
     attributes: bool,
     /// Replace existing files and merge into existing directories.
     merge: bool,
-    implied: &'a BTreeSet<u64>,
+    unpacked: Option<Unpacked<'a>>,
     bytes: u64,
 }
 
@@ -97,7 +108,7 @@ impl<'a> Copier<'a> {
             owners,
             attributes,
             merge,
-            implied: &NONE_IMPLIED,
+            unpacked: None,
             bytes: 0,
         })
     }
@@ -140,9 +151,10 @@ impl<'a> Copier<'a> {
         };
         let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;
         if kind == SFlag::S_IFDIR {
-            let (inner_from, inner_to, is_new) = self.open_both(from, name, to, path)?;
-            let told_of = is_new || !self.implied.contains(&stat.st_ino);
-            return self.directory(inner_from.as_fd(), inner_to.as_fd(), path, told_of);
+            let is_implied = self.unpacked.is_some_and(|unpacked| unpacked.implied.contains(&stat.st_ino));
+            let (inner_to, is_new) = self.open_target(to, path, is_implied)?;
+            let inner_from = openat(from, name, DIRECTORY, Mode::empty())?;
+            return self.directory(inner_from.as_fd(), inner_to.as_fd(), path, is_new || !is_implied);
         }
         if self.merge && kind != SFlag::S_IFSOCK {
             self.free(to, new)?;
@@ -180,37 +192,47 @@ impl<'a> Copier<'a> {
         Ok(linkat(AT_FDCWD, path.as_str(), to, new, AtFlags::AT_SYMLINK_FOLLOW)?)
     }
 
-    /// Opens a source directory and its target directory, creating the target if needed. The
-    /// returned boolean is true if the target was created.
-    fn open_both(
-        &self,
-        from: BorrowedFd<'_>,
-        name: &OsStr,
-        to: BorrowedFd<'_>,
-        path: &[OsString],
-    ) -> io::Result<(OwnedFd, OwnedFd, bool)> {
+    /// Opens the target directory `path`, whose parent is `to`, and creates it if needed. The
+    /// returned boolean is true if it was created.
+    fn open_target(&self, to: BorrowedFd<'_>, path: &[OsString], is_implied: bool) -> io::Result<(OwnedFd, bool)> {
         let new = path.last().cloned().unwrap_or_default();
-        let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-        let is_new = match mkdirat(to, new.as_os_str(), Mode::S_IRWXU) {
+        let new = new.as_os_str();
+        let is_new = match mkdirat(to, new, Mode::S_IRWXU) {
             Err(Errno::EEXIST) if self.merge => false,
             other => other.map(|()| true)?,
         };
-        let inner_from = openat(from, name, flags, Mode::empty())?;
-        let inner_to = openat(to, new.as_os_str(), flags, Mode::empty()).map_err(|error| match error {
-            Errno::ENOTDIR | Errno::ELOOP => {
-                io::Error::other(format!("cannot overwrite non-directory {} with a directory", shown(path)))
+        match openat(to, new, DIRECTORY, Mode::empty()) {
+            Err(Errno::ENOTDIR | Errno::ELOOP) => {}
+            opened => return Ok((opened?, is_new)),
+        }
+        match self.unpacked {
+            // An archive may hold `var/run/file` alone, while `var/run` is a symlink in the target.
+            Some(unpacked) if is_implied => Ok(((unpacked.open)(&path.iter().collect::<PathBuf>())?, false)),
+            Some(unpacked) if unpacked.replaces => {
+                unlinkat(to, new, UnlinkatFlags::NoRemoveDir)?;
+                mkdirat(to, new, Mode::S_IRWXU)?;
+                Ok((openat(to, new, DIRECTORY, Mode::empty())?, true))
             }
-            other => other.into(),
-        })?;
-        Ok((inner_from, inner_to, is_new))
+            _ => Err(io::Error::other(format!("cannot overwrite non-directory {} with a directory", shown(path)))),
+        }
     }
 
-    /// Unlinks `name` so that it can be replaced. Fails if it is a directory.
+    /// Unlinks `name` so that it can be replaced. Fails if it is a directory, unless
+    /// [`Unpacked::replaces`] is set.
     fn free(&self, to: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
         match unlinkat(to, name, UnlinkatFlags::NoRemoveDir) {
             // EBUSY means that the file is a mount point. Ignore the error, because such a file is
             // later overwritten in place instead of being replaced.
             Ok(()) | Err(Errno::ENOENT | Errno::EBUSY) => Ok(()),
+            Err(Errno::EISDIR) if self.unpacked.is_some_and(|unpacked| unpacked.replaces) => {
+                // Try `rmdir` first. It fails with EBUSY for a mount point, whose contents must stay.
+                match unlinkat(to, name, UnlinkatFlags::RemoveDir) {
+                    Err(Errno::ENOTEMPTY) => {
+                        fs::remove_dir_all(Path::new(&format!("/proc/self/fd/{}", to.as_raw_fd())).join(name))
+                    }
+                    removed => Ok(removed?),
+                }
+            }
             Err(Errno::EISDIR) => Err(io::Error::other(format!(
                 "cannot overwrite directory {} with a non-directory",
                 name.to_string_lossy()

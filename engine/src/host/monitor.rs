@@ -10,7 +10,7 @@
 
 mod child;
 pub mod client;
-mod connection;
+pub(crate) mod connection;
 mod forward;
 pub mod lock;
 mod oom;

@@ -213,7 +213,11 @@ fn networks_and_volumes_have_events() {
         let of = all.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')).collect::<Vec<_>>();
         of.join(" ")
     };
-    assert_eq!(seen("network"), "create connect disconnect destroy");
+    assert_eq!(
+        seen("network"),
+        "create connect connect disconnect destroy",
+        "the start connects to the default network"
+    );
     assert_eq!(seen("volume"), "create destroy");
 }
 

@@ -135,7 +135,7 @@ pub(crate) fn cp(global: &Global, args: &Cp) -> Result<ExitCode, Error> {
         }
         _ => {}
     }
-    let options = CopyOptions { archive: args.archive, follow: args.follow_link };
+    let options = CopyOptions { archive: args.archive, follow: args.follow_link, absolute_root: false };
     for member in &members {
         let (from, to) = (source.in_container(member.id()), destination.in_container(member.id()));
         let transfer = || copy::transfer(&session.engine, from, to, options).map(drop);

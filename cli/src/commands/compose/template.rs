@@ -10,7 +10,7 @@ use compose::graph::Graph;
 use compose::{labels, plan};
 use container::ContainerConfig;
 use engine::container::record::{Record, State};
-use engine::{Container, EngineError, FoundImage};
+use engine::{Container, EngineError, FoundImage, UnpackOptions};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -163,7 +163,7 @@ impl<'a> Template<'a> {
             archive.append_data(&mut header, path.trim_start_matches('/'), content.as_bytes())?;
         }
         let bytes = archive.into_inner()?;
-        let copy = || self.session.engine.copy_in_tar(id, bytes.as_slice(), Path::new("/"));
+        let copy = || self.session.engine.copy_in_tar(id, bytes.as_slice(), Path::new("/"), UnpackOptions::default());
         self.session.limited(copy).map(drop).map_err(explain)
     }
 }

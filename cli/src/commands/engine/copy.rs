@@ -4,7 +4,7 @@ use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::file::{FOR_ALL, write_file};
-use engine::{CommitOptions, CopyOptions, Engine};
+use engine::{CommitOptions, CopyOptions, Engine, UnpackOptions};
 use oci::Reference;
 use oci::quantity::show_size;
 use std::io::{BufWriter, IsTerminal, Write};
@@ -142,7 +142,7 @@ impl<'a> End<'a> {
 
 pub(crate) fn cp(global: &Global, args: &CpArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let options = CopyOptions { archive: args.archive, follow: args.follow_link };
+    let options = CopyOptions { archive: args.archive, follow: args.follow_link, absolute_root: false };
     let bytes = transfer(&engine, End::parse(&args.source), End::parse(&args.destination), options)?;
     // Like docker, print a summary for interactive users.
     if let Some(bytes) = bytes.filter(|_| !args.quiet && std::io::stderr().is_terminal()) {
@@ -168,7 +168,9 @@ pub(crate) fn transfer(
             engine.copy_out_tar(name, path, options, BufWriter::new(std::io::stdout())).map_err(explain)?;
             return Ok(None);
         }
-        (End::Stream, End::Container(name, path)) => engine.copy_in_tar(name, std::io::stdin(), path),
+        (End::Stream, End::Container(name, path)) => {
+            engine.copy_in_tar(name, std::io::stdin(), path, UnpackOptions::default())
+        }
         (End::Container(..), End::Container(..)) => {
             return Err(
                 Error::new("copying between containers is not supported").hint("copy the files to this host first")

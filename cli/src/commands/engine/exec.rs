@@ -44,6 +44,18 @@ pub(crate) struct Args {
     command: Vec<String>,
 }
 
+/// Supervise a command that was started through the Docker API
+#[derive(Debug, clap::Args)]
+pub(crate) struct SuperviseArgs {
+    /// ID of the exec instance
+    id: String,
+}
+
+pub(crate) fn supervise(global: &Global, args: &SuperviseArgs) -> Result<ExitCode, Error> {
+    open(global)?.supervise_exec(&args.id).map_err(explain)?;
+    Ok(ExitCode::SUCCESS)
+}
+
 pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     if args.tty && args.interactive && !args.detach && !engine::stdin_is_terminal() {

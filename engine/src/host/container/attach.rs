@@ -2,7 +2,7 @@
 //! through the Unix socket of the monitor process that supervises the container.
 
 use super::stop::{CleanupGuard, connect_monitor};
-use super::{Engine, Launch, Streams};
+use super::{Container, Engine, Launch, Streams};
 use crate::container::ExecOptions;
 use crate::container::detach::Keys;
 use crate::error::EngineError;
@@ -77,6 +77,11 @@ impl Engine {
         }
         self.event(&container.record, "attach", &[]);
         Ok(Launch { container, client, warnings: Vec::new() })
+    }
+
+    /// Changes the size of a running container's terminal to (rows, columns).
+    pub fn resize(&self, container: &Container, size: (u16, u16)) -> Result<(), EngineError> {
+        connect_monitor(container)?.resize(size).map_err(EngineError::io(format!("resize {}", container.name())))
     }
 
     /// Cleans up after the container of a foreground `run` has exited: releases its resources and,

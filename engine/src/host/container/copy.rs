@@ -7,7 +7,7 @@
 use super::{Container, Engine, Locked};
 use crate::container::copy::{Place, TargetKind, place};
 use crate::error::EngineError;
-use crate::host::copy::{Merge, NONE_IMPLIED, Owners};
+use crate::host::copy::{Merge, Owners, Unpacked};
 use crate::host::rootfs::Rootfs;
 use container::MountKind;
 use image::layer::extract::{Extractor, Options, Whiteouts};
@@ -36,6 +36,28 @@ pub struct CopyOptions {
     pub archive: bool,
     /// Follow the source path if it is a symlink (`-L`).
     pub follow: bool,
+    /// In a tar archive of the root directory, start the names with `/`.
+    pub absolute_root: bool,
+}
+
+/// Options for unpacking a tar archive into a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct UnpackOptions {
+    /// Replace a directory with a file, or the reverse, instead of failing.
+    pub replaces: bool,
+    /// Give the files to the container's user instead of the owners that the archive names.
+    pub as_user: bool,
+}
+
+/// The metadata of a file in a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PathStat {
+    pub size: i64,
+    /// The file type and permissions, as in `stat(2)`.
+    pub mode: u32,
+    pub modified: crate::time::Nanos,
+    /// For a symlink, the absolute path in the container to which it finally leads.
+    pub link_target: Option<PathBuf>,
 }
 
 /// The source or destination of a copy: a root directory (the host's or a container's) and a path
@@ -50,6 +72,8 @@ struct ResolvedPath {
     parent: OwnedFd,
     name: OsString,
     stat: Option<FileStat>,
+    /// The absolute path, after following a final symlink if that was requested.
+    path: PathBuf,
 }
 
 impl ResolvedPath {
@@ -97,7 +121,7 @@ impl End<'_> {
                 // as the parent, and `.` as the name.
                 let parent = self.root.file(&path, flags)?;
                 let stat = fstatat(&parent, ".", AtFlags::AT_SYMLINK_NOFOLLOW)?;
-                return Ok(ResolvedPath { parent, name: ".".into(), stat: Some(stat) });
+                return Ok(ResolvedPath { parent, name: ".".into(), stat: Some(stat), path });
             };
             let folder = path.parent().unwrap_or_else(|| Path::new("/")).to_owned();
             let parent = self.root.file(&folder, flags)?;
@@ -106,7 +130,7 @@ impl End<'_> {
                 Err(Errno::ENOENT) => None,
                 Err(error) => return Err(error.into()),
             };
-            let spot = ResolvedPath { parent, name, stat };
+            let spot = ResolvedPath { parent, name, stat, path };
             if !((follow || self.is_directory()) && spot.is(SFlag::S_IFLNK)) {
                 return Ok(spot);
             }
@@ -170,7 +194,7 @@ impl Engine {
             // Map host ids back to the ids seen inside the container.
             let inside = move |user: u32, group: u32| (within(user, first), within(group, first));
             let owners: Owners<'_> = if options.archive { &inside } else { &own };
-            let merge = Merge { owners, attributes: options.archive, implied: &NONE_IMPLIED };
+            let merge = Merge { owners, attributes: options.archive, unpacked: None };
             copy(&End { root, path }, &End { root: &host, path: &to }, options.follow, merge)
         })?
         .map_err(step())
@@ -185,10 +209,33 @@ impl Engine {
             let archive = move |user: u32, group: u32| (first.saturating_add(user), first.saturating_add(group));
             let own = move |_: u32, _: u32| (first, first);
             let owners: Owners<'_> = if options.archive { &archive } else { &own };
-            let merge = Merge { owners, attributes: options.archive, implied: &NONE_IMPLIED };
+            let merge = Merge { owners, attributes: options.archive, unpacked: None };
             copy(&End { root: &host, path: &from }, &End { root, path }, options.follow, merge)
         })?
         .map_err(step())
+    }
+
+    /// Returns the metadata of a file in a container. The inner error is about `path` itself, for
+    /// example because it does not exist.
+    pub fn stat_path(&self, name: &str, path: &Path) -> Result<io::Result<PathStat>, EngineError> {
+        self.in_root(name, false, |root, _| {
+            let end = End { root, path };
+            let spot = end.spot(false)?;
+            let stat = spot.stat.ok_or(Errno::ENOENT)?;
+            if end.is_directory() && !spot.is(SFlag::S_IFDIR) {
+                return Err(Errno::ENOTDIR.into());
+            }
+            // If the directory of a symlink's target is missing, report the target as it is written.
+            let written = || readlinkat(&spot.parent, spot.name.as_os_str()).map(|to| spot.path.with_file_name(to));
+            let target = || end.spot(true).map(|target| target.path).or_else(|_| written());
+            let modified = i128::from(stat.st_mtime) * 1_000_000_000 + i128::from(stat.st_mtime_nsec);
+            Ok(PathStat {
+                size: stat.st_size,
+                mode: stat.st_mode,
+                modified: u64::try_from(modified).unwrap_or(0),
+                link_target: spot.is(SFlag::S_IFLNK).then(target).transpose()?,
+            })
+        })
     }
 
     /// Writes a file or directory of a container to `out` as a tar archive.
@@ -207,20 +254,30 @@ impl Engine {
             if spot.stat.is_none() {
                 return Err(of(Errno::ENOENT.into()));
             }
-            let label =
-                if from.is_content() { OsStr::new(".") } else { from.name().unwrap_or_else(|| OsStr::new(".")) };
+            let label = match from.name() {
+                // Docker's client expects absolute names in an archive of the root directory.
+                None if options.absolute_root && !from.is_content() => OsStr::new("/."),
+                Some(name) if !from.is_content() => name,
+                _ => OsStr::new("."),
+            };
             diff::write_entry(&spot.parent, &spot.name, label.as_bytes(), first, out).map(|_| ())
         })?
         .map_err(step())
     }
 
-    /// Unpacks a tar archive into a directory of a container, preserving its owners.
-    pub fn copy_in_tar(&self, name: &str, input: impl Read + Send, path: &Path) -> Result<u64, EngineError> {
+    /// Unpacks a tar archive into a directory of a container.
+    pub fn copy_in_tar(
+        &self,
+        name: &str,
+        input: impl Read,
+        path: &Path,
+        options: UnpackOptions,
+    ) -> Result<u64, EngineError> {
         let container = self.find(name)?;
         let step = || EngineError::io(format!("copy to container {name}"));
         // Unpack into a private staging directory first, then copy that into the container.
         sweep_drafts(&container.data);
-        let draft = container.data.join(format!("{DRAFT}{}", std::process::id()));
+        let draft = container.data.join(format!("{DRAFT}{:016x}", u64::from_be_bytes(crate::host::random::bytes())));
         fs::create_dir(&draft).map_err(EngineError::io(format!("create {}", draft.display())))?;
         // Lock the staging directory, because a concurrent `cp` deletes unlocked staging
         // directories as leftovers. If ours is deleted before we lock it, this copy fails with an
@@ -235,8 +292,14 @@ impl Engine {
                 if spot.there() != TargetKind::Directory {
                     return Err(of(Errno::ENOTDIR.into()));
                 }
-                let owners = move |user: u32, group: u32| (first.saturating_add(user), first.saturating_add(group));
-                let merge = Merge { owners: &owners, attributes: true, implied: &implied };
+                let owner = if options.as_user { user_of(&container, root)? } else { None };
+                let owners = move |user: u32, group: u32| {
+                    let (user, group) = owner.unwrap_or((user, group));
+                    (first.saturating_add(user), first.saturating_add(group))
+                };
+                let open = |below: &Path| root.file(&spot.path.join(below), OFlag::O_DIRECTORY);
+                let unpacked = Unpacked { implied: &implied, open: &open, replaces: options.replaces };
+                let merge = Merge { owners: &owners, attributes: true, unpacked: Some(unpacked) };
                 merge.content(folder.as_fd(), spot.directory()?.as_fd()).map_err(of)
             })?
             .map_err(step())
@@ -303,7 +366,10 @@ impl Engine {
         let container = &locked.container;
         fs::create_dir_all(&container.run).map_err(EngineError::io(format!("create {}", container.run.display())))?;
         let path = self.rootfs(container)?;
-        let binds = self.binds(container)?;
+        let binds = self.binds(container, &path)?;
+        if container.state.started == 0 {
+            create_directories(&path, container, &binds);
+        }
         let step = || EngineError::io(format!("open the root of container {}", container.name()));
         let read_only = container.record.config.read_only;
         let failed = step();
@@ -317,7 +383,7 @@ impl Engine {
     }
 
     /// Returns the container's bind and volume mounts.
-    fn binds(&self, container: &Container) -> Result<Vec<TemporaryBind>, EngineError> {
+    fn binds(&self, container: &Container, rootfs: &Path) -> Result<Vec<TemporaryBind>, EngineError> {
         let volumes = self.volumes();
         let mut binds = Vec::new();
         for mount in &container.record.config.mounts {
@@ -325,7 +391,13 @@ impl Engine {
                 MountKind::Tmpfs => continue,
                 MountKind::Bind => PathBuf::from(&mount.source),
                 MountKind::Volume => match volumes.find(&mount.source) {
-                    Ok(volume) => volumes.prepare(&volume)?,
+                    Ok(volume) => {
+                        let folder = volumes.prepare(&volume)?;
+                        // Do this now, because a start copies the image's files only into a volume
+                        // that is still empty.
+                        self.fill_volume(container, rootfs, mount, &volume)?;
+                        folder
+                    }
                     // Skip a volume that has been removed. It is created again when the container
                     // next starts.
                     Err(crate::volume::Error::NotFound { .. }) => continue,
@@ -337,6 +409,16 @@ impl Engine {
         }
         Ok(binds)
     }
+}
+
+/// Returns the uid and gid of the container's user, or `None` if no user is configured.
+fn user_of(container: &Container, root: &Rootfs) -> io::Result<Option<(u32, u32)>> {
+    let user = container.record.user();
+    if user.is_empty() {
+        return Ok(None);
+    }
+    let account = crate::container::account::resolve(user, &[], &root.text("/etc/passwd")?, &root.text("/etc/group")?);
+    account.map(|account| Some((account.user.uid, account.user.gid))).map_err(io::Error::other)
 }
 
 /// Converts a host uid or gid to the id seen inside the container. `first` is the host id of the
@@ -354,6 +436,23 @@ struct TemporaryBind {
     read_only: bool,
 }
 
+/// Creates the working directory and the mount points that a container's first start would create,
+/// so that files can be copied there before that start. Ignores errors: a copy to a directory that
+/// is still missing fails by itself.
+fn create_directories(rootfs: &Path, container: &Container, binds: &[TemporaryBind]) {
+    let Ok(root) = Rootfs::open(rootfs) else { return };
+    let places = binds.iter().filter(|bind| bind.source.is_dir()).map(|bind| bind.place.as_path());
+    for place in places.chain([Path::new(container.record.workdir())]) {
+        let mut parent = PathBuf::from("/");
+        for name in place.iter().filter(|name| *name != "/") {
+            if let Ok(folder) = root.file(&parent, OFlag::O_PATH | OFlag::O_DIRECTORY) {
+                mkdirat(&folder, name, Mode::from_bits_truncate(0o755)).ok();
+            }
+            parent.push(name);
+        }
+    }
+}
+
 /// Moves this thread to a new mount namespace, creates the container's mounts there and opens its
 /// root.
 fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind]) -> io::Result<Rootfs> {
@@ -367,8 +466,8 @@ fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind]) -> io::Result<R
     let root = Rootfs::open(rootfs)?;
     for TemporaryBind { source, part, place, read_only } in binds {
         let open = || root.file(place, OFlag::O_PATH);
-        // Skip this mount if its mount point is missing, as it can be before the container's first
-        // start.
+        // Skip this mount if its mount point is missing, as that of a single file is before the
+        // container's first start.
         let Ok(place) = open() else { continue };
         let path = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
         let held = match part.as_os_str().is_empty() {
@@ -404,7 +503,7 @@ fn sweep_drafts(data: &Path) {
 /// Unpacks a tar archive into the staging directory `draft`. Returns the open staging directory and
 /// the inode numbers of implicitly created directories (parents that the archive does not list).
 fn unpack(draft: &Path, input: impl Read) -> Result<(File, BTreeSet<u64>), EngineError> {
-    let step = || EngineError::io("unpack the tar on stdin");
+    let step = || EngineError::io("unpack the tar archive");
     let folder = File::open(draft).map_err(step())?;
     let into: OwnedFd = folder.try_clone().map_err(step())?.into();
     let options = Options { whiteouts: Whiteouts::Keep, owners: nix::unistd::geteuid().is_root() };
@@ -449,7 +548,7 @@ mod tests {
 
     fn to(scratch: &Path, path: &str, source: &Path) -> io::Result<u64> {
         let (root, host) = (Rootfs::open(&scratch.join("root")).unwrap(), Rootfs::open(Path::new("/")).unwrap());
-        let merge = Merge { owners: &|user, group| (user, group), attributes: false, implied: &NONE_IMPLIED };
+        let merge = Merge { owners: &|user, group| (user, group), attributes: false, unpacked: None };
         copy(&End { root: &host, path: source }, &End { root: &root, path: Path::new(path) }, false, merge)
     }
 

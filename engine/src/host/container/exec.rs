@@ -1,9 +1,13 @@
 //! `exec`: starts an additional process in a running container.
 //!
 //! A foreground `exec` calls the OCI runtime directly. `exec --detach` asks the container's monitor
-//! process to call it.
+//! process to call it. Docker's API uses exec instances instead, which `exec/instance.rs` describes.
 
+mod instance;
 mod pipes;
+mod supervisor;
+
+pub use instance::ExecInstance;
 
 use super::{Container, Engine, attach};
 use crate::container::ExecOptions;
@@ -35,7 +39,8 @@ impl Engine {
             _ => return Err(container.state_error("is not running")),
         }
         let spec: Spec = crate::host::file::load(&container.run.join("config.json"))?;
-        let process = self.exec_process(&container, &spec, options)?;
+        let size = crate::host::terminal::size().filter(|_| !options.detach);
+        let process = self.exec_process(&container, &spec, options, size)?;
         let exec_id = random::new_id();
         let happened = |action: &str, more: &[(&str, &str)]| {
             let more: Vec<_> = [("execID", exec_id.as_str())].into_iter().chain(more.iter().copied()).collect();
@@ -79,9 +84,16 @@ impl Engine {
         code
     }
 
-    /// Builds the process spec from the container's process and the exec options.
-    fn exec_process(&self, container: &Container, spec: &Spec, options: &ExecOptions) -> Result<Process, EngineError> {
-        let size = crate::host::terminal::size().filter(|_| options.tty && !options.detach);
+    /// Builds the process spec from the container's process and the exec options. `size` is the
+    /// initial size of the terminal as (rows, columns).
+    fn exec_process(
+        &self,
+        container: &Container,
+        spec: &Spec,
+        options: &ExecOptions,
+        size: Option<(u16, u16)>,
+    ) -> Result<Process, EngineError> {
+        let size = size.filter(|_| options.tty);
         let own = spec.process.clone().unwrap_or_default();
         let mut process = options.process(own, size.map(super::launch::console_size))?;
         if !options.user.is_empty() {
@@ -203,11 +215,7 @@ impl Engine {
             None
         } else {
             self.exec_unwatched(container, folder, true)?;
-            let pid = fs::read_to_string(folder.join("pid")).ok().and_then(|text| text.trim().parse::<i32>().ok());
-            let pid = pid.ok_or_else(|| EngineError::Runtime {
-                step: "exec".into(),
-                message: "the runtime wrote no PID".into(),
-            })?;
+            let pid = read_pid(folder)?;
             Some((pid, kernel::process::pidfd_open(pid).map_err(EngineError::io("watch the process"))?))
         };
         let (stream, _) = listener.accept().map_err(EngineError::io("receive the terminal"))?;
@@ -292,6 +300,12 @@ fn exec_folder(run: &Path) -> io::Result<(PathBuf, fs::File)> {
     held.lock()?;
     fs::rename(&draft, &folder)?;
     Ok((folder, held))
+}
+
+/// Reads the PID of the started process from the file that the runtime wrote in `folder`.
+fn read_pid(folder: &Path) -> Result<i32, EngineError> {
+    let pid = fs::read_to_string(folder.join("pid")).ok().and_then(|text| text.trim().parse().ok());
+    pid.ok_or_else(|| EngineError::Runtime { step: "exec".into(), message: "the runtime wrote no PID".into() })
 }
 
 /// Returns the last error entry in the runtime's log.

@@ -1,5 +1,6 @@
 //! `start`: prepares a container's resources, spawns its monitor and waits for the result.
 
+use super::early_attach::WaitingClients;
 use super::prepare::Prepared;
 use super::{Container, Engine, Locked};
 use crate::container::check::mac_address;
@@ -97,9 +98,10 @@ impl Engine {
         self.release_resources(&locked.container)?;
         let former = locked.container.state.clone();
         let mut warnings = Vec::new();
+        let waiting = self.waiting_clients(&locked.container);
         let started = self
             .prepare(&locked.container, streams, &mut warnings)
-            .and_then(|spec| self.spawn_monitor(&locked.container, &spec, streams));
+            .and_then(|spec| self.spawn_monitor(&locked.container, &spec, streams, waiting));
         match started {
             Ok(client) => {
                 locked.container = self.load(locked.container.id())?;
@@ -296,6 +298,7 @@ impl Engine {
             };
             let mut attachment = networks.attach(network, &request)?;
             warnings.append(&mut attachment.warnings);
+            self.attachment_event(&attachment, "connect");
             attachments.push(attachment);
             self.save_attachments(container, &attachments)?;
         }
@@ -422,6 +425,7 @@ impl Engine {
         container: &Container,
         spec: &Spec,
         streams: Option<Streams>,
+        waiting: WaitingClients,
     ) -> Result<Client, EngineError> {
         let (ours, theirs) = UnixStream::pair().map_err(EngineError::io("create a socket pair"))?;
         fs::create_dir_all(self.roots.runtime()).map_err(EngineError::io("create the runtime's state directory"))?;
@@ -432,7 +436,9 @@ impl Engine {
             ask(&Request::Attach { stdin: streams.stdin, stdout: streams.stdout, stderr: streams.stderr })?;
             ask(&Request::CleanupIsMine)?;
         }
-        ask(&Request::Start)?;
+        if waiting.is_empty() {
+            ask(&Request::Start)?;
+        }
         let program = self.monitor()?;
         // A container counts as monitored while its `monitor.lock` is held. Take that lock now and
         // let the new monitor process inherit it. The lock is then held during the monitor's
@@ -452,6 +458,9 @@ impl Engine {
         };
         if !status.success() {
             return Err(gone());
+        }
+        if !waiting.is_empty() {
+            waiting.attach_and_start(&mut client).map_err(|_| gone())?;
         }
         let answer = start_reply(&mut client).map_err(EngineError::io("read the monitor's reply"))?;
         match answer {

@@ -127,9 +127,7 @@ impl Engine {
         // `create`, but is created again here if it was removed by force.
         let volume = volumes.obtain(&mount.source, &BTreeMap::new(), container.id())?;
         let folder = volumes.prepare(&volume)?;
-        if !mount.no_copy && !container.data.join(FILLED).exists() {
-            volumes.populate(&volume, rootfs, Path::new(&mount.target), self.mapped_from(container))?;
-        }
+        self.fill_volume(container, rootfs, mount, &volume)?;
         if mount.subpath.is_empty() {
             return Ok(folder.to_string_lossy().into_owned());
         }
@@ -140,6 +138,20 @@ impl Engine {
             .map_err(|error| EngineError::Invalid(format!("volume {}: {}: {error}", volume.name, mount.subpath)))?;
         let step = || EngineError::io(format!("pin {} of volume {}", mount.subpath, volume.name));
         pin(&container.run, &part).map(|place| place.to_string_lossy().into_owned()).map_err(step())
+    }
+
+    /// Copies the image's files into an empty volume, unless the container has been started before.
+    pub(super) fn fill_volume(
+        &self,
+        container: &Container,
+        rootfs: &Path,
+        mount: &Mount,
+        volume: &volume::Volume,
+    ) -> Result<(), EngineError> {
+        if !mount.no_copy && !container.data.join(FILLED).exists() {
+            self.volumes().populate(volume, rootfs, Path::new(&mount.target), self.mapped_from(container))?;
+        }
+        Ok(())
     }
 
     /// Releases a removed container's volumes. With `remove`, also deletes its anonymous volumes

@@ -55,11 +55,7 @@ impl Engine {
             .map_err(EngineError::io(format!("open the root file system {}", prepared.rootfs)))?;
         let kept = config.user.is_empty() && config.userns == "keep-id";
         let own = kept.then(crate::host::roots::rootless).flatten().map(|user| format!("{user}:{}", keep_group(user)));
-        let user_text = match &own {
-            Some(own) => own,
-            None if config.user.is_empty() => &record.defaults.user,
-            None => &config.user,
-        };
+        let user_text = own.as_deref().unwrap_or_else(|| record.user());
         let read = |path: &str| root.text(path).map_err(EngineError::io(format!("read the image's {path}")));
         let mut account = account::resolve(user_text, &config.group_add, &read("/etc/passwd")?, &read("/etc/group")?)?;
         own_groups(&mut account.user);

@@ -73,9 +73,12 @@ impl Engine {
             } else {
                 networks.detach(attachment)
             };
-            if let Err(error) = detached {
-                keep(Err(error.into()));
-                left.push(attachment.clone());
+            match detached {
+                Ok(()) => self.attachment_event(attachment, "disconnect"),
+                Err(error) => {
+                    keep(Err(error.into()));
+                    left.push(attachment.clone());
+                }
             }
         }
         // `network.json` lists the container's networks, but a command may have crashed after
@@ -208,6 +211,7 @@ impl Engine {
         given_back.and(removed)?;
         self.volumes().forget(&id)?;
         self.release_slots(&container);
+        self.remove_streams(&container);
         remove_data(&data)?;
         Ok(self.names().sweep()?)
     }
@@ -229,13 +233,24 @@ impl Engine {
         let released = self.release_volumes(&container.record, volumes || container.record.config.remove);
         done.and(released)?;
         self.release_slots(container);
-        self.event(&container.record, "destroy", &[]);
+        self.remove_streams(container);
+        // A failed first start has no `die` event. Report its exit code here, for clients that wait
+        // for the container's removal.
+        let code = container.state.exit_code.to_string();
+        let is_failed = container.state.started == 0 && container.state.exit_code != 0;
+        self.event(&container.record, "destroy", is_failed.then_some(("exitCode", code.as_str())).as_slice());
         self.names().release(container.name(), container.id())?;
         remove_data(&container.data)?;
         if self.ids()?.is_empty() {
             self.remove_cgroup_parents();
         }
         Ok(())
+    }
+
+    /// Ends the wait of clients that attached before a start, and deletes the exec instances.
+    fn remove_streams(&self, container: &Container) {
+        drop(self.waiting_clients(container));
+        fs::remove_dir_all(self.roots.container_streams(container.id())).ok();
     }
 
     /// Removes the engine's parent cgroups from every hierarchy, if they are empty.

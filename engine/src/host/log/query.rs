@@ -47,8 +47,31 @@ impl Query {
         out: &mut dyn FnMut(&Entry) -> io::Result<()>,
         state: &mut dyn FnMut() -> Follow,
     ) -> Result<(), QueryError> {
+        let mut notice = None;
+        self.follow(config, data, out, state, &mut || match &notice {
+            // Create the inotify watch lazily, because closing one takes milliseconds and a plain
+            // `logs` never needs it. Do not wait on the new watch yet: read the log once more, since
+            // lines written before the watch existed trigger no event.
+            None => {
+                let changes = libc::IN_MODIFY | libc::IN_MOVED_TO | libc::IN_CREATE | libc::IN_DELETE;
+                notice = Some(kernel::descriptor::watch(data, changes));
+            }
+            Some(notice) => wait(notice.as_ref().ok()),
+        })
+    }
+
+    /// Like [`Self::read_and_follow`], but calls `pause` whenever it has reached the end of the log.
+    /// `pause` should block until a file in `data` changes, but for at most a second.
+    pub fn follow(
+        &self,
+        config: &LogConfig,
+        data: &Path,
+        out: &mut dyn FnMut(&Entry) -> io::Result<()>,
+        state: &mut dyn FnMut() -> Follow,
+        pause: &mut dyn FnMut(),
+    ) -> Result<(), QueryError> {
         let path = file(config, data).ok_or_else(|| QueryError::NotKept { driver: config.driver().to_owned() })?;
-        self.run(&path, data, decoder(config), config.max_file(), out, state)
+        self.run(&path, decoder(config), config.max_file(), out, state, pause)
             .map_err(|source| QueryError::Io { path, source })
     }
 
@@ -120,13 +143,12 @@ impl Query {
     fn run(
         &self,
         path: &Path,
-        data: &Path,
         decode: Decode,
         max_file: u32,
         out: &mut dyn FnMut(&Entry) -> io::Result<()>,
         state: &mut dyn FnMut() -> Follow,
+        pause: &mut dyn FnMut(),
     ) -> io::Result<()> {
-        let mut notice = None;
         let Last { lines, mut joiner, mut reader } = match self.tail {
             Some(tail) => self.last(path, decode, max_file, tail, usize::MAX)?,
             None => self.all(path, decode, max_file, out)?,
@@ -179,16 +201,7 @@ impl Query {
             if next == Follow::Stop {
                 return Ok(());
             }
-            match &notice {
-                // Create the inotify watch lazily, because closing one takes milliseconds and a
-                // plain `logs` never needs it. Do not wait on the new watch yet: read the log once
-                // more, since lines written before the watch existed trigger no event.
-                None => {
-                    let changes = libc::IN_MODIFY | libc::IN_MOVED_TO | libc::IN_CREATE | libc::IN_DELETE;
-                    notice = Some(kernel::descriptor::watch(data, changes));
-                }
-                Some(notice) => wait(notice.as_ref().ok()),
-            }
+            pause();
         }
     }
 

@@ -7,6 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
+/// How long [`Client::resize`] waits for a monitor that does not answer.
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// One message or piece of output that a client receives.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Received {
@@ -99,6 +102,15 @@ impl Client {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Changes the size of the terminal to (rows, columns), and waits until that is done.
+    pub fn resize(mut self, (rows, columns): (u16, u16)) -> io::Result<()> {
+        self.send(&Request::Resize { rows, columns })?;
+        // The request has no reply. The peer closes the connection once it has read all our input.
+        self.stream.shutdown(std::net::Shutdown::Write)?;
+        while let ReplyOutcome::Received(_) = self.reply_within(RESIZE_TIMEOUT)? {}
         Ok(())
     }
 

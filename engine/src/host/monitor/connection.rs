@@ -7,38 +7,38 @@ use std::os::unix::net::UnixStream;
 
 /// When this many bytes of output are queued for a slow client, the monitor stops reading the
 /// container's output until the client catches up.
-pub(super) const WAITING_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const WAITING_BYTES_MAX: usize = 256 * 1024;
 
 /// A client connected to the monitor.
 #[derive(Debug)]
-pub(super) struct Connection {
-    pub(super) id: ClientId,
-    pub(super) stream: UnixStream,
+pub(crate) struct Connection {
+    pub(crate) id: ClientId,
+    pub(crate) stream: UnixStream,
     input: Vec<u8>,
     output: Vec<u8>,
     /// True if the client is attached to stdout.
-    pub(super) stdout: bool,
-    pub(super) stderr: bool,
+    pub(crate) stdout: bool,
+    pub(crate) stderr: bool,
     /// True if the client is attached to stdin.
-    pub(super) stdin: bool,
+    pub(crate) stdin: bool,
     /// True if the client has promised to release the container's resources after it exits, so that
     /// the monitor need not.
-    pub(super) cleans_up: bool,
+    pub(crate) cleans_up: bool,
     /// The id of the exec whose start the client is waiting for.
-    pub(super) exec: Option<String>,
+    pub(crate) exec: Option<String>,
     /// True once the client has sent a valid `Hello`.
     greeted: bool,
 }
 
 /// A frame received from a client.
 #[derive(Debug)]
-pub(super) enum Incoming {
+pub(crate) enum Incoming {
     Request(Request),
     Stdin(Vec<u8>),
 }
 
 impl Connection {
-    pub(super) fn new(id: ClientId, stream: UnixStream) -> io::Result<Self> {
+    pub(crate) fn new(id: ClientId, stream: UnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
         let mut connection = Self {
             id,
@@ -57,25 +57,25 @@ impl Connection {
     }
 
     /// Returns true if output is queued.
-    pub(super) fn has_output(&self) -> bool {
+    pub(crate) fn has_output(&self) -> bool {
         !self.output.is_empty()
     }
 
     /// Returns true if the output queue exceeds [`WAITING_BYTES_MAX`].
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.output.len() > WAITING_BYTES_MAX
     }
 
-    pub(super) fn reply(&mut self, reply: &Reply) {
+    pub(crate) fn reply(&mut self, reply: &Reply) {
         protocol::put_control(&mut self.output, reply);
     }
 
-    pub(super) fn data(&mut self, kind: Kind, bytes: &[u8]) {
+    pub(crate) fn data(&mut self, kind: Kind, bytes: &[u8]) {
         protocol::put(&mut self.output, kind, bytes);
     }
 
     /// Writes queued output without blocking. Returns false if the client has disconnected.
-    pub(super) fn flush(&mut self) -> bool {
+    pub(crate) fn flush(&mut self) -> bool {
         while !self.output.is_empty() {
             match self.stream.write(&self.output) {
                 Ok(0) => return false,
@@ -92,7 +92,7 @@ impl Connection {
     }
 
     /// Reads once and returns the complete frames. Fails on disconnect or a protocol violation.
-    pub(super) fn fill(&mut self) -> io::Result<Vec<Incoming>> {
+    pub(crate) fn fill(&mut self) -> io::Result<Vec<Incoming>> {
         let mut bytes = [0u8; 8 * 1024];
         match self.stream.read(&mut bytes) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),

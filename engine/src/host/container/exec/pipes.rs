@@ -170,7 +170,7 @@ fn pass_on(from: &mut File, to: &mut File, block: &mut [u8], failed: &mut io::Re
     }
 }
 
-fn is_later(error: &io::Error) -> bool {
+pub(super) fn is_later(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
 }
 
@@ -191,12 +191,12 @@ fn own(fd: BorrowedFd<'_>) -> io::Result<File> {
     fd.try_clone_to_owned().map(File::from)
 }
 
-fn pipe() -> io::Result<(File, File)> {
+pub(super) fn pipe() -> io::Result<(File, File)> {
     let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
     Ok((read.into(), write.into()))
 }
 
-fn set_nonblocking(file: &File) -> io::Result<()> {
+pub(super) fn set_nonblocking(file: &File) -> io::Result<()> {
     fcntl(file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     Ok(())
 }
