@@ -24,6 +24,7 @@ mod swarm;
 mod system;
 mod version;
 mod volumes;
+mod watch;
 
 pub use server::Server;
 pub use socket::{Socket, SocketError, socket_path};

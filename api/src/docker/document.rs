@@ -1,1 +1,3 @@
 //! Docker's JSON documents. The API sends them, and the command line prints them.
+
+pub mod event;

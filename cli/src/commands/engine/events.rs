@@ -5,9 +5,8 @@ use crate::commands::Global;
 use crate::error::Error;
 use crate::output::template::Template;
 use engine::Engine;
-use engine::event::Event;
+use engine::event::{Event, Filter};
 use engine::host::events;
-use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -60,7 +59,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         None | Some("json" | "{{json .}}") => None,
         Some(text) => Some(Template::parse(text)?),
     };
-    stream(&engine, &args.period, &mut |event| match fits(event, &filters) {
+    let filter = Filter::new(filters);
+    stream(&engine, &args.period, &mut |event| match filter.fits(event) {
         true => print(event, args.format.as_deref(), template.as_ref()),
         false => Ok(()),
     })
@@ -105,47 +105,21 @@ pub(crate) fn stream(
     }
 }
 
-fn fits(event: &Event, filters: &[(&str, &str)]) -> bool {
-    let one = |key: &str, value: &str| match key {
-        "container" => {
-            event.kind == "container"
-                && (event.id.starts_with(value) || event.attributes.get("name").is_some_and(|name| name == value))
-        }
-        "event" => event.action == value || event.action.split(':').next() == Some(value),
-        "image" if event.kind == "image" => {
-            // An `image` filter matches an image event by the image's ID or by its name.
-            event.id == value || event.attributes.get("name").is_some_and(|name| name == value)
-        }
-        "image" => event.attributes.get("image").is_some_and(|image| image == value),
-        "network" | "volume" => {
-            event.kind == key
-                && (event.id.starts_with(value) || event.attributes.get("name").is_some_and(|name| name == value))
-        }
-        "label" => match value.split_once('=') {
-            Some((name, wanted)) => event.attributes.get(name).is_some_and(|found| found == wanted),
-            None => event.attributes.contains_key(value),
-        },
-        _ => event.kind == value,
-    };
-    let keys: std::collections::BTreeSet<&str> = filters.iter().map(|(key, _)| *key).collect();
-    keys.into_iter().all(|key| filters.iter().filter(|(known, _)| *known == key).any(|(key, value)| one(key, value)))
-}
-
 fn print(event: &Event, format: Option<&str>, template: Option<&Template>) -> Result<(), Error> {
-    let mut value = json!({
-        "Type": event.kind, "Action": event.action, "status": event.action, "id": event.id, "ID": event.id,
-        "Actor": {"ID": event.id, "Attributes": event.attributes},
-        "from": event.attributes.get("image"), "scope": "local",
-        "time": event.time / 1_000_000_000, "timeNano": event.time,
-    });
+    let mut value = api::docker::document::event::event(event);
     match (format, template) {
         (_, Some(template)) => {
             // Add capitalized copies of these fields. Docker's templates use names such as
             // `{{.Status}}`, while its JSON output uses `status`.
-            for (field, name) in
-                [("Status", "status"), ("From", "from"), ("Scope", "scope"), ("Time", "time"), ("TimeNano", "timeNano")]
-            {
-                value[field] = value[name].clone();
+            for (field, name) in [
+                ("ID", "id"),
+                ("Status", "status"),
+                ("From", "from"),
+                ("Scope", "scope"),
+                ("Time", "time"),
+                ("TimeNano", "timeNano"),
+            ] {
+                value[field] = value.get(name).cloned().unwrap_or_else(|| "".into());
             }
             println!("{}", template.render(&value)?);
         }
