@@ -86,6 +86,18 @@ pub struct Mount {
 }
 
 impl Mount {
+    /// Returns a mount without options. An empty `source` selects an anonymous volume.
+    ///
+    /// # Errors
+    /// Fails if `source` does not suit `kind`, or if `target` cannot be a mount point.
+    pub fn new(kind: MountKind, source: &str, target: &str) -> Result<Self, ParseError> {
+        let mount = Self { kind, source: source.to_owned(), target: target.to_owned(), ..Self::default() };
+        if kind == MountKind::Volume {
+            checked_name(source, source)?;
+        }
+        checked(target, mount)
+    }
+
     /// Returns the mount options in the syntax of `--tmpfs` and `-v`, starting with the tmpfs size.
     #[must_use]
     pub fn all_options(&self) -> Vec<String> {
@@ -276,6 +288,12 @@ pub fn parse_mount_template(text: &str, folder: &Path) -> Result<Mount, ParseErr
             _ => return Err(refuse(format!("unknown mount key {key:?}"))),
         }
     }
+    checked(text, mount)
+}
+
+/// Validates the source and target of a mount. `text` is the input to show in an error.
+fn checked(text: &str, mut mount: Mount) -> Result<Mount, ParseError> {
+    let refuse = |reason: String| ParseError::new(text, reason);
     mount.target = checked_target(text, &mount.target)?;
     match mount.kind {
         MountKind::Bind if !mount.source.starts_with('/') => {

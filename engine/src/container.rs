@@ -26,7 +26,7 @@ pub mod name;
 pub mod record;
 pub mod restart;
 #[cfg(feature = "client")]
-pub(crate) mod security;
+pub mod security;
 #[cfg(feature = "client")]
 pub mod selinux;
 #[cfg(feature = "client")]

@@ -14,6 +14,8 @@ pub mod events;
 pub mod file;
 pub mod init;
 pub mod log;
+#[cfg(feature = "client")]
+pub mod memory;
 pub mod monitor;
 pub mod netns;
 pub mod network;

@@ -1,3 +1,5 @@
 //! Docker's JSON documents. The API sends them, and the command line prints them.
 
 pub mod event;
+pub mod container;
+pub(crate) mod stats;

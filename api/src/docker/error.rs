@@ -43,6 +43,13 @@ impl ApiError {
     pub(super) fn internal(error: &dyn std::error::Error) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, describe(error))
     }
+
+    fn port_failure(cause: std::fmt::Arguments<'_>) -> Self {
+        Self::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            format!("driver failed programming external connectivity: {cause}"),
+        )
+    }
 }
 
 /// Joins an error and its causes with colons. Causes that the text already includes are skipped.
@@ -66,13 +73,28 @@ impl From<EngineError> for ApiError {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::NoSuchContainer { name, .. } => Self::not_found(format!("No such container: {name}")),
-            EngineError::State { .. } | EngineError::NameTaken { .. } => Self::conflict(describe(&error)),
+            EngineError::State { name, reason } => Self::conflict(format!("Container {name} {reason}")),
+            EngineError::NameTaken { name, holder } => Self::conflict(format!(
+                "Conflict. The container name \"/{name}\" is already in use by container \"{holder}\". You have to \
+                 remove (or rename) that container to be able to reuse that name."
+            )),
+            // The container's command is missing or not executable.
+            EngineError::Start { code: 126 | 127, message } => Self::bad_request(message),
+            // Test libraries look for these two texts to retry with another port.
+            EngineError::Network(network::Error::PortTaken { port, holder }) => {
+                Self::port_failure(format_args!("Bind for {port} failed: port is already allocated by {holder}"))
+            }
+            EngineError::Network(network::Error::PortBusy { port }) => {
+                Self::port_failure(format_args!("failed to bind host port {port}: address already in use"))
+            }
             EngineError::Image { missing: true, .. } => Self::not_found(describe(&error)),
             EngineError::Ambiguous { .. }
             | EngineError::Invalid(_)
             | EngineError::NoSource { .. }
             | EngineError::Parse(_)
             | EngineError::Conversion(_)
+            | EngineError::Account(_)
+            | EngineError::Cdi(_)
             | EngineError::Log(_) => Self::bad_request(describe(&error)),
             EngineError::Network(error) => error.into(),
             EngineError::Volume(error) => error.into(),

@@ -11,7 +11,7 @@ pub(super) mod exec;
 pub(crate) mod flags;
 pub(super) mod healthcheck;
 pub(super) mod info;
-pub(crate) mod inspect;
+pub(super) mod inspect;
 pub(super) mod lifecycle;
 pub(super) mod logs;
 mod ports;

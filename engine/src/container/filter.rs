@@ -5,6 +5,8 @@ use super::record::Status;
 use crate::error::EngineError;
 use crate::network::Attachment;
 use crate::time::Nanos;
+use container::Protocol;
+use container::port::parse_exposed;
 use oci::Digest;
 use std::collections::HashMap;
 
@@ -78,10 +80,10 @@ impl Filter {
         Ok(Self { conditions })
     }
 
-    /// Returns true if the filter makes `ps` consider stopped containers even without `--all`. This
-    /// is the case for `status=` and `exited=` conditions.
-    pub(crate) fn wants_stopped(&self) -> bool {
-        self.conditions.iter().any(|(key, _)| matches!(key.as_str(), "status" | "exited"))
+    /// Returns true if a list includes stopped containers: with `--all`, with `--last`, and with a
+    /// `status=` or `exited=` condition.
+    pub(crate) fn includes_stopped(&self, all: bool, last: Option<usize>) -> bool {
+        all || last.is_some() || self.conditions.iter().any(|(key, _)| matches!(key.as_str(), "status" | "exited"))
     }
 
     /// Compiles the patterns of `name=` conditions and looks up the images of `ancestor=`
@@ -169,6 +171,11 @@ impl Known {
     }
 }
 
+/// Parses the value of a `publish=` or `expose=` condition: `PORT[-LAST][/PROTOCOL]`.
+fn ports(key: &str, value: &str) -> Result<Vec<(u16, Protocol)>, EngineError> {
+    parse_exposed(value).map_err(|error| EngineError::Invalid(format!("filter {key}={value}: {error}")))
+}
+
 fn one(
     host: &dyn Lookup,
     known: &mut Known,
@@ -187,8 +194,8 @@ fn one(
             .is_some_and(|name| name.is_match(&record.name) || name.is_match(&format!("/{}", record.name))),
         "label!" => !one(host, known, container, "label", value)?,
         "label" => match value.split_once('=') {
-            Some((name, wanted)) => record.labels().get(name).is_some_and(|found| found == wanted),
-            None => record.labels().contains_key(value),
+            Some((name, wanted)) => record.label(name) == Some(wanted),
+            None => record.label(value).is_some(),
         },
         "exited" => {
             let code = value
@@ -208,17 +215,20 @@ fn one(
                 || record.config.networks.iter().any(|network| network == value)
                 || record.config.networks.is_empty() && value == "bridge"
         }
-        "publish" => record.config.publish.iter().any(|port| {
-            port.split('/')
-                .next()
-                .is_some_and(|text| text.split(':').any(|part| part == value.split('/').next().unwrap_or_default()))
-        }),
-        "expose" => record
-            .config
-            .expose
-            .iter()
-            .chain(&record.defaults.exposed)
-            .any(|port| port == value || port.split('/').next() == Some(value)),
+        "publish" => {
+            let wanted = ports(key, value)?;
+            let attachments = host.networks_of(container);
+            let mut published = attachments.iter().flat_map(|attachment| &attachment.ports);
+            published.any(|port| wanted.contains(&(port.host_port, port.protocol)))
+                || record.config.publish.iter().any(|port| {
+                    let number = value.split('/').next().unwrap_or_default();
+                    port.split('/').next().is_some_and(|text| text.split(':').any(|part| part == number))
+                })
+        }
+        "expose" => {
+            let exposed = record.exposed();
+            ports(key, value)?.iter().any(|port| exposed.contains(port))
+        }
         "health" => state.health.as_ref().map_or("none", |health| health.status.as_str()) == value,
         "is-task" => value == "false",
         "restart-policy" => record.config.restart_policy.name() == value,

@@ -239,6 +239,27 @@ impl Record {
         labels
     }
 
+    /// Returns the value of one of the [`labels`](Self::labels).
+    pub fn label(&self, key: &str) -> Option<&str> {
+        self.config.labels.get(key).or_else(|| self.defaults.labels.get(key)).map(String::as_str)
+    }
+
+    /// Returns the container ports that the image or the user exposes or publishes.
+    pub fn exposed(&self) -> std::collections::BTreeSet<(u16, container::Protocol)> {
+        use container::port::{parse, parse_exposed};
+        let exposed = self.config.expose.iter().chain(&self.defaults.exposed);
+        let published = self.config.publish.iter().flat_map(|text| parse(text).unwrap_or_default());
+        let exposed = exposed.flat_map(|text| parse_exposed(text).unwrap_or_default());
+        exposed.chain(published.map(|port| (port.container_port, port.protocol))).collect()
+    }
+
+    /// Returns the entrypoint and the command that apply: the user's, or else the image's.
+    pub fn command(&self) -> (&[String], &[String]) {
+        let (config, image) = (&self.config, &self.defaults);
+        let is_own = !config.args.is_empty() || config.entrypoint.is_some();
+        (config.entrypoint.as_ref().unwrap_or(&image.entrypoint), if is_own { &config.args } else { &image.cmd })
+    }
+
     /// Returns the extra key-value pairs to store with each line of the container's log. The
     /// logging options select them, for example from the container's labels and environment.
     pub fn log_attributes(&self) -> BTreeMap<String, String> {
@@ -265,7 +286,7 @@ impl Record {
     }
 
     /// Returns the configured host name, or the short id by default.
-    pub(crate) fn hostname(&self) -> String {
+    pub fn hostname(&self) -> String {
         if self.config.hostname.is_empty() {
             self.id.get(..12).unwrap_or(&self.id).to_owned()
         } else {

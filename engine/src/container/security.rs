@@ -73,6 +73,12 @@ impl Security {
     }
 }
 
+/// Returns the path of the seccomp profile that a `--security-opt` value names, if any.
+pub fn seccomp_file(option: &str) -> Option<&str> {
+    let value = option.strip_prefix("seccomp")?.strip_prefix(['=', ':'])?;
+    (!["unconfined", "builtin", "default"].contains(&value)).then_some(value)
+}
+
 /// Parses a seccomp profile in docker's format, resolving `archMap`, `includes` and `excludes`.
 fn seccomp_profile(text: &str, config: &ContainerConfig, kernel: (u32, u32)) -> Result<LinuxSeccomp, EngineError> {
     let invalid = |error: &dyn std::fmt::Display| EngineError::Invalid(format!("--security-opt seccomp: {error}"));

@@ -13,16 +13,20 @@ mod images;
 mod labels;
 mod launch;
 mod list;
+mod list_cache;
 mod mounts;
 mod names;
 mod prepare;
+mod prune;
 mod read;
 mod remove;
 mod security;
 mod slots;
+mod stats;
 mod stop;
 mod takeover;
 mod template;
+mod top;
 
 pub use attach::{AttachEnd, AttachOptions, own_streams, proxy, stdin_is_terminal};
 pub use commit::CommitOptions;
@@ -33,7 +37,10 @@ pub use exec::ExecInstance;
 pub use images::FoundImage;
 pub use launch::{Launch, Streams};
 pub use list::Listed;
-pub use read::{Change, Sample};
+pub use list_cache::{ListCache, Row};
+pub use prune::Pruned;
+pub use read::Change;
+pub use stats::{Interface, Sample, Traffic};
 
 use crate::container::Container;
 use crate::container::name::distance;
@@ -250,12 +257,7 @@ impl Engine {
         let mut damaged = Vec::new();
         // Find out with one directory listing which containers have a run directory. This saves a
         // file lookup for every stopped container.
-        let running: HashSet<String> = fs::read_dir(self.roots.run.join("containers"))
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(|entry| entry.file_name().into_string().ok())
-            .collect();
+        let running = self.with_run_folder();
         let mut ids = self.ids()?;
         if begun {
             ids.retain(|id| running.contains(id));
@@ -280,6 +282,12 @@ impl Engine {
             .collect();
         containers.sort_by_cached_key(|container| std::cmp::Reverse(container.record.created));
         Ok((containers, damaged))
+    }
+
+    /// Returns the ids of the containers that have a run directory.
+    fn with_run_folder(&self) -> HashSet<String> {
+        let entries = fs::read_dir(self.roots.run.join("containers")).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 
     /// Appends a container event to the event log.

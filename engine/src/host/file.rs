@@ -53,3 +53,20 @@ pub fn read(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     }
     Ok(bytes)
 }
+
+/// Returns the total size of all regular files under `folder`, in bytes.
+pub fn folder_bytes(folder: &Path) -> u64 {
+    let mut sum = 0;
+    let mut open = vec![folder.to_owned()];
+    while let Some(folder) = open.pop() {
+        let Ok(entries) = fs::read_dir(&folder) else { continue };
+        for entry in entries.flatten() {
+            match entry.metadata() {
+                Ok(meta) if meta.is_dir() => open.push(entry.path()),
+                Ok(meta) if meta.is_file() => sum += meta.len(),
+                _ => {}
+            }
+        }
+    }
+    sum
+}

@@ -193,7 +193,7 @@ fn inspect_has_the_fields_needed_to_recreate_a_container() {
     assert_eq!(box_["HostConfig"]["PortBindings"]["53/udp"][0]["HostPort"], "");
     let binds = box_["HostConfig"]["Binds"].to_string();
     assert!(binds.contains("vol:/v:ro") && binds.contains(":/h:rslave"), "{binds}");
-    assert_eq!(box_["HostConfig"]["Links"][0], "web:w");
+    assert_eq!(box_["HostConfig"]["Links"][0], "/web:/box/w");
     assert_eq!(box_["Config"]["Healthcheck"]["Test"][1], "true");
     assert!(box_["Mounts"].to_string().contains("\"Propagation\":\"rslave\""));
 }

@@ -3,7 +3,7 @@
 use super::lifecycle::Services;
 use super::session::{OneOffs, Session};
 use crate::commands::Global;
-use crate::commands::engine::{events, stats, top};
+use crate::commands::engine::{events, stats};
 use crate::error::Error;
 use crate::output::table::aligned_to;
 use compose::labels;
@@ -64,7 +64,7 @@ pub(crate) fn top(global: &Global, args: &Services) -> Result<ExitCode, Error> {
     let mut table: Vec<Vec<String>> = Vec::new();
     for member in session.select(&args.services, OneOffs::Include)?.iter().filter(|member| member.is_active()) {
         let number = member.number.map_or_else(|| "-".to_owned(), |number| number.to_string());
-        let mut rows = top::table(&session.engine, &member.container, &[])?.into_iter();
+        let mut rows = session.engine.top(&member.container, &[])?.into_iter();
         let headings = rows.next().unwrap_or_default();
         if table.is_empty() {
             table.push([vec!["SERVICE".to_owned(), "#".to_owned()], headings].concat());

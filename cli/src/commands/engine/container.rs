@@ -1,9 +1,9 @@
 //! `container prune` and `container cleanup`.
 
-use super::{explain, open, ps};
+use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
-use engine::{Engine, EngineError, Filter};
+use engine::Engine;
 use oci::quantity::show_total;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
@@ -50,46 +50,12 @@ pub(crate) struct Pruned {
 
 /// Removes the stopped containers that match `filters` and prints their IDs.
 pub(crate) fn prune(engine: &Engine, filters: &[String]) -> Result<Pruned, Error> {
-    let now = engine::host::clock::now();
-    let (mut rest, mut until) = (Vec::new(), None);
-    for filter in filters {
-        match filter.strip_prefix("until=") {
-            Some(text) => {
-                until = Some(
-                    engine::host::clock::parse_local(text, now)
-                        .ok_or_else(|| Error::new(format!("filter until={text}: invalid time")))?,
-                );
-            }
-            None => rest.push(filter.clone()),
-        }
-    }
-    let filter = Filter::parse(&rest).map_err(explain)?;
-    let (mut removed, mut pruned) = (Vec::new(), Pruned { bytes: 0, code: ExitCode::SUCCESS });
-    for container in engine.list(true, None, &filter).map_err(explain)?.containers {
-        if container.monitored
-            || container.state.status.is_active()
-            || until.is_some_and(|until| container.record.created > until)
-        {
-            continue;
-        }
-        let size = engine.upper(&container).map_or(0, |upper| ps::folder_bytes(&upper));
-        match engine.remove(container.id(), false, false) {
-            Ok(()) => {
-                removed.push(container.record.id.clone());
-                pruned.bytes += size;
-            }
-            // Another process started or removed the container in the meantime: skip it.
-            Err(EngineError::NoSuchContainer { .. } | EngineError::State { .. }) => {}
-            Err(error) => pruned.code = explain(error).report(),
-        }
-    }
-    // Also remove orphaned container directories, which remain when a shoal command is killed
-    // midway.
-    engine.sweep_folders().map_err(explain)?;
+    let engine::Pruned { removed, bytes, failures } = engine.prune(filters).map_err(explain)?;
+    let code = failures.into_iter().fold(ExitCode::SUCCESS, |_, error| explain(error).report());
     if !removed.is_empty() {
         println!("Deleted Containers:\n{}\n", removed.join("\n"));
     }
-    Ok(pruned)
+    Ok(Pruned { bytes, code })
 }
 
 /// Prompts for confirmation. Fails if stdin is not a terminal.

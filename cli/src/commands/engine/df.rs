@@ -77,7 +77,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     let (image_bytes, idle) = image_bytes(&images, |id| users(id) > 0);
     let used = images.iter().filter(|image| users(&image.id.to_string()) > 0).count();
-    let size = |container: &Container| engine.upper(container).map_or(0, |upper| ps::folder_bytes(&upper));
+    let size = |container: &Container| engine.written_bytes(container);
     let containers: Vec<Item> = containers
         .iter()
         .map(|one| Item { bytes: size(one), used: one.state.status.is_active(), row: Value::Null })
@@ -94,7 +94,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 fn volumes(engine: &engine::Engine) -> Result<Vec<Item>, Error> {
     let volumes = engine.volumes();
     let item = |volume: engine::volume::Volume| {
-        let bytes = ps::folder_bytes(&volumes.path(&volume));
+        let bytes = engine::host::file::folder_bytes(&volumes.path(&volume));
         let links = volumes.users(&volume.name)?.len();
         let row = json!({"Name": volume.name, "Links": links, "Size": show_total(bytes)});
         Ok(Item { bytes, used: links > 0, row })

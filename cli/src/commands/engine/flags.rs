@@ -5,6 +5,7 @@ use container::{
     Amount, ContainerConfig, DeviceOption, DeviceRate, DeviceRequest, Endpoint, HealthCheck, Limits, LogConfig, Mount,
     NetworkAttachment, ParseError, Resources,
 };
+use engine::container::security::seccomp_file;
 use oci::quantity::{QuantityError, parse_bytes, parse_cpus, parse_duration_nanos, parse_limit};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -502,12 +503,6 @@ impl Flags {
             platform: self.platform.map(|platform| platform.to_string()).unwrap_or_default(),
         })
     }
-}
-
-/// Returns the path of the seccomp profile that a `--security-opt` value names, if any.
-pub(crate) fn seccomp_file(option: &str) -> Option<&str> {
-    let value = option.strip_prefix("seccomp")?.strip_prefix(['=', ':'])?;
-    (!["unconfined", "builtin", "default"].contains(&value)).then_some(value)
 }
 
 /// Maps a limit of 0 to `None`, because docker treats 0 as "not set".

@@ -67,7 +67,7 @@ pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> 
         "OSType": "linux",
         "Architecture": std::env::consts::ARCH,
         "NCPU": std::thread::available_parallelism().map_or(1, usize::from),
-        "MemTotal": super::stats::host_memory(),
+        "MemTotal": engine::host::memory::total(),
         "DockerRootDir": roots.data,
         "RunRoot": roots.run,
         "Name": read("/proc/sys/kernel/hostname"),
@@ -80,7 +80,7 @@ pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> 
     });
     show(&value, args.format.as_deref(), || {
         let text = |key: &str| value[key].as_str().map_or_else(|| value[key].to_string(), str::to_owned);
-        let memory = oci::quantity::show_memory(super::stats::host_memory());
+        let memory = oci::quantity::show_memory(engine::host::memory::total());
         format!(
             "Containers: {}\n Running: {}\n Paused: {}\n Stopped: {}\nImages: {}\nServer Version: {}\nStorage Driver: {}\nLogging Driver: {}\nCgroup Driver: {}\nCgroup Version: {}\nDefault Runtime: {}\nKernel Version: {}\nOperating System: {}\nOSType: {}\nArchitecture: {}\nCPUs: {}\nTotal Memory: {memory}\nName: {}\nData: {}\nRun: {}\n",
             text("Containers"),

@@ -96,7 +96,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             let mut table = vec![columns.iter().map(|column| column.heading.to_owned()).collect()];
             table.extend(listed.containers.iter().map(|container| {
                 let cells = cells(container, &attachments(&engine, container), args.no_trunc, now);
-                cells.into_iter().chain(args.size.then(|| size_text(sizes(&engine, container)))).collect()
+                cells.into_iter().chain(args.size.then(|| size_text(engine.sizes(container)))).collect()
             }));
             crate::output::table::aligned(&table)
         }
@@ -114,7 +114,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 
 /// Returns the `docker ps` fields of a container.
 pub(crate) fn row(engine: &Engine, container: &Container, no_trunc: bool, size: bool, now: u64) -> Value {
-    let sizes = size.then(|| sizes(engine, container));
+    let sizes = size.then(|| engine.sizes(container));
     fields(container, &attachments(engine, container), sizes, no_trunc, now)
 }
 
@@ -165,13 +165,8 @@ pub(super) fn fields(
 /// Returns a container's values for [`COLUMNS`].
 fn cells(container: &Container, attachments: &[Attachment], no_trunc: bool, now: u64) -> [String; 7] {
     let record = &container.record;
-    let argv: Vec<&str> = {
-        let entrypoint = record.config.entrypoint.as_ref().unwrap_or(&record.defaults.entrypoint);
-        let own = !record.config.args.is_empty() || record.config.entrypoint.is_some();
-        let command = if own { &record.config.args } else { &record.defaults.cmd };
-        entrypoint.iter().chain(command).map(String::as_str).collect()
-    };
-    let command = argv.join(" ");
+    let (entrypoint, arguments) = record.command();
+    let command = [entrypoint, arguments].concat().join(" ");
     let command = if no_trunc || command.chars().count() <= 20 {
         quoted(&command)
     } else {
@@ -240,35 +235,11 @@ fn short_image(image: &str) -> String {
     name.unwrap_or(image).to_owned()
 }
 
-/// Returns the size of the writable layer and the total size including the image, in bytes.
-pub(crate) fn sizes(engine: &Engine, container: &Container) -> (u64, u64) {
-    let own = engine.upper(container).map_or(0, |upper| folder_bytes(&upper));
-    let image = engine.images().ok().and_then(|store| store.find(&container.record.image_id).ok());
-    (own, own + image.map_or(0, |image| image.packed_size()))
-}
-
 fn shortened(text: &str, most: usize) -> String {
     if text.chars().count() <= most {
         return text.to_owned();
     }
     format!("{}…", text.chars().take(most - 1).collect::<String>())
-}
-
-/// Returns the total size of all regular files under `folder`, in bytes.
-pub(super) fn folder_bytes(folder: &std::path::Path) -> u64 {
-    let mut sum = 0;
-    let mut open = vec![folder.to_owned()];
-    while let Some(folder) = open.pop() {
-        let Ok(entries) = std::fs::read_dir(&folder) else { continue };
-        for entry in entries.flatten() {
-            match entry.metadata() {
-                Ok(meta) if meta.is_dir() => open.push(entry.path()),
-                Ok(meta) if meta.is_file() => sum += meta.len(),
-                _ => {}
-            }
-        }
-    }
-    sum
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format};
-use engine::{Container, Engine, Filter, Sample};
+use engine::host::cgroup::counters::BlockDevice;
+use engine::{Container, Engine, Filter, Interface, Sample};
 use oci::quantity::{show_memory, show_size};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
@@ -79,8 +80,8 @@ pub(crate) fn show(
             .iter()
             .zip(&samples)
             .map(|(container, (id, sample))| {
-                let earlier = before.iter().find(|(known, _)| known == id).map(|(_, sample)| *sample);
-                row(container, *sample, earlier, args.no_trunc)
+                let earlier = before.iter().find(|(known, _)| known == id).map(|(_, sample)| sample);
+                row(container, sample, earlier, args.no_trunc)
             })
             .collect();
         if !args.no_stream && std::io::stdout().is_terminal() {
@@ -94,33 +95,24 @@ pub(crate) fn show(
     }
 }
 
-fn row(container: &Container, now: Sample, before: Option<Sample>, no_trunc: bool) -> Value {
+fn row(container: &Container, now: &Sample, before: Option<&Sample>, no_trunc: bool) -> Value {
     let before = before.unwrap_or(now);
     let elapsed = now.time.saturating_sub(before.time).max(1) as f64;
-    let cpu = now.usage.cpu_ns.saturating_sub(before.usage.cpu_ns) as f64 / elapsed * 100.0;
-    let limit = if now.usage.memory_limit == 0 { host_memory() } else { now.usage.memory_limit.min(host_memory()) };
-    let share = if limit == 0 { 0.0 } else { now.usage.memory as f64 / limit as f64 * 100.0 };
+    let (counters, memory) = (&now.counters, now.counters.memory.without_cache());
+    let cpu = counters.cpu.total_ns.saturating_sub(before.counters.cpu.total_ns) as f64 / elapsed * 100.0;
+    let limit = counters.memory.limit.unwrap_or(u64::MAX).min(engine::host::memory::total());
+    let share = if limit == 0 { 0.0 } else { memory as f64 / limit as f64 * 100.0 };
+    let network = |count: fn(&Interface) -> u64| show_size(now.interfaces.iter().map(count).sum());
+    let disk = |count: fn(&BlockDevice) -> u64| show_size(counters.devices.iter().map(count).sum());
     json!({
         "ID": if no_trunc { container.id() } else { container.short_id() },
         "Container": if no_trunc { container.id() } else { container.short_id() },
         "Name": container.name(),
         "CPUPerc": format!("{cpu:.2}%"),
-        "MemUsage": format!("{} / {}", show_memory(now.usage.memory), show_memory(limit)),
+        "MemUsage": format!("{} / {}", show_memory(memory), show_memory(limit)),
         "MemPerc": format!("{share:.2}%"),
-        "NetIO": format!("{} / {}", show_size(now.network.0), show_size(now.network.1)),
-        "BlockIO": format!("{} / {}", show_size(now.usage.read), show_size(now.usage.written)),
-        "PIDs": now.usage.pids.to_string(),
+        "NetIO": format!("{} / {}", network(|one| one.received.bytes), network(|one| one.sent.bytes)),
+        "BlockIO": format!("{} / {}", disk(|one| one.read_bytes), disk(|one| one.written_bytes)),
+        "PIDs": counters.pids.to_string(),
     })
-}
-
-/// Returns the host's total memory in bytes.
-pub(crate) fn host_memory() -> u64 {
-    engine::host::cgroup::keyed(std::path::Path::new("/proc/meminfo"), "MemTotal:").map_or_else(
-        || {
-            let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-            let line = text.lines().find(|line| line.starts_with("MemTotal:")).unwrap_or_default();
-            line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) * 1024
-        },
-        |kilobytes| kilobytes * 1024,
-    )
 }

@@ -1,7 +1,8 @@
 //! Snapshot tests of `ps` and `inspect`, using in-memory containers.
 
-use super::{inspect, ps};
+use super::ps;
 use crate::output::Format;
+use api::docker::document::container as inspect;
 use engine::Container;
 use engine::network::Attachment;
 use serde_json::{from_value, json};

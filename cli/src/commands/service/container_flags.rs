@@ -2,10 +2,11 @@
 //! namespaces. Flags that `docker service` lacks are spelled as in `docker run`.
 
 use super::options::{put, set};
-use crate::commands::engine::flags::{given, read, reason_only, seccomp_file, size};
+use crate::commands::engine::flags::{given, read, reason_only, size};
 use crate::error::Error;
 use clap::Args;
 use container::{ContainerConfig, DeviceOption, DeviceRequest, DeviceSelection, Mount};
+use engine::container::security::seccomp_file;
 use oci::quantity::{parse_bytes, parse_limit};
 use scheduler::service::ServiceSpec;
 use std::net::IpAddr;

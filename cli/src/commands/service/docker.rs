@@ -5,7 +5,7 @@
 
 use super::wait::state_word;
 use crate::commands::engine::flags::pairs;
-use crate::commands::engine::inspect::device_request;
+use api::docker::document::container::device_request;
 use container::{Amount, Device, HealthCheck, Limits, Mount, MountKind};
 use node::api::view::{NodeView, ServiceView};
 use scheduler::model::{NodeLiveness, RolloutState};

@@ -204,6 +204,18 @@ impl Engine {
     pub fn upper(&self, container: &Container) -> Option<PathBuf> {
         (!container.record.config.rootfs).then(|| container.data.join("rootfs/upper"))
     }
+
+    /// Returns the size of the container's writable layer in bytes.
+    pub fn written_bytes(&self, container: &Container) -> u64 {
+        self.upper(container).map_or(0, |upper| crate::host::file::folder_bytes(&upper))
+    }
+
+    /// Returns the size of the writable layer and the total size including the image, in bytes.
+    pub fn sizes(&self, container: &Container) -> (u64, u64) {
+        let own = self.written_bytes(container);
+        let image = self.images().ok().and_then(|store| store.find(&container.record.image_id).ok());
+        (own, own + image.map_or(0, |image| image.packed_size()))
+    }
 }
 
 /// Finds a stored image by name. If `platform` is not empty, fails unless the image is available

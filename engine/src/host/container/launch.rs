@@ -369,7 +369,10 @@ impl Engine {
         let record = &container.record;
         let config = &record.config;
         let own = std::env::current_exe().map_err(EngineError::io("find this program"))?;
-        let mut cleanup = vec![own.to_string_lossy().into_owned()];
+        // After an upgrade has replaced the executable of a long-lived process, the kernel appends
+        // " (deleted)" to its path. The cleanup must then run the new executable.
+        let own = own.to_string_lossy();
+        let mut cleanup = vec![own.strip_suffix(" (deleted)").unwrap_or(&own).to_owned()];
         if let Some(root) = self.roots.root() {
             cleanup.extend(["--root".to_owned(), root.to_string_lossy().into_owned()]);
         }

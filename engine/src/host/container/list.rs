@@ -2,7 +2,6 @@
 
 use super::{Container, Engine};
 use crate::container::filter::{Filter, Lookup};
-use crate::container::record::Status;
 use crate::error::EngineError;
 use crate::network::Attachment;
 use crate::time::Nanos;
@@ -22,19 +21,29 @@ impl Engine {
     /// many containers. Stopped containers are included if `all` or `last` is set, or if the filter
     /// has a `status=` or `exited=` condition.
     pub fn list(&self, all: bool, last: Option<usize>, filter: &Filter) -> Result<Listed, EngineError> {
-        let all = all || last.is_some() || filter.wants_stopped();
+        let all = filter.includes_stopped(all, last);
         let (mut containers, damaged) = self.read(!all)?;
-        if !all {
-            containers.retain(|container| {
-                matches!(container.state.status, Status::Running | Status::Paused | Status::Restarting)
-            });
-        }
-        let mut known = filter.known(self)?;
-        let fits = containers.iter().map(|container| filter.fits(self, &mut known, container));
-        let mut fits = fits.collect::<Result<Vec<_>, _>>()?.into_iter();
-        containers.retain(|_| fits.next() == Some(true));
-        containers.truncate(last.unwrap_or(usize::MAX));
+        self.select(&mut containers, |container| container, all, last, filter)?;
         Ok(Listed { containers, damaged })
+    }
+
+    /// Keeps the first `last` items whose container matches `filter` and, unless `all` is set, is
+    /// running.
+    pub(super) fn select<T>(
+        &self,
+        items: &mut Vec<T>,
+        container: impl Fn(&T) -> &Container,
+        all: bool,
+        last: Option<usize>,
+        filter: &Filter,
+    ) -> Result<(), EngineError> {
+        items.retain(|item| all || container(item).state.status.is_active());
+        let mut known = filter.known(self)?;
+        let fits = items.iter().map(|item| filter.fits(self, &mut known, container(item)));
+        let mut fits = fits.collect::<Result<Vec<_>, _>>()?.into_iter();
+        items.retain(|_| fits.next() == Some(true));
+        items.truncate(last.unwrap_or(usize::MAX));
+        Ok(())
     }
 }
 

@@ -1,26 +1,17 @@
-//! Commands that leave a container's lifecycle unchanged: `logs`, `stats`, `top`, `port`, `diff`,
-//! `rename` and `update`.
+//! Commands that leave a container's lifecycle unchanged: `logs`, `top`, `port`, `diff`, `rename`
+//! and `update`.
 
 use super::names::Claim;
 use super::{Container, Engine};
 use crate::container::limits::resources;
 use crate::container::name;
 use crate::error::EngineError;
-use crate::host::cgroup::{self, Usage};
+use crate::host::cgroup;
 use crate::host::monitor::client::Client;
 use crate::log::{Entry, Follow, Part, Position, Query};
 use crate::monitor::protocol::{Reply, Request};
 use container::Limits;
 use std::io;
-
-/// One measurement of `stats`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Sample {
-    pub time: crate::time::Nanos,
-    pub usage: Usage,
-    /// Bytes received and sent by the container's interfaces.
-    pub network: (u64, u64),
-}
 
 /// One line of `diff`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,17 +55,6 @@ impl Engine {
     ) -> Result<Part, EngineError> {
         let container = self.find(name)?;
         Ok(query.part(&container.record.config.logging, &container.data, after, bytes_max)?)
-    }
-
-    /// Samples the resource usage of a running container.
-    pub fn sample(&self, container: &Container) -> Sample {
-        let text =
-            std::fs::read_to_string(format!("/proc/{}/net/dev", container.state.process.pid)).unwrap_or_default();
-        Sample {
-            time: crate::host::clock::now(),
-            usage: cgroup::usage(&self.cgroup_of(&container.record)),
-            network: interface_bytes(&text),
-        }
     }
 
     /// Returns the host PIDs of a container's processes.
@@ -273,18 +253,6 @@ fn descendants(first: i32) -> Vec<i32> {
         at += 1;
     }
     all
-}
-
-/// Sums the received and sent bytes in `/proc/PID/net/dev`, excluding loopback.
-fn interface_bytes(text: &str) -> (u64, u64) {
-    text.lines().skip(2).fold((0, 0), |(received, sent), line| {
-        let Some((name, numbers)) = line.split_once(':') else { return (received, sent) };
-        if name.trim() == "lo" {
-            return (received, sent);
-        }
-        let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        (received + numbers.first().unwrap_or(&0), sent + numbers.get(8).unwrap_or(&0))
-    })
 }
 
 /// Writes updated resource limits to the container's `config.json`. The monitor process reuses that

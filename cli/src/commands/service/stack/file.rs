@@ -1,12 +1,13 @@
 //! Reads a stack from compose files, and stores its secrets and configs in the mesh.
 
 use crate::commands::compose::files::{ProjectFlags, load_with};
-use crate::commands::engine::flags::{read, seccomp_file};
+use crate::commands::engine::flags::read;
 use crate::commands::mesh::client::Client;
 use crate::commands::service::secrets::stack::{Prepared, ensure, require, set_versions};
 use crate::error::Error;
 use compose::Options;
 use engine::Engine;
+use engine::container::security::seccomp_file;
 use scheduler::stack::{Stack, StackFile, StackFileSource, Unencrypted};
 use std::path::PathBuf;
 

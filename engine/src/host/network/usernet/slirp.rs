@@ -69,6 +69,10 @@ pub(super) fn start(
         child.wait().ok();
         return Err(said(Program::Slirp, &[folder.join(LOG)]));
     }
+    // In a long-lived process, slirp4netns would otherwise stay a zombie after it has been stopped.
+    std::thread::Builder::new()
+        .spawn(move || child.wait())
+        .map_err(step("start a thread that waits for slirp4netns"))?;
     ports.iter().try_for_each(|port| publish(folder, port))?;
     let address = IpNet::new(ADDRESS.into(), PREFIX).expect("24 is a prefix length of IPv4");
     Ok(Connected {

@@ -1,0 +1,101 @@
+//! `POST /containers/create`.
+
+mod body;
+mod mounts;
+mod networks;
+mod security;
+#[cfg(test)]
+mod tests;
+
+use crate::docker::context::Context;
+use crate::docker::error::{ApiError, describe};
+use crate::docker::request::Request;
+use crate::docker::response::Response;
+use body::Wanted;
+use container::{ContainerConfig, Mount, MountKind};
+use engine::{Engine, EngineError};
+use hyper::StatusCode;
+use serde_json::json;
+
+pub(super) fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
+    let (engine, body) = (&context.engine, request.json()?);
+    let mut wanted = Wanted::parse(body, request.query("name"), request.query("platform"))?;
+    let created = complete(engine, &mut wanted).and_then(|()| engine.create(&wanted.config));
+    let created = created.map_err(|error| refusal(error, &wanted.config.image))?;
+    if let Err(error) = label_volumes(engine, &created.id, &wanted) {
+        engine.remove(&created.id, false, true).ok();
+        return Err(error.into());
+    }
+    let warnings = [wanted.warnings, created.warnings].concat();
+    Ok(Response::json(&json!({"Id": created.id, "Warnings": warnings})).status(StatusCode::CREATED))
+}
+
+/// Adds the parts of the configuration that depend on the image or on other containers.
+fn complete(engine: &Engine, wanted: &mut Wanted) -> Result<(), EngineError> {
+    let config = &mut wanted.config;
+    if wanted.needs_image_command {
+        config.args = engine.image_of(config)?.defaults.cmd;
+    }
+    // An entry of `Config.Volumes` gets an anonymous volume only if nothing else is mounted there.
+    let mut taken = config.mounts.clone();
+    for text in &config.volumes_from {
+        let other = engine.find(text.split(':').next().unwrap_or_default())?;
+        taken.extend(other.record.config.mounts.into_iter().filter(|mount| mount.kind != MountKind::Tmpfs));
+    }
+    let is_free = |own: &Mount| !taken.iter().any(|mount| is_same_path(&mount.target, &own.target));
+    config.mounts.extend(wanted.volumes.drain(..).filter(is_free));
+    let links = std::mem::take(&mut config.links);
+    config.links = links.into_iter().filter(|link| !resolves(engine, config, link)).collect();
+    Ok(())
+}
+
+fn is_same_path(one: &str, other: &str) -> bool {
+    one.trim_end_matches('/') == other.trim_end_matches('/')
+}
+
+/// Returns true if a shared network already resolves the alias of the link `NAME:ALIAS`. Such a
+/// link needs no entry in `/etc/hosts`, which would be wrong once the other container is replaced.
+fn resolves(engine: &Engine, config: &ContainerConfig, link: &str) -> bool {
+    let Some((name, alias)) = link.split_once(':') else { return false };
+    let Ok(other) = engine.find(name) else { return false };
+    let theirs = &other.record.config;
+    let shared = config.networks.iter().filter(|network| theirs.networks.contains(network));
+    shared.filter(|network| *network != engine::network::DEFAULT).any(|network| {
+        let aliases = theirs.endpoints.get(network).map_or(&theirs.network_aliases, |endpoint| &endpoint.aliases);
+        alias == other.name() || aliases.iter().any(|known| known == alias)
+    })
+}
+
+/// Applies `VolumeOptions.Labels` to the volumes that were created with the container `id`.
+fn label_volumes(engine: &Engine, id: &str, wanted: &Wanted) -> Result<(), EngineError> {
+    if wanted.volume_labels.is_empty() {
+        return Ok(());
+    }
+    let volumes = engine.volumes();
+    for mount in &engine.load(id)?.record.config.mounts {
+        if let Some(labels) = wanted.volume_labels.get(&mount.target)
+            && volumes.find(&mount.source)?.maker == id
+        {
+            labels.iter().try_for_each(|(key, value)| volumes.label(&mount.source, key, value))?;
+        }
+    }
+    Ok(())
+}
+
+/// Converts the engine's error. Only a missing image gives status 404, because clients answer that
+/// status with a pull.
+fn refusal(error: EngineError, image: &str) -> ApiError {
+    match error {
+        EngineError::Image { missing: true, .. } => {
+            let has_version = image.rsplit('/').next().is_some_and(|last| last.contains([':', '@']));
+            ApiError::not_found(format!("No such image: {image}{}", if has_version { "" } else { ":latest" }))
+        }
+        EngineError::Image { .. } if image.parse::<oci::Reference>().is_err() => {
+            ApiError::bad_request(format!("invalid reference format: {}", describe(&error)))
+        }
+        other => match ApiError::from(other) {
+            ApiError { status: StatusCode::NOT_FOUND, message } => ApiError::bad_request(message),
+            error => error,
+        },
+    }
+}
