@@ -34,7 +34,7 @@ pub mod sites;
 pub mod socket;
 pub mod spool;
 mod streams;
-mod subnets;
+pub mod subnets;
 mod traffic;
 mod tunnels;
 pub mod volumes;

@@ -6,6 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The first address of the /12 that all nodes' subnets come from.
 const BASE: Ipv4Addr = Ipv4Addr::new(10, 208, 0, 0);
+/// The IPv4 range of the overlay network. It holds all containers and virtual addresses.
+pub const RANGE: Ipv4Net = Ipv4Net::new_assert(BASE, 12);
+/// The prefix length of the overlay network's IPv6 range.
+pub const PREFIX6: u8 = 48;
+/// Name of the local bridge network that connects service containers to the mesh's overlay network.
+pub const NETWORK: &str = "mesh";
 /// Number of /24 subnets available to nodes. The overlay's /12 range contains 4096, but the last
 /// 256 are reserved for the virtual IPs of services
 /// ([`NETWORK`](scheduler::route::endpoint::NETWORK)).
@@ -17,7 +23,7 @@ const CANDIDATES: u64 = 32;
 /// Returns true if an address belongs to the overlay network.
 #[must_use]
 pub(crate) fn is_ours(address: Ipv4Addr) -> bool {
-    Ipv4Net::new(BASE, 12).expect("12 is a prefix length").contains(&address)
+    RANGE.contains(&address)
 }
 
 /// Derives a node's IPv6 subnet from its IPv4 subnet, so that only IPv4 subnets have to be
@@ -44,7 +50,7 @@ pub(crate) fn candidates(me: &str, taken: &BTreeSet<Ipv4Net>) -> Vec<Ipv4Net> {
 /// Returns the /48 that all IPv6 addresses of the mesh's containers come from.
 pub(crate) fn mesh6(cluster: &str) -> Ipv6Net {
     let subnet = subnet6(cluster, Ipv4Net::new_assert(BASE, 24));
-    Ipv6Net::new_assert(subnet.network(), 48).trunc()
+    Ipv6Net::new_assert(subnet.network(), PREFIX6).trunc()
 }
 
 /// Returns true if an IPv4 or IPv6 address belongs to the overlay network. `mesh6` is the overlay's

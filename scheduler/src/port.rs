@@ -151,6 +151,9 @@ pub struct LogQuery {
 pub struct LogPart {
     /// The lines, oldest first, without their line ends.
     pub lines: Vec<String>,
+    /// The indexes of the lines that the container wrote to its standard error, in ascending order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stderr: Vec<usize>,
     /// An opaque cursor to pass as [`LogQuery::after`] to read the following lines. It is valid
     /// only on the node that returned it.
     pub next: String,

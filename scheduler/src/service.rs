@@ -12,7 +12,7 @@ mod placeholder;
 mod port;
 
 pub(crate) use expression::Test;
-pub use expression::{Constraint, ExpressionError, Field, Preference};
+pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
 pub use feature::Feature;
 pub use files::{FileError, FileKind, FileRef};
 pub use name::{DOMAIN, NameError, STACK_LABEL, check_alias, check_name, check_new_name};

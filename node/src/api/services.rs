@@ -476,12 +476,14 @@ pub(super) async fn logs(context: &Context, call: &Call) -> Answer {
                 Err(error) => (LogPart::default(), Some(error)),
             };
             if !goes_on && part.lines.len() > TAIL_MAX {
-                part.lines.drain(..part.lines.len() - TAIL_MAX);
+                let dropped = part.lines.len() - TAIL_MAX;
+                part.lines.drain(..dropped);
+                part.stderr = part.stderr.iter().filter_map(|index| index.checked_sub(dropped)).collect();
                 part.gap = true;
             }
             let task = format!("{}.{}", view.name, &view.instance.id);
             let next = Some(part.next).filter(|next| !next.is_empty());
-            LogView { task, node: view.node_name, lines: part.lines, error, next, gap: part.gap }
+            LogView { task, node: view.node_name, lines: part.lines, stderr: part.stderr, error, next, gap: part.gap }
         }
     });
     Ok(json(200, &futures::future::join_all(asked).await))

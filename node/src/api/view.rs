@@ -330,6 +330,9 @@ pub struct LogView {
     pub node: String,
     /// The lines, oldest first.
     pub lines: Vec<String>,
+    /// The indexes of the lines that the container wrote to its standard error, in ascending order.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub stderr: Vec<usize>,
     /// The reason why the log could not be read.
     pub error: Option<String>,
     /// The log position after the last returned line. Pass it as `after=INSTANCE_ID=POSITION` in

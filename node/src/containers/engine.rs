@@ -5,13 +5,14 @@
 
 use super::cleanups::Cleanups;
 use super::files::Files;
-use super::network::{NETWORK, NetworkState};
+use super::network::NetworkState;
 use super::{exec, listening, volumes};
 use crate::error::{HostError, StartError};
 use crate::port::{self, Containers, FileContent, Running};
+use crate::subnets::NETWORK;
 use ::engine::container::record::Status;
 use ::engine::host::network::host_addresses;
-use ::engine::log::{Entry, Query};
+use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
 use container::{ContainerConfig, HealthStatus, Mount};
 use image::pull::PullOptions;
@@ -271,7 +272,13 @@ impl Containers for Host {
             let text = String::from_utf8_lossy(&entry.text);
             format!("{time}{}", text.strip_suffix('\n').unwrap_or(&text))
         };
-        Ok(LogPart { lines: part.entries.iter().map(line).collect(), next: part.next.to_string(), gap: part.gap })
+        let stderr = (0..part.entries.len()).filter(|index| part.entries[*index].stream == Stream::Stderr).collect();
+        Ok(LogPart {
+            lines: part.entries.iter().map(line).collect(),
+            stderr,
+            next: part.next.to_string(),
+            gap: part.gap,
+        })
     }
 
     fn exec(&self, container: &str, ask: &Ask) -> Result<Running, HostError> {

@@ -3,6 +3,7 @@
 use super::engine::Host;
 use crate::error::HostError;
 use crate::port;
+use crate::subnets::NETWORK;
 use ::engine::host::network::Overlay;
 use ::engine::network::overlay::{Backend, Local, Peer, Services, Wanted};
 use ::engine::network::{Network, ServicePorts};
@@ -11,8 +12,6 @@ use scheduler::port::Traffic;
 use scheduler::route::names::Names;
 use std::net::Ipv4Addr;
 
-/// Name of the local bridge network that connects service containers to the mesh's overlay network.
-pub(super) const NETWORK: &str = "mesh";
 /// The directory of IPv6 sysctls. It does not exist if the kernel lacks IPv6.
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
 /// The UDP port of the VXLAN tunnels between nodes.

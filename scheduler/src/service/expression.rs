@@ -166,7 +166,8 @@ fn lower_case(field: &str) -> String {
 }
 
 /// Translates an architecture from the notation of `uname -m`, which docker uses in constraints.
-fn oci_architecture(name: &str) -> Option<&'static str> {
+#[must_use]
+pub fn oci_architecture(name: &str) -> Option<&'static str> {
     match name {
         "x86_64" => Some("amd64"),
         "aarch64" => Some("arm64"),
