@@ -3,3 +3,8 @@
 pub mod event;
 pub mod container;
 pub(crate) mod stats;
+pub mod catalog;
+pub mod node;
+pub mod secret;
+pub mod service;
+pub mod task;

@@ -15,10 +15,11 @@ pub(super) const DOCKER_RELEASE: &str = "28.2.2";
 pub(super) const ROUTES: &[Route] =
     &[Route::get("/_ping", ping), Route::head("/_ping", ping), Route::get("/version", version)];
 
-fn ping(_: &Context, _: &mut Request) -> Result<Response, ApiError> {
+fn ping(context: &Context, _: &mut Request) -> Result<Response, ApiError> {
     Ok(Response::bytes("text/plain; charset=utf-8", "OK")
         .header("Cache-Control", "no-cache, no-store, must-revalidate")
-        .header("Pragma", "no-cache"))
+        .header("Pragma", "no-cache")
+        .header("Swarm", super::swarm::ping_header(context)))
 }
 
 fn version(_: &Context, _: &mut Request) -> Result<Response, ApiError> {

@@ -3,7 +3,6 @@
 pub(super) mod change;
 mod container_flags;
 pub(super) mod create;
-mod docker;
 pub(super) mod exec;
 pub(super) mod explain;
 pub(super) mod list;

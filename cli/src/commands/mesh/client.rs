@@ -1,27 +1,17 @@
-//! A minimal blocking HTTP/1.1 client for the node's API on its Unix socket.
-//!
-//! Each request uses a new connection. Fixed-length bodies, chunked bodies and server-sent events
-//! are supported.
+//! The command line's client for the node's API. It wraps [`api::mesh::client`], and adds hints and
+//! exit codes to its errors.
+
+pub(crate) use api::mesh::client::encode;
 
 use crate::commands::Global;
 use crate::error::Error;
+use api::mesh::client::{self, ClientError};
 use clap::Args;
 use engine::process::ProcessId;
 use serde::de::DeserializeOwned;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufReader, ErrorKind};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
-
-/// Maximum size of a response body that is read into memory.
-const ANSWER_BYTES_MAX: u64 = 256 << 20;
-/// Maximum length of a header line or event line.
-const LINE_BYTES_MAX: u64 = 1 << 20;
-/// Socket read and write timeout. Most requests take milliseconds, but an eviction takes seconds.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Header that closes the connection after one request.
-const CLOSE: &str = "connection: close\r\n";
 
 /// Time to wait for the node to come back after it closes an event stream.
 const BACK_WITHIN: Duration = Duration::from_secs(30);
@@ -43,16 +33,11 @@ impl HostFlag {
 
 /// A client for one node's API.
 #[derive(Debug)]
-pub(crate) struct Client {
-    socket: PathBuf,
-}
+pub(crate) struct Client(pub(crate) client::Client);
 
 /// An HTTP response.
 #[derive(Debug)]
-pub(crate) struct Answer {
-    status: u16,
-    pub(crate) body: Vec<u8>,
-}
+pub(crate) struct Answer(client::Answer);
 
 /// Returns the state directories selected by `--root`.
 pub(crate) fn roots(global: &Global) -> Result<engine::Roots, Error> {
@@ -63,23 +48,18 @@ impl Client {
     /// Creates a client for the socket given by `--host`, or for the default socket in the run
     /// directory.
     pub(crate) fn new(global: &Global, at: &HostFlag) -> Result<Self, Error> {
-        let socket = match &at.host {
+        match &at.host {
             Some(host) => match host.strip_prefix("unix://") {
-                Some(path) => PathBuf::from(path),
-                None => return Err(Error::new(format!("{host:?} is not unix:///PATH")).code(2)),
+                Some(path) => Ok(Self(client::Client::new(path.into()))),
+                None => Err(Error::new(format!("{host:?} is not unix:///PATH")).code(2)),
             },
-            None => roots(global)?.run.join("node.sock"),
-        };
-        Ok(Self { socket })
+            None => Ok(Self(client::Client::local(&roots(global)?))),
+        }
     }
 
     /// Sends a request and reads the whole response.
     pub(crate) fn send(&self, method: &str, path: &str, body: &[u8]) -> Result<Answer, Error> {
-        let mut reader = self.request(method, path, CLOSE, body)?;
-        let head = Head::read(&mut reader)?;
-        let mut bytes = Vec::new();
-        head.body(reader).take(ANSWER_BYTES_MAX).read_to_end(&mut bytes)?;
-        Ok(Answer { status: head.status, body: bytes })
+        self.0.send(method, path, body).map(Answer).map_err(explained)
     }
 
     /// Sends a GET request and parses the JSON response.
@@ -102,249 +82,74 @@ impl Client {
         mut each: impl FnMut(&str, &str) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let mut last_id = last_id.to_owned();
-        let mut heard = self.hear(path, &mut last_id, &mut each)?;
-        while heard {
-            eprintln!("the node closed the connection; reconnecting");
-            let deadline = Instant::now() + BACK_WITHIN;
-            while self.connect().is_err() {
-                if Instant::now() > deadline {
-                    return Err(
-                        Error::new("the node closed the connection and did not come back").hint("shoal mesh status")
-                    );
+        loop {
+            let mut events = self.0.events(path, &last_id).map_err(explained)?;
+            for event in &mut events {
+                if !each(&event.kind, &event.data)? {
+                    return Ok(());
                 }
-                std::thread::sleep(Duration::from_millis(100));
             }
-            heard = self.hear(path, &mut last_id, &mut each)?;
+            last_id = events.last_id;
+            eprintln!("the node closed the connection; reconnecting");
+            self.wait_until_back()?;
+        }
+    }
+
+    fn wait_until_back(&self) -> Result<(), Error> {
+        let deadline = Instant::now() + BACK_WITHIN;
+        while self.0.connect().is_err() {
+            if Instant::now() > deadline {
+                return Err(
+                    Error::new("the node closed the connection and did not come back").hint("shoal mesh status")
+                );
+            }
+            std::thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }
 
-    /// Reads events from one connection. Returns `true` if the node closed it.
-    fn hear(
-        &self,
-        path: &str,
-        last_id: &mut String,
-        each: &mut impl FnMut(&str, &str) -> Result<bool, Error>,
-    ) -> Result<bool, Error> {
-        let mut headers = CLOSE.to_owned();
-        if !last_id.is_empty() {
-            headers.push_str(&format!("last-event-id: {last_id}\r\n"));
-        }
-        let mut reader = self.request("GET", path, &headers, &[])?;
-        reader.get_ref().set_read_timeout(None)?;
-        let head = Head::read(&mut reader)?;
-        if head.status != 200 {
-            let mut bytes = Vec::new();
-            head.body(reader).take(LINE_BYTES_MAX).read_to_end(&mut bytes)?;
-            Answer { status: head.status, body: bytes }.ok()?;
-            return Ok(false);
-        }
-        let mut lines = BufReader::new(head.body(reader));
-        let (mut kind, mut data) = (String::new(), String::new());
-        loop {
-            let mut line = String::new();
-            // Treat a read error, such as a truncated chunk, as a closed connection.
-            if !matches!((&mut lines).take(LINE_BYTES_MAX).read_line(&mut line), Ok(1..)) {
-                return Ok(true);
-            }
-            let line = line.trim_end_matches(['\r', '\n']);
-            if let Some(value) = line.strip_prefix("event: ") {
-                value.clone_into(&mut kind);
-            } else if let Some(value) = line.strip_prefix("id: ") {
-                value.clone_into(last_id);
-            } else if let Some(value) = line.strip_prefix("data: ") {
-                data.push_str(value);
-            } else if line.is_empty() && !data.is_empty() {
-                if !each(&kind, &data)? {
-                    return Ok(false);
-                }
-                kind.clear();
-                data.clear();
-            }
-        }
-    }
-
     /// Upgrades a request to `protocol` and returns the read and write halves of the connection.
     pub(crate) fn stream(&self, path: &str, protocol: &str) -> Result<(BufReader<UnixStream>, UnixStream), Error> {
-        let headers = format!("connection: upgrade\r\nupgrade: {protocol}\r\n");
-        let mut reader = self.request("POST", path, &headers, &[])?;
-        let head = Head::read(&mut reader)?;
-        if head.status != 101 {
-            let mut bytes = Vec::new();
-            head.body(reader).take(LINE_BYTES_MAX).read_to_end(&mut bytes)?;
-            Answer { status: head.status, body: bytes }.ok()?;
-            return Err(Error::new("the node did not upgrade the connection to a stream")
-                .hint("the node runs an older version: upgrade it"));
-        }
-        let writer = reader.get_ref().try_clone()?;
-        writer.set_read_timeout(None)?;
-        writer.set_write_timeout(None)?;
-        Ok((reader, writer))
+        self.0.stream(path, protocol).map_err(explained)
     }
 
     /// Returns the process that listens on the socket.
     pub(crate) fn process(&self) -> Result<Option<ProcessId>, Error> {
-        let stream = self.connect()?;
+        let stream = self.0.connect().map_err(explained)?;
         let peer = nix::sys::socket::getsockopt(&stream, nix::sys::socket::sockopt::PeerCredentials)?;
         Ok(ProcessId::of(peer.pid()))
-    }
-
-    fn connect(&self) -> Result<UnixStream, Error> {
-        node::socket::connect(&self.socket).map_err(|error| {
-            let hint = match error.kind() {
-                std::io::ErrorKind::PermissionDenied => {
-                    "the socket belongs to another user: run this as that user, or use the node's TLS API"
-                }
-                _ => "start one with `shoal mesh up --detach`",
-            };
-            Error::new(format!("no node answers on {}: {error}", self.socket.display())).hint(hint)
-        })
-    }
-
-    /// Sends a request. Each line of `headers` must end with CRLF.
-    fn request(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<BufReader<UnixStream>, Error> {
-        let mut stream = self.connect()?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
-        let length = body.len();
-        let head = format!("{method} {path} HTTP/1.1\r\nhost: node\r\n{headers}content-length: {length}\r\n\r\n");
-        stream.write_all(head.as_bytes())?;
-        stream.write_all(body)?;
-        Ok(BufReader::new(stream))
     }
 }
 
 impl Answer {
     /// Returns the HTTP status code.
     pub(crate) fn status(&self) -> u16 {
-        self.status
+        self.0.status
     }
 
-    /// Converts a non-2xx response to an error with the response's `detail` as its message. HTTP
-    /// 409 maps to exit code 5.
-    pub(crate) fn ok(self) -> Result<Self, Error> {
-        if (200..300).contains(&self.status) {
-            return Ok(self);
-        }
-        let problem: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
-        let detail = problem["detail"].as_str().unwrap_or("the node gave no reason");
-        let error = Error::new(detail);
-        Err(if self.status == 409 { error.code(5) } else { error })
+    /// Checks the status and returns the body.
+    pub(crate) fn ok(self) -> Result<client::Answer, Error> {
+        self.0.ok().map_err(explained)
     }
 
     /// Checks the status and parses the body as JSON.
     pub(crate) fn json<T: DeserializeOwned>(self) -> Result<T, Error> {
-        let answer = self.ok()?;
-        serde_json::from_slice(&answer.body)
-            .map_err(|error| Error::new(format!("failed to parse the node's response: {error}")))
+        self.0.json().map_err(explained)
     }
 }
 
-/// The status code and framing headers of a response.
-#[derive(Debug)]
-struct Head {
-    status: u16,
-    length: Option<u64>,
-    chunked: bool,
-}
-
-impl Head {
-    fn read(reader: &mut impl BufRead) -> Result<Self, Error> {
-        let bad = || Error::new("the node's response is not valid HTTP");
-        let mut line = String::new();
-        reader.take(LINE_BYTES_MAX).read_line(&mut line)?;
-        let status = line.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(bad)?;
-        let mut head = Self { status, length: None, chunked: false };
-        loop {
-            let mut line = String::new();
-            if reader.take(LINE_BYTES_MAX).read_line(&mut line)? == 0 {
-                return Err(bad());
-            }
-            let line = line.trim();
-            if line.is_empty() {
-                return Ok(head);
-            }
-            let (name, value) = line.split_once(':').ok_or_else(bad)?;
-            match name.to_ascii_lowercase().as_str() {
-                "content-length" => head.length = Some(value.trim().parse().map_err(|_| bad())?),
-                "transfer-encoding" => head.chunked = value.trim().eq_ignore_ascii_case("chunked"),
-                _ => {}
-            }
+/// Adds a hint to the error of a request, where one helps. HTTP 409 maps to exit code 5.
+pub(crate) fn explained(error: ClientError) -> Error {
+    let hint = match &error {
+        ClientError::Connect { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
+            "the socket belongs to another user: run this as that user, or use the node's TLS API"
         }
-    }
-
-    fn body<R: BufRead>(&self, reader: R) -> Body<R> {
-        let left = if self.chunked { 0 } else { self.length.unwrap_or(u64::MAX) };
-        Body { reader, chunked: self.chunked, left, ended: false }
-    }
-}
-
-/// A reader for a response body that decodes chunked transfer encoding.
-struct Body<R> {
-    reader: R,
-    chunked: bool,
-    left: u64,
-    ended: bool,
-}
-
-impl<R: BufRead> Read for Body<R> {
-    fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
-        if self.left == 0 && self.chunked && !self.ended {
-            let mut line = String::new();
-            (&mut self.reader).take(64).read_line(&mut line)?;
-            if line.trim().is_empty() {
-                // Skip the CRLF that follows the previous chunk.
-                line.clear();
-                (&mut self.reader).take(64).read_line(&mut line)?;
-            }
-            let bad = |_| std::io::Error::new(std::io::ErrorKind::InvalidData, "invalid HTTP chunk size");
-            self.left = u64::from_str_radix(line.trim().split(';').next().unwrap_or(""), 16).map_err(bad)?;
-            self.ended = self.left == 0;
+        ClientError::Connect { .. } => "start one with `shoal mesh up --detach`",
+        ClientError::NotUpgraded => "the node runs an older version: upgrade it",
+        ClientError::Refused { status: 409, .. } => return Error::from(error).code(5),
+        ClientError::Refused { .. } | ClientError::Io(_) | ClientError::NotHttp | ClientError::Json(_) => {
+            return error.into();
         }
-        if self.left == 0 {
-            return Ok(0);
-        }
-        let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(out.len());
-        let count = self.reader.read(&mut out[..most])?;
-        self.left -= count as u64;
-        Ok(count)
-    }
-}
-
-/// Percent-encodes text for a URL path or query. `/` is left unchanged.
-pub(crate) fn encode(text: &str) -> String {
-    let mut out = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~/".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn decodes_chunked_and_fixed_length_bodies() {
-        let mut text =
-            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n".as_bytes();
-        let head = Head::read(&mut text).unwrap();
-        let mut body = String::new();
-        head.body(text).read_to_string(&mut body).unwrap();
-        assert_eq!(body, "abcde");
-        let mut text = "HTTP/1.1 404 Not Found\r\ncontent-length: 2\r\n\r\nokmore".as_bytes();
-        let head = Head::read(&mut text).unwrap();
-        let mut body = String::new();
-        head.body(text).read_to_string(&mut body).unwrap();
-        assert_eq!((head.status, body.as_str()), (404, "ok"));
-    }
-
-    #[test]
-    fn paths_are_encoded() {
-        assert_eq!(encode("a b/ü"), "a%20b/%C3%BC");
-    }
+    };
+    Error::from(error).hint(hint)
 }

@@ -2,10 +2,10 @@
 //! state.
 
 use super::list::conflicts;
-use super::wait::state_word;
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
+use api::docker::document::service::state_word;
 use clap::Args;
 use container::HealthStatus;
 use node::api::view::{InstanceView, ServiceView};

@@ -1,11 +1,12 @@
 //! `shoal service ls|ps|inspect`, with docker-compatible output.
 
-use super::docker;
-use super::wait::{job_progress, state_word};
+use super::wait::job_progress;
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Inspection, Output, short};
 use crate::error::Error;
+use api::docker::document::catalog::Catalog;
+use api::docker::document::service::{service, state_word};
 use clap::Args;
 use container::MountKind;
 use node::api::view::{InstanceView, ServiceView};
@@ -316,7 +317,7 @@ pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Er
         views.push(client.get::<ServiceView>(&format!("/v1/services/{}", encode(service)))?);
     }
     if !inspect.pretty {
-        inspect.how.print(&views, docker::service)?;
+        inspect.how.print(&views, |view| service(view, &Catalog::default()))?;
         return Ok(ExitCode::SUCCESS);
     }
     for view in &views {
@@ -395,7 +396,33 @@ pub(super) fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::output::template::Template;
     use scheduler::service::Mode;
+    use serde_json::json;
+
+    #[test]
+    fn common_docker_templates_work() {
+        let mut spec = ServiceSpec::new("web", "shop/web:1");
+        spec.ports = vec![Port::new(8080, 80)];
+        spec.template.restart.delay_ms = 5_000;
+        let view: ServiceView = serde_json::from_value(json!({
+            "service": {"v": 1, "id": "i1", "generation": 3, "spec": spec, "created_ms": 0, "updated_ms": 0},
+            "revision": "r", "running": 2, "wanted": 3, "current": 2, "guarantee": "",
+        }))
+        .unwrap();
+        let document = service(&view, &Catalog::default());
+        for (template, wanted) in [
+            ("{{.Spec.Name}}", "web"),
+            ("{{.Spec.TaskTemplate.ContainerSpec.Image}}", "shop/web:1"),
+            ("{{.Spec.Mode.Replicated.Replicas}}", "1"),
+            ("{{range .Endpoint.Ports}}{{.PublishedPort}}{{end}}", "8080"),
+            ("{{.Spec.TaskTemplate.RestartPolicy.Delay}}", "5000000000"),
+            ("{{.Version.Index}}", "3"),
+            ("{{if .UpdateStatus}}x{{else}}none{{end}}", "none"),
+        ] {
+            assert_eq!(Template::parse(template).unwrap().render(&document).unwrap(), wanted, "{template}");
+        }
+    }
 
     #[test]
     fn replicas_of_a_job_show_its_results() {

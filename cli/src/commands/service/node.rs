@@ -1,14 +1,15 @@
 //! `shoal node`: lists, updates, drains and removes nodes.
 
+use super::each;
 use super::list::{Filters, print_instances};
 use super::wait::{Wait, wait_for};
-use super::{docker, each};
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Inspection, Output, absent};
 use crate::commands::mesh::{confirmed, lost};
 use crate::error::Error;
 use crate::progress::Transfer;
+use api::docker::document;
 use clap::{Args, ValueEnum};
 use node::api::view::{Done, InstanceView, NodePatch, NodeView, RowView, VolumesAtDrain};
 use node::capacity::HostCapacity;
@@ -174,7 +175,7 @@ pub(crate) fn inspect(global: &Global, some: &Inspect) -> Result<ExitCode, Error
     if some.pretty {
         views.iter().for_each(pretty);
     } else {
-        some.how.print(&views, docker::node)?;
+        some.how.print(&views, document::node::node)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -541,4 +542,28 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
         ["ID", "HOSTNAME", "STATUS", "AVAILABILITY", "SITE", "INSTANCES", "CPUS", "MEMORY", "DISK", "VERSION"];
     ls.output.print(&headings, &entries, &nodes)?;
     Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::template::Template;
+    use serde_json::json;
+
+    #[test]
+    fn a_node_has_dockers_state_and_availability() {
+        let view: NodeView = serde_json::from_value(json!({
+            "id": "n", "name": "n1", "site": "a", "liveness": "down", "availability": "drain", "labels": {"disk": "ssd"},
+            "arch": "amd64", "capacity": {}, "reserved": {}, "instances": 0, "version": "1",
+            "addresses": ["/ip4/10.0.0.2/tcp/4700"], "is_self": false,
+        }))
+        .unwrap();
+        let document = document::node::node(&view);
+        let template = "{{.Status.State}} {{.Spec.Availability}} {{.Description.Hostname}} {{.Status.Addr}} \
+                        {{.ManagerStatus.Addr}} {{.Spec.Labels.disk}}";
+        assert_eq!(
+            Template::parse(template).unwrap().render(&document).unwrap(),
+            "down drain n1 10.0.0.2 10.0.0.2:4700 ssd"
+        );
+    }
 }

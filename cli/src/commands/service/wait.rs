@@ -5,6 +5,7 @@
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
+use api::docker::document::service::state_word;
 use clap::Args;
 use node::api::view::ServiceView;
 use oci::quantity::{parse_duration_ms, show_duration};
@@ -272,18 +273,6 @@ fn progress(view: &ServiceView) -> String {
         line.push_str(&format!(", {why}"));
     }
     line
-}
-
-/// Returns docker's name for an update state.
-pub(crate) fn state_word(state: RolloutState) -> &'static str {
-    match state {
-        RolloutState::Updating => "updating",
-        RolloutState::Paused => "paused",
-        RolloutState::Completed => "completed",
-        RolloutState::RollbackStarted => "rollback_started",
-        RolloutState::RollbackPaused => "rollback_paused",
-        RolloutState::RollbackCompleted => "rollback_completed",
-    }
 }
 
 #[cfg(test)]

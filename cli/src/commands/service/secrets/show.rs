@@ -3,10 +3,11 @@
 use super::BASE64;
 use crate::commands::mesh::show::{Entry, Output};
 use crate::commands::mesh::token::now_ms;
-use crate::commands::service::docker::time;
 use crate::commands::service::list::{Filters, has_label};
 use crate::error::Error;
 use crate::output::format::{Format, LABEL};
+use api::docker::document::secret::secret;
+use api::docker::document::service::time;
 use base64::Engine as _;
 use node::api::view::FileView;
 use oci::quantity::show_ago;
@@ -32,18 +33,7 @@ pub(super) struct Details {
 impl Details {
     /// Returns the document of `docker secret inspect` or `docker config inspect`.
     pub(super) fn docker(&self) -> Value {
-        let view = &self.view;
-        let mut spec = json!({"Name": view.name, "Labels": view.labels});
-        if let Some(data) = &self.data {
-            spec["Data"] = BASE64.encode(data).into();
-        }
-        json!({
-            "ID": view.id,
-            "Version": {"Index": view.generation},
-            "CreatedAt": time(view.created_ms),
-            "UpdatedAt": time(view.updated_ms),
-            "Spec": spec,
-        })
+        secret(&self.view, self.data.as_deref())
     }
 
     /// Returns the text of `inspect --pretty`.

@@ -1,0 +1,370 @@
+//! Converts services to docker's JSON schema.
+//!
+//! The fields follow the section "Services" of the Docker Engine API. Times are in RFC 3339 format
+//! and durations in nanoseconds.
+
+use super::catalog::Catalog;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use container::{Amount, ContainerConfig, Device, HealthCheck, Limits, Mount, MountKind};
+use node::api::view::ServiceView;
+use scheduler::model::{RolloutState, ServiceRow};
+use scheduler::service::{FileKind, Mode, Placement, Port, PortMode, ServiceSpec, Template, UpdateConfig};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// Nanoseconds in a millisecond.
+pub const MS: u64 = 1_000_000;
+
+/// The beginning of the constraint that stands for docker's `Placement.Platforms`. A list of
+/// architectures and `)` follow.
+pub const PLATFORMS_CONSTRAINT: &str = "node.platform.arch in (";
+
+/// Returns a service as `docker service inspect` shows it.
+pub fn service(view: &ServiceView, catalog: &Catalog) -> Value {
+    let row = &view.service;
+    let mut document = json!({
+        "ID": row.id,
+        "Version": {"Index": row.generation},
+        "CreatedAt": time(row.created_ms),
+        "UpdatedAt": time(row.updated_ms),
+        "Spec": spec(&row.spec, catalog),
+        "Endpoint": {
+            "Spec": endpoint(&row.spec),
+            "Ports": ports(&row.spec.ports),
+            "VirtualIPs": virtual_ips(view, catalog),
+        },
+        "ServiceStatus": status(view),
+        // Include these fields even when they are null, because templates may refer to them.
+        "PreviousSpec": row.previous.as_deref().map(|previous| spec(previous, catalog)),
+        "UpdateStatus": update_status(view),
+    });
+    if row.spec.mode.is_job() {
+        document["JobStatus"] =
+            json!({"JobIteration": job_iteration(&row.spec), "LastExecution": time(row.updated_ms)});
+    }
+    document
+}
+
+/// Returns the number of a job's run. The node increments `force` for each run.
+pub(super) fn job_iteration(spec: &ServiceSpec) -> Value {
+    json!({"Index": spec.template.force})
+}
+
+fn status(view: &ServiceView) -> Value {
+    let (desired, completed) = match view.job {
+        Some(job) => (job.total.saturating_sub(job.completed + job.failed), job.completed),
+        None => (view.wanted, view.finished),
+    };
+    json!({"RunningTasks": view.running, "DesiredTasks": desired, "CompletedTasks": completed})
+}
+
+/// Returns the `UpdateStatus`. As in docker, an update that has ended is shown only until the next
+/// change of the service. Otherwise docker's client would take it for the result of that change.
+fn update_status(view: &ServiceView) -> Option<Value> {
+    let rollout = view.rollout.as_ref()?;
+    let ServiceRow { generation, previous, .. } = &view.service;
+    let mut document = json!({
+        "State": state_word(rollout.state),
+        "StartedAt": time(rollout.started_ms),
+        "Message": rollout.message,
+    });
+    if matches!(rollout.state, RolloutState::Completed | RolloutState::RollbackCompleted) {
+        if rollout.generation < *generation || previous.is_none() {
+            return None;
+        }
+        document["CompletedAt"] = time(rollout.changed_ms);
+    }
+    Some(document)
+}
+
+/// Returns docker's name for the state of an update.
+pub fn state_word(state: RolloutState) -> &'static str {
+    match state {
+        RolloutState::Updating => "updating",
+        RolloutState::Paused => "paused",
+        RolloutState::Completed => "completed",
+        RolloutState::RollbackStarted => "rollback_started",
+        RolloutState::RollbackPaused => "rollback_paused",
+        RolloutState::RollbackCompleted => "rollback_completed",
+    }
+}
+
+/// Returns docker's `ServiceSpec`.
+pub fn spec(spec: &ServiceSpec, catalog: &Catalog) -> Value {
+    json!({
+        "Name": spec.name,
+        "Labels": Catalog::user_labels(spec),
+        "TaskTemplate": task_template(spec, catalog),
+        "Mode": match spec.mode {
+            Mode::Replicated { replicas } => json!({"Replicated": {"Replicas": replicas}}),
+            Mode::Global => json!({"Global": {}}),
+            Mode::ReplicatedJob { completions, max_concurrent: _ } => json!({"ReplicatedJob": {
+                "MaxConcurrent": spec.mode.max_concurrent().unwrap_or(completions),
+                "TotalCompletions": completions,
+            }}),
+            Mode::GlobalJob => json!({"GlobalJob": {}}),
+        },
+        "UpdateConfig": update(&spec.update),
+        "RollbackConfig": update(&spec.rollback),
+        "EndpointSpec": endpoint(spec),
+    })
+}
+
+/// Returns docker's `TaskSpec`.
+pub(super) fn task_template(spec: &ServiceSpec, catalog: &Catalog) -> Value {
+    let Template { container: config, restart, force, files: _, extra: _ } = &spec.template;
+    let resources = &config.resources;
+    json!({
+        "ContainerSpec": container(&spec.template, catalog),
+        "Resources": {"Limits": limits(&resources.limits), "Reservations": amount(&resources.reservations)},
+        "RestartPolicy": {
+            "Condition": restart.condition,
+            "Delay": nanos(restart.delay_ms),
+            "MaxAttempts": restart.max_attempts,
+            "Window": nanos(restart.window_ms),
+        },
+        "Placement": placement(&spec.placement),
+        "Networks": networks(spec, catalog),
+        "LogDriver": {"Name": config.logging.driver(), "Options": config.logging.options},
+        "ForceUpdate": force,
+        "Runtime": "container",
+    })
+}
+
+fn placement(placement: &Placement) -> Value {
+    let Placement { constraints, preferences, max_replicas_per_node } = placement;
+    let spread = |text: &String| json!({"Spread": {"SpreadDescriptor": text.strip_prefix("spread=").unwrap_or(text)}});
+    // Only the last constraint can stand for `Platforms`, because that is where the API puts it.
+    let architectures = constraints.last().and_then(|text| text.strip_prefix(PLATFORMS_CONSTRAINT)?.strip_suffix(')'));
+    let platforms = architectures.into_iter().flat_map(|list| list.split(','));
+    json!({
+        "Constraints": constraints[..constraints.len() - usize::from(architectures.is_some())],
+        "Preferences": preferences.iter().map(spread).collect::<Vec<_>>(),
+        "MaxReplicas": max_replicas_per_node,
+        "Platforms": platforms.map(|name| json!({"Architecture": name.trim(), "OS": "linux"})).collect::<Vec<_>>(),
+    })
+}
+
+/// Lists the networks that a service names. Its aliases apply on all its overlay networks.
+fn networks(spec: &ServiceSpec, catalog: &Catalog) -> Vec<Value> {
+    let overlays = Catalog::named_overlays(spec).into_iter();
+    let overlays = overlays.map(|name| json!({"Target": catalog.network_id(name), "Aliases": spec.aliases}));
+    let local = spec.template.container.networks.iter().filter(|name| *name != node::subnets::NETWORK);
+    overlays.chain(local.map(|name| json!({"Target": catalog.network_id(name)}))).collect()
+}
+
+/// Returns the `ContainerSpec`. Options that docker's services lack have the names that docker
+/// gives them in the `HostConfig` of a container.
+fn container(template: &Template, catalog: &Catalog) -> Value {
+    let config = &template.container;
+    let device = |device: &Device| json!({"PathOnHost": device.host, "PathInContainer": device.container, "CgroupPermissions": device.access});
+    let hosts = config.hosts.iter().filter_map(|entry| entry.split_once(':'));
+    let hosts = hosts.map(|(name, address)| format!("{address} {name}"));
+    json!({
+        "Image": config.image,
+        "Command": config.entrypoint,
+        "Args": config.args,
+        "Env": config.env,
+        "Labels": config.labels,
+        "Hostname": config.hostname,
+        "User": config.user,
+        "Dir": config.workdir,
+        "Mounts": config.mounts.iter().map(mount).collect::<Vec<_>>(),
+        "Secrets": files(template, FileKind::Secret, catalog),
+        "Configs": files(template, FileKind::Config, catalog),
+        "Healthcheck": config.healthcheck.as_ref().map(health),
+        "StopGracePeriod": config.stop_grace_ms.map(nanos),
+        "StopSignal": config.stop_signal,
+        "Init": config.init,
+        "ReadOnly": config.read_only,
+        "CapabilityAdd": config.cap_add,
+        "CapabilityDrop": config.cap_drop,
+        "Ulimits": config.ulimits.iter().filter_map(|limit| ulimit(limit)).collect::<Vec<_>>(),
+        "Sysctls": config.sysctls,
+        "TTY": config.tty,
+        "Hosts": hosts.collect::<Vec<_>>(),
+        "DNSConfig": {"Nameservers": config.dns, "Search": config.dns_search, "Options": config.dns_options},
+        "Groups": config.group_add,
+        "OpenStdin": config.interactive,
+        "OomScoreAdj": config.oom_score_adj.unwrap_or(0),
+        "Privileges": privileges(config),
+        "Isolation": "default",
+        "ShmSize": config.shm_size,
+        "Devices": config.devices.iter().map(device).collect::<Vec<_>>(),
+        "DeviceRequests": config.device_requests.iter().map(device_request).collect::<Vec<_>>(),
+        "Privileged": config.privileged,
+        "SecurityOpt": config.security_opt,
+        "PidMode": config.pid,
+        "IpcMode": config.ipc,
+    })
+}
+
+/// Returns those security options that docker's `Privileges` can express.
+fn privileges(config: &ContainerConfig) -> Value {
+    let mut document = json!({"CredentialSpec": null, "SELinuxContext": null, "NoNewPrivileges": false});
+    for text in &config.security_opt {
+        match text.split_once(['=', ':']).unwrap_or((text, "")) {
+            ("no-new-privileges", value) => document["NoNewPrivileges"] = json!(value != "false"),
+            ("apparmor", "unconfined") => document["AppArmor"] = json!({"Mode": "disabled"}),
+            ("seccomp", "unconfined") => document["Seccomp"] = json!({"Mode": "unconfined"}),
+            ("seccomp", _) => {
+                let custom = |profile| json!({"Mode": "custom", "Profile": BASE64.encode(profile)});
+                document["Seccomp"] = json!(config.seccomp_profile.as_ref().map(custom));
+            }
+            ("label", "disable") => document["SELinuxContext"]["Disable"] = json!(true),
+            ("label", part) => {
+                let (key, value) = part.split_once(':').unwrap_or_default();
+                if let Some(field) =
+                    ["User", "Role", "Type", "Level"].iter().find(|name| name.eq_ignore_ascii_case(key))
+                {
+                    document["SELinuxContext"][field] = json!(value);
+                }
+            }
+            _ => {}
+        }
+    }
+    document
+}
+
+/// Returns a template's references to secrets or to configs.
+fn files(template: &Template, kind: FileKind, catalog: &Catalog) -> Vec<Value> {
+    let (id_field, name_field) = match kind {
+        FileKind::Secret => ("SecretID", "SecretName"),
+        FileKind::Config => ("ConfigID", "ConfigName"),
+    };
+    let each = template.files.iter().filter(|file| file.kind == kind).map(|file| {
+        json!({
+            "File": {"Name": file.file_name(), "UID": file.uid.to_string(), "GID": file.gid.to_string(), "Mode": file.mode},
+            id_field: catalog.file_id(kind, &file.source),
+            name_field: file.source,
+        })
+    });
+    each.collect()
+}
+
+fn ulimit(text: &str) -> Option<Value> {
+    let limit: container::Ulimit = text.parse().ok()?;
+    Some(json!({"Name": limit.name, "Soft": limit.soft, "Hard": limit.hard}))
+}
+
+fn mount(mount: &Mount) -> Value {
+    let mut document =
+        json!({"Type": mount.kind.name(), "Source": mount.source, "Target": mount.target, "ReadOnly": mount.read_only});
+    let is_propagation = |option: &&String| ["shared", "slave", "private"].contains(&option.trim_start_matches('r'));
+    let (key, options) = match mount.kind {
+        MountKind::Bind => {
+            let propagation = mount.options.iter().find(is_propagation).map_or("rprivate", String::as_str);
+            let has = |wanted: &str| mount.options.iter().any(|option| option == wanted);
+            let options = json!({
+                "Propagation": propagation,
+                "CreateMountpoint": mount.create_source,
+                "NonRecursive": has("bind"),
+                "ReadOnlyNonRecursive": has(container::SUBMOUNTS_WRITABLE),
+                "ReadOnlyForceRecursive": has("rro"),
+            });
+            ("BindOptions", options)
+        }
+        MountKind::Volume => {
+            let pairs = mount.driver_options.iter().map(|text| text.split_once('=').unwrap_or((text, "")));
+            let options: BTreeMap<&str, &str> = pairs.collect();
+            let driver = json!({"Name": mount.driver, "Options": options});
+            ("VolumeOptions", json!({"NoCopy": mount.no_copy, "Subpath": mount.subpath, "DriverConfig": driver}))
+        }
+        MountKind::Tmpfs => {
+            let mode = |option: &String| u32::from_str_radix(option.strip_prefix("mode=")?, 8).ok();
+            let others = mount.options.iter().filter(|option| mode(option).is_none());
+            let options = json!({
+                "SizeBytes": mount.tmpfs_bytes.unwrap_or(0),
+                "Mode": mount.options.iter().rev().find_map(mode).unwrap_or(0),
+                "Options": others.map(|option| option.splitn(2, '=').collect()).collect::<Vec<Vec<&str>>>(),
+            });
+            ("TmpfsOptions", options)
+        }
+    };
+    document[key] = options;
+    document
+}
+
+fn health(check: &HealthCheck) -> Value {
+    json!({
+        "Test": check.test,
+        "Interval": check.interval,
+        "Timeout": check.timeout,
+        "Retries": check.retries,
+        "StartPeriod": check.start_period,
+        "StartInterval": check.start_interval,
+    })
+}
+
+/// Returns docker's `Resources`.
+pub(super) fn amount(amount: &Amount) -> Value {
+    json!({"NanoCPUs": amount.cpu_nanos, "MemoryBytes": amount.memory_bytes, "Pids": amount.pids})
+}
+
+fn limits(limits: &Limits) -> Value {
+    json!({"NanoCPUs": limits.cpu_nanos, "MemoryBytes": limits.memory_bytes, "Pids": limits.pids})
+}
+
+fn update(config: &UpdateConfig) -> Value {
+    json!({
+        "Parallelism": config.parallelism,
+        "Delay": nanos(config.delay_ms),
+        "FailureAction": config.failure_action,
+        "Monitor": nanos(config.monitor_ms),
+        "MaxFailureRatio": config.max_failure_ratio,
+        "Order": config.order,
+    })
+}
+
+fn endpoint(spec: &ServiceSpec) -> Value {
+    json!({"Mode": spec.endpoint_mode, "Ports": ports(&spec.ports)})
+}
+
+/// Lists the service's virtual addresses on each of its overlay networks.
+fn virtual_ips(view: &ServiceView, catalog: &Catalog) -> Vec<Value> {
+    let mut entries = Vec::new();
+    for network in catalog.overlays_of(&view.service.spec) {
+        let addresses = network.addresses(&view.virtual_addresses);
+        entries.extend(addresses.into_iter().map(|address| json!({"NetworkID": network.id, "Addr": address})));
+    }
+    entries
+}
+
+/// Returns a list of docker's `PortConfig`.
+pub(super) fn ports(ports: &[Port]) -> Vec<Value> {
+    let each = ports.iter().map(|port| {
+        let mut document = json!({
+            "Protocol": port.protocol.name(),
+            "TargetPort": port.target,
+            "PublishedPort": port.published,
+            "PublishMode": if port.mode == PortMode::Host { "host" } else { "ingress" },
+        });
+        if let Some(address) = port.host_ip {
+            document["HostIp"] = json!(address);
+        }
+        document
+    });
+    each.collect()
+}
+
+/// Converts a duration to nanoseconds, limited to the largest number that Go's clients can read.
+fn nanos(ms: u64) -> u64 {
+    ms.saturating_mul(MS).min(i64::MAX.unsigned_abs())
+}
+
+/// Formats a time, given in milliseconds since 1970, as RFC 3339.
+pub fn time(ms: u64) -> Value {
+    engine::time::rfc3339(ms.saturating_mul(MS)).into()
+}
+
+fn device_request(request: &container::DeviceRequest) -> Value {
+    let container::DeviceRequest { driver, selection, capabilities } = request;
+    let (count, ids) = match selection {
+        container::DeviceSelection::All => (-1, None),
+        container::DeviceSelection::Count(count) => (i64::from(*count), None),
+        container::DeviceSelection::Ids(ids) => (0, Some(ids)),
+    };
+    let capabilities = (!capabilities.is_empty()).then_some([capabilities]);
+    json!({"Driver": driver, "Count": count, "DeviceIDs": ids, "Capabilities": capabilities, "Options": {}})
+}

@@ -1,0 +1,102 @@
+//! Overlay networks: names for the mesh's one network, kept in the mesh's key-value store.
+//!
+//! Stacks create such networks, and proxies such as Traefik select addresses by their names. They
+//! do not separate services. The handlers of `/networks` call this module.
+
+use super::connection::{OPTIONAL_TIMEOUT, client, connect, send};
+use crate::docker::context::Context;
+use crate::docker::document::catalog::{Catalog, Overlay};
+use crate::docker::document::service::MS;
+use crate::docker::error::ApiError;
+use crate::mesh::client::{Client, ClientError, encode};
+use engine::host::{clock, random};
+use node::api::view::{KvView, ServiceView};
+use node::subnets::NETWORK;
+use std::collections::BTreeMap;
+
+/// The prefix of the keys that hold overlay networks. The network's name follows.
+const KEY_PREFIX: &str = "docker/networks/";
+/// The format version of a stored [`Overlay`].
+const VERSION: u32 = 1;
+/// The length of the ids of Swarm's objects.
+const ID_CHARS: usize = 25;
+
+/// The warning that the creation of an overlay network returns.
+pub(in crate::docker) const WARNING: &str =
+    "overlay networks are names for the mesh's one network: all services can reach each other";
+
+/// Lists `mesh` and the networks that clients have created.
+pub(super) fn all(context: &Context, client: &Client) -> Result<Vec<Overlay>, ClientError> {
+    let entries: Vec<KvView> = client.get(&format!("/v1/kv?prefix={KEY_PREFIX}"))?;
+    // Anyone who may write keys can put anything under the prefix, so skip what is not a network.
+    let parse = |entry: KvView| {
+        let overlay: Overlay = serde_json::from_str(&entry.value?).ok()?;
+        let is_at_own_key = entry.key.strip_prefix(KEY_PREFIX) == Some(&overlay.name);
+        (overlay.v == VERSION && is_at_own_key && check_name(&overlay.name).is_ok()).then_some(overlay)
+    };
+    // `mesh` has the id of this host's bridge, which the documents of containers show too.
+    let bridge = context.engine.networks().find(NETWORK);
+    let mesh =
+        bridge.map_or_else(|_| Overlay::mesh(NETWORK, 0), |bridge| Overlay::mesh(&bridge.id, bridge.created / MS));
+    Ok(std::iter::once(mesh).chain(entries.into_iter().filter_map(parse)).collect())
+}
+
+/// Lists the overlay networks. There are none if no node answers.
+pub(in crate::docker) fn list(context: &Context) -> Vec<Overlay> {
+    all(context, &client(context).with_timeout(OPTIONAL_TIMEOUT)).unwrap_or_default()
+}
+
+/// Finds an overlay network by its name, its id or a prefix of its id.
+pub(in crate::docker) fn find(context: &Context, wanted: &str) -> Option<Overlay> {
+    Catalog { overlays: list(context), ..Catalog::default() }.find_overlay(wanted).cloned()
+}
+
+/// Creates an overlay network and returns its id.
+pub(in crate::docker) fn create(
+    context: &Context,
+    name: &str,
+    labels: BTreeMap<String, String>,
+    attachable: bool,
+    ipv6: bool,
+) -> Result<String, ApiError> {
+    let client = connect(context)?;
+    let exists = || ApiError::conflict(format!("network with name {name} already exists"));
+    if name == NETWORK || context.engine.networks().list()?.iter().any(|network| network.name == name) {
+        return Err(exists());
+    }
+    check_name(name)?;
+    let id = random::new_id()[..ID_CHARS].to_owned();
+    let overlay =
+        Overlay { v: VERSION, id, name: name.to_owned(), created_ms: clock::now() / MS, labels, attachable, ipv6 };
+    match send::<KvView>(&client, "PUT", &(path(name) + "?over=none"), &overlay) {
+        Ok(_) => Ok(overlay.id),
+        Err(ClientError::Refused { status: 409, .. }) => Err(exists()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Removes an overlay network, unless a service uses it.
+pub(in crate::docker) fn remove(context: &Context, overlay: &Overlay) -> Result<(), ApiError> {
+    if overlay.name == NETWORK {
+        return Err(ApiError::forbidden(format!("{NETWORK} is a pre-defined network and cannot be removed")));
+    }
+    let client = connect(context)?;
+    let services: Vec<ServiceView> = client.get("/v1/services")?;
+    let uses = |view: &&ServiceView| Catalog::named_overlays(&view.service.spec).contains(&overlay.name.as_str());
+    if let Some(view) = services.iter().find(uses) {
+        return Err(ApiError::bad_request(format!("network {} is in use by service {}", overlay.id, view.service.id)));
+    }
+    client.send("DELETE", &path(&overlay.name), &[])?.ok()?;
+    Ok(())
+}
+
+fn path(name: &str) -> String {
+    format!("/v1/kv/{KEY_PREFIX}{}", encode(name))
+}
+
+fn check_name(name: &str) -> Result<(), ApiError> {
+    if [NETWORK, "bridge", "default", "host", "none"].contains(&name) {
+        return Err(ApiError::forbidden(format!("{name} is a pre-defined network and cannot be created")));
+    }
+    scheduler::service::check_name(name).map_err(|error| ApiError::bad_request(error.to_string()))
+}
