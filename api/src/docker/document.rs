@@ -4,6 +4,7 @@ pub mod event;
 pub mod container;
 pub(crate) mod stats;
 pub mod catalog;
+pub mod event;
 pub mod node;
 pub mod secret;
 pub mod service;

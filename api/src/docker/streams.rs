@@ -2,7 +2,7 @@
 
 mod attach;
 mod exec;
-mod frame;
+pub(super) mod frame;
 mod logs;
 mod relay;
 mod wait;

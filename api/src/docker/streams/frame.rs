@@ -9,7 +9,7 @@ pub(super) const RAW_STREAM: &str = "application/vnd.docker.raw-stream";
 
 /// The encoding of a container's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Framing {
+pub(in crate::docker) enum Framing {
     /// The bytes of a terminal, unchanged.
     Raw,
     /// Each piece follows a header of 8 bytes with its stream and its length.
@@ -18,11 +18,11 @@ pub(super) enum Framing {
 
 impl Framing {
     /// Returns the encoding for a process with or without a terminal.
-    pub(super) fn of(tty: bool) -> Self {
+    pub(in crate::docker) fn of(tty: bool) -> Self {
         if tty { Self::Raw } else { Self::Multiplexed }
     }
 
-    pub(super) fn media_type(self, version: Version) -> &'static str {
+    pub(in crate::docker) fn media_type(self, version: Version) -> &'static str {
         match self {
             Self::Multiplexed if version >= Version::v1(42) => "application/vnd.docker.multiplexed-stream",
             Self::Raw | Self::Multiplexed => RAW_STREAM,
@@ -30,7 +30,7 @@ impl Framing {
     }
 
     /// Writes the concatenation of `parts` as one piece of output.
-    pub(super) fn write(self, out: &mut impl Write, stream: Stream, parts: &[&[u8]]) -> io::Result<()> {
+    pub(in crate::docker) fn write(self, out: &mut impl Write, stream: Stream, parts: &[&[u8]]) -> io::Result<()> {
         if self == Self::Multiplexed {
             let length = u32::try_from(parts.iter().map(|part| part.len()).sum::<usize>()).map_err(io::Error::other)?;
             let number = match stream {

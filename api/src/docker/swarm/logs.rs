@@ -4,11 +4,13 @@ use super::connection::{connect, find};
 use super::tasks::Snapshot;
 use crate::docker::context::Context;
 use crate::docker::error::ApiError;
+use crate::docker::events::timestamp;
 use crate::docker::request::Request;
 use crate::docker::response::{Output, Response};
-use crate::docker::version::Version;
+use crate::docker::streams::frame::Framing;
 use crate::mesh::client::{Client, ClientError, encode};
 use crate::mesh::logs::{Batch, Line, POLL_INTERVAL, Reader, Selection, instance_id};
+use engine::log::Stream;
 use node::api::view::{InstanceView, ServiceView};
 use scheduler::model::ServiceRow;
 use std::collections::BTreeMap;
@@ -36,19 +38,19 @@ fn respond(client: Client, request: &Request, row: &ServiceRow, task: Option<Str
         stderr: request.flag("stderr"),
         timestamps: request.flag("timestamps"),
         details: request.flag("details"),
-        is_framed: !row.spec.template.container.tty,
+        framing: Framing::of(row.spec.template.container.tty),
         nodes: BTreeMap::new(),
     };
     if !printer.stdout && !printer.stderr {
         return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream"));
     }
-    let selection = selection(request)?;
+    // Like docker, read a negative or non-numeric value as "all".
+    let tail = request.query("tail").and_then(|text| text.parse().ok());
+    let selection = Selection { since: timestamp(request, "since")?, tail, follow: request.flag("follow") };
     let mut reader = Reader::new(vec![row.id.clone()], selection);
     let mut batch = reader.poll(&client)?;
-    let is_multiplexed = printer.is_framed && request.version >= Version::v1(42);
-    let media_type = format!("application/vnd.docker.{}-stream", if is_multiplexed { "multiplexed" } else { "raw" });
     let hangup = request.hangup();
-    Ok(Response::stream(&media_type, move |output| {
+    Ok(Response::stream(printer.framing.media_type(request.version), move |output| {
         loop {
             printer.print(&client, &batch, output)?;
             if !selection.follow || hangup.wait(POLL_INTERVAL) {
@@ -63,16 +65,6 @@ fn respond(client: Client, request: &Request, row: &ServiceRow, task: Option<Str
     }))
 }
 
-fn selection(request: &Request) -> Result<Selection, ApiError> {
-    let since = request.query("since").map(|text| {
-        let time = engine::time::parse(text, engine::host::clock::now());
-        time.ok_or_else(|| ApiError::bad_request(format!("invalid value for since: {text:?} is not a time")))
-    });
-    // Docker sends all lines if `tail` is `all` or negative.
-    let tail = request.query("tail").and_then(|text| text.parse().ok());
-    Ok(Selection { since: since.transpose()?, tail, follow: request.flag("follow") })
-}
-
 /// Writes log lines in docker's format.
 struct Printer {
     service_id: String,
@@ -83,8 +75,7 @@ struct Printer {
     timestamps: bool,
     /// True if each line begins with the ids of its node, service and task.
     details: bool,
-    /// True if each line has a header that names its stream. That is the case without a terminal.
-    is_framed: bool,
+    framing: Framing,
     /// The node id of each of the service's instances, by instance id.
     nodes: BTreeMap<String, String>,
 }
@@ -98,12 +89,8 @@ impl Printer {
             self.nodes = views.into_iter().map(|view| (view.instance.id, view.instance.node)).collect();
         }
         for line in batch.lines.iter().filter(|line| self.wants(line)) {
-            let text = self.text(line);
-            if self.is_framed {
-                output.write_all(&[if line.is_stderr { 2 } else { 1 }, 0, 0, 0])?;
-                output.write_all(&u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes())?;
-            }
-            output.write_all(text.as_bytes())?;
+            let stream = if line.is_stderr { Stream::Stderr } else { Stream::Stdout };
+            self.framing.write(output, stream, &[self.text(line).as_bytes()])?;
         }
         // Flushing fails only if the client has left, which the caller notices next.
         output.flush().ok();
