@@ -16,6 +16,10 @@ pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 /// The format version of an event log line.
 pub const VERSION: u32 = 1;
 
+/// The kinds of objects that belong to a mesh and not to one host. Their events have the scope
+/// `swarm`, and are not written to the event log.
+pub const CLUSTER_KINDS: [&str; 4] = ["service", "node", "secret", "config"];
+
 /// An entry in the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -31,6 +35,13 @@ pub struct Event {
     pub id: String,
     /// Details such as `name`, `image`, `exitCode` and labels.
     pub attributes: BTreeMap<String, String>,
+}
+
+impl Event {
+    /// Returns docker's scope of the event: `local` or `swarm`.
+    pub fn scope(&self) -> &'static str {
+        if CLUSTER_KINDS.contains(&self.kind.as_str()) { "swarm" } else { "local" }
+    }
 }
 
 /// Returns a copy of the event that fits in one line of the event log. Long attributes are dropped.

@@ -1,6 +1,6 @@
 //! Endpoints that create, list, start, stop and remove containers.
 
-mod create;
+pub(super) mod create;
 mod lifecycle;
 mod query;
 mod resources;

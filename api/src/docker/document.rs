@@ -1,11 +1,10 @@
 //! Docker's JSON documents. The API sends them, and the command line prints them.
 
-pub mod event;
-pub mod container;
-pub(crate) mod stats;
 pub mod catalog;
+pub mod container;
 pub mod event;
 pub mod node;
 pub mod secret;
 pub mod service;
+pub(crate) mod stats;
 pub mod task;

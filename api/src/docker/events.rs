@@ -1,5 +1,7 @@
 //! The stream of events.
 
+mod cluster;
+
 use super::context::Context;
 use super::document;
 use super::error::ApiError;
@@ -24,18 +26,22 @@ fn stream(context: &Context, request: &mut Request) -> Result<Response, ApiError
         return Err(ApiError::bad_request(format!("`since` time ({since}) cannot be after `until` time ({until})")));
     }
     let period = since.unwrap_or(0)..=until.unwrap_or(Nanos::MAX);
-    let filter = Filter::new(request.filters()?.iter().filter_map(|text| text.split_once('=')));
+    let filters = request.filters()?;
+    let filter = Filter::new(filters.iter().filter_map(|text| text.split_once('=')));
     let (engine, hangup) = (context.engine.clone(), request.hangup());
     // Subscribe before answering, so that the client misses no event that follows the headers.
     let mut events = Subscription::new(&engine, since.is_some() || until.is_some())?;
+    let mut changes = cluster::Changes::new(context, &filters);
     Ok(Response::stream(JSON, move |out| {
         loop {
             let left = time_left(until);
-            for event in events.news()?.iter().filter(|event| period.contains(&event.time) && filter.fits(event)) {
+            let news = [events.news()?, changes.news()].concat();
+            for event in news.iter().filter(|event| period.contains(&event.time) && filter.fits(event)) {
                 engine.await_effect(event);
                 out.json_line(&document::event::event(event))?;
             }
-            if left == Some(Duration::ZERO) || !events.wait(&hangup, time_left(until)) {
+            let timeout = time_left(until).into_iter().chain(changes.pause()).min();
+            if left == Some(Duration::ZERO) || !events.wait(&hangup, timeout) {
                 return Ok(());
             }
         }

@@ -1,14 +1,11 @@
 //! Swarm's endpoints, translated to the API of the local mesh node.
 
 mod cluster;
-mod connection;
 mod container_spec;
 mod filters;
 mod logs;
 mod merge;
-mod mount;
 mod nodes;
-pub(super) mod overlays;
 mod secrets;
 mod services;
 mod spec;

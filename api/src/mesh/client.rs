@@ -132,6 +132,11 @@ impl Client {
         Ok((reader, writer))
     }
 
+    /// Returns true if the node's socket exists. A node that was killed leaves it behind.
+    pub fn has_socket(&self) -> bool {
+        self.socket.exists()
+    }
+
     /// Opens a connection to the node without sending anything.
     pub fn connect(&self) -> Result<UnixStream, ClientError> {
         node::socket::connect(&self.socket)

@@ -33,7 +33,7 @@ fn matches(event: &Event, key: &str, value: &str) -> bool {
     let is_image = |name: &str| name == value || without_tag(name) == value;
     match key {
         "type" => event.kind == value,
-        "scope" => value == "local",
+        "scope" => value == event.scope(),
         // Actions such as `exec_start: sh` also match by the part before the colon.
         "event" => event.action == value || event.action.split(':').next() == Some(value),
         "label" => match value.split_once('=') {

@@ -7,6 +7,9 @@ mod security;
 #[cfg(test)]
 mod tests;
 
+pub(in crate::docker) use body::{health_check, ulimit};
+pub(in crate::docker) use mounts::long_form;
+
 use crate::docker::context::Context;
 use crate::docker::error::{ApiError, describe};
 use crate::docker::request::Request;

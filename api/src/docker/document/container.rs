@@ -184,8 +184,3 @@ pub fn summary(engine: &Engine, container: &Container) -> Value {
     }
     row
 }
-
-/// Converts a request for devices to docker's `DeviceRequest`.
-pub fn device_request(request: &container::DeviceRequest) -> Value {
-    json!(settings::device_request(request))
-}

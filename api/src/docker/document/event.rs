@@ -10,7 +10,7 @@ pub fn event(event: &Event) -> Value {
         "Type": kind,
         "Action": action,
         "Actor": {"ID": id, "Attributes": attributes},
-        "scope": "local",
+        "scope": event.scope(),
         "time": time / 1_000_000_000,
         "timeNano": time,
     });

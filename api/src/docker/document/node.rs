@@ -8,12 +8,6 @@ use serde_json::{Value, json};
 /// Returns a node as `docker node inspect` shows it. All nodes except read-only ones are reported
 /// as managers.
 pub fn node(view: &NodeView) -> Value {
-    let state = match view.liveness {
-        NodeLiveness::Alive => "ready",
-        NodeLiveness::Suspect => "unknown",
-        NodeLiveness::Down => "down",
-        NodeLiveness::Left => "disconnected",
-    };
     let (host, port) = address(view);
     let mut document = json!({
         "ID": view.id,
@@ -29,7 +23,7 @@ pub fn node(view: &NodeView) -> Value {
             "Resources": amount(&view.capacity),
             "Engine": {"EngineVersion": view.version, "Labels": view.labels},
         },
-        "Status": {"State": state, "Addr": host},
+        "Status": {"State": state(view), "Addr": host},
     });
     if !view.reader {
         document["ManagerStatus"] = json!({
@@ -38,6 +32,16 @@ pub fn node(view: &NodeView) -> Value {
         });
     }
     document
+}
+
+/// Returns docker's name for the node's liveness.
+pub fn state(view: &NodeView) -> &'static str {
+    match view.liveness {
+        NodeLiveness::Alive => "ready",
+        NodeLiveness::Suspect => "unknown",
+        NodeLiveness::Down => "down",
+        NodeLiveness::Left => "disconnected",
+    }
 }
 
 /// Returns the version that an update of the node must name. The mesh does not count the changes of

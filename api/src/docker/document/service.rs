@@ -4,14 +4,16 @@
 //! and durations in nanoseconds.
 
 use super::catalog::Catalog;
+use super::container::mounts::{PROPAGATION, long_form};
+use super::container::settings::{device_request, healthcheck, ulimit};
+use super::container::types;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use container::{Amount, ContainerConfig, Device, HealthCheck, Limits, Mount, MountKind};
+use container::{Amount, ContainerConfig, Device, Limits, Mount};
 use node::api::view::ServiceView;
 use scheduler::model::{RolloutState, ServiceRow};
 use scheduler::service::{FileKind, Mode, Placement, Port, PortMode, ServiceSpec, Template, UpdateConfig};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 /// Nanoseconds in a millisecond.
 pub const MS: u64 = 1_000_000;
@@ -173,14 +175,14 @@ fn container(template: &Template, catalog: &Catalog) -> Value {
         "Mounts": config.mounts.iter().map(mount).collect::<Vec<_>>(),
         "Secrets": files(template, FileKind::Secret, catalog),
         "Configs": files(template, FileKind::Config, catalog),
-        "Healthcheck": config.healthcheck.as_ref().map(health),
+        "Healthcheck": config.healthcheck.clone().map(healthcheck),
         "StopGracePeriod": config.stop_grace_ms.map(nanos),
         "StopSignal": config.stop_signal,
         "Init": config.init,
         "ReadOnly": config.read_only,
         "CapabilityAdd": config.cap_add,
         "CapabilityDrop": config.cap_drop,
-        "Ulimits": config.ulimits.iter().filter_map(|limit| ulimit(limit)).collect::<Vec<_>>(),
+        "Ulimits": config.ulimits.iter().flat_map(|text| text.parse()).map(ulimit).collect::<Vec<_>>(),
         "Sysctls": config.sysctls,
         "TTY": config.tty,
         "Hosts": hosts.collect::<Vec<_>>(),
@@ -243,58 +245,14 @@ fn files(template: &Template, kind: FileKind, catalog: &Catalog) -> Vec<Value> {
     each.collect()
 }
 
-fn ulimit(text: &str) -> Option<Value> {
-    let limit: container::Ulimit = text.parse().ok()?;
-    Some(json!({"Name": limit.name, "Soft": limit.soft, "Hard": limit.hard}))
-}
-
-fn mount(mount: &Mount) -> Value {
-    let mut document =
-        json!({"Type": mount.kind.name(), "Source": mount.source, "Target": mount.target, "ReadOnly": mount.read_only});
-    let is_propagation = |option: &&String| ["shared", "slave", "private"].contains(&option.trim_start_matches('r'));
-    let (key, options) = match mount.kind {
-        MountKind::Bind => {
-            let propagation = mount.options.iter().find(is_propagation).map_or("rprivate", String::as_str);
-            let has = |wanted: &str| mount.options.iter().any(|option| option == wanted);
-            let options = json!({
-                "Propagation": propagation,
-                "CreateMountpoint": mount.create_source,
-                "NonRecursive": has("bind"),
-                "ReadOnlyNonRecursive": has(container::SUBMOUNTS_WRITABLE),
-                "ReadOnlyForceRecursive": has("rro"),
-            });
-            ("BindOptions", options)
-        }
-        MountKind::Volume => {
-            let pairs = mount.driver_options.iter().map(|text| text.split_once('=').unwrap_or((text, "")));
-            let options: BTreeMap<&str, &str> = pairs.collect();
-            let driver = json!({"Name": mount.driver, "Options": options});
-            ("VolumeOptions", json!({"NoCopy": mount.no_copy, "Subpath": mount.subpath, "DriverConfig": driver}))
-        }
-        MountKind::Tmpfs => {
-            let mode = |option: &String| u32::from_str_radix(option.strip_prefix("mode=")?, 8).ok();
-            let others = mount.options.iter().filter(|option| mode(option).is_none());
-            let options = json!({
-                "SizeBytes": mount.tmpfs_bytes.unwrap_or(0),
-                "Mode": mount.options.iter().rev().find_map(mode).unwrap_or(0),
-                "Options": others.map(|option| option.splitn(2, '=').collect()).collect::<Vec<Vec<&str>>>(),
-            });
-            ("TmpfsOptions", options)
-        }
-    };
-    document[key] = options;
-    document
-}
-
-fn health(check: &HealthCheck) -> Value {
-    json!({
-        "Test": check.test,
-        "Interval": check.interval,
-        "Timeout": check.timeout,
-        "Retries": check.retries,
-        "StartPeriod": check.start_period,
-        "StartInterval": check.start_interval,
-    })
+/// Converts a mount. A propagation mode that docker lacks, such as `unbindable`, is left out.
+fn mount(mount: &Mount) -> types::Mount {
+    let mut shown = long_form(mount);
+    for options in shown.bind_options.iter_mut().filter(|options| !PROPAGATION.contains(&options.propagation.as_str()))
+    {
+        options.propagation.clear();
+    }
+    shown
 }
 
 /// Returns docker's `Resources`.
@@ -356,15 +314,4 @@ fn nanos(ms: u64) -> u64 {
 /// Formats a time, given in milliseconds since 1970, as RFC 3339.
 pub fn time(ms: u64) -> Value {
     engine::time::rfc3339(ms.saturating_mul(MS)).into()
-}
-
-fn device_request(request: &container::DeviceRequest) -> Value {
-    let container::DeviceRequest { driver, selection, capabilities } = request;
-    let (count, ids) = match selection {
-        container::DeviceSelection::All => (-1, None),
-        container::DeviceSelection::Count(count) => (i64::from(*count), None),
-        container::DeviceSelection::Ids(ids) => (0, Some(ids)),
-    };
-    let capabilities = (!capabilities.is_empty()).then_some([capabilities]);
-    json!({"Driver": driver, "Count": count, "DeviceIDs": ids, "Capabilities": capabilities, "Options": {}})
 }

@@ -1,9 +1,9 @@
 //! `/swarm`, and the state of the mesh in `/info` and `/_ping`.
 
-use super::connection::{OPTIONAL_TIMEOUT, client, connect};
 use crate::docker::context::Context;
 use crate::docker::document::node::address;
 use crate::docker::error::ApiError;
+use crate::docker::mesh_node::{OPTIONAL_TIMEOUT, client, connect};
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use crate::mesh::client::{Client, ClientError};

@@ -1,14 +1,15 @@
 //! Translates docker's `ContainerSpec`, the container of a service.
 
-use super::connection::refuse;
-use super::mount::{DockerMount, DockerUlimit, Health};
+use crate::docker::containers::create::{health_check, long_form, ulimit};
 use crate::docker::document::catalog::Catalog;
+use crate::docker::document::container::types::{self, Healthcheck, Ulimit};
 use crate::docker::document::service::MS;
 use crate::docker::error::ApiError;
+use crate::docker::mesh_node::refuse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use container::{ContainerConfig, HealthCheck};
-use scheduler::service::{FileKind, FileRef, STOP_GRACE_MS};
+use container::{ContainerConfig, HealthCheck, Mount};
+use scheduler::service::{FileKind, FileRef, STACK_LABEL, STOP_GRACE_MS};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -32,9 +33,9 @@ pub(super) struct ContainerSpec {
     tty: bool,
     open_stdin: bool,
     read_only: bool,
-    mounts: Vec<DockerMount>,
+    mounts: Vec<types::Mount>,
     stop_grace_period: Option<u64>,
-    healthcheck: Health,
+    healthcheck: Healthcheck,
     hosts: Vec<String>,
     #[serde(rename = "DNSConfig")]
     dns_config: DnsConfig,
@@ -44,7 +45,7 @@ pub(super) struct ContainerSpec {
     sysctls: BTreeMap<String, String>,
     capability_add: Vec<String>,
     capability_drop: Vec<String>,
-    ulimits: Vec<DockerUlimit>,
+    ulimits: Vec<Ulimit>,
     oom_score_adj: i32,
 }
 
@@ -170,9 +171,9 @@ impl ContainerSpec {
             tty,
             interactive: open_stdin,
             read_only,
-            mounts: mounts.into_iter().map(|mount| mount.translate(warnings)).collect::<Result<_, _>>()?,
+            mounts: mounts.into_iter().map(|wanted| mount(wanted, warnings)).collect::<Result<_, _>>()?,
             stop_grace_ms: Some(stop_grace_period.map_or(STOP_GRACE_MS, |nanos| nanos.div_ceil(MS))),
-            healthcheck: Some(healthcheck.translate()).filter(|check| *check != HealthCheck::default()),
+            healthcheck: Some(health_check(healthcheck)?).filter(|check| *check != HealthCheck::default()),
             hosts: hosts.iter().map(|line| host_entries(line)).collect::<Result<Vec<_>, _>>()?.concat(),
             dns: nameservers,
             dns_search: search,
@@ -180,7 +181,7 @@ impl ContainerSpec {
             sysctls,
             cap_add: capability_add.iter().map(|name| capability(name)).collect(),
             cap_drop: capability_drop.iter().map(|name| capability(name)).collect(),
-            ulimits: ulimits.into_iter().map(DockerUlimit::translate).collect(),
+            ulimits: ulimits.into_iter().map(ulimit).collect(),
             oom_score_adj: Some(oom_score_adj).filter(|score| *score != 0),
             // Docker's `ContainerSpec` has none of the other settings.
             ..ContainerConfig::default()
@@ -189,6 +190,22 @@ impl ContainerSpec {
         let configs = configs.into_iter().map(|reference| reference.translate(FileKind::Config, catalog));
         Ok((config, secrets.chain(configs).collect::<Result<_, _>>()?))
     }
+}
+
+/// Translates a mount. Unlike a container, a service may have variables such as `{{.Task.Slot}}` in
+/// the name of a volume.
+fn mount(mut wanted: types::Mount, warnings: &mut Vec<String>) -> Result<Mount, ApiError> {
+    if wanted.volume_options.iter().flat_map(|options| options.labels.keys()).any(|key| key != STACK_LABEL) {
+        warnings.push(format!("the labels of volume {} have no effect: nodes create it without them", wanted.source));
+    }
+    if wanted.r#type.is_empty() {
+        "bind".clone_into(&mut wanted.r#type);
+    }
+    let source = wanted.source.clone();
+    if wanted.r#type == "volume" && source.contains("{{") {
+        wanted.source.clear();
+    }
+    Ok(Mount { source, ..long_form(wanted)? })
 }
 
 /// Converts a line of a hosts file, `ADDRESS NAME…`, to entries of the form `NAME:ADDRESS`.

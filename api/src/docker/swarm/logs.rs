@@ -1,10 +1,10 @@
 //! The logs of services and tasks.
 
-use super::connection::{connect, find};
 use super::tasks::Snapshot;
 use crate::docker::context::Context;
 use crate::docker::error::ApiError;
 use crate::docker::events::timestamp;
+use crate::docker::mesh_node::{connect, find};
 use crate::docker::request::Request;
 use crate::docker::response::{Output, Response};
 use crate::docker::streams::frame::Framing;

@@ -1,10 +1,10 @@
 //! `/nodes`.
 
-use super::connection::{check_version, connect, find, path, refuse, send};
 use super::filters::Filters;
 use crate::docker::context::Context;
 use crate::docker::document::node::{node, version};
 use crate::docker::error::ApiError;
+use crate::docker::mesh_node::{check_version, connect, find, path, refuse, send};
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use hyper::StatusCode;

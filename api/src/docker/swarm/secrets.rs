@@ -1,10 +1,10 @@
 //! `/secrets` and `/configs`.
 
-use super::connection::{check_version, connect, find, out_of_sequence, path, refuse, send};
 use super::filters::Filters;
 use crate::docker::context::Context;
 use crate::docker::document::secret::secret;
 use crate::docker::error::ApiError;
+use crate::docker::mesh_node::{check_version, connect, find, out_of_sequence, path, refuse, send};
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use crate::mesh::client::{Client, ClientError};

@@ -1,13 +1,14 @@
 //! `/services`, except for logs.
 
-use super::connection::{check_version, connect, find, out_of_sequence, path, send};
 use super::filters::Filters;
 use super::spec::{DockerSpec, Translator};
-use super::{merge, overlays, secrets};
+use super::{merge, secrets};
 use crate::docker::context::Context;
 use crate::docker::document::catalog::Catalog;
 use crate::docker::document::service::service;
 use crate::docker::error::ApiError;
+use crate::docker::mesh_node::{check_version, connect, find, out_of_sequence, path, send};
+use crate::docker::overlays;
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use crate::docker::version::Version;

@@ -2,11 +2,11 @@
 //!
 //! [`document::service`](crate::docker::document::service) translates in the other direction.
 
-use super::connection::refuse;
 use super::container_spec::ContainerSpec;
 use crate::docker::document::catalog::{Catalog, NETWORKS_LABEL};
 use crate::docker::document::service::{MS, PLATFORMS_CONSTRAINT};
 use crate::docker::error::ApiError;
+use crate::docker::mesh_node::refuse;
 use container::{Amount, LogConfig};
 use scheduler::service::{Mode, Placement, Port, RestartPolicy, ServiceSpec, Template, UpdateConfig};
 use serde::Deserialize;

@@ -1,11 +1,11 @@
 //! `/tasks`, except for logs.
 
-use super::connection::{connect, find};
 use super::filters::Filters;
 use super::services::catalog;
 use crate::docker::context::Context;
 use crate::docker::document::task::Task;
 use crate::docker::error::ApiError;
+use crate::docker::mesh_node::{connect, find};
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use crate::mesh::client::{Client, encode};

@@ -249,7 +249,8 @@ fn translate(
     Ok(Wanted { config, volumes, volume_labels, needs_image_command, warnings })
 }
 
-fn health_check(check: Healthcheck) -> Result<HealthCheck, ApiError> {
+/// Translates a health check.
+pub(in crate::docker) fn health_check(check: Healthcheck) -> Result<HealthCheck, ApiError> {
     let Healthcheck { test, interval, timeout, start_period, start_interval, retries } = check;
     let check = HealthCheck { test, interval, timeout, retries, start_period, start_interval };
     if check.test.first().is_some_and(|kind| kind != "NONE") && check.argv(&[]).is_none() {
@@ -260,6 +261,7 @@ fn health_check(check: Healthcheck) -> Result<HealthCheck, ApiError> {
     Ok(check)
 }
 
-fn ulimit(Ulimit { name, soft, hard }: Ulimit) -> String {
+/// Converts a limit to the syntax of `--ulimit`.
+pub(in crate::docker) fn ulimit(Ulimit { name, soft, hard }: Ulimit) -> String {
     container::Ulimit { name, soft, hard }.to_string()
 }

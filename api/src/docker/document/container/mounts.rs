@@ -73,7 +73,7 @@ fn propagation(mount: &Mount) -> Option<&str> {
 }
 
 /// Converts a mount to an entry of `HostConfig.Mounts`.
-fn long_form(mount: &Mount) -> types::Mount {
+pub(crate) fn long_form(mount: &Mount) -> types::Mount {
     let Mount {
         kind,
         source,

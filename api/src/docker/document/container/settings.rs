@@ -68,7 +68,8 @@ fn variables(record: &Record) -> Vec<String> {
     env
 }
 
-fn healthcheck(check: HealthCheck) -> Healthcheck {
+/// Converts a health check to docker's `HealthConfig`.
+pub(crate) fn healthcheck(check: HealthCheck) -> Healthcheck {
     let HealthCheck { test, interval, timeout, retries, start_period, start_interval } = check;
     Healthcheck { test, interval, timeout, start_period, start_interval, retries }
 }
@@ -302,11 +303,13 @@ fn device(container::Device { host, container, access }: container::Device) -> t
     types::Device { path_on_host: host, path_in_container: container, cgroup_permissions: access }
 }
 
-fn ulimit(Ulimit { name, soft, hard }: Ulimit) -> types::Ulimit {
+/// Converts a limit to docker's `Ulimit`.
+pub(crate) fn ulimit(Ulimit { name, soft, hard }: Ulimit) -> types::Ulimit {
     types::Ulimit { name, soft, hard }
 }
 
-pub(super) fn device_request(request: &container::DeviceRequest) -> types::DeviceRequest {
+/// Converts a request for devices to docker's `DeviceRequest`.
+pub(crate) fn device_request(request: &container::DeviceRequest) -> types::DeviceRequest {
     let container::DeviceRequest { driver, selection, capabilities } = request.clone();
     let (count, device_ids) = match selection {
         DeviceSelection::All => (-1, None),

@@ -1,8 +1,8 @@
 //! Requests to the local mesh node, and docker's wording for their errors.
 
-use crate::docker::context::Context;
-use crate::docker::error::ApiError;
-use crate::docker::request::Request;
+use super::context::Context;
+use super::error::ApiError;
+use super::request::Request;
 use crate::mesh::client::{Client, ClientError, encode};
 use hyper::StatusCode;
 use serde::Serialize;

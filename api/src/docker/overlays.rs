@@ -3,11 +3,11 @@
 //! Stacks create such networks, and proxies such as Traefik select addresses by their names. They
 //! do not separate services. The handlers of `/networks` call this module.
 
-use super::connection::{OPTIONAL_TIMEOUT, client, connect, send};
-use crate::docker::context::Context;
-use crate::docker::document::catalog::{Catalog, Overlay};
-use crate::docker::document::service::MS;
-use crate::docker::error::ApiError;
+use super::context::Context;
+use super::document::catalog::{Catalog, Overlay};
+use super::document::service::MS;
+use super::error::ApiError;
+use super::mesh_node::{OPTIONAL_TIMEOUT, client, connect, send};
 use crate::mesh::client::{Client, ClientError, encode};
 use engine::host::{clock, random};
 use node::api::view::{KvView, ServiceView};
@@ -22,7 +22,7 @@ const VERSION: u32 = 1;
 const ID_CHARS: usize = 25;
 
 /// The warning that the creation of an overlay network returns.
-pub(in crate::docker) const WARNING: &str =
+pub(super) const WARNING: &str =
     "overlay networks are names for the mesh's one network: all services can reach each other";
 
 /// Lists `mesh` and the networks that clients have created.
@@ -42,17 +42,17 @@ pub(super) fn all(context: &Context, client: &Client) -> Result<Vec<Overlay>, Cl
 }
 
 /// Lists the overlay networks. There are none if no node answers.
-pub(in crate::docker) fn list(context: &Context) -> Vec<Overlay> {
+pub(super) fn list(context: &Context) -> Vec<Overlay> {
     all(context, &client(context).with_timeout(OPTIONAL_TIMEOUT)).unwrap_or_default()
 }
 
 /// Finds an overlay network by its name, its id or a prefix of its id.
-pub(in crate::docker) fn find(context: &Context, wanted: &str) -> Option<Overlay> {
+pub(super) fn find(context: &Context, wanted: &str) -> Option<Overlay> {
     Catalog { overlays: list(context), ..Catalog::default() }.find_overlay(wanted).cloned()
 }
 
 /// Creates an overlay network and returns its id.
-pub(in crate::docker) fn create(
+pub(super) fn create(
     context: &Context,
     name: &str,
     labels: BTreeMap<String, String>,
@@ -76,7 +76,7 @@ pub(in crate::docker) fn create(
 }
 
 /// Removes an overlay network, unless a service uses it.
-pub(in crate::docker) fn remove(context: &Context, overlay: &Overlay) -> Result<(), ApiError> {
+pub(super) fn remove(context: &Context, overlay: &Overlay) -> Result<(), ApiError> {
     if overlay.name == NETWORK {
         return Err(ApiError::forbidden(format!("{NETWORK} is a pre-defined network and cannot be removed")));
     }
