@@ -9,6 +9,7 @@ use super::document::service::MS;
 use super::error::ApiError;
 use super::mesh_node::{OPTIONAL_TIMEOUT, client, connect, send};
 use crate::mesh::client::{Client, ClientError, encode};
+use container::ContainerConfig;
 use engine::host::{clock, random};
 use node::api::view::{KvView, ServiceView};
 use node::subnets::NETWORK;
@@ -49,6 +50,32 @@ pub(super) fn list(context: &Context) -> Vec<Overlay> {
 /// Finds an overlay network by its name, its id or a prefix of its id.
 pub(super) fn find(context: &Context, wanted: &str) -> Option<Overlay> {
     Catalog { overlays: list(context), ..Catalog::default() }.find_overlay(wanted).cloned()
+}
+
+/// Returns the name of the local network that a container joins if a client asks for the network
+/// `wanted`. That is `mesh` for an overlay network, and otherwise `wanted` itself.
+pub(super) fn local_name(context: &Context, wanted: &str) -> Result<String, ApiError> {
+    let is_local = wanted.starts_with("container:") || context.engine.networks().find(wanted).is_ok();
+    match (!is_local).then(|| find(context, wanted)).flatten() {
+        None => Ok(wanted.to_owned()),
+        Some(overlay) if overlay.attachable => Ok(NETWORK.to_owned()),
+        Some(overlay) => Err(ApiError::forbidden(format!("network {} not manually attachable", overlay.name))),
+    }
+}
+
+/// Replaces the overlay networks among a new container's networks with `mesh`.
+pub(super) fn localize(context: &Context, config: &mut ContainerConfig) -> Result<(), ApiError> {
+    for wanted in std::mem::take(&mut config.networks) {
+        let name = local_name(context, &wanted)?;
+        if let Some(mut endpoint) = config.endpoints.remove(&wanted) {
+            endpoint.aliases.extend(config.endpoints.remove(&name).into_iter().flat_map(|other| other.aliases));
+            config.endpoints.insert(name.clone(), endpoint);
+        }
+        if !config.networks.contains(&name) {
+            config.networks.push(name);
+        }
+    }
+    Ok(())
 }
 
 /// Creates an overlay network and returns its id.

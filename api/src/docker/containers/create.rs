@@ -12,6 +12,7 @@ pub(in crate::docker) use mounts::long_form;
 
 use crate::docker::context::Context;
 use crate::docker::error::{ApiError, describe};
+use crate::docker::overlays;
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use body::Wanted;
@@ -23,6 +24,7 @@ use serde_json::json;
 pub(super) fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let (engine, body) = (&context.engine, request.json()?);
     let mut wanted = Wanted::parse(body, request.query("name"), request.query("platform"))?;
+    overlays::localize(context, &mut wanted.config)?;
     let created = complete(engine, &mut wanted).and_then(|()| engine.create(&wanted.config));
     let created = created.map_err(|error| refusal(error, &wanted.config.image))?;
     if let Err(error) = label_volumes(engine, &created.id, &wanted) {
