@@ -392,13 +392,14 @@ mod tests {
 
     #[test]
     fn unsupported_settings_are_refused_by_name() {
-        for (task, word) in [
+        for (mut task, word) in [
             (json!({"Runtime": "plugin"}), "Runtime"),
             (json!({"RestartPolicy": {"Condition": "sometimes"}}), "Condition"),
             (json!({"Resources": {"Reservations": {"GenericResources": [{}]}}}), "GenericResources"),
             (json!({"ContainerSpec": {"Isolation": "hyperv"}}), "Isolation"),
             (json!({"ContainerSpec": {"Secrets": [{"SecretName": "a", "File": {"UID": "ann"}}]}}), "UID"),
         ] {
+            task["ContainerSpec"]["Image"] = json!("a");
             let error = translate(json!({"TaskTemplate": task}), &Catalog::default()).unwrap_err();
             assert!(error.status == 400 && error.message.contains(word), "{error:?}");
         }
