@@ -12,6 +12,8 @@ pub mod container;
 pub(crate) mod copy;
 pub mod events;
 pub mod file;
+#[cfg(feature = "client")]
+pub mod images;
 pub mod init;
 pub mod log;
 #[cfg(feature = "client")]
@@ -19,6 +21,8 @@ pub mod memory;
 pub mod monitor;
 pub mod netns;
 pub mod network;
+#[cfg(feature = "client")]
+pub mod objects;
 #[cfg(feature = "client")]
 pub mod parallel;
 pub mod process;

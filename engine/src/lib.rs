@@ -9,6 +9,8 @@ pub mod cdi;
 pub mod container;
 pub mod error;
 pub mod event;
+#[cfg(feature = "client")]
+pub mod filter;
 pub mod host;
 pub mod log;
 pub mod monitor;

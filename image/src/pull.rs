@@ -60,6 +60,14 @@ pub struct PullOptions {
     pub policy: Option<Policy>,
 }
 
+impl PullOptions {
+    /// Opens the remote repository of `reference` for reading, with these settings and credentials.
+    pub fn repository(&self, reference: &Reference) -> remote::Result<Repository> {
+        let transport = Transport::new(self.config.clone(), self.identity.clone(), self.limits);
+        Repository::open(Arc::new(transport), reference.registry(), reference.repository(), false)
+    }
+}
+
 /// An error from pulling an image.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {

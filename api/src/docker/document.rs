@@ -8,3 +8,7 @@ pub mod secret;
 pub mod service;
 pub(crate) mod stats;
 pub mod task;
+pub mod image;
+pub mod info;
+pub mod network;
+pub mod volume;

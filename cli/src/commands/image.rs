@@ -23,16 +23,31 @@ pub(crate) use maintain::prune_for_system;
 
 use crate::commands::Global;
 use crate::error::Error;
+use engine::host::images::{ImageError, Images};
 
-/// Records an image event for `shoal events`.
-pub(super) fn happened(global: &Global, action: &str, id: impl std::fmt::Display, name: impl std::fmt::Display) {
-    if let Ok(roots) = engine::Roots::from_option(global.root.as_deref()) {
-        engine::host::events::image(&roots, action, &id.to_string(), &name.to_string());
-    }
+/// Opens the image store in the data directory, together with the event log.
+fn open(global: &Global) -> Result<Images, Error> {
+    Ok(Images::open(&engine::Roots::from_option(global.root.as_deref())?)?)
 }
 
 /// Opens the image store in the data directory.
 pub(crate) fn open_store(global: &Global) -> Result<image::Store, Error> {
-    let roots = engine::Roots::from_option(global.root.as_deref())?;
-    Ok(image::Store::open(&roots.data.join("images"))?)
+    Ok(open(global)?.store)
+}
+
+/// Converts the error of an image command, adding its exit code and a hint.
+fn explain(error: ImageError) -> Error {
+    let (hint, code) = match &error {
+        ImageError::Store(_) => (None, 1),
+        ImageError::Filter(_) => (None, 2),
+        ImageError::SeveralNames { id, names } => {
+            (Some(format!("shoal rmi {} removes one, shoal rmi -f {} removes all", names[0], id.short())), 5)
+        }
+        ImageError::InUse { .. } => {
+            let hint =
+                "remove the containers first, or add -f to untag the image; its data is kept while containers use it";
+            (Some(hint.to_owned()), 5)
+        }
+    };
+    Error::from(error).maybe_hint(hint).code(code)
 }

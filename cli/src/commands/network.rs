@@ -10,6 +10,8 @@ pub(crate) mod volume;
 use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
+use engine::filter::FilterError;
+use engine::host::objects::prune_filter;
 use engine::{Engine, Roots};
 use std::process::ExitCode;
 
@@ -34,11 +36,8 @@ fn open(global: &Global) -> Result<Engine, Error> {
 
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    each(&rm.networks, |name| match engine.networks().remove(name) {
-        Ok(network) => {
-            engine.network_event(&network, "destroy", None);
-            Ok(Some(name.to_owned()))
-        }
+    each(&rm.networks, |name| match engine.remove_network(name) {
+        Ok(_) => Ok(Some(name.to_owned())),
         Err(engine::network::Error::NotFound { .. }) if rm.force => Ok(None),
         Err(error) => Err(error.into()),
     })
@@ -74,12 +73,9 @@ fn pair(text: &str) -> Result<(String, String), String> {
     if key.is_empty() { Err("KEY=VALUE is expected".to_owned()) } else { Ok((key.to_owned(), value.to_owned())) }
 }
 
-/// Returns `true` if `labels` matches a `KEY[=VALUE]` filter.
-fn labels_match(labels: &std::collections::BTreeMap<String, String>, wanted: &str) -> bool {
-    match wanted.split_once('=') {
-        Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
-        None => labels.contains_key(wanted),
-    }
+/// Converts an invalid `--filter` option to a usage error.
+fn invalid_filter(error: FilterError) -> Error {
+    Error::from(error).code(2)
 }
 
 /// Prints `inspect` output as pretty JSON, as compact JSON, or through a template.
@@ -99,12 +95,10 @@ fn print_documents(documents: &[serde_json::Value], format: Option<&str>) -> Res
 
 /// Removes unused networks for `system prune`.
 pub(crate) fn prune_networks(engine: &Engine, filters: &[String]) -> Result<(), Error> {
-    let filters = filters.iter().map(|text| prune::Filter::parse(text)).collect::<Result<Vec<_>, _>>()?;
-    prune::remove_unused(engine, &filters)
+    prune::remove_unused(engine, &prune_filter(filters).map_err(invalid_filter)?)
 }
 
 /// Removes unused anonymous volumes for `system prune --volumes` and returns the bytes freed.
 pub(crate) fn prune_volumes(engine: &Engine, filters: &[String]) -> Result<u64, Error> {
-    let filters = filters.iter().map(|text| prune::Filter::parse(text)).collect::<Result<Vec<_>, _>>()?;
-    volume::remove_unused(engine, false, &filters)
+    volume::remove_unused(engine, false, &prune_filter(filters).map_err(invalid_filter)?)
 }

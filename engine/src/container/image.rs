@@ -126,6 +126,48 @@ pub(crate) fn changed(config: &mut ExecutionConfig, record: &Record) -> Result<(
     Ok(())
 }
 
+/// Overrides the settings in `config` with those that are not empty in `given`. Variables, labels,
+/// ports and volumes are merged. A new entrypoint also resets the command, as in docker.
+pub(crate) fn overlay(config: &mut ExecutionConfig, given: ExecutionConfig) {
+    let ExecutionConfig {
+        user,
+        exposed_ports,
+        env,
+        entrypoint,
+        cmd,
+        volumes,
+        working_dir,
+        labels,
+        stop_signal,
+        healthcheck,
+        shell,
+        on_build,
+        extra,
+    } = given;
+    for entry in env {
+        config.env.retain(|known| known.split('=').next() != entry.split('=').next());
+        config.env.push(entry);
+    }
+    let cmd = cmd.filter(|words| !words.is_empty());
+    if cmd.is_some() || entrypoint.as_ref().is_some_and(|words| !words.is_empty()) {
+        config.cmd = cmd;
+    }
+    for (own, given) in [(&mut config.user, user), (&mut config.working_dir, working_dir)] {
+        if !given.is_empty() {
+            *own = given;
+        }
+    }
+    config.entrypoint = entrypoint.or_else(|| config.entrypoint.take());
+    config.stop_signal = stop_signal.or_else(|| config.stop_signal.take());
+    config.healthcheck = healthcheck.or_else(|| config.healthcheck.take());
+    config.shell = shell.or_else(|| config.shell.take());
+    config.exposed_ports.extend(exposed_ports);
+    config.volumes.extend(volumes);
+    config.labels.extend(labels);
+    config.on_build.extend(on_build);
+    config.extra.extend(extra);
+}
+
 /// Returns the container's exposed and published ports in the form `80/tcp`.
 fn exposed(container: &ContainerConfig) -> Result<Vec<String>, EngineError> {
     let invalid = |error: publish::PortError| EngineError::Invalid(error.to_string());

@@ -29,6 +29,18 @@ impl std::fmt::Display for Driver {
     }
 }
 
+impl std::str::FromStr for Driver {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        match text {
+            "bridge" => Ok(Self::Bridge),
+            "macvlan" => Ok(Self::Macvlan),
+            _ => Err(Error::Invalid { reason: "supported drivers are bridge and macvlan".to_owned() }),
+        }
+    }
+}
+
 /// One subnet of a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subnet {
@@ -60,6 +72,9 @@ pub struct Network {
     /// Blocks traffic to and from other networks.
     #[serde(default)]
     pub internal: bool,
+    /// docker's `Attachable` setting, kept only to report it. Any container can join any network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub attachable: bool,
     /// True if containers get IPv6 addresses.
     #[serde(default)]
     pub ipv6: bool,
@@ -148,6 +163,7 @@ pub struct Create {
     /// Named addresses that are never given to containers (`--aux-address`).
     pub reserved: BTreeMap<String, IpAddr>,
     pub internal: bool,
+    pub attachable: bool,
     pub ipv6: bool,
     /// Disables IPv4 on the network.
     pub no_ipv4: bool,
@@ -189,6 +205,7 @@ pub(crate) fn build_record(request: &Create, id: &str, taken: &[IpNet], salt: u6
         ipv6: subnets.iter().any(|subnet| subnet.subnet.addr().is_ipv6()),
         subnets,
         internal: request.internal,
+        attachable: request.attachable,
         mtu,
         parent: option(OPTION_PARENT).cloned(),
         bridge,

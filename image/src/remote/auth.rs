@@ -74,6 +74,14 @@ pub enum AuthError {
     },
 }
 
+/// Normalizes a registry address: strips the scheme and path, and maps Docker Hub's aliases to
+/// `docker.io`.
+pub fn registry_host(text: &str) -> String {
+    let text = text.trim_start_matches("https://").trim_start_matches("http://");
+    let host = text.split('/').next().unwrap_or(text);
+    if matches!(host, "index.docker.io" | "registry-1.docker.io") { "docker.io".to_owned() } else { host.to_owned() }
+}
+
 /// Searches the auth files in order and returns the first credentials that match `registry`
 /// (`host[:port]`) and `repository`.
 ///

@@ -8,7 +8,6 @@ use super::source::{self, Resource, Source, VolumeSettings};
 use super::template::hash;
 use crate::commands::engine::container::confirmed;
 use crate::commands::engine::warn;
-use crate::commands::network::volume::happened;
 use crate::error::Error;
 use compose::graph::Graph;
 use compose::labels;
@@ -76,8 +75,21 @@ impl Needed {
 }
 
 fn provide_network(session: &Session<'_>, key: &str, settings: &network::Create) -> Result<Effect, Error> {
-    let network::Create { name, driver, subnets, gateways, ranges, reserved, internal, ipv6, no_ipv4, labels, options } =
-        settings;
+    // `attachable` changes no behaviour, so a new value is no reason to recreate the network.
+    let network::Create {
+        name,
+        driver,
+        subnets,
+        gateways,
+        ranges,
+        reserved,
+        internal,
+        attachable: _,
+        ipv6,
+        no_ipv4,
+        labels,
+        options,
+    } = settings;
     let hash = hash(&(driver, subnets, gateways, ranges, reserved, internal, ipv6, no_ipv4, labels, options))?;
     let mut effect = Effect::None;
     if let Some(found) = find_network(session, name)? {
@@ -94,9 +106,9 @@ fn provide_network(session: &Session<'_>, key: &str, settings: &network::Create)
     }
     let request =
         network::Create { labels: with_labels(session, labels, (labels::NETWORK, key), hash), ..settings.clone() };
-    session.progress.step("Network", name, ["Creating", "Created"], || {
-        session.engine.networks().create(&request).map(|network| session.engine.network_event(&network, "create", None))
-    })?;
+    session
+        .progress
+        .step("Network", name, ["Creating", "Created"], || session.engine.create_network(&request).map(drop))?;
     Ok(effect)
 }
 
@@ -158,7 +170,7 @@ fn provide_volume(
     }
     let labels = with_labels(session, labels, (labels::VOLUME, key), hash(&(options, labels))?);
     session.progress.step("Volume", name, ["Creating", "Created"], || {
-        session.engine.volumes().create(name, options, &labels).map(|_| happened(&session.engine, "create", name))
+        session.engine.create_volume(name, options, &labels).map(drop)
     })?;
     Ok(effect)
 }
@@ -255,11 +267,11 @@ fn remove_all(
 }
 
 fn remove_network(session: &Session<'_>, name: &str) -> Result<(), network::Error> {
-    session.engine.networks().remove(name).map(|network| session.engine.network_event(&network, "destroy", None))
+    session.engine.remove_network(name).map(drop)
 }
 
 fn remove_volume(session: &Session<'_>, name: &str) -> Result<(), volume::Error> {
-    session.engine.volumes().remove(name).map(|_| happened(&session.engine, "destroy", name))
+    session.engine.remove_volume(name).map(drop)
 }
 
 fn find_network(session: &Session<'_>, name: &str) -> Result<Option<network::Network>, Error> {

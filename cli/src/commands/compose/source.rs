@@ -3,7 +3,6 @@
 use super::files::{self, ProjectFlags};
 use super::unsupported::build_hint;
 use crate::commands::engine::flags;
-use crate::commands::network::create::driver;
 use crate::error::Error;
 use compose::graph::Graph;
 use compose::model::{self, FileReference, FileSource, MountType};
@@ -252,7 +251,6 @@ pub(super) fn network((key, network): (&String, &model::Network)) -> Result<Reso
 }
 
 fn network_settings(network: &model::Network) -> Result<network::Create, Error> {
-    // `attachable` is ignored, because any container can attach to any network on a single host.
     let model::Network {
         name,
         driver: kind,
@@ -263,7 +261,7 @@ fn network_settings(network: &model::Network) -> Result<network::Create, Error> 
         enable_ipv4,
         enable_ipv6,
         external: _,
-        attachable: _,
+        attachable,
         extensions: _,
         origin: _,
     } = network;
@@ -271,18 +269,19 @@ fn network_settings(network: &model::Network) -> Result<network::Create, Error> 
     if !matches!(ipam_driver.as_str(), "" | "default") || !options.is_empty() {
         return Err(Error::new("ipam.driver and ipam.options are not supported"));
     }
-    let unsupported = |reason| {
+    let unsupported = |reason: network::Error| {
         let hint = (kind == "overlay").then(|| "use `shoal stack deploy` to run the file on several hosts".to_owned());
         Error::new(format!("driver {kind}: {reason}")).maybe_hint(hint)
     };
     let mut settings = network::Create {
         name: name.clone(),
-        driver: if kind.is_empty() { network::Driver::Bridge } else { driver(kind).map_err(unsupported)? },
+        driver: if kind.is_empty() { network::Driver::Bridge } else { kind.parse().map_err(unsupported)? },
         subnets: Vec::new(),
         gateways: Vec::new(),
         ranges: Vec::new(),
         reserved: BTreeMap::new(),
         internal: *internal,
+        attachable: *attachable,
         ipv6: *enable_ipv6 == Some(true),
         no_ipv4: *enable_ipv4 == Some(false),
         labels: labels.clone(),

@@ -83,6 +83,7 @@ pub(crate) fn commit(global: &Global, args: &CommitArgs) -> Result<ExitCode, Err
         name: args.name.clone(),
         author: args.author.clone(),
         message: args.message.clone(),
+        config: oci::config::ExecutionConfig::default(),
         changes: args.change.clone(),
         no_pause: !args.pause,
     };

@@ -61,10 +61,9 @@ fn one(engine: &Engine, name: &str, args: &Args) -> Result<Value, Error> {
         }
     }
     if kind.is_none_or(|kind| kind == "network")
-        && let Ok(network) = engine.networks().find(name)
+        && let Ok(network) = api::docker::document::network::Entry::find(engine, name)
     {
-        let members = engine.networks().members(&network)?;
-        return Ok(crate::commands::network::inspect::document(&network, &members));
+        return Ok(network.inspect(engine)?);
     }
     if kind.is_none_or(|kind| kind == "image")
         && let Ok(store) = engine.images()
@@ -75,7 +74,7 @@ fn one(engine: &Engine, name: &str, args: &Args) -> Result<Value, Error> {
     if kind.is_none_or(|kind| kind == "volume")
         && let Ok(volume) = engine.volumes().find(name)
     {
-        return Ok(crate::commands::network::volume::document(&engine.volumes(), &volume));
+        return Ok(api::docker::document::volume::inspect(&engine.volumes(), &volume));
     }
     Err(Error::new(format!("no such object: {name}")))
 }

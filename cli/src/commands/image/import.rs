@@ -2,10 +2,9 @@
 
 use crate::commands::Global;
 use crate::error::Error;
-use image::archive::{self, ImportOptions};
 use oci::{Platform, Reference};
 use std::fs::File;
-use std::path::Path;
+use std::io::Read;
 use std::process::ExitCode;
 
 /// Create an image from a tar archive of a root file system
@@ -30,31 +29,19 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let store = super::open_store(global)?;
+    let images = super::open(global)?;
     let mut config = oci::config::ExecutionConfig::default();
     for change in &args.change {
         image::change::apply(&mut config, change)?;
     }
-    let options = ImportOptions {
-        config,
-        message: Some(args.message.clone().unwrap_or_else(|| format!("Imported from {}", args.file))),
-        created: Some(engine::time::rfc3339(engine::host::clock::now())),
-        platform: args.platform.clone(),
+    let message = args.message.clone().unwrap_or_else(|| format!("Imported from {}", args.file));
+    let archive: Box<dyn Read + Send> = match args.file.as_str() {
+        "-" => Box::new(std::io::stdin()),
+        path => {
+            Box::new(File::open(path).map_err(|error| Error::from(error).context(format!("failed to open {path}")))?)
+        }
     };
-    let target = if args.file == "-" {
-        archive::import(&store, std::io::stdin(), options)?
-    } else {
-        let path = Path::new(&args.file);
-        let file = File::open(path)
-            .map_err(|error| Error::from(error).context(format!("failed to open {}", path.display())))?;
-        archive::import(&store, file, options)?
-    };
-    match &args.name {
-        Some(name) => store.tag(name, &target)?,
-        None => store.keep(&target)?,
-    }
-    let id = store.record(&target, &Platform::host())?.id;
-    super::happened(global, "import", id, id);
+    let id = images.import(archive, args.name.as_ref(), config, message, args.platform.clone())?;
     println!("{id}");
     Ok(ExitCode::SUCCESS)
 }

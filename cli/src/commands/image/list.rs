@@ -3,8 +3,9 @@
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format};
+use engine::host::images::{ImageFilter, created, size};
+use engine::time::Nanos;
 use image::{ImageRecord, Store};
-use oci::config::ImageConfig;
 use oci::quantity::{show_ago, show_size};
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -52,30 +53,22 @@ const KNOWN: [Column; 3] = [
 ];
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let store = super::open_store(global)?;
+    let images = super::open(global)?;
     let mut filter = args.filter.clone();
     filter.extend(args.reference.as_ref().map(|reference| format!("reference={reference}")));
-    let filters = Filters::parse(&store, &filter)?;
+    let filters = ImageFilter::parse(&images.store, &filter).map_err(super::explain)?;
     let format = Format::parse(args.format.as_deref())?;
-    let mut images = Vec::new();
-    for image in store.images()? {
-        if filters.keep(&store, &image)? {
-            let created = created(&store.config(&image)?);
-            images.push((created, image));
-        }
-    }
-    // Sort newest first, as docker does.
-    images.sort_by(|a, b| b.0.cmp(&a.0).then_with(|| a.1.id.cmp(&b.1.id)));
+    let found = images.list(&filters)?;
     if args.quiet {
         let mut seen = std::collections::HashSet::new();
-        for (_, image) in images.iter().filter(|(_, image)| seen.insert(image.id)) {
+        for (image, _) in found.iter().filter(|(image, _)| seen.insert(image.id)) {
             println!("{}", if args.no_trunc { image.id.to_string() } else { image.id.short() });
         }
         return Ok(ExitCode::SUCCESS);
     }
     let mut rows = Vec::new();
-    for (created, image) in &images {
-        rows.extend(self::rows(&store, image, *created, &filters, args)?);
+    for (image, config) in &found {
+        rows.extend(self::rows(&images.store, image, created(config), &filters, args)?);
     }
     let mut columns = COLUMNS.to_vec();
     if args.digests {
@@ -89,8 +82,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 fn rows(
     store: &Store,
     image: &ImageRecord,
-    created: i128,
-    filters: &Filters,
+    created: Nanos,
+    filters: &ImageFilter,
     args: &Args,
 ) -> Result<Vec<Value>, Error> {
     let since = match created {
@@ -128,136 +121,14 @@ fn rows(
     Ok(rows)
 }
 
-/// Returns the image's uncompressed size in bytes if known, and its compressed size otherwise.
-pub(crate) fn size(store: &Store, image: &ImageRecord) -> u64 {
-    let plain: Option<Vec<u64>> = store.plain_sizes(image).ok().and_then(|sizes| sizes.into_iter().collect());
-    plain.map_or_else(|| image.packed_size(), |sizes| sizes.iter().sum())
-}
-
-/// Returns the image's creation time in nanoseconds since the Unix epoch, or 0 if unknown.
-pub(crate) fn created(config: &ImageConfig) -> i128 {
-    config
-        .created
-        .as_deref()
-        .and_then(|text| engine::time::parse(text, engine::host::clock::now()))
-        .map_or(0, i128::from)
-}
-
-/// Returns the time elapsed since `created` (nanoseconds since the Unix epoch).
-pub(crate) fn age(created: i128) -> Duration {
-    Duration::from_nanos(u64::try_from(i128::from(engine::host::clock::now()) - created).unwrap_or(0))
-}
-
-/// Parsed `--filter` options.
-#[derive(Debug, Default)]
-pub(super) struct Filters {
-    dangling: Option<bool>,
-    references: Vec<String>,
-    labels: Vec<(String, bool)>,
-    before: Option<i128>,
-    since: Option<i128>,
-}
-
-impl Filters {
-    pub(super) fn parse(store: &Store, filters: &[String]) -> Result<Self, Error> {
-        let mut parsed = Self::default();
-        for filter in filters {
-            let bad = || Error::new(format!("\"{filter}\" is not a filter: write KEY=VALUE")).code(2);
-            let (key, value) = filter.split_once('=').ok_or_else(bad)?;
-            match key {
-                "dangling" => {
-                    parsed.dangling = Some(match value {
-                        "true" | "1" => true,
-                        "false" | "0" => false,
-                        _ => return Err(Error::new(format!("dangling must be true or false, not \"{value}\"")).code(2)),
-                    });
-                }
-                "reference" => parsed.references.push(value.to_owned()),
-                "label" => parsed.labels.push((value.to_owned(), true)),
-                "label!" => parsed.labels.push((value.to_owned(), false)),
-                "before" => parsed.before = Some(created(&store.config(&store.find(value)?)?)),
-                "since" => parsed.since = Some(created(&store.config(&store.find(value)?)?)),
-                "until" => {
-                    let until = engine::time::parse(value, engine::host::clock::now())
-                        .ok_or_else(|| Error::new(format!("until: \"{value}\" is not a valid time")).code(2))?;
-                    parsed.before = Some(i128::from(until));
-                }
-                _ => {
-                    return Err(Error::new(format!("filter \"{key}\" is not known for images"))
-                        .hint("supported filters: dangling, reference, label, label!, before, since, until")
-                        .code(2));
-                }
-            }
-        }
-        Ok(parsed)
-    }
-
-    pub(super) fn keep(&self, store: &Store, image: &ImageRecord) -> Result<bool, Error> {
-        let unnamed = image.names.is_empty();
-        if self.dangling.is_some_and(|dangling| dangling != unnamed) {
-            return Ok(false);
-        }
-        if !self.references.is_empty() && !image.names.iter().any(|name| self.matches_name(name)) {
-            return Ok(false);
-        }
-        if self.labels.is_empty() && self.before.is_none() && self.since.is_none() {
-            return Ok(true);
-        }
-        let config = store.config(image)?;
-        let labels = &config.config.labels;
-        let has = |text: &str| match text.split_once('=') {
-            Some((key, value)) => labels.get(key).is_some_and(|own| own == value),
-            None => labels.contains_key(text),
-        };
-        let made = created(&config);
-        Ok(self.labels.iter().all(|(text, wanted)| has(text) == *wanted)
-            && self.before.is_none_or(|before| made < before)
-            && self.since.is_none_or(|since| made > since))
-    }
-
-    fn matches_name(&self, name: &oci::Reference) -> bool {
-        self.references.is_empty()
-            || self.references.iter().any(|pattern| {
-                let familiar = (name.familiar_name(), name.familiar());
-                let full = (name.name(), name.to_string());
-                [familiar, full].iter().any(|(bare, whole)| glob(pattern, bare) || glob(pattern, whole))
-            })
-    }
-}
-
-/// Returns `true` if `text` matches the glob `pattern`. `*` and `?` do not match `/`.
-fn glob(pattern: &str, text: &str) -> bool {
-    let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
-    // Dynamic programming: `reachable[j]` is true if the pattern so far matches the first j
-    // characters.
-    let mut reachable = vec![false; text.len() + 1];
-    reachable[0] = true;
-    for part in pattern {
-        let mut next = vec![false; text.len() + 1];
-        for j in 0..=text.len() {
-            next[j] = match part {
-                '*' => reachable[j] || (j > 0 && next[j - 1] && text[j - 1] != '/'),
-                '?' => j > 0 && reachable[j - 1] && text[j - 1] != '/',
-                part => j > 0 && reachable[j - 1] && text[j - 1] == part,
-            };
-        }
-        reachable = next;
-    }
-    reachable[text.len()]
+/// Returns the time elapsed since `created`.
+pub(crate) fn age(created: Nanos) -> Duration {
+    Duration::from_nanos(engine::host::clock::now().saturating_sub(created))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn patterns_match_names_by_component() {
-        assert!(glob("alp*", "alpine"));
-        assert!(glob("*:3.?", "alpine:3.2"));
-        assert!(!glob("*", "user/app"));
-        assert!(glob("user/*", "user/app"));
-        assert!(!glob("alpine", "alpine:3"));
-    }
 
     #[test]
     fn the_table_of_images() {
@@ -285,7 +156,7 @@ mod tests {
             reference: None,
         };
         let images = store.images().unwrap();
-        let rows = images.iter().flat_map(|image| rows(&store, image, 0, &Filters::default(), &args).unwrap());
+        let rows = images.iter().flat_map(|image| rows(&store, image, 0, &ImageFilter::default(), &args).unwrap());
         let rows: Vec<Value> = rows.collect();
         // Use a fixed ID, because the real one depends on the host's architecture.
         let rows: Vec<Value> = rows

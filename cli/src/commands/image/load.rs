@@ -3,7 +3,7 @@
 use super::registry_args::policy;
 use crate::commands::Global;
 use crate::error::Error;
-use image::archive::{self, Loaded};
+use image::archive;
 use image::policy::Local;
 use oci::Reference;
 use std::io::IsTerminal;
@@ -28,7 +28,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let store = super::open_store(global)?;
+    let images = super::open(global)?;
     let name = args.name.as_ref();
     let policy = policy(args.signature_policy.as_ref())?;
     if !args.quiet && std::io::stderr().is_terminal() {
@@ -41,32 +41,18 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
                 if let Some(policy) = &policy {
                     policy.check_local(Local::Layout(path, None))?;
                 }
-                archive::load_layout(&store, path, None, name)?
+                archive::load_layout(&images.store, path, None, name)?
             } else {
                 let file = std::fs::File::open(path)
                     .map_err(|error| Error::from(error).context(format!("failed to open {}", path.display())))?;
-                archive::load_with_policy(&store, file, name, policy.as_ref(), path)?
+                archive::load_with_policy(&images.store, file, name, policy.as_ref(), path)?
             }
         }
         _ if std::io::stdin().is_terminal() => {
             return Err(Error::new("standard input is a terminal").hint("shoal load -i FILE").code(2));
         }
-        _ => archive::load_with_policy(&store, std::io::stdin(), name, policy.as_ref(), Path::new("-"))?,
+        _ => archive::load_with_policy(&images.store, std::io::stdin(), name, policy.as_ref(), Path::new("-"))?,
     };
-    for image in &loaded {
-        let id = image.id.unwrap_or(image.target.digest);
-        super::happened(global, "load", id, id);
-        print(image);
-    }
+    loaded.iter().flat_map(|image| images.loaded(image)).for_each(|line| println!("{line}"));
     Ok(ExitCode::SUCCESS)
-}
-
-fn print(image: &Loaded) {
-    if image.names.is_empty() {
-        let id = image.id.unwrap_or(image.target.digest);
-        println!("Loaded image ID: {id}");
-    }
-    for name in &image.names {
-        println!("Loaded image: {}", name.familiar());
-    }
 }

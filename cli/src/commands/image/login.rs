@@ -3,7 +3,7 @@
 use super::registry_args::{RegistryArgs, block_on, environment, limits};
 use crate::commands::Global;
 use crate::error::Error;
-use image::remote::auth::{AuthFile, Credentials};
+use image::remote::auth::{AuthFile, Credentials, registry_host};
 use image::remote::client::Repository;
 use image::remote::transport::{Identity, Transport};
 use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
@@ -30,7 +30,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let server = host(&args.server);
+    let server = registry_host(&args.server);
     let user = match &args.username {
         Some(user) => user.clone(),
         None => ask("Username: ")?,
@@ -55,14 +55,6 @@ pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
     file.store(&server, &user, &password)?;
     println!("Login Succeeded");
     Ok(ExitCode::SUCCESS)
-}
-
-/// Normalizes a registry address: strips the scheme and path, and maps Docker Hub's aliases to
-/// `docker.io`.
-pub(crate) fn host(text: &str) -> String {
-    let text = text.trim_start_matches("https://").trim_start_matches("http://");
-    let host = text.split('/').next().unwrap_or(text);
-    if matches!(host, "index.docker.io" | "registry-1.docker.io") { "docker.io".to_owned() } else { host.to_owned() }
 }
 
 fn ask(prompt: &str) -> Result<String, Error> {

@@ -19,7 +19,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let server = super::login::host(&args.server);
+    let server = image::remote::auth::registry_host(&args.server);
     // Erase the entry from every auth file; otherwise a remaining copy would still be used.
     let mut known = false;
     for file in AuthFile::all(args.authfile.as_deref(), environment) {

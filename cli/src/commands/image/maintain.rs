@@ -1,9 +1,9 @@
 //! Maintenance of the image store: `shoal image prune`, `gc` and `verify`.
 
-use super::list::Filters;
 use crate::commands::Global;
 use crate::commands::engine::container::confirmed;
 use crate::error::Error;
+use engine::host::images::{ImageFilter, Images, Removed};
 use oci::quantity::show_total;
 use std::process::ExitCode;
 
@@ -22,48 +22,39 @@ pub(crate) struct PruneArgs {
 }
 
 pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error> {
-    let store = super::open_store(global)?;
-    let filters = Filters::parse(&store, &args.filter)?;
+    let images = super::open(global)?;
+    let filters = ImageFilter::parse(&images.store, &args.filter).map_err(super::explain)?;
     let what = if args.all { "all images without a container" } else { "all images without a name" };
     if !args.force && !confirmed(&format!("This will remove {what}."))? {
         return Ok(ExitCode::SUCCESS);
     }
-    let freed = remove_unused(&store, args.all, &filters)?;
+    let freed = remove_unused(&images, args.all, &filters)?;
     println!("Total reclaimed space: {}", show_total(freed));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Removes unused untagged images, or all unused images if `all` is set. Prints them as docker does
 /// and returns the number of bytes freed.
-fn remove_unused(store: &image::Store, all: bool, filters: &Filters) -> Result<u64, Error> {
-    let mut removed = Vec::new();
-    for image in store.images()? {
-        let unnamed = image.names.is_empty() && image.digests.is_empty();
-        let takes = (all || unnamed) && store.users(&image)?.is_empty() && filters.keep(store, &image)?;
-        if takes {
-            store.forget_seen(&image)?;
-            removed.push(image);
-        }
-    }
-    let report = image::gc::run(store, image::gc::Options::default())?;
+fn remove_unused(images: &Images, all: bool, filters: &ImageFilter) -> Result<u64, Error> {
+    let (removed, bytes) = images.prune(all, filters)?;
     if !removed.is_empty() {
         println!("Deleted Images:");
-        for image in &removed {
-            for name in &image.names {
-                println!("untagged: {}", name.familiar());
+        for effect in removed {
+            match effect {
+                Removed::Untagged(name) => println!("untagged: {name}"),
+                Removed::Deleted(id) => println!("deleted: {id}"),
             }
-            println!("deleted: {}", image.id);
         }
         println!();
     }
-    Ok(report.bytes)
+    Ok(bytes)
 }
 
 /// Prunes images for `system prune` and returns the number of bytes freed.
 pub(crate) fn prune_for_system(global: &Global, all: bool, filters: &[String]) -> Result<u64, Error> {
-    let store = super::open_store(global)?;
-    let filters = Filters::parse(&store, filters)?;
-    remove_unused(&store, all, &filters)
+    let images = super::open(global)?;
+    let filters = ImageFilter::parse(&images.store, filters).map_err(super::explain)?;
+    remove_unused(&images, all, &filters)
 }
 
 /// Remove blobs and layers that no image or container uses

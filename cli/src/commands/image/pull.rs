@@ -34,7 +34,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let store = super::open_store(global)?;
+    let images = super::open(global)?;
     let config = args.registry.config()?;
     let options = PullOptions {
         platform: args.platform.clone(),
@@ -49,29 +49,18 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     block_on(async {
         if args.all_tags {
             let reference = &names[0];
-            let transport = image::remote::transport::Transport::new(
-                options.config.clone(),
-                options.identity.clone(),
-                options.limits,
-            );
-            let repository = image::remote::client::Repository::open(
-                std::sync::Arc::new(transport),
-                reference.registry(),
-                reference.repository(),
-                false,
-            )?;
-            for tag in repository.tags().await? {
+            for tag in options.repository(reference)?.tags().await? {
                 let reference = reference.with_tag(&tag)?;
-                one(&store, &reference, &options, &reporter, args.progress.quiet).await?;
-                super::happened(global, "pull", reference.familiar(), reference.familiar_name());
+                one(&images.store, &reference, &options, &reporter, args.progress.quiet).await?;
+                images.transferred("pull", &reference);
             }
             return Ok(ExitCode::SUCCESS);
         }
         let mut failure = None;
         for reference in &names {
-            match one(&store, reference, &options, &reporter, args.progress.quiet).await {
+            match one(&images.store, reference, &options, &reporter, args.progress.quiet).await {
                 Ok(()) => {
-                    super::happened(global, "pull", reference.familiar(), reference.familiar_name());
+                    images.transferred("pull", reference);
                     return Ok(ExitCode::SUCCESS);
                 }
                 Err(error) => failure = Some(error),

@@ -30,25 +30,17 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let store = super::open_store(global)?;
+    let images = super::open(global)?;
     let options = PushOptions { config: args.registry.config()?, identity: args.registry.identity(), limits: limits() };
     let mut jobs = Vec::new();
     if args.all_tags {
         let wanted: Reference = args.image.parse()?;
-        for image in store.images()? {
-            jobs.extend(
-                image
-                    .names
-                    .iter()
-                    .filter(|name| name.name() == wanted.name())
-                    .map(|name| (image.target.clone(), name.clone())),
-            );
-        }
+        jobs.extend(images.tags_of(&wanted)?.into_iter().map(|(image, name)| (image.target, name)));
         if jobs.is_empty() {
             return Err(Error::new(format!("no tag of {} is in the store", wanted.name())).hint("shoal images"));
         }
     } else {
-        let image = store.find(&args.image)?;
+        let image = images.store.find(&args.image)?;
         let destination = match &args.destination {
             Some(text) => text.strip_prefix("docker://").unwrap_or(text).parse()?,
             None => match args.image.parse::<Reference>() {
@@ -69,11 +61,11 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
                 eprintln!("The push refers to repository [{}]", destination.name());
             }
             let pushed =
-                image::push::push(&store, target, destination, &options, &reporter).await.map_err(|error| {
+                image::push::push(&images.store, target, destination, &options, &reporter).await.map_err(|error| {
                     let hint = error.hint();
                     Error::from(error).maybe_hint(hint)
                 })?;
-            super::happened(global, "push", destination.familiar(), destination.familiar_name());
+            images.transferred("push", destination);
             println!("{}: digest: {} size: {}", destination.identifier(), pushed.digest, pushed.size);
             if let Some(path) = &args.digestfile {
                 std::fs::write(path, pushed.digest.to_string())?;

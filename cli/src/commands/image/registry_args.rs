@@ -6,6 +6,7 @@ use clap::{ArgAction, Args};
 use image::policy::Policy;
 use image::remote::auth::{self, Credentials};
 use image::remote::config::Config;
+pub(crate) use image::remote::environment;
 use image::remote::transport::{Identity, Limits};
 use std::path::PathBuf;
 
@@ -85,18 +86,7 @@ pub(crate) fn policy(explicit: Option<&PathBuf>) -> Result<Option<Policy>, Error
     })
 }
 
-/// Returns the value of an environment variable, or `None` if it is unset or empty.
-pub(crate) fn environment(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
-/// Runs a future on a runtime with 2 to 8 threads, so that hashing and writing overlap with network
-/// I/O.
+/// Runs a future that transfers images.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, Error> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 8))
-        .enable_all()
-        .build()
-        .map_err(|error| Error::new(format!("failed to start the network runtime: {error}")))?;
-    Ok(runtime.block_on(future))
+    image::remote::block_on(future).map_err(|error| Error::new(format!("failed to start the network runtime: {error}")))
 }

@@ -5,8 +5,7 @@ use crate::error::Error;
 use crate::output::file::{FOR_ALL, write_file};
 use clap::ValueEnum;
 use image::archive::{self, Format};
-use image::{ImageRecord, Store};
-use oci::Reference;
+use oci::Platform;
 use std::io::{BufWriter, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -37,8 +36,8 @@ pub(crate) enum Form {
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let store = super::open_store(global)?;
-    let images = find(&store, &args.images)?;
+    let images = super::open(global)?;
+    let selection = images.select(&args.images, &Platform::host())?;
     let format = match args.format {
         Form::DockerArchive => Format::Docker,
         Form::OciArchive => Format::Oci,
@@ -48,14 +47,14 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
                     .hint("shoal save --format oci-dir -o DIR IMAGE")
                     .code(2));
             };
-            archive::save_layout(&store, &images, path, None)?;
-            saved(global, &images);
+            archive::save_layout(&images.store, &selection, path, None)?;
+            images.saved(&selection);
             return Ok(ExitCode::SUCCESS);
         }
     };
     match &args.output {
         Some(path) if path.as_os_str() != "-" => {
-            write_file(path, FOR_ALL, |file| Ok(archive::save(&store, &images, format, file).map(drop)?))?;
+            write_file(path, FOR_ALL, |file| Ok(archive::save(&images.store, &selection, format, file).map(drop)?))?;
         }
         _ if std::io::stdout().is_terminal() => {
             return Err(Error::new("refusing to write an archive to a terminal")
@@ -64,27 +63,9 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         }
         _ => {
             let out = BufWriter::with_capacity(1 << 20, std::io::stdout().lock());
-            archive::save(&store, &images, format, out)?.flush()?;
+            archive::save(&images.store, &selection, format, out)?.flush()?;
         }
     }
-    saved(global, &images);
+    images.saved(&selection);
     Ok(ExitCode::SUCCESS)
-}
-
-fn saved(global: &Global, images: &[(ImageRecord, Vec<Reference>)]) {
-    images.iter().for_each(|(image, _)| super::happened(global, "save", image.id, image.id));
-}
-
-/// Looks up the requested images. Each is returned once, with all the names it was requested by.
-fn find(store: &Store, typed: &[String]) -> Result<Vec<(ImageRecord, Vec<Reference>)>, Error> {
-    let mut images: Vec<(ImageRecord, Vec<Reference>)> = Vec::new();
-    for text in typed {
-        let image = store.find(text)?;
-        let name: Vec<Reference> = text.parse().into_iter().filter(|name| image.names.contains(name)).collect();
-        match images.iter_mut().find(|(other, _)| other.target.digest == image.target.digest) {
-            Some((_, names)) => names.extend(name),
-            None => images.push((image, name)),
-        }
-    }
-    Ok(images)
 }

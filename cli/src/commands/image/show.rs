@@ -1,12 +1,12 @@
 //! `shoal image inspect`, `shoal history`.
 
-use super::list::{age, created, size};
+use super::list::age;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::template::Template;
 use crate::output::{Column, Format};
+use engine::host::images;
 use image::{ImageRecord, Store};
-use oci::Reference;
 use oci::quantity::{show_ago, show_size};
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -48,49 +48,15 @@ pub(crate) fn inspect(global: &Global, args: &InspectArgs) -> Result<ExitCode, E
     Ok(code)
 }
 
-/// Returns docker's inspect JSON for an image.
+/// Returns docker's inspect JSON for an image, with additional fields that describe its blobs.
 pub(crate) fn document(store: &Store, image: &ImageRecord) -> Result<Value, Error> {
     let config = store.config(image)?;
-    let names: Vec<String> = image.names.iter().map(Reference::familiar).collect();
-    let digests: Vec<String> = image.digests.iter().map(Reference::familiar).collect();
-    let mut run = serde_json::to_value(&config.config)?;
-    if let Value::Object(fields) = &mut run {
-        // Add these fields if the image config lacks them, because `docker image inspect` prints
-        // them even when they are empty.
-        for (key, empty) in [
-            ("User", json!("")),
-            ("Env", json!([])),
-            ("Cmd", Value::Null),
-            ("Entrypoint", Value::Null),
-            ("WorkingDir", json!("")),
-            ("Volumes", Value::Null),
-            ("Labels", Value::Null),
-            ("OnBuild", Value::Null),
-        ] {
-            fields.entry(key).or_insert(empty);
-        }
-    }
-    let comment = config.history.last().and_then(|step| step.comment.clone()).unwrap_or_default();
-    Ok(json!({
-        "Id": image.id.to_string(),
-        "RepoTags": names,
-        "RepoDigests": digests,
-        "Parent": "",
-        "Comment": comment,
-        "Created": config.created,
-        "Author": config.author.clone().unwrap_or_default(),
-        "Config": run,
-        "Architecture": config.architecture,
-        "Variant": config.variant.clone().unwrap_or_default(),
-        "Os": config.os,
-        "Size": size(store, image),
-        "PackedSize": image.packed_size(),
-        "RootFS": { "Type": "layers", "Layers": config.rootfs.diff_ids },
-        "Descriptor": image.target,
-        "Manifest": image.manifest,
-        "Layers": image.layers,
-        "History": config.history,
-    }))
+    let mut document = api::docker::document::image::inspect(store, image, &config);
+    document["PackedSize"] = json!(image.packed_size());
+    document["Manifest"] = json!(image.manifest);
+    document["Layers"] = json!(image.layers);
+    document["History"] = json!(config.history);
+    Ok(document)
 }
 
 /// Show the build history of an image
@@ -124,14 +90,10 @@ const HISTORY: [Column; 5] = [
 pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<ExitCode, Error> {
     let store = super::open_store(global)?;
     let image = store.find(&args.image)?;
-    let config = store.config(&image)?;
     let format = Format::parse(args.format.as_deref())?;
-    let plain = store.plain_sizes(&image)?;
-    let mut layers = image.layers.iter().zip(plain).map(|(layer, plain)| plain.unwrap_or(layer.size));
     let mut rows = Vec::new();
-    for step in &config.history {
-        let size = if step.empty_layer { 0 } else { layers.next().unwrap_or(0) };
-        let made = created(&oci::config::ImageConfig { created: step.created.clone(), ..Default::default() });
+    for (step, size) in images::history(&store, &image)? {
+        let made = images::parse_created(step.created.as_deref());
         let by = step.created_by.clone().unwrap_or_default().replace(['\n', '\t'], " ");
         let at = step.created.clone().unwrap_or_default();
         let since = match made {
@@ -147,7 +109,6 @@ pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<ExitCode, E
             "Comment": step.comment.clone().unwrap_or_default(),
         }));
     }
-    rows.reverse();
     let id = if args.no_trunc { image.id.to_string() } else { image.id.short() };
     if let Some(first) = rows.first_mut() {
         first["ID"] = id.into();

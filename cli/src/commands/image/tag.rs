@@ -20,9 +20,6 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if args.target.digest().is_some() {
         return Err(Error::new(format!("{} has a digest: expected NAME[:TAG]", args.target.familiar())).code(2));
     }
-    let store = super::open_store(global)?;
-    let image = store.find(&args.source)?;
-    store.tag(&args.target, &image.target)?;
-    super::happened(global, "tag", image.id, args.target.familiar());
+    super::open(global)?.tag(&args.source, &args.target)?;
     Ok(ExitCode::SUCCESS)
 }

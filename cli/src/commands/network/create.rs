@@ -12,7 +12,7 @@ use std::process::ExitCode;
 #[derive(Debug, Args)]
 pub(crate) struct Create {
     /// Network driver: bridge or macvlan
-    #[arg(short, long, default_value = "bridge", value_parser = driver)]
+    #[arg(short, long, default_value = "bridge")]
     driver: Driver,
     /// Subnet of the network, such as 10.1.0.0/16 (repeat to add an IPv6 subnet)
     #[arg(long, value_name = "CIDR")]
@@ -54,14 +54,6 @@ pub(crate) struct Create {
     name: String,
 }
 
-pub(crate) fn driver(text: &str) -> Result<Driver, String> {
-    match text {
-        "bridge" => Ok(Driver::Bridge),
-        "macvlan" => Ok(Driver::Macvlan),
-        _ => Err("supported drivers are bridge and macvlan".to_owned()),
-    }
-}
-
 /// Creates the network and prints its ID.
 pub(crate) fn run(global: &Global, args: &Create) -> Result<ExitCode, Error> {
     let engine = open(global)?;
@@ -78,7 +70,7 @@ pub(crate) fn run(global: &Global, args: &Create) -> Result<ExitCode, Error> {
             Ok((name.clone(), parsed))
         })
         .collect::<Result<_, Error>>()?;
-    let network = engine.networks().create(&network::Create {
+    let network = engine.create_network(&network::Create {
         name: args.name.clone(),
         driver: args.driver,
         subnets: args.subnet.iter().map(net).collect::<Result<_, _>>()?,
@@ -86,12 +78,12 @@ pub(crate) fn run(global: &Global, args: &Create) -> Result<ExitCode, Error> {
         ranges: args.ip_range.iter().map(net).collect::<Result<_, _>>()?,
         reserved,
         internal: args.internal,
+        attachable: args.attachable,
         ipv6: args.ipv6,
         no_ipv4: !args.ipv4,
         labels: args.label.iter().cloned().collect(),
         options: args.opt.iter().cloned().collect(),
     })?;
-    engine.network_event(&network, "create", None);
     println!("{}", network.id);
     Ok(ExitCode::SUCCESS)
 }

@@ -2,16 +2,18 @@
 
 pub(crate) mod mesh;
 
-use super::prune::{Filter, agreed};
-use super::{each, labels_match, open, pair, print_documents};
+use super::prune::agreed;
+use super::{each, invalid_filter, open, pair, print_documents};
 use crate::commands::Global;
 use crate::commands::mesh::client::HostFlag;
 use crate::error::Error;
 use crate::output::{Column, Format, labels};
+use api::docker::document;
 use clap::Args;
 use engine::Engine;
-use engine::host::volume::Volumes;
-use engine::volume::{self, Volume};
+use engine::filter::{ListFilter, PruneFilter};
+use engine::host::objects::prune_filter;
+use engine::volume;
 use oci::quantity::show_total;
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -37,8 +39,8 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
     /// Filter volumes (keys: name, label, driver, dangling=true|false)
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
-    filter: Vec<(String, String)>,
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    filter: Vec<String>,
     /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
@@ -128,8 +130,7 @@ pub(crate) struct Copy {
 pub(crate) fn create(global: &Global, args: Create) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let (options, labels) = (args.opt.into_iter().collect(), args.label.into_iter().collect());
-    let volume = engine.volumes().create(args.name.as_deref().unwrap_or_default(), &options, &labels)?;
-    happened(&engine, "create", &volume.name);
+    let volume = engine.create_volume(args.name.as_deref().unwrap_or_default(), &options, &labels)?;
     println!("{}", volume.name);
     Ok(ExitCode::SUCCESS)
 }
@@ -138,7 +139,7 @@ pub(crate) fn ls(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
     let plain = !args.quiet && args.format.is_none() && args.filter.is_empty();
     match plain.then(|| mesh::all(global)).flatten() {
         Some(view) => mesh::print(&view).map(|()| ExitCode::SUCCESS),
-        None => list(&open(global)?.volumes(), args),
+        None => list(&open(global)?, args),
     }
 }
 
@@ -148,9 +149,8 @@ pub(crate) fn rm(global: &Global, args: &Rm) -> Result<ExitCode, Error> {
         if let Some((node, volume)) = name.rsplit_once(':') {
             return mesh::remove(global, node, volume).map(Some);
         }
-        match engine.volumes().remove(name) {
+        match engine.remove_volume(name) {
             Ok(volume) => {
-                happened(&engine, "destroy", &volume.name);
                 if volume.is_kept() {
                     mesh::forget(global, name);
                 }
@@ -162,26 +162,8 @@ pub(crate) fn rm(global: &Global, args: &Rm) -> Result<ExitCode, Error> {
     })
 }
 
-fn list(volumes: &Volumes, args: &Ls) -> Result<ExitCode, Error> {
-    let mut found = volumes.list()?;
-    for (key, value) in &args.filter {
-        match (key.as_str(), value.as_str()) {
-            ("name", part) => found.retain(|volume| volume.name.contains(part)),
-            ("label", label) => found.retain(|volume| labels_match(&volume.labels, label)),
-            ("driver", driver) => found.retain(|volume| volume.driver == driver),
-            ("dangling", "true" | "1" | "false" | "0") => {
-                let dangling = matches!(value.as_str(), "true" | "1");
-                let mut kept = Vec::new();
-                for volume in found {
-                    if volumes.users(&volume.name)?.is_empty() == dangling {
-                        kept.push(volume);
-                    }
-                }
-                found = kept;
-            }
-            _ => return Err(Error::new(format!("invalid filter '{key}={value}'")).code(2)),
-        }
-    }
+fn list(engine: &Engine, args: &Ls) -> Result<ExitCode, Error> {
+    let found = engine.list_volumes(&ListFilter::volumes(&args.filter).map_err(invalid_filter)?)?;
     if args.quiet && args.format.is_none() {
         found.iter().for_each(|volume| println!("{}", volume.name));
         return Ok(ExitCode::SUCCESS);
@@ -193,7 +175,7 @@ fn list(volumes: &Volumes, args: &Ls) -> Result<ExitCode, Error> {
                 "Driver": volume.driver,
                 "Name": volume.name,
                 "Scope": "local",
-                "Mountpoint": volumes.path(volume),
+                "Mountpoint": engine.volumes().path(volume),
                 "Labels": labels(&volume.labels),
                 "Label": volume.labels,
             })
@@ -217,7 +199,7 @@ pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error
     let mut code = ExitCode::SUCCESS;
     for name in &args.volumes {
         match volumes.find(name) {
-            Ok(volume) => documents.push(document(&volumes, &volume)),
+            Ok(volume) => documents.push(document::volume::inspect(&volumes, &volume)),
             Err(error) => code = Error::from(error).report(),
         }
     }
@@ -225,29 +207,11 @@ pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error
     Ok(code)
 }
 
-/// Returns docker's inspect JSON for a volume.
-pub(crate) fn document(volumes: &Volumes, volume: &Volume) -> Value {
-    json!({
-        "CreatedAt": engine::time::rfc3339(volume.created),
-        "Driver": volume.driver,
-        "Labels": volume.labels,
-        "Mountpoint": volumes.path(volume),
-        "Name": volume.name,
-        "Options": volume.options,
-        "Scope": "local",
-    })
-}
-
-/// Records a volume event for `shoal events`.
-pub(crate) fn happened(engine: &Engine, action: &str, name: &str) {
-    engine.happened("volume", action, name, [("driver".to_owned(), "local".to_owned())].into());
-}
-
 pub(crate) fn prune(global: &Global, args: &Prune) -> Result<ExitCode, Error> {
     if args.services {
         return mesh::prune(global, args.force);
     }
-    let filters = args.filter.iter().map(|text| Filter::parse(text)).collect::<Result<Vec<_>, _>>()?;
+    let filters = prune_filter(&args.filter).map_err(invalid_filter)?;
     let what = if args.all { "all local volumes" } else { "anonymous local volumes" };
     if !agreed(&format!("{what} not used by at least one container (those of services stay)"), args.force)? {
         return Ok(ExitCode::SUCCESS);
@@ -258,12 +222,8 @@ pub(crate) fn prune(global: &Global, args: &Prune) -> Result<ExitCode, Error> {
 
 /// Removes unused anonymous volumes, and unused named volumes too if `all` is set. Prints their
 /// names in docker's format and returns the bytes freed.
-pub(super) fn remove_unused(engine: &Engine, all: bool, filters: &[Filter]) -> Result<u64, Error> {
-    let wanted = |volume: &Volume| {
-        (all || volume.is_anonymous()) && filters.iter().all(|filter| filter.fits(&volume.labels, volume.created))
-    };
-    let (names, bytes) = engine.volumes().prune(wanted)?;
-    names.iter().for_each(|name| happened(engine, "destroy", name));
+pub(super) fn remove_unused(engine: &Engine, all: bool, filters: &PruneFilter) -> Result<u64, Error> {
+    let (names, bytes) = engine.prune_volumes(all, filters)?;
     if !names.is_empty() {
         println!("Deleted Volumes:\n{}\n", names.join("\n"));
     }

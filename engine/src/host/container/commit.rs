@@ -2,13 +2,13 @@
 
 use super::images::image_error;
 use super::{Container, Engine};
-use crate::container::image::changed;
+use crate::container::image::{changed, overlay};
 use crate::container::record::Status;
 use crate::error::EngineError;
 use crate::host::clock::now;
 use crate::time::rfc3339;
 use image::layer::diff::{self, Form};
-use oci::config::History;
+use oci::config::{ExecutionConfig, History};
 use oci::manifest::{ImageManifest, media};
 use oci::{Descriptor, Digest, Reference};
 use std::io::{BufWriter, Write};
@@ -24,6 +24,8 @@ pub struct CommitOptions {
     pub author: String,
     /// A comment for the image history.
     pub message: String,
+    /// Settings that override those of the container. Empty fields have no effect.
+    pub config: ExecutionConfig,
     /// Dockerfile instructions to apply to the image configuration.
     pub changes: Vec<String>,
     /// Do not pause a running container during the commit.
@@ -115,6 +117,7 @@ impl Engine {
         let time = Some(rfc3339(now()));
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         changed(&mut config.config, &container.record)?;
+        overlay(&mut config.config, options.config.clone());
         for change in &options.changes {
             image::change::apply(&mut config.config, change)
                 .map_err(|error| EngineError::Invalid(error.to_string()))?;

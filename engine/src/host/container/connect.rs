@@ -40,7 +40,9 @@ impl Engine {
         let network = networks.find(network)?;
         let mut locked = self.lock(container)?;
         let mut names = own_networks(&locked.container)?;
-        if names.contains(&network.name) {
+        // As in docker, connecting a stopped container again replaces its settings for the network.
+        let is_member = names.contains(&network.name);
+        if is_member && locked.is_active() {
             return Err(locked.container.state_error(format!("is on network {} already", network.name)));
         }
         // Validate the MAC address even if the container is stopped, so that an error is reported
@@ -82,7 +84,9 @@ impl Engine {
             }
             std::fs::remove_file(&mark).map_err(EngineError::io(format!("remove {}", mark.display())))?;
         }
-        names.push(network.name.clone());
+        if !is_member {
+            names.push(network.name.clone());
+        }
         let config = &mut locked.container.record.config;
         config.networks = names;
         config.endpoints.insert(network.name.clone(), wanted.clone());
@@ -90,6 +94,18 @@ impl Engine {
         tell(&locked.container);
         self.network_event(&network, "connect", Some(locked.container.id()));
         Ok(warnings)
+    }
+
+    /// Adds links to other containers, as `NAME:ALIAS`. They apply from the container's next start.
+    pub fn add_links(&self, container: &str, links: &[String]) -> Result<(), EngineError> {
+        if links.is_empty() {
+            return Ok(());
+        }
+        let mut locked = self.lock(container)?;
+        let own = &mut locked.container.record.config.links;
+        own.retain(|link| !links.contains(link));
+        own.extend_from_slice(links);
+        locked.save_record()
     }
 
     /// Disconnects a container from a network permanently. With `force`, succeeds even if it is not

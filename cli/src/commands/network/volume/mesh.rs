@@ -2,7 +2,7 @@
 
 use super::super::open;
 use super::super::prune::agreed;
-use super::{Copy, Export, Import, happened};
+use super::{Copy, Export, Import};
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
@@ -297,8 +297,7 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
                 return Err(volume::Error::Running { name: volume.clone(), container }.into());
             }
             if volumes.find(volume).is_err() {
-                let made = volumes.create(volume, &Default::default(), &Default::default())?;
-                happened(&engine, "create", &made.name);
+                engine.create_volume(volume, &Default::default(), &Default::default())?;
             }
             volumes.import(volume, input)?;
         }
