@@ -6,6 +6,8 @@ mod query;
 mod resources;
 mod stats;
 
+pub(super) use create::networks::{endpoint, link};
+
 use super::router::Route;
 
 pub(super) const ROUTES: &[Route] = &[

@@ -1,6 +1,8 @@
 //! The resources that all handlers share.
 
+use engine::host::images::Images;
 use engine::{Engine, ListCache};
+use image::StoreError;
 
 /// The resources that all handlers share. Nothing in it needs to survive the process.
 #[derive(Debug)]
@@ -13,5 +15,10 @@ pub(super) struct Context {
 impl Context {
     pub(super) fn new(engine: Engine) -> Self {
         Self { engine, rows: ListCache::default() }
+    }
+
+    /// Opens the image store for one request.
+    pub(super) fn images(&self) -> Result<Images, StoreError> {
+        Images::open(self.engine.roots())
     }
 }

@@ -3,12 +3,12 @@
 pub mod catalog;
 pub mod container;
 pub mod event;
+pub mod image;
+pub mod info;
+pub mod network;
 pub mod node;
 pub mod secret;
 pub mod service;
 pub(crate) mod stats;
 pub mod task;
-pub mod image;
-pub mod info;
-pub mod network;
 pub mod volume;

@@ -1,7 +1,12 @@
 //! Errors with docker's status codes and texts.
 
+use engine::filter::FilterError;
+use engine::host::images::ImageError;
 use engine::{EngineError, network, volume};
 use hyper::StatusCode;
+use image::StoreError;
+use oci::Reference;
+use oci::reference::ReferenceError;
 
 /// A failed request. The client receives `{"message": ...}` with the status code.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,6 +104,44 @@ impl From<EngineError> for ApiError {
             EngineError::Network(error) => error.into(),
             EngineError::Volume(error) => error.into(),
             _ => Self::internal(&error),
+        }
+    }
+}
+
+impl From<FilterError> for ApiError {
+    fn from(error: FilterError) -> Self {
+        Self::bad_request(describe(&error))
+    }
+}
+
+impl From<ReferenceError> for ApiError {
+    fn from(error: ReferenceError) -> Self {
+        Self::bad_request(format!("invalid reference format: {}", describe(&error)))
+    }
+}
+
+impl From<StoreError> for ApiError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::NoSuchImage { name } => {
+                // docker adds the default tag to a name, but not to a part of an id.
+                let reference = name.parse::<Reference>().ok().filter(|_| !name.starts_with("sha256:"));
+                Self::not_found(format!("No such image: {}", reference.map_or(name, |name| name.familiar())))
+            }
+            StoreError::Reference(error) => error.into(),
+            StoreError::NoPlatform { .. } => Self::not_found(describe(&error)),
+            StoreError::Ambiguous { .. } | StoreError::Archive { .. } => Self::bad_request(describe(&error)),
+            _ => Self::internal(&error),
+        }
+    }
+}
+
+impl From<ImageError> for ApiError {
+    fn from(error: ImageError) -> Self {
+        match error {
+            ImageError::Store(error) => error.into(),
+            ImageError::Filter(error) => error.into(),
+            ImageError::SeveralNames { .. } | ImageError::InUse { .. } => Self::conflict(describe(&error)),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 mod body;
 mod mounts;
-mod networks;
+pub(super) mod networks;
 mod security;
 #[cfg(test)]
 mod tests;

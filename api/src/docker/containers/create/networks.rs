@@ -60,7 +60,7 @@ impl Networks {
 }
 
 /// Translates the settings that a client requests on one network.
-fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, ApiError> {
+pub(in crate::docker) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, ApiError> {
     let types::Endpoint {
         ipam_config,
         aliases,
@@ -99,7 +99,7 @@ fn address<T: FromStr>(text: &str, family: &str) -> Result<Option<T>, ApiError> 
 }
 
 /// Converts `NAME[:ALIAS]`, or `/NAME:/OWN/ALIAS` as `inspect` shows it, to `NAME:ALIAS`.
-fn link(text: &str) -> String {
+pub(in crate::docker) fn link(text: &str) -> String {
     let (name, alias) = text.split_once(':').unwrap_or((text, text));
     format!("{}:{}", name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or(alias))
 }
