@@ -6,3 +6,5 @@
 mod rig;
 #[path = "api/server.rs"]
 mod server;
+#[path = "api/streams.rs"]
+mod streams;

@@ -9,6 +9,8 @@ mod wait;
 
 use super::router::Route;
 
+pub(super) use attach::console_size;
+
 pub(super) const ROUTES: &[Route] = &[
     Route::post("/containers/{name}/attach", attach::attach),
     Route::post("/containers/{name}/resize", attach::resize),

@@ -27,7 +27,8 @@ pub(super) fn create(context: &Context, request: &mut Request) -> Result<Respons
     overlays::localize(context, &mut wanted.config)?;
     let created = complete(engine, &mut wanted).and_then(|()| engine.create(&wanted.config));
     let created = created.map_err(|error| refusal(error, &wanted.config.image))?;
-    if let Err(error) = label_volumes(engine, &created.id, &wanted) {
+    let sized = wanted.terminal_size.map_or(Ok(()), |size| engine.set_initial_size(&created.id, size));
+    if let Err(error) = sized.and_then(|()| label_volumes(engine, &created.id, &wanted)) {
         engine.remove(&created.id, false, true).ok();
         return Err(error.into());
     }

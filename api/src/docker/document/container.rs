@@ -34,6 +34,8 @@ pub struct Facts {
     /// Size of the writable layer and total size including the image, in bytes. Set only with
     /// `--size`.
     pub sizes: Option<(u64, u64)>,
+    /// The ids of the exec instances that have not finished.
+    pub exec_ids: Vec<String>,
 }
 
 impl Facts {
@@ -58,6 +60,7 @@ impl Facts {
             labels: engine.labels(container).unwrap_or_default(),
             upper: engine.upper(container),
             sizes: size.then(|| engine.sizes(container)),
+            exec_ids: engine.exec_ids(container),
         }
     }
 }
@@ -82,7 +85,7 @@ pub fn document(engine: &Engine, container: &Container, size: bool) -> Value {
 /// Builds docker's inspect JSON from a container and `facts`, without querying the engine. It also
 /// has the fields that docker leaves out when they are empty, so that templates can refer to them.
 pub fn document_of(container: &Container, facts: &Facts) -> Value {
-    let Facts { attachments, network_ids, volumes, apparmor, labels, upper, sizes } = facts;
+    let Facts { attachments, network_ids, volumes, apparmor, labels, upper, sizes, exec_ids } = facts;
     let record = &container.record;
     let (entrypoint, command) = record.command();
     let mut argv = entrypoint.iter().chain(command);
@@ -105,7 +108,7 @@ pub fn document_of(container: &Container, facts: &Facts) -> Value {
         "AppArmorProfile": apparmor,
         "ProcessLabel": labels.process.as_deref().unwrap_or_default(),
         "MountLabel": labels.files.as_deref().unwrap_or_default(),
-        "ExecIDs": null,
+        "ExecIDs": Some(exec_ids).filter(|ids| !ids.is_empty()),
         "HostConfig": settings::host_config(record),
         "GraphDriver": {"Name": "overlay2", "Data": {
             "LowerDir": "",

@@ -102,11 +102,21 @@ pub(super) fn resize(context: &Context, request: &mut Request) -> Result<Respons
 
 /// Reads the parameters `h` and `w` as (rows, columns).
 pub(super) fn terminal_size(request: &Request) -> Result<(u16, u16), ApiError> {
-    let side = |key: &str| {
-        let side = request.number::<u32>(key)?.ok_or_else(|| ApiError::bad_request(format!("{key} is required")))?;
-        Ok::<_, ApiError>(u16::try_from(side).unwrap_or(u16::MAX))
-    };
-    Ok((side("h")?, side("w")?))
+    let read = |key: &str| request.number(key)?.ok_or_else(|| ApiError::bad_request(format!("{key} is required")));
+    Ok((side(read("h")?), side(read("w")?)))
+}
+
+/// Reads a `ConsoleSize` field as (rows, columns). Clients send zeros if they have no terminal.
+pub(in crate::docker) fn console_size(sides: &[u64]) -> Option<(u16, u16)> {
+    match *sides {
+        [rows, columns] if rows > 0 || columns > 0 => Some((side(rows), side(columns))),
+        _ => None,
+    }
+}
+
+/// Limits a terminal's height or width to the range that the kernel stores.
+fn side(length: u64) -> u16 {
+    u16::try_from(length).unwrap_or(u16::MAX)
 }
 
 pub(super) fn not_running(container: &Container) -> ApiError {

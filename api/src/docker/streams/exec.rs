@@ -1,6 +1,6 @@
 //! The endpoints that create, start, resize and inspect exec instances.
 
-use super::attach::{detach_keys, not_running, terminal_size};
+use super::attach::{self, detach_keys, not_running, terminal_size};
 use super::frame::Framing;
 use super::relay::{Input, relay};
 use crate::docker::context::Context;
@@ -26,7 +26,7 @@ struct Create {
     working_dir: String,
     privileged: bool,
     tty: bool,
-    console_size: Vec<u16>,
+    console_size: Vec<u64>,
     attach_stdin: bool,
     attach_stdout: bool,
     attach_stderr: bool,
@@ -41,7 +41,7 @@ struct Start {
     /// Selects the encoding of the output. The request that created the instance decides whether
     /// the command has a terminal.
     tty: bool,
-    console_size: Vec<u16>,
+    console_size: Vec<u64>,
 }
 
 pub(super) fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
@@ -74,8 +74,12 @@ pub(super) fn create(context: &Context, request: &mut Request) -> Result<Respons
         privileged,
         detach_keys: if keys.is_empty() { Vec::new() } else { detach_keys(&keys).ok_or_else(invalid_keys)? },
     };
-    let streams =
-        Streams { stdin: attach_stdin, stdout: attach_stdout, stderr: attach_stderr, size: size(&console_size) };
+    let streams = Streams {
+        stdin: attach_stdin,
+        stdout: attach_stdout,
+        stderr: attach_stderr,
+        size: attach::console_size(&console_size),
+    };
     let instance = context.engine.exec_create(&container, options, streams)?;
     Ok(Response::json(&json!({"Id": instance.id})).status(StatusCode::CREATED))
 }
@@ -86,7 +90,7 @@ pub(super) fn start(context: &Context, request: &mut Request) -> Result<Response
     let mut instance = find(&engine, request.name())?;
     let container = running(&engine, &instance.container)?;
     instance.options.detach = detach;
-    instance.size = size(&console_size).or(instance.size);
+    instance.size = attach::console_size(&console_size).or(instance.size);
     let framing = Framing::of(tty);
     let media_type = framing.media_type(request.version);
     let supervisor = match engine.exec_start(&instance) {
@@ -177,12 +181,4 @@ fn running(engine: &Engine, name: &str) -> Result<Container, ApiError> {
         Status::Created | Status::Exited | Status::Removing | Status::Dead => return Err(not_running(&container)),
     };
     Err(ApiError::conflict(format!("Container {} {reason}", container.id())))
-}
-
-/// Reads a `ConsoleSize` as (rows, columns). Clients send zeros if they have no terminal.
-fn size(console_size: &[u16]) -> Option<(u16, u16)> {
-    match *console_size {
-        [rows, columns] if rows > 0 || columns > 0 => Some((rows, columns)),
-        _ => None,
-    }
 }

@@ -6,6 +6,7 @@ use super::{Container, Engine, Launch, Streams};
 use crate::container::ExecOptions;
 use crate::container::detach::Keys;
 use crate::error::EngineError;
+use crate::host::file;
 use crate::host::monitor::client::{Client, Received};
 use crate::host::terminal::{self, Raw};
 use crate::monitor::protocol::{Kind, Reply, Request};
@@ -61,6 +62,9 @@ const OWN_SIGNALS: [Signal; 9] = [
 /// docker uses the same count.
 const ENDINGS: u32 = 3;
 
+/// The file in a container's streams directory that [`Engine::set_initial_size`] writes.
+const INITIAL_SIZE: &str = "terminal-size";
+
 impl Engine {
     /// Attaches to a running container.
     pub fn attach(&self, name: &str, streams: Streams) -> Result<Launch, EngineError> {
@@ -82,6 +86,18 @@ impl Engine {
     /// Changes the size of a running container's terminal to (rows, columns).
     pub fn resize(&self, container: &Container, size: (u16, u16)) -> Result<(), EngineError> {
         connect_monitor(container)?.resize(size).map_err(EngineError::io(format!("resize {}", container.name())))
+    }
+
+    /// Sets the (rows, columns) that the terminal of the container `id` has when it starts, unless
+    /// the starting command has a terminal of its own. The setting is lost at a reboot.
+    pub fn set_initial_size(&self, id: &str, size: (u16, u16)) -> Result<(), EngineError> {
+        Ok(file::save(&self.streams_folder(id)?.join(INITIAL_SIZE), &size, file::Durable::No)?)
+    }
+
+    /// Returns the (rows, columns) with which a container's terminal starts, if they are known.
+    pub(super) fn initial_size(&self, container: &Container, streams: Option<Streams>) -> Option<(u16, u16)> {
+        let saved = || file::load(&self.roots.container_streams(container.id()).join(INITIAL_SIZE)).ok();
+        streams.and_then(|streams| streams.size).or_else(|| container.record.config.tty.then(saved).flatten())
     }
 
     /// Cleans up after the container of a foreground `run` has exited: releases its resources and,

@@ -170,7 +170,7 @@ impl Engine {
         }
         let prepared = Prepared { rootfs: rootfs.to_string_lossy().into_owned(), netns, mounts, labels };
         let mut spec = self.spec(container, &prepared)?;
-        if let (Some(process), Some(size)) = (spec.process.as_mut(), streams.and_then(|streams| streams.size)) {
+        if let (Some(process), Some(size)) = (spec.process.as_mut(), self.initial_size(container, streams)) {
             // Set the terminal size up front so that the program sees it from the start.
             process.console_size = process.terminal.then(|| console_size(size));
         }
@@ -389,7 +389,7 @@ impl Engine {
             events: crate::host::events::file(&self.roots.run),
             cgroup: self.cgroup_of(record),
             tty: config.tty,
-            size: streams.and_then(|streams| streams.size),
+            size: self.initial_size(container, streams),
             stdin: config.interactive,
             stdin_once: config.interactive && !config.detach,
             log: numeric(&config.logging)?,

@@ -27,6 +27,8 @@ pub(super) struct Wanted {
     pub(super) volume_labels: VolumeLabels,
     /// True if the client cleared the image's entrypoint but wants to keep its command.
     pub(super) needs_image_command: bool,
+    /// The initial (rows, columns) of the container's terminal.
+    pub(super) terminal_size: Option<(u16, u16)>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -162,9 +164,9 @@ fn translate(
         storage_opt: _,
         runtime: _,
         isolation: _,
-        // The client writes the id file, and sets the terminal's size with `resize`.
+        // The client writes the id file.
         container_id_file: _,
-        console_size: _,
+        console_size,
     } = host;
     let Mounts { mounts, volumes, volume_labels } =
         Mounts::parse(&binds, mounts, &tmpfs, &volumes.unwrap_or_default(), &volume_driver)?;
@@ -246,7 +248,8 @@ fn translate(
         oom_score_adj: given(oom_score_adj),
         platform: String::new(),
     };
-    Ok(Wanted { config, volumes, volume_labels, needs_image_command, warnings })
+    let terminal_size = crate::docker::streams::console_size(&console_size).filter(|_| config.tty);
+    Ok(Wanted { config, volumes, volume_labels, needs_image_command, terminal_size, warnings })
 }
 
 /// Translates a health check.
