@@ -9,8 +9,6 @@ pub mod network;
 pub mod node;
 pub mod secret;
 pub mod service;
-pub mod container;
-pub mod event;
 pub(crate) mod stats;
 pub mod task;
 pub mod volume;
