@@ -381,6 +381,15 @@ impl Core {
             return None;
         };
         let own = self.own.entry(row.id.clone()).or_default();
+        // A request to run an instance can arrive before the update of the service that caused it.
+        // Wait for the update, because the older spec would declare the instance unwanted.
+        if own.reserved_with.is_some() && known.row.generation < row.generation {
+            let until = *own.orphan_since.get_or_insert(now) + ORPHAN_MS;
+            if now < until {
+                self.wake_own(until);
+                return None;
+            }
+        }
         own.orphan_since = None;
         own.reserved_with = None;
         let wanted = match (&row.slot, known.service.spec.replicas()) {

@@ -225,3 +225,19 @@ fn drain_preview_predicts_moves() {
         assert_eq!(places, [true, false], "{moves:?}");
     }
 }
+
+#[test]
+fn a_reservation_that_overtakes_its_service_row_is_started() {
+    for (changed, slot) in [(spec("web:2", 1), 0), (spec("web:1", 2), 1)] {
+        let mut sim = Sim::new(1, 1);
+        sim.put_service(spec("web:1", 1), 1, None);
+        sim.run(5_000);
+        let stored = sim.cores[0].as_ref().unwrap().service("web").unwrap().0.clone();
+        let service = ServiceRow { generation: 2, spec: changed, ..stored };
+        let reserve = Reserve { id: "early".to_owned(), slot: Slot::Number(slot), attempt: 0, service };
+        sim.broadcast(|_| Event::Reserve(0, Box::new(reserve.clone())));
+        sim.run(1_000);
+        let early = sim.cores[0].as_ref().unwrap().instances().find(|row| row.id == "early").unwrap().clone();
+        assert_eq!((sim.starts, early.message.as_str()), (2, ""), "slot {slot}");
+    }
+}
