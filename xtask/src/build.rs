@@ -32,6 +32,9 @@ const MUSL_PACKAGE: &str = "shoal-runtime";
 /// invocation, so that feature unification does not pull in features that only the others need.
 const LEAN: [&str; 3] = ["shoal-runtime", "shoal-monitor", "probe"];
 
+/// The cargo flags that select every package whose tests need no root.
+pub(crate) const HERMETIC_PACKAGES: [&str; 5] = ["--workspace", "--exclude", "integration", "--exclude", "probe"];
+
 /// Builds all binaries that users and integration tests need, into `target/release`.
 pub(crate) fn all() -> Result<()> {
     lean()?;
@@ -60,8 +63,11 @@ pub(crate) fn tested() -> Result<()> {
 }
 
 /// Builds the `shoal` CLI with debug assertions and copies it to `target/checked`.
+///
+/// It selects the packages of the hermetic tests. With `-p shoal`, `nix` would get other features,
+/// and the tests would then compile most of the workspace a second time.
 pub(crate) fn checked() -> Result<()> {
-    shell::cargo(&["build", "-p", "shoal"], &[])?;
+    shell::cargo(&[&["build", "--bin", "shoal"][..], &HERMETIC_PACKAGES].concat(), &[])?;
     place(&shell::target().join("debug/shoal"), &shell::target().join(CHECKED), "shoal")
 }
 

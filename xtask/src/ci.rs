@@ -61,10 +61,7 @@ pub(crate) fn test(filter: &[String]) -> Result<()> {
 /// uses a random seed.
 fn hermetic(filter: &[String]) -> Result<()> {
     let mut command = shell::cargo_command();
-    command
-        .current_dir(shell::top())
-        .args(["test", "--workspace", "--exclude", "integration", "--exclude", "probe"])
-        .args(filter);
+    command.current_dir(shell::top()).arg("test").args(build::HERMETIC_PACKAGES).args(filter);
     command.env("PROPTEST_RNG_SEED", PROPTEST_SEED);
     failures::status(command)
 }
