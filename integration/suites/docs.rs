@@ -130,6 +130,7 @@ documents! {
     secrets_and_configs: "docs/how-to/secrets.md",
     a_database_kept: "docs/how-to/data-of-services.md",
     a_deploy_followed: "docs/how-to/follow-a-deploy.md",
+    dockers_tools: "docs/how-to/use-dockers-tools.md",
     the_api: "docs/how-to/use-the-api.md",
     from_other_tools: "docs/how-to/coming-from-other-tools.md",
     gpus: "docs/how-to/gpus-and-devices.md",

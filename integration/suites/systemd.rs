@@ -306,7 +306,7 @@ struct Unit(&'static str);
 
 impl Unit {
     fn install(name: &'static str, text: &str) -> Self {
-        std::fs::write(format!("/run/systemd/system/{name}.service"), text).expect("root writes units");
+        std::fs::write(format!("/run/systemd/system/{name}"), text).expect("root writes units");
         let _ = Cmd::new("systemctl").arg("daemon-reload").ok();
         Self(name)
     }
@@ -315,8 +315,37 @@ impl Unit {
 impl Drop for Unit {
     fn drop(&mut self) {
         let _ = Cmd::new("systemctl").args(["stop", self.0]).attempt();
-        let _ = std::fs::remove_file(format!("/run/systemd/system/{}.service", self.0));
+        let _ = std::fs::remove_file(format!("/run/systemd/system/{}", self.0));
     }
+}
+
+#[test]
+#[ignore = "needs a running systemd: suites/vm.rs runs it in cargo xtask vm --systemd"]
+fn the_socket_unit_starts_the_docker_api_and_containers_outlive_it() {
+    const SOCKET: &str = "/run/docker.sock";
+    let scratch = Scratch::new("api");
+    let program = format!("{} --root {}", binaries::shoal().display(), scratch.join("root").display());
+    let adapted = |unit: &str| unit.replace("@PREFIX@/bin/shoal", &program).replace("60s", "1s");
+    let service = adapted(include_str!("../../xtask/dist/shoal-docker-api.service"));
+    let service = Unit::install("shoal-docker-api.service", &service);
+    let socket = adapted(include_str!("../../xtask/dist/shoal-docker-api.socket"));
+    let socket = Unit::install("shoal-docker-api.socket", &socket);
+    let shell = |line: String| Cmd::new("sh").args(["-c", &line]).deadline(SOON);
+    let start_socket = || shell(format!("systemctl start {}", socket.0)).run();
+
+    let dockerd = std::os::unix::net::UnixListener::bind(SOCKET).expect("the path is free");
+    let _ = start_socket().expect_failure();
+    drop(dockerd);
+    let _ = start_socket().expect_success();
+
+    let image = integration::image::Builder::busybox("localhost/unit:1").archive_in(scratch.path());
+    let _ = shell(format!("{program} load -i {}", image.display())).ok();
+    let _ = shell(format!("{program} create --name box --network none localhost/unit:1 sleep 1000")).ok();
+    let curl = |request: &str| shell(format!("curl -fsS --unix-socket {SOCKET} {request}")).ok();
+    let _ = curl("-X POST http://docker/containers/box/start");
+    eventually("the idle service exits", SOON, || (property(service.0, "ActiveState") == "inactive").then_some(()));
+    assert!(curl("http://docker/containers/box/json").contains(r#""Status":"running""#));
+    let _ = shell(format!("{program} rm -f box")).ok();
 }
 
 #[test]
@@ -329,7 +358,7 @@ fn generated_unit_starts_and_stops_the_container() {
     };
     let _ = shoal(&["load", "-i", &image.to_string_lossy()]);
     let _ = shoal(&["create", "--name", "box", "--network", "none", "localhost/unit:1", "sleep", "1000"]);
-    let unit = Unit::install("container-box", &shoal(&["generate", "systemd", "box"]));
+    let unit = Unit::install("container-box.service", &shoal(&["generate", "systemd", "box"]));
     let status = || shoal(&["inspect", "-f", "{{.State.Status}}", "box"]).trim().to_owned();
     let _ = Cmd::new("systemctl").args(["start", unit.0]).deadline(SOON).ok();
     eventually("the container runs", SOON, || (status() == "running").then_some(()));

@@ -87,7 +87,7 @@ fn scopes_and_checkpoints_work_under_a_running_systemd() {
         return;
     }
     assert!(outcome.status.success(), "{}\n{}", outcome.stdout, outcome.stderr);
-    assert!(outcome.stdout.contains("test result: ok. 7 passed"), "{}", outcome.stdout);
+    assert!(outcome.stdout.contains("test result: ok. 8 passed"), "{}", outcome.stdout);
 }
 
 fn labels(module: &str, tests: usize) {

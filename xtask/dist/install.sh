@@ -48,7 +48,7 @@ put() { # FILE TARGET MODE: installs by renaming, because the old binary may be 
   mv -f "$DESTDIR$2.new" "$DESTDIR$2"
   printf '%s\n' "$2" >> "$list.new"
 }
-sed_prefix() { case "$1" in *.service) sed "s|@PREFIX@|$PREFIX|g" "$1" ;; *) cat "$1" ;; esac; }
+sed_prefix() { case "$1" in *.service|*.socket) sed "s|@PREFIX@|$PREFIX|g" "$1" ;; *) cat "$1" ;; esac; }
 for file in bin/*; do put "$file" "$PREFIX/$file" 755; done
 find share -type f | sort > "$list.files"
 while IFS= read -r file; do put "$file" "$PREFIX/$file" 644; done < "$list.files"

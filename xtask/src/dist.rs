@@ -70,7 +70,7 @@ fn collect(folder: &Path) -> Result<()> {
             }
         }
     }
-    for unit in ["shoal-boot.service", "shoal-node.service"] {
+    for unit in ["shoal-boot.service", "shoal-node.service", "shoal-docker-api.service", "shoal-docker-api.socket"] {
         copy(&top.join("xtask/dist").join(unit), &folder.join("systemd").join(unit))?;
     }
     copy(&top.join("engine/apparmor/shoal-default"), &folder.join("share/shoal/apparmor/shoal-default"))?;

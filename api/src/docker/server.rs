@@ -168,6 +168,8 @@ impl Connection {
 
     fn route(&self, request: hyper::Request<Incoming>) -> Result<(Handler, Request), ApiError> {
         let path = percent_encoding::percent_decode_str(request.uri().path()).decode_utf8_lossy().into_owned();
+        // Some clients join a base that ends in a slash with a path that begins with one.
+        let path = path.replace("//", "/");
         tracing::debug!(method = %request.method(), path, "request");
         let (version, path) = version::split_prefix(&path);
         let found = router::find(ROUTES, request.method().as_str(), path);

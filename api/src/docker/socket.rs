@@ -75,7 +75,8 @@ impl Socket {
         // The lock keeps two servers that start together from removing each other's socket. Any
         // user can lock a folder such as /run, so the server does not wait for it.
         let _lock = Flock::lock(fs::File::open(folder).map_err(fail)?, FlockArg::LockExclusiveNonblock);
-        remove_if_stale(path)?;
+        Self::check(path)?;
+        fs::remove_file(path).ok();
         let listener = listen_privately(path).map_err(|errno| fail(errno.into()))?.into();
         let inode = fs::symlink_metadata(path).map_err(fail)?.ino();
         let socket = Self { listener, created: Some((path.to_owned(), inode)) };
@@ -84,6 +85,18 @@ impl Socket {
             fs::set_permissions(path, fs::Permissions::from_mode(0o660)).map_err(fail)?;
         }
         Ok(socket)
+    }
+
+    /// Checks that `path` is free, or is a socket on which no process listens.
+    pub fn check(path: &Path) -> Result<(), SocketError> {
+        let Ok(file) = fs::symlink_metadata(path) else { return Ok(()) };
+        let path = path.to_owned();
+        match UnixStream::connect(&path) {
+            Ok(connection) => Err(SocketError::InUse { path, owner: listener_of(&connection) }),
+            Err(_) if !file.file_type().is_socket() => Err(SocketError::NotASocket { path }),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
+            Err(source) => Err(SocketError::Io { path, source }),
+        }
     }
 
     /// Returns the path of the socket's file.
@@ -115,18 +128,6 @@ fn listen_privately(path: &Path) -> nix::Result<OwnedFd> {
     socket::bind(descriptor.as_raw_fd(), &UnixAddr::new(path)?)?;
     socket::listen(&descriptor, Backlog::MAXCONN)?;
     Ok(descriptor)
-}
-
-/// Removes a socket file on which no process listens.
-fn remove_if_stale(path: &Path) -> Result<(), SocketError> {
-    let fail = |source| SocketError::Io { path: path.to_owned(), source };
-    let Ok(file) = fs::symlink_metadata(path) else { return Ok(()) };
-    match UnixStream::connect(path) {
-        Ok(connection) => Err(SocketError::InUse { path: path.to_owned(), owner: listener_of(&connection) }),
-        Err(_) if !file.file_type().is_socket() => Err(SocketError::NotASocket { path: path.to_owned() }),
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path).map_err(fail),
-        Err(error) => Err(fail(error)),
-    }
 }
 
 /// Names the process that created the socket at the other end of `connection`.

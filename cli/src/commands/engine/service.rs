@@ -22,32 +22,51 @@ pub(crate) struct Args {
     /// Exit when no client was connected for this long, such as 60s [default: never]
     #[arg(long, value_name = "DURATION", value_parser = oci::quantity::parse_duration_ms)]
     idle: Option<u64>,
+    /// Only check that no other program listens on the socket, and exit
+    #[arg(long)]
+    check: bool,
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let activated = Socket::activated()?;
+    let activated = if args.check { None } else { Socket::activated()? };
     if activated.is_some() && (args.listen.is_some() || args.group.is_some()) {
         return Err(Error::new("--listen and --group do not apply to a socket from systemd")
             .hint("set ListenStream= and SocketGroup= in the socket unit")
             .code(2));
     }
+    if args.group.is_some() && engine::host::roots::rootless().is_some() {
+        return Err(Error::new("--group needs root: the host's groups do not exist in a user namespace").code(2));
+    }
     let engine = open(global)?;
-    let socket = match activated {
-        Some(socket) => socket,
-        None => {
-            let path = args.listen.clone().unwrap_or_else(|| default_path(engine.roots()));
-            Socket::bind(&path, args.group.as_deref()).map_err(|error| explain(error, "--listen"))?
-        }
-    };
+    let path = args.listen.clone().unwrap_or_else(|| default_path(engine.roots()));
+    let explain = |error| explain(error, "--listen");
+    if args.check {
+        return Socket::check(&path).map(|()| ExitCode::SUCCESS).map_err(explain);
+    }
+    let socket = activated.map_or_else(|| Socket::bind(&path, args.group.as_deref()), Ok).map_err(explain)?;
     eprintln!("Serving the Docker API. Clients use DOCKER_HOST=unix://{}", socket.path().display());
     let idle = args.idle.filter(|ms| *ms > 0).map(Duration::from_millis);
     Server::new(engine, socket).run(idle, terminated())?;
     Ok(ExitCode::SUCCESS)
 }
 
+/// Creates the socket for `mesh up --docker-api`, and returns a task that serves it until the task
+/// is dropped.
+pub(crate) fn node_task(global: &Global, address: &str) -> Result<impl Future<Output = ()> + use<>, Error> {
+    let path = socket_path(address).map_err(|error| Error::from(error).code(2))?;
+    let server = Server::new(open(global)?, Socket::bind(&path, None).map_err(|error| explain(error, "--docker-api"))?);
+    Ok(async move {
+        let (_alive, dropped) = tokio::sync::oneshot::channel::<()>();
+        let outcome = tokio::task::spawn_blocking(move || server.run(None, async { drop(dropped.await) })).await;
+        if let Ok(Err(error)) = outcome {
+            tracing::error!("failed to serve the Docker API: {error}");
+        }
+    })
+}
+
 /// Returns the path at which docker's clients look first: `/run/docker.sock` for root, and
 /// `$XDG_RUNTIME_DIR/docker.sock` for other users. With `--root DIR` it is `DIR/run/docker.sock`.
-pub(crate) fn default_path(roots: &Roots) -> PathBuf {
+fn default_path(roots: &Roots) -> PathBuf {
     let session = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let is_usual = |folder: &&Path| *folder == Path::new("/run") || Some(*folder) == session.as_deref();
     let parent = roots.run.parent().filter(|folder| roots.root().is_none() && is_usual(folder));
@@ -55,7 +74,7 @@ pub(crate) fn default_path(roots: &Roots) -> PathBuf {
 }
 
 /// Adds a hint to an error. `flag` is the flag that selects the socket.
-pub(crate) fn explain(error: SocketError, flag: &str) -> Error {
+fn explain(error: SocketError, flag: &str) -> Error {
     let hint = match &error {
         SocketError::InUse { .. } | SocketError::NotASocket { .. } => Some(format!(
             "choose another socket with `{flag} unix:///run/shoal/docker.sock`, and point DOCKER_HOST at it"

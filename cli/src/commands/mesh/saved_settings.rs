@@ -40,6 +40,8 @@ pub(super) struct SavedSettings {
     #[serde(default)]
     pub(super) api: Option<String>,
     #[serde(default)]
+    pub(super) docker_api: Option<String>,
+    #[serde(default)]
     pub(super) forget_after_ms: Option<u64>,
     /// Unrecognized fields written by a newer version of shoal.
     #[serde(flatten)]

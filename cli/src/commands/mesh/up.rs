@@ -3,6 +3,7 @@
 use super::client::{Client, roots};
 use super::saved_settings::{SavedSettings, is_member};
 use crate::commands::Global;
+use crate::commands::engine::service;
 use crate::error::Error;
 use clap::Args;
 use container::Amount;
@@ -54,6 +55,10 @@ pub(crate) struct Up {
     /// `mesh token create --api`
     #[arg(long, value_name = "IP:PORT")]
     api: Option<String>,
+    /// Also serve docker's HTTP API on this socket, such as unix:///run/docker.sock (`none` turns
+    /// it off)
+    #[arg(long, value_name = "unix://PATH")]
+    docker_api: Option<String>,
     /// Site of this node, such as its datacenter [default: default]
     #[arg(long)]
     site: Option<String>,
@@ -112,6 +117,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
     let port = node::containers::engine::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
+    let docker_api = up.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose()?;
     protect_from_oom(NODE_OOM_SCORE);
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));
     let file = up.detached.then(|| options.mesh.dir.join(LOG));
@@ -126,6 +132,9 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
         let ready = move |mesh: &p2p::Mesh, tasks: &p2p::supervisor::Spawner| {
             keep(&folder, settings_to_save(&up));
             tasks.spawn("name keeper", keep_name(mesh.clone(), name, folder, up));
+            if let Some(task) = docker_api {
+                tasks.spawn("Docker API", task);
+            }
             eprintln!("node {} of mesh {} serves on {}", mesh.id(), mesh.cluster(), socket.display());
             if stays {
                 eprintln!("{ALREADY_MEMBER}");
@@ -170,6 +179,7 @@ fn resumed(global: &Global, mut up: Up) -> Result<Up, Error> {
     up.api = up.api.or(kept.api);
     up.forget_after = up.forget_after.or(kept.forget_after_ms);
     up.api = up.api.filter(|address| address != CLEAR_SETTING);
+    up.docker_api = up.docker_api.or(kept.docker_api).filter(|address| address != CLEAR_SETTING);
     up.advertise.retain(|address| address != CLEAR_SETTING);
     Ok(up)
 }
@@ -211,6 +221,7 @@ fn settings_to_save(up: &Up) -> SavedSettings {
         cpus: up.cpus.clone(),
         memory: up.memory.clone(),
         api: up.api.clone(),
+        docker_api: up.docker_api.clone(),
         forget_after_ms: up.forget_after,
         ..SavedSettings::default()
     }
