@@ -8,3 +8,5 @@ mod rig;
 mod server;
 #[path = "api/streams.rs"]
 mod streams;
+#[path = "api/swarm.rs"]
+mod swarm;

@@ -1,0 +1,90 @@
+//! Swarm's endpoints, driven by the docker CLI on a mesh of one node.
+
+use crate::rig::{Api, IMAGE, PATIENCE, is_dockerd};
+use integration::eventually;
+use integration::host::Lan;
+use serde_json::{Value, json};
+
+/// A server whose host also runs a mesh node.
+struct Swarm {
+    api: Api,
+    _lan: Lan,
+}
+
+impl Swarm {
+    fn start(api: Api) -> Self {
+        let lan = Lan::new(78, 1);
+        let listen = format!("{}:4700", lan.plug(&api.host));
+        let _ = api.host.shoal(["mesh", "up", "--detach", "--name", "n1", "--listen", &listen]).deadline(PATIENCE).ok();
+        Self { api, _lan: lan }
+    }
+
+    /// Runs the docker CLI with the words of `line` as its arguments.
+    fn docker(&self, line: &str) -> String {
+        self.api.docker(line.split(' ')).ok().trim().to_owned()
+    }
+
+    /// Returns the stored row of a service, as the node's own API shows it.
+    fn stored(&self, name: &str) -> Value {
+        let text = self.api.host.shoal(["service", "ls", "-o", "json"]).deadline(PATIENCE).ok();
+        let views: Vec<Value> = serde_json::from_str(&text).expect("the output is JSON");
+        views.into_iter().find(|view| view["service"]["spec"]["name"] == name).expect("the service exists")
+    }
+}
+
+impl Drop for Swarm {
+    fn drop(&mut self) {
+        // Stop the node first, so that it does not restart the containers that the host removes.
+        let _ = self.api.host.shoal(["mesh", "down"]).deadline(PATIENCE).attempt();
+    }
+}
+
+#[test]
+fn the_docker_cli_deploys_updates_and_removes_a_stack() {
+    if is_dockerd() {
+        return;
+    }
+    let api = Api::start();
+    assert!(api.get("/services").expect(503).body.contains("This node is not a swarm manager"));
+    let swarm = Swarm::start(api);
+    let api = &swarm.api;
+    assert_eq!(swarm.docker("node ls --format {{.Hostname}}:{{.Self}}"), "n1:true");
+
+    let (file, secret) = (api.host.root().join("stack.json"), api.host.root().join("key"));
+    let web = json!({
+        "image": IMAGE,
+        "command": ["sh", "-c", "cat /run/secrets/key; echo warning >&2; exec sleep 1000"],
+        "secrets": ["key"],
+        "stop_signal": "SIGKILL",
+        "deploy": {"update_config": {"monitor": "100ms"}},
+    });
+    let stack = json!({"version": "3.8", "services": {"web": web}, "secrets": {"key": {"file": secret}}});
+    std::fs::write(&secret, "hunter2\n").and_then(|()| std::fs::write(&file, stack.to_string())).unwrap();
+    let _ = api.docker(["stack", "deploy", "--resolve-image", "never", "shop", "-c"]).arg(&file).ok();
+
+    // Without `--detach`, the command returns once both tasks run.
+    swarm.docker("service scale shop_web=2");
+    let tasks = api.get(r#"/tasks?filters={"service":["shop_web"],"desired-state":["running"]}"#).expect(200).json();
+    let attachment = &tasks[1]["NetworksAttachments"][0];
+    let network = api.get("/networks/shop_default").expect(200).json();
+    assert_eq!((&network["Scope"], &network["Id"]), (&json!("swarm"), &attachment["Network"]["ID"]), "{tasks}");
+    assert!(attachment["Addresses"][0].as_str().is_some_and(|address| address.starts_with("10.2")), "{tasks}");
+    eventually("the log has both streams", PATIENCE, || {
+        let output = api.docker(["service", "logs", "--raw", tasks[0]["ID"].as_str()?]).run();
+        (output.stdout == "hunter2\n" && output.stderr == "warning\n").then_some(())
+    });
+
+    // An update through docker keeps a setting that docker lacks, and replaces no instance.
+    let _ = api.host.shoal(["service", "update", "-d", "--shm-size", "1m", "shop_web"]).deadline(PATIENCE).ok();
+    let before = swarm.stored("shop_web");
+    swarm.docker("service update -d --label-add tier=front shop_web");
+    let after = swarm.stored("shop_web");
+    assert_eq!(after["service"]["spec"]["labels"]["tier"], "front");
+    assert_eq!(after["service"]["spec"]["template"], before["service"]["spec"]["template"]);
+    let spec = &api.get("/services/shop_web").json()["Spec"];
+    assert!(api.post("/services/shop_web/update?version=1", spec).expect(500).body.contains("update out of sequence"));
+
+    swarm.docker("stack rm shop");
+    assert_eq!(swarm.docker("service ls -q") + &swarm.docker("secret ls -q"), "");
+    api.get("/networks/shop_default").expect(404);
+}
