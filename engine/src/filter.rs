@@ -145,7 +145,7 @@ pub fn boolean(key: &str, value: &str) -> Result<bool, FilterError> {
 }
 
 /// Returns true if `labels` has the label `wanted`, which is written as `KEY[=VALUE]`.
-pub(crate) fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
+pub fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
     match wanted.split_once('=') {
         Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
         None => labels.contains_key(wanted),

@@ -4,13 +4,16 @@ mod create;
 
 use super::containers;
 use super::context::Context;
+use super::document::catalog::Overlay;
 use super::document::container::types;
 use super::document::network::{Entry, is_predefined};
 use super::error::ApiError;
+use super::overlays;
 use super::request::Request;
 use super::response::Response;
 use super::router::Route;
 use super::version::Version;
+use create::Wanted;
 use engine::filter::ListFilter;
 use engine::host::objects::prune_filter;
 use engine::network::{Error, Mode};
@@ -31,26 +34,55 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let entries = Entry::list(&context.engine, &ListFilter::networks(&request.filters()?)?)?;
+    let filter = ListFilter::networks(&request.filters()?)?;
+    let mut entries = Entry::list(&context.engine, &filter)?;
+    let overlays = overlays::list(context);
+    // The mesh's bridge on this host is listed as an overlay network.
+    entries.retain(|entry| !overlays.iter().any(|overlay| overlay.id == entry.id));
     // Before version 1.28, the list includes each network's containers.
     let detailed = request.version < Version::v1(28);
     let document = |entry: &Entry| if detailed { entry.inspect(&context.engine) } else { Ok(entry.summary()) };
-    Ok(Response::json(&entries.iter().map(document).collect::<Result<Vec<Value>, _>>()?))
+    let mut documents = entries.iter().map(document).collect::<Result<Vec<Value>, _>>()?;
+    documents.extend(overlays::filtered(context, overlays, &filter)?.iter().map(Overlay::document));
+    Ok(Response::json(&documents))
 }
 
 fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    if request.query("scope").is_some_and(|scope| scope != "local") {
+    let scope = request.query("scope");
+    let overlays = if scope == Some("local") { Vec::new() } else { overlays::list(context) };
+    // Docker's client looks up the networks of a service in the scope `swarm`. A service of the
+    // mesh may also join local networks, so that scope includes them while a node runs.
+    if scope.is_some_and(|scope| scope != "local" && (scope != "swarm" || overlays.is_empty())) {
         return Err(Error::NotFound { name: request.name().to_owned() }.into());
     }
-    Ok(Response::json(&Entry::find(&context.engine, request.name())?.inspect(&context.engine)?))
+    let local = |name| Entry::find(&context.engine, name)?.inspect(&context.engine);
+    let Some(overlay) = overlays::select(context, overlays, request.name()) else {
+        return Ok(Response::json(&local(request.name())?));
+    };
+    let mut document = overlay.document();
+    // Every container on the mesh's bridge is on every overlay network.
+    if let Ok(mut bridge) = local(node::subnets::NETWORK) {
+        document["Containers"] = bridge["Containers"].take();
+    }
+    Ok(Response::json(&document))
 }
 
 fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let network = context.engine.create_network(&request.json::<create::Body>()?.translate()?)?;
-    Ok(Response::json(&json!({"Id": network.id, "Warning": ""})).status(StatusCode::CREATED))
+    let (id, warning) = match request.json::<create::Body>()?.translate()? {
+        Wanted::Overlay(wanted) => (overlays::create(context, wanted)?, overlays::WARNING),
+        Wanted::Local(wanted) if overlays::list(context).iter().any(|overlay| overlay.name == wanted.name) => {
+            return Err(overlays::name_conflict(&wanted.name));
+        }
+        Wanted::Local(wanted) => (context.engine.create_network(&wanted)?.id, ""),
+    };
+    Ok(Response::json(&json!({"Id": id, "Warning": warning})).status(StatusCode::CREATED))
 }
 
 fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
+    if let Some(overlay) = overlays::find(context, request.name()) {
+        overlays::remove(context, &overlay)?;
+        return Ok(Response::no_content());
+    }
     let Entry { id, name, .. } = Entry::find(&context.engine, request.name())?;
     if is_predefined(&name) {
         return Err(Error::Predefined { name }.into());
@@ -65,7 +97,8 @@ fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError
 }
 
 fn prune(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let names = context.engine.prune_networks(&prune_filter(&request.filters()?)?)?;
+    let filter = prune_filter(&request.filters()?)?;
+    let names = [context.engine.prune_networks(&filter)?, overlays::prune(context, &filter)].concat();
     Ok(Response::json(&json!({"NetworksDeleted": names})))
 }
 
@@ -80,7 +113,7 @@ struct Connect {
 fn connect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let Connect { container, endpoint_config } = request.json()?;
     let container = context.engine.find(&container)?;
-    let network = Entry::find(&context.engine, request.name())?;
+    let network = Entry::find(&context.engine, &overlays::local_name(context, request.name())?)?;
     if endpoint_config.gw_priority != 0 {
         return Err(ApiError::bad_request("GwPriority is supported only when a container is created"));
     }
@@ -118,7 +151,7 @@ struct Disconnect {
 fn disconnect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let Disconnect { container, force } = request.json()?;
     let container = context.engine.find(&container)?;
-    let network = Entry::find(&context.engine, request.name())?;
+    let network = Entry::find(&context.engine, &overlays::local_name(context, request.name())?)?;
     if network.name == "host" {
         return Err(ApiError::bad_request(
             "container cannot be disconnected from host network or connected to host network",

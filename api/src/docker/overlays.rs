@@ -7,13 +7,14 @@ use super::context::Context;
 use super::document::catalog::{Catalog, Overlay};
 use super::document::service::MS;
 use super::error::ApiError;
-use super::mesh_node::{OPTIONAL_TIMEOUT, client, connect, send};
+use super::mesh_node::{OPTIONAL_TIMEOUT, client, connect, refuse, send};
 use crate::mesh::client::{Client, ClientError, encode};
 use container::ContainerConfig;
+use engine::filter::{ListFilter, PruneFilter, Subject};
 use engine::host::{clock, random};
+use engine::network::Create;
 use node::api::view::{KvView, ServiceView};
 use node::subnets::NETWORK;
-use std::collections::BTreeMap;
 
 /// The prefix of the keys that hold overlay networks. The network's name follows.
 const KEY_PREFIX: &str = "docker/networks/";
@@ -47,9 +48,33 @@ pub(super) fn list(context: &Context) -> Vec<Overlay> {
     all(context, &client(context).with_timeout(OPTIONAL_TIMEOUT)).unwrap_or_default()
 }
 
+/// Keeps those of `overlays` that match the filters of `GET /networks`.
+pub(super) fn filtered(
+    context: &Context,
+    mut overlays: Vec<Overlay>,
+    filter: &ListFilter,
+) -> Result<Vec<Overlay>, ApiError> {
+    overlays.retain(|Overlay { id, name, labels, .. }| {
+        filter.fits(&Subject { id, name, driver: "overlay", scope: "swarm", labels, built_in: name == NETWORK })
+    });
+    if let Some(dangling) = filter.dangling.filter(|_| !overlays.is_empty()) {
+        let services: Vec<ServiceView> = client(context).get("/v1/services")?;
+        overlays.retain(|overlay| (overlay.name != NETWORK && user(&services, overlay).is_none()) == dangling);
+    }
+    Ok(overlays)
+}
+
 /// Finds an overlay network by its name, its id or a prefix of its id.
 pub(super) fn find(context: &Context, wanted: &str) -> Option<Overlay> {
-    Catalog { overlays: list(context), ..Catalog::default() }.find_overlay(wanted).cloned()
+    select(context, list(context), wanted)
+}
+
+/// Like [`find`], but searches a list that the caller has already fetched.
+pub(super) fn select(context: &Context, overlays: Vec<Overlay>, wanted: &str) -> Option<Overlay> {
+    let catalog = Catalog { overlays, ..Catalog::default() };
+    // A local network's name, such as `cafe`, must not be taken for the prefix of an id.
+    let is_local_name = || context.engine.networks().find(wanted).is_ok_and(|network| network.name == wanted);
+    catalog.find_overlay(wanted).filter(|overlay| overlay.name == wanted || !is_local_name()).cloned()
 }
 
 /// Returns the name of the local network that a container joins if a client asks for the network
@@ -79,17 +104,33 @@ pub(super) fn localize(context: &Context, config: &mut ContainerConfig) -> Resul
 }
 
 /// Creates an overlay network and returns its id.
-pub(super) fn create(
-    context: &Context,
-    name: &str,
-    labels: BTreeMap<String, String>,
-    attachable: bool,
-    ipv6: bool,
-) -> Result<String, ApiError> {
+pub(super) fn create(context: &Context, wanted: Create) -> Result<String, ApiError> {
+    let Create {
+        name,
+        driver: _,
+        subnets,
+        gateways,
+        ranges,
+        reserved,
+        internal,
+        attachable,
+        ipv6,
+        no_ipv4,
+        labels,
+        options,
+    } = wanted;
     let client = connect(context)?;
-    let exists = || ApiError::conflict(format!("network with name {name} already exists"));
+    let has_addresses = !(subnets.is_empty() && gateways.is_empty() && ranges.is_empty() && reserved.is_empty());
+    refuse(&[
+        (has_addresses, "an overlay network cannot have its own subnet: the mesh assigns all addresses"),
+        (internal, "an overlay network cannot be internal: the mesh always allows outbound traffic"),
+        (no_ipv4, "an overlay network cannot disable IPv4: every instance has an IPv4 address"),
+        (options.contains_key("encrypted"), "the mesh does not encrypt the traffic of containers between nodes"),
+        (!options.is_empty(), "an overlay network cannot have driver options: the mesh has only one network"),
+    ])?;
+    let name = name.as_str();
     if name == NETWORK || context.engine.networks().list()?.iter().any(|network| network.name == name) {
-        return Err(exists());
+        return Err(name_conflict(name));
     }
     check_name(name)?;
     let id = random::new_id()[..ID_CHARS].to_owned();
@@ -97,7 +138,7 @@ pub(super) fn create(
         Overlay { v: VERSION, id, name: name.to_owned(), created_ms: clock::now() / MS, labels, attachable, ipv6 };
     match send::<KvView>(&client, "PUT", &(path(name) + "?over=none"), &overlay) {
         Ok(_) => Ok(overlay.id),
-        Err(ClientError::Refused { status: 409, .. }) => Err(exists()),
+        Err(ClientError::Refused { status: 409, .. }) => Err(name_conflict(name)),
         Err(error) => Err(error.into()),
     }
 }
@@ -109,12 +150,28 @@ pub(super) fn remove(context: &Context, overlay: &Overlay) -> Result<(), ApiErro
     }
     let client = connect(context)?;
     let services: Vec<ServiceView> = client.get("/v1/services")?;
-    let uses = |view: &&ServiceView| Catalog::named_overlays(&view.service.spec).contains(&overlay.name.as_str());
-    if let Some(view) = services.iter().find(uses) {
+    if let Some(view) = user(&services, overlay) {
         return Err(ApiError::bad_request(format!("network {} is in use by service {}", overlay.id, view.service.id)));
     }
     client.send("DELETE", &path(&overlay.name), &[])?.ok()?;
     Ok(())
+}
+
+/// Removes the overlay networks that match `filter` and that no service uses. Returns their names.
+pub(super) fn prune(context: &Context, filter: &PruneFilter) -> Vec<String> {
+    let wanted =
+        list(context).into_iter().filter(|overlay| filter.fits(&overlay.labels, overlay.created_ms.saturating_mul(MS)));
+    wanted.filter(|overlay| remove(context, overlay).is_ok()).map(|overlay| overlay.name).collect()
+}
+
+/// Returns docker's error for a network name that is taken.
+pub(super) fn name_conflict(name: &str) -> ApiError {
+    ApiError::conflict(format!("network with name {name} already exists"))
+}
+
+/// Returns a service that names the network.
+fn user<'a>(services: &'a [ServiceView], overlay: &Overlay) -> Option<&'a ServiceView> {
+    services.iter().find(|view| Catalog::named_overlays(&view.service.spec).contains(&overlay.name.as_str()))
 }
 
 fn path(name: &str) -> String {

@@ -26,7 +26,7 @@ fn ping(context: &Context, _: &mut Request) -> Result<Response, ApiError> {
     Ok(Response::bytes("text/plain; charset=utf-8", "OK")
         .header("Cache-Control", "no-cache, no-store, must-revalidate")
         .header("Pragma", "no-cache")
-        .header("Swarm", super::swarm::ping_header(context)))
+        .header("Swarm", swarm::ping_header(context)))
 }
 
 fn version(_: &Context, _: &mut Request) -> Result<Response, ApiError> {

@@ -54,9 +54,17 @@ struct ConfigFrom {
     network: String,
 }
 
+/// The network that a client asks for.
+#[derive(Debug)]
+pub(super) enum Wanted {
+    Local(Create),
+    /// An overlay network. The request's `driver` has no meaning.
+    Overlay(Create),
+}
+
 impl Body {
     /// Returns the engine's request. Fails if the body asks for something that shoal lacks.
-    pub(super) fn translate(self) -> Result<Create, ApiError> {
+    pub(super) fn translate(self) -> Result<Wanted, ApiError> {
         let Self {
             name,
             driver,
@@ -75,8 +83,10 @@ impl Body {
         if is_predefined(&name) {
             return Err(ApiError::forbidden(format!("operation is not permitted on predefined {name} network ")));
         }
+        let is_overlay = driver == "overlay";
+        let own_scope = if is_overlay { "swarm" } else { "local" };
         let unsupported = [
-            ("a Scope other than local", !matches!(scope.as_str(), "" | "local")),
+            ("this Scope with this Driver", !scope.is_empty() && scope != own_scope),
             ("an IPAM driver other than default", !matches!(ipam_driver.as_str(), "" | "default")),
             ("IPAM.Options", !ipam_options.is_empty()),
             ("Ingress", ingress),
@@ -88,7 +98,7 @@ impl Body {
         }
         let mut request = Create {
             name,
-            driver: parse_driver(&driver)?,
+            driver: if is_overlay { Driver::default() } else { parse_driver(&driver)? },
             subnets: Vec::new(),
             gateways: Vec::new(),
             ranges: Vec::new(),
@@ -101,7 +111,7 @@ impl Body {
             options,
         };
         pools.into_iter().try_for_each(|pool| pool.add_to(&mut request))?;
-        Ok(request)
+        Ok(if is_overlay { Wanted::Overlay(request) } else { Wanted::Local(request) })
     }
 }
 
@@ -137,7 +147,9 @@ mod tests {
     use serde_json::{Value, json};
 
     fn translate(body: Value) -> Result<Create, ApiError> {
-        crate::docker::json::decode::<Body>(body)?.translate()
+        let (Wanted::Local(request) | Wanted::Overlay(request)) =
+            crate::docker::json::decode::<Body>(body)?.translate()?;
+        Ok(request)
     }
 
     #[test]

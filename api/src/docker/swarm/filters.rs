@@ -39,10 +39,7 @@ impl Filters {
 
     /// Returns true if `labels` match every `KEY` or `KEY=VALUE` of the filter `key`.
     pub(super) fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
-        self.values(key).iter().all(|wanted| match wanted.split_once('=') {
-            Some((name, value)) => labels.get(name).is_some_and(|label| label == value),
-            None => labels.contains_key(wanted),
-        })
+        self.values(key).iter().all(|wanted| engine::filter::has_label(labels, wanted))
     }
 
     /// Returns an error if a value of the filter `key` is not among `allowed`.

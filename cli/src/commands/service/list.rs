@@ -9,11 +9,11 @@ use api::docker::document::catalog::Catalog;
 use api::docker::document::service::{service, state_word};
 use clap::Args;
 use container::MountKind;
+use engine::filter::has_label;
 use node::api::view::{InstanceView, ServiceView};
 use oci::quantity::show_ago;
 use scheduler::model::Phase;
 use scheduler::service::{Port, PortMode, ServiceSpec};
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -382,14 +382,6 @@ impl Filters {
     pub(super) fn any_of(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
         let mut values = self.0.iter().filter(|(given, _)| given == key).peekable();
         values.peek().is_none() || values.any(|(_, value)| test(value))
-    }
-}
-
-/// Evaluates the filter `label=KEY` or `label=KEY=VALUE`. `wanted` is the text after `label=`.
-pub(super) fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
-    match wanted.split_once('=') {
-        Some((key, value)) => labels.get(key).is_some_and(|label| label == value),
-        None => labels.contains_key(wanted),
     }
 }
 

@@ -3,12 +3,13 @@
 use super::BASE64;
 use crate::commands::mesh::show::{Entry, Output};
 use crate::commands::mesh::token::now_ms;
-use crate::commands::service::list::{Filters, has_label};
+use crate::commands::service::list::Filters;
 use crate::error::Error;
 use crate::output::format::{Format, LABEL};
 use api::docker::document::secret::secret;
 use api::docker::document::service::time;
 use base64::Engine as _;
+use engine::filter::has_label;
 use node::api::view::FileView;
 use oci::quantity::show_ago;
 use scheduler::service::FileKind;
