@@ -180,5 +180,5 @@ fn running(engine: &Engine, name: &str) -> Result<Container, ApiError> {
         Status::Restarting => "is restarting, wait until the container is running",
         Status::Created | Status::Exited | Status::Removing | Status::Dead => return Err(not_running(&container)),
     };
-    Err(ApiError::conflict(format!("Container {} {reason}", container.id())))
+    Err(ApiError::conflict(format!("Container {name} {reason}")))
 }

@@ -15,12 +15,13 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
 
 /// Size of one read from the HTTP client.
 const BLOCK_BYTES: usize = 32 << 10;
 /// After the HTTP client has left, the rest of its input is dropped if the process reads nothing
-/// for this many milliseconds.
-const LAST_INPUT_MS: u16 = 2000;
+/// for this long.
+const LAST_INPUT: Duration = Duration::from_secs(2);
 
 /// The handling of the bytes that the HTTP client sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,6 +73,7 @@ pub(super) fn relay(connection: Hijacked, monitor: Client, framing: Framing, inp
         output: Vec::new(),
         is_client_gone: false,
         is_detached: false,
+        deadline: None,
     };
     if relay.sending == Sending::Open {
         relay.queue_input(&early_input);
@@ -96,6 +98,8 @@ struct Relay<'a> {
     output: Vec<u8>,
     is_client_gone: bool,
     is_detached: bool,
+    /// The time at which a relay whose client has left stops waiting for the monitor.
+    deadline: Option<Instant>,
 }
 
 impl Relay<'_> {
@@ -113,6 +117,12 @@ impl Relay<'_> {
             self.is_client_gone |= client.intersects(PollFlags::POLLHUP | PollFlags::POLLERR);
             if self.wants_input() && (self.is_client_gone || client.contains(PollFlags::POLLIN)) {
                 self.read_input();
+                self.deadline = None;
+            }
+            if self.is_client_gone
+                && *self.deadline.get_or_insert_with(|| Instant::now() + LAST_INPUT) <= Instant::now()
+            {
+                return Ok(());
             }
             if self.output.is_empty() && monitor.intersects(!PollFlags::POLLOUT) {
                 is_over = !self.monitor.fill()?;
@@ -203,9 +213,8 @@ impl Relay<'_> {
         let mut polled =
             [PollFd::new(self.socket.as_fd(), client), PollFd::new(self.monitor.stream().as_fd(), monitor)];
         let used = usize::from(!has_client)..1 + usize::from(has_monitor);
-        let is_ending = self.is_client_gone || self.sending == Sending::Left && self.output.is_empty();
-        match poll(&mut polled[used], if is_ending { PollTimeout::from(LAST_INPUT_MS) } else { PollTimeout::NONE }) {
-            Ok(0) => return Err(ErrorKind::TimedOut.into()),
+        let timeout = PollTimeout::try_from(LAST_INPUT).ok().filter(|_| self.is_client_gone);
+        match poll(&mut polled[used], timeout.unwrap_or(PollTimeout::NONE)) {
             Ok(_) | Err(nix::Error::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -261,6 +270,19 @@ mod tests {
         drop(client);
         assert_eq!(stdin(&mut monitor), b"early last");
         drop(monitor);
+        assert!(!thread.join().unwrap());
+    }
+
+    #[test]
+    fn the_relay_ends_after_the_client_even_if_the_process_only_writes() {
+        let (mut client, mut monitor, thread) = start(Input::ClosesStdin, b"");
+        // Send input until all buffers on the way to the process are full.
+        client.set_write_timeout(Some(Duration::from_millis(200))).unwrap();
+        while client.write(&[0; BLOCK_BYTES]).is_ok() {}
+        drop(client);
+        let mut frame = Vec::new();
+        put(&mut frame, Kind::Stdout, b"y");
+        while monitor.write_all(&frame).is_ok() {}
         assert!(!thread.join().unwrap());
     }
 

@@ -126,6 +126,8 @@ impl Relay {
         nix::unistd::dup2_stdin(&null)?;
         nix::unistd::dup2_stdout(&null)?;
         nix::unistd::dup2_stderr(&null)?;
+        // The process was started as `/proc/self/exe`, so `top` would show it as `exe`.
+        nix::sys::prctl::set_name(c"shoal-exec")?;
         // As a subreaper, this process becomes the command's parent when the runtime exits.
         nix::sys::prctl::set_child_subreaper(true)?;
         let relay = Self {
