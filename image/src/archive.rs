@@ -70,6 +70,26 @@ mod tests {
     }
 
     #[test]
+    fn unnamed_images_that_only_manifest_json_lists_are_loaded_too() {
+        let (_dir, store) = scratch();
+        let config =
+            |cpu| format!(r#"{{"architecture":"{cpu}","os":"linux","rootfs":{{"type":"layers","diff_ids":[]}}}}"#);
+        let (first, second) = (config("amd64"), config("arm64"));
+        let config = store.put(media::OCI_CONFIG, first.as_bytes()).unwrap();
+        let manifest = serde_json::to_vec(&oci::manifest::ImageManifest::new(config, Vec::new())).unwrap();
+        let index = oci::manifest::ImageIndex::new(vec![store.put(media::OCI_MANIFEST, &manifest).unwrap()]);
+        let archive = tar(&[
+            ("oci-layout", b"{}"),
+            ("index.json", &serde_json::to_vec(&index).unwrap()),
+            ("first", first.as_bytes()),
+            ("second", second.as_bytes()),
+            (DOCKER_MANIFEST, br#"[{"Config":"first","RepoTags":null},{"Config":"second","RepoTags":null}]"#),
+        ]);
+        let ids: Vec<_> = load(&store, &*archive, None).unwrap().iter().map(|image| image.id).collect();
+        assert_eq!(ids, [first, second].map(|config| Some(Digest::sha256(config.as_bytes()))));
+    }
+
+    #[test]
     fn bzip2_layers_are_recompressed_with_gzip() {
         let (_dir, store) = scratch();
         let plain = tar(&[("file", b"content")]);

@@ -92,7 +92,9 @@ pub fn load_with_policy(
     }
     let loaded = if files.blobs.contains_key("index.json") && files.blobs.contains_key("oci-layout") {
         judge(Local::OciArchive(path, None))?;
-        files.load_oci(store)?
+        let mut loaded = files.load_oci(store)?;
+        loaded.extend(files.load_unindexed(store, &loaded)?);
+        loaded
     } else if files.find(DOCKER_MANIFEST).is_some() {
         judge(Local::DockerArchive)?;
         files.load_docker(store)?
@@ -181,15 +183,31 @@ impl Files {
         name_all(store, &index)
     }
 
+    /// Loads the unnamed images of `manifest.json` that are not among the `indexed` images of
+    /// `index.json`. Since version 25, Docker writes both files, but its `index.json` may list only
+    /// one of several images that were saved by id.
+    fn load_unindexed(&self, store: &Store, indexed: &[Loaded]) -> Result<Vec<Loaded>, StoreError> {
+        let is_indexed = |id: Digest| indexed.iter().any(|image| image.id == Some(id));
+        // An OCI archive is valid even if it has a `manifest.json` in some other format.
+        let mut images = self.docker_images(store).unwrap_or_default();
+        images.retain(|image| image.repo_tags.as_ref().is_none_or(Vec::is_empty));
+        images.retain(|image| self.find(&image.config).is_some_and(|(id, _)| !is_indexed(id)));
+        images.iter().map(|image| self.load_docker_image(store, image)).collect()
+    }
+
     fn load_docker(&self, store: &Store) -> Result<Vec<Loaded>, StoreError> {
-        let (digest, _) = self.find(DOCKER_MANIFEST).expect("the caller found it");
+        self.docker_images(store)?.iter().map(|image| self.load_docker_image(store, image)).collect()
+    }
+
+    /// Returns the entries of `manifest.json`, or none if the archive lacks that file.
+    fn docker_images(&self, store: &Store) -> Result<Vec<DockerImage>, StoreError> {
+        let Some((digest, _)) = self.find(DOCKER_MANIFEST) else { return Ok(Vec::new()) };
         let raw = store.read_blob(&digest, DOCUMENT_BYTES_MAX)?;
-        let images: Vec<DockerImage> = serde_json::from_slice(&raw).map_err(|source| StoreError::Document {
+        serde_json::from_slice(&raw).map_err(|source| StoreError::Document {
             what: "the archive's manifest.json",
             digest: digest.to_string(),
             source,
-        })?;
-        images.iter().map(|image| self.load_docker_image(store, image)).collect()
+        })
     }
 
     /// Loads one image of a docker archive. Docker archives contain no registry-style image
