@@ -22,9 +22,9 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("runtime") => runtime::run(&args[1..]),
         Some("image") => image::run(&args[1..]),
         Some("engine") => engine::run(&args[1..]),
-        Some("compose") => engine::run(args),
+        Some("compose" | "api") => engine::run(args),
         Some("mesh") => mesh::run(&args[1..]),
-        _ => Err("bench takes one of: runtime image engine compose mesh".into()),
+        _ => Err("bench takes one of: runtime image engine compose api mesh".into()),
     }
 }
 

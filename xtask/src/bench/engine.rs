@@ -5,8 +5,10 @@
 //! temporary directory. The cgroup2 mount of a hybrid hierarchy is hidden, because podman cannot
 //! start containers with it. `--quick` reduces the workloads to a tenth.
 
+mod api;
 mod compose;
 mod data;
+mod processes;
 
 use super::figure::Figures;
 use super::measured::{Cost, cost, least_and_median, whole_cost};
@@ -46,8 +48,8 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     if std::env::var_os(INSIDE).is_none() {
         return enter(args);
     }
-    // Adopt daemonized processes, so that the compose benchmark can add up their CPU time.
-    if args.first().is_some_and(|part| part == "compose") {
+    // Adopt daemonized processes, so that the compose and API benchmarks can measure them.
+    if args.first().is_some_and(|part| part == "compose" || part == "api") {
         nix::sys::prctl::set_child_subreaper(true).map_err(|error| format!("become a subreaper: {error}"))?;
     }
     let mut figures = Figures::default();
@@ -259,6 +261,9 @@ impl Bench {
         }
         if part == "compose" {
             return self.compose(figures);
+        }
+        if part == "api" {
+            return self.api(figures);
         }
         let all = !["run", "ps", "data"].contains(&part);
         if all || part == "run" {

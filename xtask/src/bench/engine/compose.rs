@@ -3,14 +3,12 @@
 //! CPU time covers every process below this one: the commands, dockerd, containerd, the shims and
 //! monitors, and the programs in the containers.
 
+use super::processes::total_cpu_ms;
 use super::{Bench, IMAGE, Tool};
 use crate::bench::figure::Figures;
-use crate::bench::measured::{Cost, least_and_median, ms};
+use crate::bench::measured::{Cost, least_and_median};
 use crate::corpus::docker_compose;
 use crate::shell::Result;
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::time::{Duration, Instant};
@@ -23,8 +21,6 @@ const GROUP: usize = 5;
 const ROUNDS: usize = 7;
 /// Time that processes get to exit after `down`, so that their CPU time is counted.
 const SETTLE: Duration = Duration::from_millis(500);
-/// The unit of the CPU times in `/proc/PID/stat` (`USER_HZ` is 100 on Linux).
-const TICK_MS: f64 = 10.0;
 
 /// The costs of one round with one tool.
 struct Round {
@@ -102,36 +98,4 @@ fn cost(tool: &Tool, args: &[&str]) -> Result<Cost> {
     let elapsed_ms = begun.elapsed().as_secs_f64() * 1e3;
     std::thread::sleep(SETTLE);
     Ok(Cost { elapsed_ms, cpu_ms: total_cpu_ms()? - cpu_before, ok: true })
-}
-
-/// Returns the CPU time of all processes below this one, running or ended. This process must be a
-/// subreaper, so that daemonized processes stay below it.
-fn total_cpu_ms() -> Result<f64> {
-    while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|status| status != WaitStatus::StillAlive) {}
-    let ended = getrusage(UsageWho::RUSAGE_CHILDREN).map_err(|error| format!("getrusage: {error}"))?;
-    let entries = fs::read_dir("/proc").map_err(|error| format!("read /proc: {error}"))?;
-    let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let processes: BTreeMap<u32, Process> = pids.filter_map(|pid| Some((pid, Process::read(pid)?))).collect();
-    let is_below = |process: &&Process| {
-        let mut ancestors = std::iter::successors(Some(process.parent), |pid| Some(processes.get(pid)?.parent));
-        ancestors.any(|pid| pid == std::process::id())
-    };
-    let running: f64 = processes.values().filter(is_below).map(|process| process.cpu_ms).sum();
-    Ok(ms(ended.user_time()) + ms(ended.system_time()) + running)
-}
-
-struct Process {
-    parent: u32,
-    /// The CPU time of the process and of the children that it has waited for.
-    cpu_ms: f64,
-}
-
-impl Process {
-    /// Reads the fields `ppid`, `utime`, `stime`, `cutime` and `cstime`; see proc_pid_stat(5).
-    fn read(pid: u32) -> Option<Self> {
-        let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let fields: Vec<&str> = text.rsplit_once(") ")?.1.split(' ').collect();
-        let ticks: f64 = fields.get(11..15)?.iter().filter_map(|field| field.parse::<f64>().ok()).sum();
-        Some(Self { parent: fields.get(1)?.parse().ok()?, cpu_ms: ticks * TICK_MS })
-    }
 }
