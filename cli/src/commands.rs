@@ -8,6 +8,7 @@ pub(crate) mod compose;
 pub(crate) mod engine;
 pub(crate) mod image;
 pub(crate) mod mesh;
+pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod service;
 
@@ -121,6 +122,7 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("network", "Manage the networks of this host", NETWORK),
             Command::group("volume", "Manage the volumes of this host", VOLUME),
             Command::group("system", "Show system information and disk usage, or remove unused data", SYSTEM),
+            Command::group("migrate", "Copy images, volumes and compose projects from another engine", MIGRATE),
             command!("info", engine::info::info(&engine::info::InfoArgs)),
             command!("version", engine::info::version(&engine::info::VersionArgs)),
         ],
@@ -269,6 +271,8 @@ const SYSTEM: &[Command] = &[
     command!("info", engine::info::info(&engine::info::InfoArgs)),
     command!("service", engine::service::run(&engine::service::Args)),
 ];
+
+const MIGRATE: &[Command] = &[command!("docker", migrate::docker(&migrate::Args))];
 
 const MESH: &[Command] = &[
     command!("up", mesh::up::run(mesh::up::Up)).with_log_of_its_own(),

@@ -37,8 +37,10 @@ pub const NETWORK: &str = "com.docker.compose.network";
 pub const VOLUME: &str = "com.docker.compose.volume";
 /// Always [`COMPATIBLE_VERSION`].
 pub const VERSION: &str = "com.docker.compose.version";
-const WORKING_DIR: &str = "com.docker.compose.project.working_dir";
-const ENVIRONMENT_FILE: &str = "com.docker.compose.project.environment_file";
+/// The project directory.
+pub const WORKING_DIR: &str = "com.docker.compose.project.working_dir";
+/// The paths of the files given with `--env-file`, separated by commas.
+pub const ENVIRONMENT_FILE: &str = "com.docker.compose.project.environment_file";
 
 impl Project {
     /// Returns the labels that all containers of a service get and that depend only on the compose

@@ -2,6 +2,8 @@
 //!
 //! With `SHOAL_API_SERVER=dockerd`, tests of standard behaviour run against Debian's dockerd.
 
+#[path = "api/migrate.rs"]
+mod migrate;
 #[path = "api/rig.rs"]
 mod rig;
 #[path = "api/server.rs"]

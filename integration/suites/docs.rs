@@ -133,6 +133,7 @@ documents! {
     dockers_tools: "docs/how-to/use-dockers-tools.md",
     the_api: "docs/how-to/use-the-api.md",
     from_other_tools: "docs/how-to/coming-from-other-tools.md",
+    from_docker: "docs/how-to/migrate-from-docker.md",
     gpus: "docs/how-to/gpus-and-devices.md",
     prometheus: "docs/how-to/prometheus.md",
     graylog: "docs/how-to/graylog.md",

@@ -101,6 +101,13 @@ impl Client {
         self.send("GET", path, &[])?.json()
     }
 
+    /// Sends a GET request, and returns the status code and a reader for a body of any size.
+    pub fn download(&self, path: &str) -> Result<(u16, impl Read + Send + use<>), ClientError> {
+        let mut reader = self.request("GET", path, CLOSE, &[])?;
+        let head = Head::read(&mut reader)?;
+        Ok((head.status, head.body(reader)))
+    }
+
     /// Opens a stream of server-sent events. Unless `last_id` is empty, the stream begins after the
     /// event with that id.
     pub fn events(&self, path: &str, last_id: &str) -> Result<Events, ClientError> {

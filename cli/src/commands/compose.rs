@@ -4,6 +4,7 @@
 //! containers. `up` then runs [`converge`] to create containers and [`order`] to start them. Both
 //! work on independent services in parallel, and leave their decisions to the `compose` crate.
 
+pub(super) mod adopt;
 pub(crate) mod config;
 mod converge;
 pub(super) mod down;

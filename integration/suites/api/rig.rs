@@ -23,6 +23,7 @@ pub(crate) struct Api {
     pub(crate) host: Host,
     pub(crate) socket: PathBuf,
     server: Child,
+    is_dockerd: bool,
 }
 
 /// A response.
@@ -48,13 +49,22 @@ impl Answer {
 impl Api {
     /// Starts a server that has [`IMAGE`].
     pub(crate) fn start() -> Self {
+        Self::start_server(is_dockerd())
+    }
+
+    /// Like [`Self::start`], but the server is always dockerd.
+    pub(crate) fn start_dockerd() -> Self {
+        Self::start_server(true)
+    }
+
+    fn start_server(is_dockerd: bool) -> Self {
         let host = Host::new("api");
         let socket = host.root().join("docker.sock");
-        let api = Self { server: spawn(&host, &socket), host, socket };
+        let api = Self { server: spawn(&host, &socket, is_dockerd), host, socket, is_dockerd };
         api.wait_until_ready();
         let archive = Builder::busybox(IMAGE).archive_in(api.host.root());
         let _ = api.host.shoal(["load", "-i"]).arg(&archive).deadline(PATIENCE).ok();
-        if is_dockerd() {
+        if is_dockerd {
             // dockerd 20.10 cannot read OCI archives, so shoal converts the image.
             let _ = api.host.shoal(["save", IMAGE, "-o"]).arg(&archive).ok();
             let _ = api.docker(["load", "-i"]).arg(&archive).ok();
@@ -65,7 +75,7 @@ impl Api {
     /// Kills the server with SIGKILL and starts a new one.
     pub(crate) fn kill_and_restart(&mut self) {
         self.server.kill().and_then(|()| self.server.wait()).expect("the server is our child");
-        self.server = spawn(&self.host, &self.socket);
+        self.server = spawn(&self.host, &self.socket, self.is_dockerd);
         self.wait_until_ready();
     }
 
@@ -122,9 +132,9 @@ impl Api {
     }
 }
 
-fn spawn(host: &Host, socket: &std::path::Path) -> Child {
+fn spawn(host: &Host, socket: &std::path::Path, is_dockerd: bool) -> Child {
     let address = format!("unix://{}", socket.display());
-    let command = if is_dockerd() {
+    let command = if is_dockerd {
         let mut command = host.cmd("unshare").arg("-m").arg(binaries::tool("dockerd", "docker.io"));
         for (flag, name) in [("--data-root", "docker"), ("--exec-root", "x"), ("--pidfile", "dockerd.pid")] {
             command = command.arg(flag).arg(host.root().join(name));
@@ -143,7 +153,7 @@ impl Drop for Api {
         if std::thread::panicking() {
             eprintln!("{}", std::fs::read_to_string(self.host.root().join("server.log")).unwrap_or_default());
         }
-        if is_dockerd() {
+        if self.is_dockerd {
             let _ = self.client("sh").args(["-c", "docker ps -aq | xargs -r docker rm -f"]).attempt();
             let _ = Cmd::new("kill").arg(self.pid().to_string()).attempt();
         } else {

@@ -16,6 +16,9 @@ use engine::container::record::Status;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Mutex;
 
+/// For each service, the mounts of the anonymous volumes of each replica, starting with replica 1.
+pub(crate) type Replicas = BTreeMap<String, Vec<Vec<container::Mount>>>;
+
 /// The options of [`run`].
 #[derive(Debug)]
 pub(super) struct Options<'a> {
@@ -27,6 +30,8 @@ pub(super) struct Options<'a> {
     pub(super) recreate_dependencies: Recreate,
     /// If true, a recreated container gets new anonymous volumes.
     pub(super) renew_volumes: bool,
+    /// Existing anonymous volumes that new containers get in place of empty ones.
+    pub(super) inherited: Option<&'a Replicas>,
     pub(super) remove_orphans: bool,
     /// If true, a volume whose options have changed is recreated without a prompt.
     pub(super) yes: bool,
@@ -42,6 +47,7 @@ impl Options<'_> {
             recreate: Recreate::Changed,
             recreate_dependencies: Recreate::Changed,
             renew_volumes: false,
+            inherited: None,
             remove_orphans: false,
             yes: false,
             timeout: Timeout::default(),
@@ -210,10 +216,19 @@ impl<'a> Converger<'a> {
             Action::Remove(index) => return self.session.stop_and_remove(members[index], self.options.timeout, false),
             Action::Keep(index) => self.keep(members[index]),
             Action::Recreate(index) => self.recreate(template, members[index])?,
-            Action::Create(number) => template.create(template.replica(number), Some(["Creating", "Created"]), None)?,
+            Action::Create(number) => self.create(template, number)?,
         };
         locked(&self.planned).push(member);
         Ok(())
+    }
+
+    fn create(&self, template: &Template<'_>, number: u32) -> Result<Member, Error> {
+        let mut config = template.replica(number);
+        let replicas = self.options.inherited.and_then(|services| services.get(template.service));
+        if let Some(volumes) = replicas.and_then(|replicas| replicas.get(number as usize - 1)) {
+            plan::inherit_volumes(volumes, &mut config.mounts, &template.image.defaults.volumes);
+        }
+        template.create(config, Some(["Creating", "Created"]), None)
     }
 
     fn keep(&self, member: &Member) -> Member {

@@ -38,6 +38,13 @@ pub(crate) struct Pull {
     quiet_build: bool,
 }
 
+impl Pull {
+    /// Returns flags that download only the images that are not stored locally.
+    pub(super) fn missing() -> Self {
+        Self { pull: Some("missing".to_owned()), ..Self::default() }
+    }
+}
+
 /// Download the images of services
 #[derive(Debug, clap::Args)]
 pub(crate) struct PullArgs {

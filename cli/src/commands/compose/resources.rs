@@ -41,17 +41,19 @@ impl Needed {
 
     /// Fails if a network or volume that is declared as external does not exist.
     pub(super) fn check_external(&self, session: &Session<'_>) -> Result<(), Error> {
-        let missing = |kind: &str, name: &str| {
-            Error::new(format!("{kind} {name} declared as external, but could not be found"))
-                .hint(format!("create it with `shoal {kind} create {name}`"))
-        };
+        self.check_external_networks(session)?;
+        for name in self.volumes.iter().filter(|volume| volume.settings.is_none()).map(|volume| &volume.name) {
+            find_volume(session, name)?.ok_or_else(|| missing_external("volume", name))?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a network that is declared as external does not exist.
+    pub(super) fn check_external_networks(&self, session: &Session<'_>) -> Result<(), Error> {
         for name in self.networks.iter().filter(|network| network.settings.is_none()).map(|network| &network.name) {
             if !matches!(name.as_str(), "host" | "none") && find_network(session, name)?.is_none() {
-                return Err(missing("network", name));
+                return Err(missing_external("network", name));
             }
-        }
-        for name in self.volumes.iter().filter(|volume| volume.settings.is_none()).map(|volume| &volume.name) {
-            find_volume(session, name)?.ok_or_else(|| missing("volume", name))?;
         }
         Ok(())
     }
@@ -72,6 +74,11 @@ impl Needed {
         }
         Ok(effect)
     }
+}
+
+fn missing_external(kind: &str, name: &str) -> Error {
+    Error::new(format!("{kind} {name} declared as external, but could not be found"))
+        .hint(format!("create it with `shoal {kind} create {name}`"))
 }
 
 fn provide_network(session: &Session<'_>, key: &str, settings: &network::Create) -> Result<Effect, Error> {

@@ -76,7 +76,8 @@ impl<'a> Session<'a> {
         .having(services)
     }
 
-    fn of_files(global: &'a Global, source: Source) -> Result<Self, Error> {
+    /// Opens a project whose compose files have been read.
+    pub(super) fn of_files(global: &'a Global, source: Source) -> Result<Self, Error> {
         let (name, graph) = (source.project.name.clone(), source.project.graph());
         Self::new(global, name, Some(source), graph)
     }

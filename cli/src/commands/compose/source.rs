@@ -124,7 +124,12 @@ pub(super) struct VolumeSettings {
 impl Source {
     /// Reads the compose files. The profiles of the named `services` are enabled.
     pub(super) fn load(flags: &ProjectFlags, services: &[String]) -> Result<Self, Error> {
-        let mut project = files::load_with(&flags.options(services)?, |project, _| project)?;
+        Self::of_options(&flags.options(services)?)
+    }
+
+    /// Reads the compose files that `options` select.
+    pub(super) fn of_options(options: &compose::Options) -> Result<Self, Error> {
+        let mut project = files::load_with(options, |project, _| project)?;
         if let Some(platform) = project.environment.get("DOCKER_DEFAULT_PLATFORM") {
             for service in project.services.values_mut().filter(|service| service.platform.is_empty()) {
                 service.platform.clone_from(platform);

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub(super) struct Template<'a> {
     session: &'a Session<'a>,
-    service: &'a str,
+    pub(super) service: &'a str,
     config: ContainerConfig,
     files: Vec<InlineFile>,
     pub(super) image: FoundImage,
