@@ -1,4 +1,4 @@
-//! `shoal migrate docker`: copies the images, volumes and compose projects of a Docker installation.
+//! `shoal migrate docker`: copies images, volumes and compose projects from Docker.
 //!
 //! The command reads an [`Inventory`] from Docker, makes a plan for each selected object, and
 //! carries out the plans: images first, then volumes, then the projects that need both. It stores

@@ -111,8 +111,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Returns the flags with which docker compose created `container`. Paths are made absolute, because
-/// docker compose 1 stores them as the user wrote them.
+/// Returns the flags with which docker compose created `container`. Paths are made absolute,
+/// because docker compose 1 stores them as the user wrote them.
 fn flags(container: &Container) -> ProjectFlags {
     let folder = Path::new(container.label(labels::WORKING_DIR));
     let paths = |key| {
