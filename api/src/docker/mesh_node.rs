@@ -5,6 +5,8 @@ use super::error::ApiError;
 use super::request::Request;
 use crate::mesh::client::{Client, ClientError, encode};
 use hyper::StatusCode;
+use node::api::view::NodeView;
+use scheduler::model::NodeLiveness;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -37,6 +39,13 @@ pub(super) fn find<T: DeserializeOwned>(client: &Client, kind: &str, name: &str)
         ClientError::Refused { status: 409, detail } => ApiError::bad_request(detail),
         other => other.into(),
     })
+}
+
+/// Lists the nodes, except those that have left or were evicted. Docker forgets a removed node.
+pub(super) fn members(client: &Client) -> Result<Vec<NodeView>, ClientError> {
+    let mut views: Vec<NodeView> = client.get("/v1/nodes")?;
+    views.retain(|view| view.liveness != NodeLiveness::Left);
+    Ok(views)
 }
 
 /// Sends `body` as JSON and parses the response.

@@ -60,11 +60,15 @@ fn the_docker_cli_deploys_updates_and_removes_a_stack() {
     });
     let stack = json!({"version": "3.8", "services": {"web": web}, "secrets": {"key": {"file": secret}}});
     std::fs::write(&secret, "hunter2\n").and_then(|()| std::fs::write(&file, stack.to_string())).unwrap();
-    let _ = api.docker(["stack", "deploy", "--resolve-image", "never", "shop", "-c"]).arg(&file).ok();
+    let deploy = || api.docker(["stack", "deploy", "--resolve-image", "never", "shop", "-c"]).arg(&file).ok();
+    deploy();
+    deploy();
+    assert_eq!(swarm.stored("shop_web")["service"]["generation"], 1, "the second deploy changes nothing");
 
     // Without `--detach`, the command returns once both tasks run.
     swarm.docker("service scale shop_web=2");
-    let tasks = api.get(r#"/tasks?filters={"service":["shop_web"],"desired-state":["running"]}"#).expect(200).json();
+    let filters = r#"{"service":["shop_web"],"desired-state":["running"]}"#.replace('"', "%22");
+    let tasks = api.get(&format!("/tasks?filters={filters}")).expect(200).json();
     let attachment = &tasks[1]["NetworksAttachments"][0];
     let network = api.get("/networks/shop_default").expect(200).json();
     assert_eq!((&network["Scope"], &network["Id"]), (&json!("swarm"), &attachment["Network"]["ID"]), "{tasks}");
@@ -84,7 +88,10 @@ fn the_docker_cli_deploys_updates_and_removes_a_stack() {
     let spec = &api.get("/services/shop_web").json()["Spec"];
     assert!(api.post("/services/shop_web/update?version=1", spec).expect(500).body.contains("update out of sequence"));
 
-    swarm.docker("stack rm shop");
+    // The secret and the network count as used until the scheduler has seen the service's removal.
+    eventually("the stack is removed", PATIENCE, || {
+        api.docker(["stack", "rm", "shop"]).run().status.success().then_some(())
+    });
     assert_eq!(swarm.docker("service ls -q") + &swarm.docker("secret ls -q"), "");
     api.get("/networks/shop_default").expect(404);
 }

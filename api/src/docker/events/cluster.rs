@@ -6,7 +6,7 @@
 use crate::docker::context::Context;
 use crate::docker::document::node::state;
 use crate::docker::document::service::state_word;
-use crate::docker::mesh_node::{OPTIONAL_TIMEOUT, client};
+use crate::docker::mesh_node::{OPTIONAL_TIMEOUT, client, members};
 use crate::mesh::client::{Client, ClientError};
 use engine::event::{CLUSTER_KINDS, Event, VERSION};
 use engine::host::clock::now;
@@ -75,7 +75,7 @@ impl Changes {
             let path = format!("/v1/{kind}s");
             let objects: Vec<(String, Object)> = match *kind {
                 "service" => self.client.get::<Vec<_>>(&path)?.into_iter().map(service).collect(),
-                "node" => self.client.get::<Vec<_>>(&path)?.into_iter().map(node).collect(),
+                "node" => members(&self.client)?.into_iter().map(node).collect(),
                 _ => self.client.get::<Vec<_>>(&path)?.into_iter().map(file).collect(),
             };
             listing.extend(objects.into_iter().map(|(id, object)| ((*kind, id), object)));

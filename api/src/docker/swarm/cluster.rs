@@ -3,7 +3,7 @@
 use crate::docker::context::Context;
 use crate::docker::document::node::address;
 use crate::docker::error::ApiError;
-use crate::docker::mesh_node::{OPTIONAL_TIMEOUT, client, connect};
+use crate::docker::mesh_node::{OPTIONAL_TIMEOUT, client, connect, members};
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use crate::mesh::client::{Client, ClientError};
@@ -34,7 +34,7 @@ pub(in crate::docker) fn info(context: &Context) -> Value {
 
 fn active(client: &Client) -> Result<Value, ClientError> {
     let status: StatusView = client.get("/v1/status")?;
-    let nodes: Vec<NodeView> = client.get("/v1/nodes")?;
+    let nodes = members(client)?;
     let manager = |view: &NodeView| {
         let (host, port) = address(view);
         json!({"NodeID": view.id, "Addr": format!("{host}:{port}")})

@@ -16,20 +16,36 @@ use crate::docker::document::catalog::Catalog;
 use crate::docker::document::service;
 use crate::docker::error::ApiError;
 use crate::docker::json;
-use scheduler::service::ServiceSpec;
+use scheduler::service::{GIVEN_PORTS, Port, PortMode, ServiceSpec};
 use serde_json::{Map, Value};
 
 /// The lists whose order means nothing. Docker's client sorts some of them in every update.
 const UNORDERED: [&str; 6] = ["mounts", "ports", "files", "ulimits", "cap_add", "cap_drop"];
 
 /// Returns `stored` with the changes that the client made in `given`.
-pub(super) fn updated(stored: &ServiceSpec, given: &ServiceSpec, catalog: &Catalog) -> Result<ServiceSpec, ApiError> {
+pub(super) fn updated(
+    stored: &ServiceSpec,
+    mut given: ServiceSpec,
+    catalog: &Catalog,
+) -> Result<ServiceSpec, ApiError> {
     let base = Translator::new(catalog).service(json::decode(service::spec(stored, catalog))?)?;
+    keep_assigned_ports(&base.ports, &mut given.ports);
     let merge = || {
-        let [stored, base, given] = [stored, &base, given].map(serde_json::to_value);
+        let [stored, base, given] = [stored, &base, &given].map(serde_json::to_value);
         serde_json::from_value(member("", Some(&stored?), Some(&base?), Some(&given?)).unwrap_or_default())
     };
     merge().map_err(|error| ApiError::internal(&error))
+}
+
+/// Fills in the ports for which the client wants any number, with the numbers that they have now.
+fn keep_assigned_ports(current: &[Port], given: &mut [Port]) {
+    for old in current.iter().filter(|port| port.mode == PortMode::Ingress && GIVEN_PORTS.contains(&port.published)) {
+        if !given.iter().any(|port| port.on_host().overlaps(&old.on_host()))
+            && let Some(port) = given.iter_mut().find(|port| **port == Port { published: 0, ..*old })
+        {
+            port.published = old.published;
+        }
+    }
 }
 
 /// Merges the three values of the object member `name`. `None` stands for an absent member.
@@ -98,7 +114,7 @@ mod tests {
         let mut document = service::spec(&stored(), &catalog);
         edit(&mut document);
         let given = Translator::new(&catalog).service(json::decode(document).unwrap()).unwrap();
-        updated(&stored(), &given, &catalog).unwrap()
+        updated(&stored(), given, &catalog).unwrap()
     }
 
     #[test]
@@ -110,6 +126,13 @@ mod tests {
             container["CapabilityAdd"] = json!(["CAP_CHOWN", "CAP_NET_ADMIN"]);
         });
         assert_eq!(sorted, stored());
+    }
+
+    #[test]
+    fn a_port_without_a_number_keeps_the_assigned_one() {
+        let mut given = [Port::new(0, 80), Port::new(0, 80), Port::new(0, 81)];
+        keep_assigned_ports(&[Port::new(30_007, 80), Port::new(8081, 81)], &mut given);
+        assert_eq!(given.map(|port| port.published), [30_007, 0, 0]);
     }
 
     #[test]
@@ -126,7 +149,7 @@ mod tests {
         });
         let mut wanted = stored();
         wanted.mode = scheduler::service::Mode::Global;
-        wanted.ports.push(scheduler::service::Port::new(0, 81));
+        wanted.ports.push(Port::new(0, 81));
         let container = &mut wanted.template.container;
         container.resources.limits.memory_bytes = 0;
         container.mounts.pop();

@@ -4,7 +4,7 @@ use super::filters::Filters;
 use crate::docker::context::Context;
 use crate::docker::document::node::{node, version};
 use crate::docker::error::ApiError;
-use crate::docker::mesh_node::{check_version, connect, find, path, refuse, send};
+use crate::docker::mesh_node::{check_version, connect, find, members, path, refuse, send};
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use hyper::StatusCode;
@@ -27,7 +27,7 @@ fn role(view: &NodeView) -> &'static str {
 }
 
 pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let mut views: Vec<NodeView> = connect(context)?.get("/v1/nodes")?;
+    let mut views = members(&connect(context)?)?;
     let filters = Filters::of(request, &["id", "name", "label", "node.label", "role", "membership"])?;
     filters.check("role", &["manager", "worker"])?;
     filters.check("membership", &["accepted", "pending"])?;

@@ -8,8 +8,6 @@ use crate::docker::mesh_node::{check_version, connect, find, out_of_sequence, pa
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use crate::mesh::client::{Client, ClientError};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper::StatusCode;
 use node::api::view::{FileChange, FileCreate, FileUpdate, FileView};
 use scheduler::service::FileKind;
@@ -86,11 +84,20 @@ pub(super) fn update(kind: FileKind, context: &Context, request: &mut Request) -
     let word = kind.to_string();
     let view: FileView = find(&client, &word, request.name())?;
     check_version(request, &word, view.generation)?;
-    let keeps_value = data.is_empty() || value(&client, kind, &view)?.is_some_and(|old| BASE64.encode(old) == data);
-    if name != view.name || !keeps_value || !driver.name.is_empty() || !templating.name.is_empty() {
+    let path = format!("{}?generation={}", path(&word, &view.name), view.generation);
+    // `docker stack deploy` sends the value again. The node never returns a secret's value, so ask
+    // it whether storing the given one would change anything.
+    let is_new_value = || {
+        let update = FileUpdate { labels: None, data: Some(data.clone()) };
+        send::<FileChange>(&client, "PATCH", &format!("{path}&dry_run=1"), &update).map(|change| change.changed)
+    };
+    if name != view.name
+        || !driver.name.is_empty()
+        || !templating.name.is_empty()
+        || !data.is_empty() && is_new_value()?
+    {
         return Err(ApiError::bad_request("only updates to Labels are allowed"));
     }
-    let path = format!("{}?generation={}", path(&word, &view.name), view.generation);
     match send::<FileChange>(&client, "PATCH", &path, &FileUpdate { labels: Some(labels), data: None }) {
         Ok(_) => Ok(Response::empty(StatusCode::OK)),
         Err(ClientError::Refused { status: 409, .. }) => Err(out_of_sequence()),

@@ -5,6 +5,7 @@ use super::spec::{DockerSpec, Translator};
 use super::{merge, secrets};
 use crate::docker::context::Context;
 use crate::docker::document::catalog::Catalog;
+use crate::docker::document::network::built_in_id;
 use crate::docker::document::service::service;
 use crate::docker::error::ApiError;
 use crate::docker::mesh_node::{check_version, connect, find, out_of_sequence, path, send};
@@ -24,6 +25,7 @@ use serde_json::{Value, json};
 /// Fetches the ids of everything that a service can refer to.
 pub(super) fn catalog(context: &Context, client: &Client) -> Result<Catalog, ApiError> {
     let local_networks = context.engine.networks().list()?.into_iter().map(|network| (network.name, network.id));
+    let local_networks = local_networks.chain(["host", "none"].map(|name| (name.to_owned(), built_in_id(name))));
     let overlays = overlays::all(context, client)?;
     let mut catalog = Catalog { overlays, local_networks: local_networks.collect(), files: Default::default() };
     for kind in FileKind::ALL {
@@ -85,7 +87,7 @@ pub(super) fn update(context: &Context, request: &mut Request) -> Result<Respons
         None | Some("none") => {
             let catalog = catalog(context, &client)?;
             let mut translator = Translator::new(&catalog);
-            let spec = merge::updated(&stored.spec, &translator.service(given)?, &catalog)?;
+            let spec = merge::updated(&stored.spec, translator.service(given)?, &catalog)?;
             let query = format!("generation={}&{}", stored.generation, resolve(request));
             let answer = send(&client, "PUT", &format!("{}?{query}", path("service", &stored.id)), &spec);
             warnings(request, translator.warnings, &answer.map_err(|error| update_error(&client, &stored, error))?)
