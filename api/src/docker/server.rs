@@ -16,9 +16,11 @@ use hyper::body::{Frame, Incoming};
 use hyper::{StatusCode, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use std::io::{self, Write};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use std::fs::File;
+use std::io::{self, IoSlice, Write};
 use std::net::Shutdown;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -224,15 +226,47 @@ impl Connection {
     fn hijack(&self, headers: &[(&str, String)], wants_upgrade: bool) -> io::Result<Hijacked> {
         let (sender, receiver) = oneshot::channel();
         self.hijacks.blocking_send(sender).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        let mut connection = receiver.blocking_recv().map_err(io::Error::other)?;
+        let connection = receiver.blocking_recv().map_err(io::Error::other)?;
         let status = if wants_upgrade { "101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp" } else { "200 OK" };
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         connection.socket.set_nonblocking(false)?;
-        connection.socket.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n").as_bytes())?;
+        write_separately(&connection.socket, format!("HTTP/1.1 {status}\r\n{headers}\r\n").as_bytes())?;
         Ok(connection)
     }
 }
 
+/// Writes `head` so that the read that returns its end returns nothing that is written later.
+///
+/// Python's docker library reads the headers through a buffer and the output from the raw socket.
+/// It loses any output that arrives together with the headers. The kernel ends a read at a message
+/// that carries a descriptor (see unix(7)), and closes the descriptor if the reader does not ask
+/// for it.
+fn write_separately(mut socket: &UnixStream, head: &[u8]) -> io::Result<()> {
+    let sent = File::open("/dev/null").ok().and_then(|null| {
+        let control = [ControlMessage::ScmRights(&[null.as_raw_fd()])];
+        sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(head)], &control, MsgFlags::MSG_NOSIGNAL, None).ok()
+    });
+    socket.write_all(&head[sent.unwrap_or(0)..])
+}
+
 fn panicked() -> ApiError {
     ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "the handler panicked; the log of shoal has the details")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+
+    #[test]
+    fn a_late_reader_gets_the_head_without_the_output() {
+        let (mut server, mut client) = UnixStream::pair().expect("a socket pair");
+        write_separately(&server, b"head").expect("the client is connected");
+        server.write_all(b"output").expect("the client is connected");
+        let mut buffer = [0; 64];
+        for expected in ["head", "output"] {
+            let count = client.read(&mut buffer).expect("the data has arrived");
+            assert_eq!(&buffer[..count], expected.as_bytes());
+        }
+    }
 }
