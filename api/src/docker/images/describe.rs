@@ -28,11 +28,11 @@ fn adapt(document: &mut Value, version: Version) {
     if version < Version::v1(50) {
         add_missing(&mut document["Config"], unused);
     }
+    // docker dropped `ContainerConfig` in version 1.45. docker-compose 1.29 asks for the server's
+    // newest version, but cannot replace a container without reading the image's volumes there.
+    document["ContainerConfig"] = document["Config"].clone();
     if version < Version::v1(45) {
-        // These members describe the container in which the image was built. docker-compose 1.29
-        // reads the image's volumes from `ContainerConfig`.
         document["Container"] = "".into();
-        document["ContainerConfig"] = document["Config"].clone();
     }
     if version < Version::v1(44) {
         document["VirtualSize"] = document["Size"].clone();
@@ -89,6 +89,7 @@ mod tests {
             (&old["VirtualSize"], &old["Created"], &old["Config"]["Tty"]),
             (&json!(5), &json!("0001-01-01T00:00:00Z"), &json!(false))
         );
-        assert_eq!(adapted(50), json!({"Config": {"Volumes": {"/data": {}}}, "Size": 5}));
+        let config = json!({"Volumes": {"/data": {}}});
+        assert_eq!(adapted(50), json!({"Config": config, "ContainerConfig": config, "Size": 5}));
     }
 }
