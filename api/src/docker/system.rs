@@ -32,7 +32,7 @@ fn ping(context: &Context, _: &mut Request) -> Result<Response, ApiError> {
 fn version(_: &Context, _: &mut Request) -> Result<Response, ApiError> {
     let own = env!("CARGO_PKG_VERSION");
     let kernel = document::info::kernel_version();
-    let details = json!({
+    let mut details = json!({
         "ApiVersion": Version::NEWEST.to_string(),
         "MinAPIVersion": Version::OLDEST.to_string(),
         "Os": "linux",
@@ -43,6 +43,7 @@ fn version(_: &Context, _: &mut Request) -> Result<Response, ApiError> {
         "BuildTime": "",
     });
     let mut document = details.clone();
+    details["Experimental"] = "false".into();
     document["Platform"] = json!({"Name": format!("shoal {own}")});
     document["Version"] = DOCKER_RELEASE.into();
     document["Components"] = json!([
