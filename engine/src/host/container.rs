@@ -30,6 +30,7 @@ mod top;
 
 pub use attach::{AttachEnd, AttachOptions, own_streams, proxy, stdin_is_terminal};
 pub use commit::CommitOptions;
+pub use copy::staged::StagedCopy;
 pub use copy::{CopyOptions, PathStat, UnpackOptions};
 pub use create::Created;
 pub use early_attach::{Attaching, EarlyAttach};

@@ -4,6 +4,8 @@
 //! single system call. Neither symlinks nor concurrent directory swaps can therefore reach a host
 //! file. No code from the container is executed or loaded.
 
+pub(super) mod staged;
+
 use super::{Container, Engine, Locked};
 use crate::container::copy::{Place, TargetKind, place};
 use crate::error::EngineError;

@@ -1,0 +1,95 @@
+//! The two halves of a `cp` between machines. One machine writes a tar archive. The other unpacks
+//! it into a staging directory and copies from there, by the rules of a local `cp`.
+
+use super::{CopyOptions, End, absolute, chain, copy};
+use crate::host::copy::{Merge, Owners, SAME};
+use crate::host::rootfs::Rootfs;
+use image::layer::extract::{Extractor, Options, Whiteouts};
+use image::layer::{diff, tar};
+use nix::errno::Errno;
+use nix::sys::stat::SFlag;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// A private directory that holds the unpacked archive of one `cp` source.
+#[derive(Debug)]
+pub struct StagedCopy {
+    folder: PathBuf,
+    /// The name of the source in the archive, or `.` if the archive holds a directory's contents.
+    name: PathBuf,
+}
+
+impl StagedCopy {
+    /// Writes the file or directory `source` of this host to `out`, with the same entry names as
+    /// [`crate::Engine::copy_out_tar`]. With `follow`, a final symlink is followed.
+    pub fn pack(source: &Path, follow: bool, out: impl Write) -> io::Result<()> {
+        let (root, path) = (Rootfs::open(Path::new("/"))?, absolute(source)?);
+        let from = End { root: &root, path: &path };
+        let found = from.spot(follow)?;
+        if found.stat.is_none() {
+            return Err(Errno::ENOENT.into());
+        }
+        if from.is_directory() && !found.is(SFlag::S_IFDIR) {
+            return Err(Errno::ENOTDIR.into());
+        }
+        diff::write_entry(&found.parent, &found.name, name_in_archive(source).as_bytes(), 0, out)?.flush()
+    }
+
+    /// Creates the directory `folder` and unpacks the archive of `source` into it. No entry can
+    /// reach a file outside. Owners and device nodes are kept only with `-a`, and only for root.
+    pub fn unpack(input: impl Read, source: &Path, folder: PathBuf, options: CopyOptions) -> io::Result<Self> {
+        fs::create_dir(&folder)?;
+        let owners = options.archive && nix::unistd::geteuid().is_root();
+        let mut extractor = Extractor::new(File::open(&folder)?.into(), Options { whiteouts: Whiteouts::Keep, owners });
+        extractor.layer(&mut tar::Reader::new(input)).map_err(|error| io::Error::other(chain(&error)))?;
+        Ok(Self { folder, name: name_in_archive(source).into() })
+    }
+
+    /// Returns the path that stands for the source in [`crate::Engine::copy_in`].
+    pub fn path(&self) -> PathBuf {
+        self.folder.join(&self.name)
+    }
+
+    /// Copies the source to the path `to` of this host and returns the total size of the files in
+    /// bytes. Other entries of the archive are ignored.
+    pub fn copy_to(&self, to: &Path, options: CopyOptions) -> io::Result<u64> {
+        if fs::metadata(to).is_ok_and(|there| !there.is_file() && !there.is_dir()) {
+            return Err(io::Error::other(format!("{} is a device, a pipe or a socket", to.display())));
+        }
+        let (user, group) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+        let own = move |_: u32, _: u32| (user, group);
+        let owners: Owners<'_> = if options.archive { SAME } else { &own };
+        let merge = Merge { owners, attributes: options.archive, unpacked: None };
+        let (staged, host) = (Rootfs::open(&self.folder)?, Rootfs::open(Path::new("/"))?);
+        copy(&End { root: &staged, path: &self.name }, &End { root: &host, path: &absolute(to)? }, false, merge)
+    }
+}
+
+fn name_in_archive(source: &Path) -> &OsStr {
+    source.file_name().filter(|_| !source.as_os_str().as_bytes().ends_with(b"/.")).unwrap_or_else(|| OsStr::new("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_named_entry_of_an_archive_is_copied() {
+        let scratch = std::env::temp_dir().join(format!("shoal-staged-{}", std::process::id()));
+        for folder in ["sent", "target"] {
+            fs::create_dir_all(scratch.join(folder)).unwrap();
+        }
+        fs::write(scratch.join("sent/wanted"), "wanted").unwrap();
+        fs::write(scratch.join("sent/.profile"), "unwanted").unwrap();
+        let (mut archive, options) = (Vec::new(), CopyOptions::default());
+        StagedCopy::pack(&scratch.join("sent/."), false, &mut archive).unwrap();
+        let staged = StagedCopy::unpack(&archive[..], Path::new("/etc/wanted"), scratch.join("staged"), options);
+        staged.unwrap().copy_to(&scratch.join("target"), options).unwrap();
+        let names: Vec<_> = fs::read_dir(scratch.join("target")).unwrap().map(|e| e.unwrap().file_name()).collect();
+        assert_eq!(names, ["wanted"]);
+        fs::remove_dir_all(scratch).unwrap();
+    }
+}
