@@ -5,15 +5,18 @@
 
 pub(crate) mod about;
 pub(crate) mod compose;
+pub(crate) mod context;
 pub(crate) mod engine;
 pub(crate) mod image;
 pub(crate) mod mesh;
 pub(crate) mod migrate;
 pub(crate) mod network;
+pub(crate) mod remote;
 pub(crate) mod service;
 
 use crate::error::Error;
 use crate::log::Log;
+use crate::remote::selection::Selection;
 use clap::{ArgMatches, Args, FromArgMatches};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -29,6 +32,20 @@ pub(crate) struct Global {
     /// The flags between `compose` and its subcommand. They are unset for all other commands.
     #[arg(skip)]
     pub(crate) compose: compose::Flags,
+    /// The `--host` or `--context` before the command's name.
+    #[arg(skip)]
+    pub(crate) selection: Option<Selection>,
+}
+
+impl Global {
+    /// Returns the flags that make another `shoal` process act on this host and on the same state
+    /// directory, whatever the current context is.
+    pub(crate) fn local_flags(&self) -> [&std::ffi::OsStr; 2] {
+        match &self.root {
+            Some(root) => ["--root".as_ref(), root.as_os_str()],
+            None => ["--context".as_ref(), crate::remote::context::DEFAULT.as_ref()],
+        }
+    }
 }
 
 /// Exit code that `run`, `create` and `exec` return when shoal itself fails. As in Docker, 125 lets
@@ -144,10 +161,13 @@ pub(crate) const GROUPS: &[Group] = &[
         title: "This tool",
         scope: Scope::Tool,
         commands: &[
+            Command::group("context", "Manage contexts, which name remote hosts to run commands on", CONTEXT),
             command!("help", about::help(&about::HelpArgs)),
             command!("completion", about::completion(&about::CompletionArgs)),
             command!("__complete", about::complete(&about::CompleteArgs)).hidden(),
             command!("man", about::man(&about::ManArgs)),
+            command!("__serve-remote", remote::serve(&remote::ServeArgs)).hidden(),
+            command!("__start-remote", remote::start(&remote::StartArgs)).hidden(),
         ],
     },
 ];
@@ -384,6 +404,18 @@ const KV: &[Command] = &[
     command!("watch", mesh::kv::watch(&mesh::kv::Watch)),
 ];
 
+const CONTEXT: &[Command] = &[
+    command!("create", context::create(&context::Create)),
+    command!("ls" | "list", context::ls(&context::Ls)),
+    command!("use", context::select(&context::Use)),
+    command!("show", context::show(&context::Show)),
+    command!("inspect", context::inspect(&context::Inspect)),
+    command!("update", context::update(&context::Update)),
+    command!("rm" | "remove", context::rm(&context::Rm)),
+    command!("export", context::export(&context::Export)),
+    command!("import", context::import(&context::Import)),
+];
+
 /// Commands listed under one heading of the top-level help.
 #[derive(Debug)]
 pub(crate) struct Group {
@@ -542,14 +574,24 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
 
 /// Looks up the command named by `words`, such as `container run`, and returns the special exit
 /// code that it uses when shoal itself fails. Returns `None` if the command has no special code.
-pub(crate) fn exit_code<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<u8> {
+pub(crate) fn exit_code<'a>(words: impl Iterator<Item = &'a str>) -> Option<u8> {
+    find(words)?.exit_code
+}
+
+/// Returns true if `words` name a command that is not meant for users.
+fn is_hidden<'a>(words: impl Iterator<Item = &'a str>) -> bool {
+    find(words).is_some_and(|command| command.hidden)
+}
+
+/// Returns the command that the first of `words` name.
+fn find<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<&'static Command> {
     let first = words.next()?;
     let mut command = all().find(|command| command.name == first)?;
     for next in words {
         let Some(below) = command.commands.iter().find(|command| command.name == next) else { break };
         command = below;
     }
-    command.exit_code
+    Some(command)
 }
 
 /// Returns the [`Scope`] (host, mesh or tool) of the top-level command `name`, or `None` if there
@@ -559,8 +601,8 @@ pub(crate) fn scope(name: &str) -> Option<Scope> {
 }
 
 /// Runs the command that was parsed and returns its exit code.
-pub(crate) fn run(mut matches: ArgMatches) -> Result<ExitCode, Error> {
-    let global = Global::from_arg_matches(&matches)?;
+pub(crate) fn run(mut matches: ArgMatches, selection: Option<Selection>) -> Result<ExitCode, Error> {
+    let global = Global { selection, ..Global::from_arg_matches(&matches)? };
     let (name, matches) = matches.remove_subcommand().ok_or_else(no_command)?;
     if scope(&name) == Some(Scope::Host) {
         engine::enter_rootless(&global)?;

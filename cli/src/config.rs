@@ -163,6 +163,9 @@ fn values(flag: &Arg, value: &Spanned<DeValue<'_>>) -> Result<Values, &'static s
         DeValue::Boolean(on) if switch => Ok(on.then_some(None)),
         _ if switch => Err("expected true or false"),
         DeValue::Boolean(on) => Ok(Some(Some(on.to_string()))),
+        DeValue::String(url) if flag.get_id() == "host" && crate::remote::endpoint::is_remote(url) => {
+            Err("a remote host cannot be set here; use `shoal context use`")
+        }
         DeValue::String(text) => Ok(Some(Some(text.to_string()))),
         DeValue::Integer(number) => Ok(Some(Some(number.to_string()))),
         DeValue::Float(number) => Ok(Some(Some(number.to_string()))),

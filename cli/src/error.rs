@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 /// A failed command: one message, its causes, hints, and the exit code.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Error {
     message: String,
     /// Underlying causes, outermost first.

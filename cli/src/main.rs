@@ -12,9 +12,11 @@ mod config;
 mod error;
 mod log;
 mod progress;
+mod remote;
 mod usage;
 
 use commands::{Command, Global, Scope};
+use remote::selection::Selection;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -72,6 +74,10 @@ fn read(given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Er
 
 fn main() -> ExitCode {
     let mut given: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let flag = match Selection::take(&mut given) {
+        Ok(flag) => flag,
+        Err(error) => return error.report(),
+    };
     if given == ["-v"] {
         // Like docker, accept `-v` for `--version`.
         given = vec!["--version".into()];
@@ -85,12 +91,21 @@ fn main() -> ExitCode {
         (words, Ok(matches)) => (words, matches),
         (_, Err(error)) => return refused(error),
     };
+    let failed = |error: error::Error| match commands::exit_code(argv::names(&given)) {
+        Some(code) => error.code(code).report(),
+        None => error.report(),
+    };
+    match commands::remote::select(flag.clone(), &matches) {
+        Ok(None) => {}
+        Ok(Some(host)) => return commands::remote::run(&host, &given, &matches).unwrap_or_else(failed),
+        Err(error) => return failed(error),
+    }
     let matches = match with_defaults(&words, matches) {
         Ok(Ok(matches)) => matches,
         Ok(Err(error)) => return refused(error),
         Err(error) => return error.code(commands::exit_code(argv::names(&given)).unwrap_or(1)).report(),
     };
-    commands::run(matches).unwrap_or_else(|error| error.report())
+    commands::run(matches, flag).unwrap_or_else(|error| error.report())
 }
 
 /// Prepends the program name to the arguments.

@@ -9,7 +9,7 @@ use std::error::Error as _;
 use std::ffi::OsString;
 
 /// Unsupported docker and podman commands, with suggested alternatives.
-const UNSUPPORTED_COMMANDS: [(&str, &str); 18] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 17] = [
     (
         "build",
         "not supported yet: build with `buildah bud -t NAME .`, then `buildah push NAME oci-archive:FILE` and `shoal load -i FILE`",
@@ -22,7 +22,6 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 18] = [
     ),
     ("promote", "not needed: every node is a manager"),
     ("demote", "not supported: every node is a manager; `shoal node drain` keeps services away from one"),
-    ("context", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
     ("plugin", "there are no plugins"),
     ("search", "not supported: use the full image name, as in `shoal pull REGISTRY/NAME:TAG`"),
     ("trust", "signatures are verified according to containers-policy.json: see `shoal pull --help`"),
@@ -38,9 +37,9 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 18] = [
 
 /// Unsupported docker and podman flags, with an explanation or alternative.
 const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
-    ("-H", "there is no daemon to connect to: SHOAL_HOST names another node's socket"),
-    ("-c", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
-    ("--context", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
+    ("-H", "put it before the command: shoal -H ssh://HOST COMMAND"),
+    ("--host", "put it before the command: shoal --host ssh://HOST COMMAND"),
+    ("--context", "put it before the command: shoal --context NAME COMMAND"),
     ("--link", "not supported: containers on a network from `shoal network create` reach each other by name"),
     ("--compatibility", "not supported: `deploy` limits always apply, and `container_name` sets any name"),
     ("--isolation", "only for Windows"),

@@ -132,6 +132,7 @@ documents! {
     a_deploy_followed: "docs/how-to/follow-a-deploy.md",
     dockers_tools: "docs/how-to/use-dockers-tools.md",
     the_api: "docs/how-to/use-the-api.md",
+    a_remote_host: "docs/how-to/use-a-remote-host.md",
     from_other_tools: "docs/how-to/coming-from-other-tools.md",
     from_docker: "docs/how-to/migrate-from-docker.md",
     gpus: "docs/how-to/gpus-and-devices.md",

@@ -4,6 +4,7 @@
 //! problem details.
 
 mod backup;
+pub mod command;
 pub mod describe;
 mod drain;
 mod exec;
@@ -350,6 +351,7 @@ async fn dispatch(
         Op::ImagePin => services::pin(context, &call).await,
         Op::Instances => services::instances(context, &call).await,
         Op::Exec => exec::begin(context, &call, Request::from_parts(parts, ())).await,
+        Op::Command => command::begin(context, &call, Request::from_parts(parts, ())).await,
         Op::SecretList => secrets::list(context, FileKind::Secret).await,
         Op::SecretCreate => secrets::create(context, &call, FileKind::Secret).await,
         Op::SecretGet => secrets::get(context, &call, FileKind::Secret).await,

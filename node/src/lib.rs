@@ -84,6 +84,8 @@ pub struct ApiListen {
     pub address: String,
     /// The directory for the key and certificate.
     pub folder: PathBuf,
+    /// The arguments with which this program serves one command of a remote client.
+    pub command_arguments: Vec<std::ffi::OsString>,
 }
 
 /// An error that prevents a node from starting or forces it to exit.

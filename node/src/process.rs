@@ -190,8 +190,8 @@ impl Process {
             socket.clone(),
             told,
         );
-        if let Some(secure) = secure {
-            tasks.spawn("API over TLS", api::tls::serve(secure, Arc::clone(&context)));
+        if let Some((secure, listen)) = secure.zip(options.api) {
+            tasks.spawn("API over TLS", api::tls::serve(secure, listen.command_arguments, Arc::clone(&context)));
         }
         tasks.spawn("API", api::serve(listener, context));
         Ok(Self { mesh, me, clock, port, handle, writer, socket, folder: options.mesh.dir, tasks, ended })

@@ -232,6 +232,7 @@ pub(crate) enum Command {
     /// milliseconds; it decides which of two concurrent writes wins.
     DatedIf(Key, Body, u64, Check, oneshot::Sender<Result<Written, Error>>),
     Settle(Key, Body, Option<String>, Check, oneshot::Sender<Result<Written, Error>>),
+    Audit(Actor, String, oneshot::Sender<()>),
     Get(Key, oneshot::Sender<Option<Row>>),
     Rows(Table, String, bool, oneshot::Sender<Vec<Row>>),
     Watch(Table, oneshot::Sender<mpsc::Receiver<Change>>),
@@ -352,6 +353,14 @@ impl Mesh {
     pub async fn put_as(&self, actor: Actor, key: Key, body: impl Into<Body>) -> Result<Written, Error> {
         let body = body.into();
         self.ask(|answer| Command::Put(key, Some(body), Some(actor), answer)).await?
+    }
+
+    /// Writes an audit row for an action that changes no other row.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn audit(&self, actor: Actor, what: String) -> Result<(), Error> {
+        self.ask(|answer| Command::Audit(actor, what, answer)).await
     }
 
     /// Like [`Mesh::put`], but writes only if `check` returns `true`.

@@ -100,7 +100,7 @@ pub(crate) fn help(_global: &Global, args: &HelpArgs) -> Result<ExitCode, Error>
 
 /// Returns the top-level help text.
 pub(crate) fn overview() -> String {
-    let mut out = format!("{ABOUT}\n\nUsage: shoal [--root DIR] COMMAND …\n");
+    let mut out = format!("{ABOUT}\n\nUsage: shoal [OPTIONS] COMMAND …\n");
     for group in GROUPS {
         let mut line = format!("\n{:12}", group.title);
         for name in group.commands.iter().filter(|command| !command.hidden).map(|command| command.name) {
@@ -126,6 +126,8 @@ First steps
 
 Options
   --root DIR       store all state in this directory [env: SHOAL_ROOT]
+  -H, --host URL   run on ssh://[USER@]HOST or https://NODE [env: SHOAL_HOST]
+  -c, --context C  run on the host of this context [env: SHOAL_CONTEXT]
   --log-level L    log to stderr: warn, info, debug, node=debug [env: SHOAL_LOG]
   --log-format F   log format: text or json
   -h, --help       print help; for one command, run `shoal help COMMAND`

@@ -10,7 +10,7 @@ pub(super) mod logs;
 pub(super) mod node;
 mod options;
 pub(super) mod secrets;
-pub(super) mod stack;
+pub(crate) mod stack;
 pub(super) mod wait;
 
 use crate::error::Error;

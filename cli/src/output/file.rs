@@ -1,8 +1,10 @@
 //! Atomic writing of output files.
 
 use crate::error::Error;
+use crate::remote::caller;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -13,13 +15,17 @@ pub(crate) const FOR_OWNER: u32 = 0o600;
 
 /// Writes a file atomically: an existing file is replaced only after `write` succeeds.
 ///
-/// Symbolic links are followed. Devices and named pipes are written to directly.
+/// Symbolic links are followed. Devices and named pipes are written to directly. A command that runs
+/// for a remote client writes to stdout instead, and the client writes the file.
 pub(crate) fn write_file(
     path: &Path,
     mode: u32,
     write: impl FnOnce(&mut File) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let failed = |error: io::Error| Error::from(error).context(format!("failed to write {}", path.display()));
+    if caller::is_remote() {
+        return write(&mut io::stdout().as_fd().try_clone_to_owned().map_err(failed)?.into());
+    }
     let target = match fs::metadata(path) {
         Ok(found) if !found.is_file() => {
             return write(&mut OpenOptions::new().write(true).open(path).map_err(failed)?);

@@ -77,6 +77,7 @@ fn operation(route: &Route, shapes: &mut SchemaGenerator) -> Value {
     let done = json!({"description": "done", "content": answer(route.op, shapes)});
     match route.op {
         Op::Exec => responses["101"] = json!({"description": EXEC}),
+        Op::Command => responses["101"] = json!({"description": "Switches to the protocol of `shoal --host`"}),
         Op::VolumeContent => responses["101"] = json!({"description": CONTENT}),
         Op::ServiceCreate | Op::SecretCreate | Op::ConfigCreate => {
             (responses["201"], responses["200"]) = (done.clone(), done)
@@ -125,6 +126,7 @@ fn parameter(name: &str) -> Value {
         "after" => {
             ("string", "`ID=POSITION,…`: continue each instance's log from the `next` position of an earlier response")
         }
+        "command" => ("string", "The name of the command without its arguments, for the audit log"),
         "dry_run" => ("boolean", "Return the result without changing anything"),
         "id" => ("string", "A unique id for this request, chosen by the caller"),
         "name" => ("string", "The name of the copy"),
@@ -146,7 +148,7 @@ fn parameter(name: &str) -> Value {
         "watch" => ("boolean", "Keep the connection open and stream changes"),
         _ => ("string", ""),
     };
-    let required = matches!(name, "id" | "image" | "name" | "repository" | "to");
+    let required = matches!(name, "command" | "id" | "image" | "name" | "repository" | "to");
     json!({"name": name, "in": "query", "required": required, "description": text, "schema": {"type": kind}})
 }
 
@@ -208,7 +210,7 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         Op::Metrics => return json!({"text/plain": {}}),
         Op::Backup | Op::BackupWithKeys | Op::ConfigData | Op::KvGet => return json!({BYTES: {}}),
         Op::Events => return json!({EVENTS: {}}),
-        Op::Exec | Op::VolumeContent => return json!({}),
+        Op::Exec | Op::Command | Op::VolumeContent => return json!({}),
     };
     let mut content = of(shapes);
     if matches!(op, Op::Rows | Op::KvList) {

@@ -328,7 +328,7 @@ async fn a_process_in_an_instance_is_reached_over_tls_too() {
 
     let listener = tls::open("127.0.0.1:0", bench.folder.path(), "n1").unwrap();
     let told = listener.told.clone();
-    tokio::spawn(tls::serve(listener, Arc::clone(&bench.context)));
+    tokio::spawn(tls::serve(listener, Vec::new(), Arc::clone(&bench.context)));
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&told.certificate).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));

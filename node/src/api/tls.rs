@@ -3,9 +3,9 @@
 //! The certificate is self-signed, and clients pin its public key. Every request needs a bearer
 //! token, which determines the caller's role and is checked before the request is handled.
 
+use super::command::{ServerArguments, client::pin};
 use super::reply::{Body, Problem};
 use super::{Context, answer, keys};
-use base64::Engine as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
@@ -13,7 +13,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use kernel::file::Durable;
 use p2p::mesh::Actor;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
-use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -86,7 +85,7 @@ pub fn open(address: &str, folder: &Path, name: &str) -> Result<Listener, TlsErr
     socket.set_nonblocking(true).map_err(|error| listen(error.to_string()))?;
     let bound = socket.local_addr().map_err(|error| listen(error.to_string()))?;
     let key = key(folder)?;
-    let pin = base64::engine::general_purpose::STANDARD.encode(Sha256::digest(key.public_key_der()));
+    let pin = pin(&key.public_key_der());
     let path = folder.join("certificate.pem");
     let failed = |what, reason: String| TlsError::Key { what, path: path.clone(), reason };
     let certificate = certificate(&key, name, bound.ip()).map_err(|error| failed("generate", error.to_string()))?;
@@ -96,7 +95,7 @@ pub fn open(address: &str, folder: &Path, name: &str) -> Result<Listener, TlsErr
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(vec![certificate.der().clone()], private))
         .map_err(|error| failed("use", error.to_string()))?;
-    let told = ApiEndpoint { url: format!("https://{bound}"), pin: format!("sha256//{pin}"), certificate: path };
+    let told = ApiEndpoint { url: format!("https://{bound}"), pin, certificate: path };
     Ok(Listener { socket, acceptor: TlsAcceptor::from(Arc::new(config)), told })
 }
 
@@ -140,8 +139,10 @@ fn certificate(key: &KeyPair, name: &str, listens: IpAddr) -> Result<rcgen::Cert
     params.self_signed(key)
 }
 
-/// Serves the API over TLS until the future is dropped.
-pub(crate) async fn serve(listener: Listener, context: Arc<Context>) {
+/// Serves the API over TLS until the future is dropped. `arguments` are those of
+/// [`crate::ApiListen::command_arguments`].
+pub(crate) async fn serve(listener: Listener, arguments: Vec<std::ffi::OsString>, context: Arc<Context>) {
+    let arguments = ServerArguments(arguments.into());
     let Ok(socket) = tokio::net::TcpListener::from_std(listener.socket) else { return };
     let (permits, callers) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Callers::default()));
     loop {
@@ -155,7 +156,7 @@ pub(crate) async fn serve(listener: Listener, context: Arc<Context>) {
         // Waiting for a free slot would delay all other clients.
         let Some(place) = callers.place(from.ip()) else { continue };
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-        let (context, acceptor) = (Arc::clone(&context), listener.acceptor.clone());
+        let (context, acceptor, arguments) = (Arc::clone(&context), listener.acceptor.clone(), arguments.clone());
         let tasks = context.handle.tasks.clone();
         tasks.spawn("API connection", async move {
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await else { return };
@@ -165,6 +166,7 @@ pub(crate) async fn serve(listener: Listener, context: Arc<Context>) {
             let service = service_fn(move |mut request: Request<Incoming>| {
                 let context = Arc::clone(&context);
                 request.extensions_mut().insert(Arc::clone(&held));
+                request.extensions_mut().insert(arguments.clone());
                 async move { Ok::<_, std::convert::Infallible>(call(&context, request, from).await) }
             });
             let mut server = hyper::server::conn::http1::Builder::new();

@@ -24,6 +24,10 @@ impl Task {
     pub(crate) fn command(&mut self, command: Command) {
         match command {
             Command::Put(key, body, actor, answer) => self.put(key, body, actor.as_ref(), answer),
+            Command::Audit(actor, what, answer) => {
+                self.audit(&actor, &what);
+                let _ = answer.send(());
+            }
             Command::PutIf(key, body, actor, check, answer) => {
                 if check(&|key| self.node.get(key)) {
                     self.put(key, Some(body), actor.as_ref(), answer);

@@ -1,10 +1,10 @@
 //! Loads a compose project from the files of this host, and prints its errors and warnings.
 
 use crate::error::{Error, plain};
+use crate::remote::caller;
 use compose::{Options, Project, Report};
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -39,12 +39,9 @@ pub(crate) struct ProjectFlags {
 impl ProjectFlags {
     /// Returns the options for loading. `services` are the services named on the command line.
     pub(crate) fn options(&self, services: &[String]) -> Result<Options, Error> {
-        let unicode = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        };
-        let current_dir = std::env::current_dir()
-            .map_err(|error| Error::from(error).context("failed to read the current directory"))?;
-        let mut environment: compose::Environment = std::env::vars_os().filter_map(unicode).collect();
+        let current_dir =
+            caller::directory().map_err(|error| Error::from(error).context("failed to read the current directory"))?;
+        let mut environment = caller::variables();
         // Define `PWD` if it is missing. Many compose files use `$PWD`, but it is not set under
         // sudo, cron and systemd.
         environment.entry("PWD".to_owned()).or_insert_with(|| current_dir.to_string_lossy().into_owned());
@@ -90,13 +87,16 @@ pub(crate) fn reader() -> impl Fn(&Path) -> io::Result<String> {
         if let Some(text) = contents.borrow().get(path) {
             return Ok(text.clone());
         }
-        let text = if path == Path::new(compose::STDIN) { read(io::stdin())? } else { read(File::open(path)?)? };
+        // A remote client sends the content of its stdin like a file.
+        let is_stdin = path == Path::new(compose::STDIN) && !caller::is_remote();
+        let text = if is_stdin { read(io::stdin())? } else { read(caller::open(path)?)? };
         contents.borrow_mut().insert(path.to_owned(), text.clone());
         Ok(text)
     }
 }
 
-fn read(source: impl Read) -> io::Result<String> {
+/// Reads the text of a compose file or an env file.
+pub(crate) fn read(source: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20)));

@@ -13,6 +13,7 @@ use crate::commands::engine::attach::finish;
 use crate::commands::engine::run::{detached, failed};
 use crate::commands::engine::{flags, warn};
 use crate::error::Error;
+use crate::remote::caller;
 use compose::labels;
 use container::{ContainerConfig, MountKind, RestartPolicy};
 use engine::AttachOptions;
@@ -195,7 +196,7 @@ impl Overrides {
             value.iter().for_each(|value| field.clone_from(value));
         }
         for text in volume {
-            let mut mount = container::parse_volume(text, &std::env::current_dir()?)?;
+            let mut mount = container::parse_volume(text, &caller::directory()?)?;
             if let Some(declared) = project.volumes.get(&mount.source).filter(|_| mount.kind == MountKind::Volume) {
                 mount.source.clone_from(&declared.name);
             }

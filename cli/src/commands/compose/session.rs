@@ -10,6 +10,7 @@ use super::source::{Hook, Source};
 use crate::commands::Global;
 use crate::commands::engine::{explain, open, warn};
 use crate::error::Error;
+use crate::remote::caller;
 use compose::graph::{self, Graph};
 use compose::labels;
 use engine::container::record::Status;
@@ -68,7 +69,7 @@ impl<'a> Session<'a> {
         };
         // If the compose files cannot be loaded but `COMPOSE_PROJECT_NAME` is set, find the project
         // through the labels of its containers instead.
-        let name = std::env::var("COMPOSE_PROJECT_NAME").ok().filter(|name| compose::check_project_name(name).is_ok());
+        let name = caller::variable("COMPOSE_PROJECT_NAME").filter(|name| compose::check_project_name(name).is_ok());
         match (source, name) {
             (Err(_), Some(name)) if global.compose.project.file.is_empty() => Self::of_labels(global, name),
             (source, _) => Self::of_files(global, source?),
@@ -175,7 +176,7 @@ impl<'a> Session<'a> {
     fn variable(&self, name: &str) -> Option<String> {
         self.source
             .as_ref()
-            .map_or_else(|| std::env::var(name).ok(), |source| source.project.environment.get(name).cloned())
+            .map_or_else(|| caller::variable(name), |source| source.project.environment.get(name).cloned())
     }
 
     /// Completes `-e NAME` to `NAME=VALUE` if the variable is set.
@@ -354,10 +355,7 @@ impl<'a> Session<'a> {
     /// Returns a command that runs this program with the same state directory.
     pub(super) fn shoal(&self) -> Result<Command, Error> {
         let mut command = Command::new(std::env::current_exe()?);
-        if let Some(root) = &self.global.root {
-            command.arg("--root").arg(root);
-        }
-        command.stdin(Stdio::null());
+        command.args(self.global.local_flags()).stdin(Stdio::null());
         Ok(command)
     }
 }

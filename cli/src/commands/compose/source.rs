@@ -4,6 +4,7 @@ use super::files::{self, ProjectFlags};
 use super::unsupported::build_hint;
 use crate::commands::engine::flags;
 use crate::error::Error;
+use crate::remote::stored;
 use compose::graph::Graph;
 use compose::model::{self, FileReference, FileSource, MountType};
 use compose::{Project, Report, Service};
@@ -148,14 +149,20 @@ impl Source {
         for name in graph.services() {
             let service = self.service(name)?;
             self.project.container(name, service, 1, &mut report);
-            let secrets = service.secrets.iter().filter_map(|secret| self.project.secrets.get(&secret.source));
-            let configs = service.configs.iter().filter_map(|config| self.project.configs.get(&config.source));
-            for source in secrets.chain(configs).filter(|source| !source.file.is_empty()) {
+            for source in self.mounted_files(service) {
                 let subject = format!("failed to read {}", source.file);
-                report.check(source.origin.of("file"), &subject, std::fs::metadata(&source.file));
+                let found = stored::mountable(source.file.as_ref()).and_then(std::fs::metadata);
+                report.check(source.origin.of("file"), &subject, found);
             }
         }
         files::finish(&report, Some(()))
+    }
+
+    /// Returns the secrets and configs of a service that come from a file.
+    fn mounted_files<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a FileSource> {
+        let secrets = service.secrets.iter().filter_map(|secret| self.project.secrets.get(&secret.source));
+        let configs = service.configs.iter().filter_map(|config| self.project.configs.get(&config.source));
+        secrets.chain(configs).filter(|source| !source.file.is_empty())
     }
 
     /// Returns the configuration that the containers of a service share. Call [`Self::check`]
@@ -164,6 +171,11 @@ impl Source {
         let service = self.service(name)?;
         let mut config = self.project.container(name, service, 1, &mut Report::default());
         config.seccomp_profile = flags::seccomp_profile(&config.security_opt, &self.project.folder)?;
+        for mount in config.mounts.iter_mut().filter(|mount| mount.read_only) {
+            if self.mounted_files(service).any(|source| source.file == mount.source) {
+                mount.source = stored::mountable(mount.source.as_ref())?.to_string_lossy().into_owned();
+            }
+        }
         // Drop the driver options from the mounts. Named volumes are created separately, with their
         // options and labels, before any container that uses them.
         config.mounts.iter_mut().for_each(|mount| mount.driver_options.clear());

@@ -4,12 +4,14 @@ use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::file::{FOR_ALL, write_file};
-use engine::{CommitOptions, CopyOptions, Engine, UnpackOptions};
+use crate::remote::caller;
+use engine::{CommitOptions, CopyOptions, Engine, StagedCopy, UnpackOptions};
 use oci::Reference;
 use oci::quantity::show_size;
 use std::io::{BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::OnceLock;
 
 /// List changes to files in a container's file system
 #[derive(Debug, clap::Args)]
@@ -159,6 +161,16 @@ pub(crate) fn transfer(
     destination: End<'_>,
     options: CopyOptions,
 ) -> Result<Option<u64>, Error> {
+    let staged;
+    let (source, destination, options) = match (caller::session(), source, destination) {
+        // A remote client's files travel as a tar archive on stdin or stdout.
+        (Some(_), End::Container(..), End::Host(_)) => (source, End::Stream, options),
+        (Some(session), End::Host(path), End::Container(..)) => {
+            staged = receive(session, path, options)?;
+            (End::Host(&staged), destination, CopyOptions { follow: false, ..options })
+        }
+        _ => (source, destination, options),
+    };
     let bytes = match (source, destination) {
         (End::Container(name, path), End::Host(to)) => engine.copy_out(name, path, to, options),
         (End::Host(from), End::Container(name, path)) => engine.copy_in(name, from, path, options),
@@ -180,6 +192,14 @@ pub(crate) fn transfer(
         _ => return Err(Error::new("must specify at least one container source").hint("CONTAINER:PATH").code(1)),
     };
     bytes.map(Some).map_err(explain)
+}
+
+/// Unpacks the source that a remote client sends, and returns its path on this host. It is unpacked
+/// only once, because `compose cp` copies it to several containers.
+fn receive(session: &caller::Session, source: &Path, options: CopyOptions) -> Result<PathBuf, Error> {
+    static STAGED: OnceLock<Result<PathBuf, Error>> = OnceLock::new();
+    let unpack = || Ok(StagedCopy::unpack(std::io::stdin(), source, session.folder.join("copy"), options)?.path());
+    STAGED.get_or_init(unpack).clone()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use super::flags::Flags;
 use super::{explain, open, warn};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::remote::caller;
 use container::ContainerConfig;
 use engine::{Created, Engine, EngineError};
 use std::fs;
@@ -41,7 +42,7 @@ pub(crate) struct CreateOptions {
 
 impl CreateOptions {
     pub(crate) fn of(flags: &Flags) -> Self {
-        let (pull, cidfile) = (flags.pull.clone(), flags.cidfile.clone());
+        let (pull, cidfile) = (flags.pull.clone(), flags.cidfile.as_deref().map(caller::id_file));
         Self { pull, quiet: flags.quiet, cidfile, replace: flags.replace }
     }
 }
@@ -127,10 +128,7 @@ fn guess(engine: &Engine, config: &ContainerConfig, error: Error) -> Error {
 /// container.
 fn fetch(global: &Global, config: &ContainerConfig, quiet: bool) -> Result<(), Error> {
     let mut command = Command::new(std::env::current_exe()?);
-    if let Some(root) = &global.root {
-        command.arg("--root").arg(root);
-    }
-    command.arg("pull");
+    command.args(global.local_flags()).arg("pull");
     if !config.platform.is_empty() {
         command.args(["--platform", &config.platform]);
     }

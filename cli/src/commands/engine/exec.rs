@@ -3,6 +3,7 @@
 use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::remote::caller;
 use engine::{Engine, EngineError, ExecOptions};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -72,7 +73,9 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
             true => env.push(entry),
             // `-e NAME` without a value copies the variable from this process's environment. If the
             // variable is not set here, pass the bare name, which unsets it for the command.
-            false => env.push(std::env::var(&entry).map_or_else(|_| entry.clone(), |value| format!("{entry}={value}"))),
+            false => {
+                env.push(caller::variable(&entry).map_or_else(|| entry.clone(), |value| format!("{entry}={value}")))
+            }
         }
     }
     let options = ExecOptions {

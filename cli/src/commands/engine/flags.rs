@@ -1,6 +1,7 @@
 //! The flags of `run` and `create`, and their conversion to a [`ContainerConfig`].
 
 use crate::error::Error;
+use crate::remote::{caller, stored};
 use container::{
     Amount, ContainerConfig, DeviceOption, DeviceRate, DeviceRequest, Endpoint, HealthCheck, Limits, LogConfig, Mount,
     NetworkAttachment, ParseError, Resources,
@@ -379,7 +380,7 @@ impl Flags {
                 // the variable is not set here, pass the bare name, which unsets it in the
                 // container even if the image defines it.
                 false => {
-                    env.push(std::env::var(&entry).map_or_else(|_| entry.clone(), |value| format!("{entry}={value}")))
+                    env.push(caller::variable(&entry).map_or_else(|| entry.clone(), |value| format!("{entry}={value}")))
                 }
             }
         }
@@ -525,7 +526,7 @@ pub(crate) fn reason_only<T>(
 
 /// Returns the directory against which relative mount paths are resolved.
 pub(crate) fn here() -> PathBuf {
-    std::env::current_dir().unwrap_or_default()
+    caller::directory().unwrap_or_default()
 }
 
 /// Reads the file of the last `seccomp=FILE` among security options. A relative path starts at
@@ -559,12 +560,15 @@ fn split_commas(texts: &[String]) -> Vec<String> {
 /// directory.
 fn secret(text: &str) -> Result<String, Error> {
     let (source, target) = text.split_once(':').unwrap_or((text, ""));
-    let source = std::path::absolute(source)?;
-    Ok(format!("{}:{target}", source.to_string_lossy()))
+    let failed = |error| Error::from(error).context(format!("--secret {text:?}")).code(125);
+    let mounted = stored::mountable(Path::new(source)).map_err(failed)?;
+    // The copy of a remote client's file has another name, so it cannot supply the default target.
+    let name = Path::new(source).file_name().and_then(|name| name.to_str()).filter(|_| caller::is_remote());
+    Ok(format!("{}:{}", mounted.to_string_lossy(), name.filter(|_| target.is_empty()).unwrap_or(target)))
 }
 
 pub(crate) fn read(path: &Path) -> Result<String, Error> {
-    let bytes = engine::host::file::read(path, FILE_BYTES_MAX).map_err(|error| Error::from(error).code(125))?;
+    let bytes = caller::read(path, FILE_BYTES_MAX).map_err(|error| Error::from(error).code(125))?;
     String::from_utf8(bytes).map_err(|_| Error::new(format!("read {}: it is not UTF-8", path.display())).code(125))
 }
 
@@ -593,7 +597,7 @@ pub(crate) fn environment(text: &str, file: &Path) -> Result<Vec<String>, Error>
         }
         match line.contains('=') {
             true => env.push(line.to_owned()),
-            false => env.extend(std::env::var(name).ok().map(|value| format!("{name}={value}"))),
+            false => env.extend(caller::variable(name).map(|value| format!("{name}={value}"))),
         }
     }
     Ok(env)

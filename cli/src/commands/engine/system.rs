@@ -101,8 +101,8 @@ pub(crate) fn apparmor(_global: &Global, _args: &ApparmorArgs) -> Result<ExitCod
 pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let own = std::env::current_exe()?;
-    let root = global.root.as_ref().map_or(String::new(), |root| format!(" --root {}", root.display()));
     let Some(container) = &args.container else {
+        let root = global.root.as_ref().map_or(String::new(), |root| format!(" --root {}", root.display()));
         print!("{}", node_unit(&own, &root, &engine.roots().data));
         return Ok(ExitCode::SUCCESS);
     };
@@ -113,6 +113,7 @@ pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<ExitCode, E
         RestartPolicy::Always | RestartPolicy::UnlessStopped => "always",
     };
     let (program, name) = (own.display(), container.name());
+    let root = format!(" {}", global.local_flags().join(" ".as_ref()).display());
     let (wait, patience) = match container.record.config.stop_grace_ms {
         Some(FOREVER) => ("-1".to_owned(), "infinity".to_owned()),
         grace => {

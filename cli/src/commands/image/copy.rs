@@ -4,6 +4,7 @@ use super::registry_args::{ProgressArgs, RegistryArgs, block_on, limits, policy}
 use crate::commands::Global;
 use crate::error::Error;
 use crate::progress::Reporter;
+use crate::remote::caller;
 use image::copy::{CopyOptions, Place, copy};
 use image::pull::PullOptions;
 use image::push::PushOptions;
@@ -83,7 +84,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         Error::from(error).maybe_hint(hint)
     })?;
     if let Some(path) = &args.digestfile {
-        std::fs::write(path, digest.to_string())?;
+        std::fs::write(caller::id_file(path), digest.to_string())?;
     }
     println!("{digest}");
     Ok(ExitCode::SUCCESS)

@@ -2,8 +2,8 @@
 
 use crate::commands::Global;
 use crate::error::Error;
+use crate::remote::caller;
 use oci::{Platform, Reference};
-use std::fs::File;
 use std::io::Read;
 use std::process::ExitCode;
 
@@ -38,7 +38,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let archive: Box<dyn Read + Send> = match args.file.as_str() {
         "-" => Box::new(std::io::stdin()),
         path => {
-            Box::new(File::open(path).map_err(|error| Error::from(error).context(format!("failed to open {path}")))?)
+            caller::open(path.as_ref()).map_err(|error| Error::from(error).context(format!("failed to open {path}")))?
         }
     };
     let id = images.import(archive, args.name.as_ref(), config, message, args.platform.clone())?;

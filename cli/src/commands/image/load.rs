@@ -3,6 +3,7 @@
 use super::registry_args::policy;
 use crate::commands::Global;
 use crate::error::Error;
+use crate::remote::caller;
 use image::archive;
 use image::policy::Local;
 use oci::Reference;
@@ -37,13 +38,13 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     let loaded = match &args.input {
         Some(path) if path.as_os_str() != "-" => {
-            if path.is_dir() {
+            if !caller::is_remote() && path.is_dir() {
                 if let Some(policy) = &policy {
                     policy.check_local(Local::Layout(path, None))?;
                 }
                 archive::load_layout(&images.store, path, None, name)?
             } else {
-                let file = std::fs::File::open(path)
+                let file = caller::open(path)
                     .map_err(|error| Error::from(error).context(format!("failed to open {}", path.display())))?;
                 archive::load_with_policy(&images.store, file, name, policy.as_ref(), path)?
             }

@@ -4,6 +4,7 @@ use super::registry_args::{ProgressArgs, RegistryArgs, block_on, limits};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::progress::Reporter;
+use crate::remote::caller;
 use image::push::PushOptions;
 use oci::Reference;
 use std::process::ExitCode;
@@ -68,7 +69,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             images.transferred("push", destination);
             println!("{}: digest: {} size: {}", destination.identifier(), pushed.digest, pushed.size);
             if let Some(path) = &args.digestfile {
-                std::fs::write(path, pushed.digest.to_string())?;
+                std::fs::write(caller::id_file(path), pushed.digest.to_string())?;
             }
         }
         Ok(ExitCode::SUCCESS)

@@ -2,6 +2,7 @@
 
 use crate::error::{Error, plain};
 use crate::progress::Mode;
+use crate::remote::caller;
 use clap::{ArgAction, Args};
 use image::policy::Policy;
 use image::remote::auth::{self, Credentials};
@@ -52,10 +53,12 @@ impl RegistryArgs {
 
     /// Returns the credential sources for registry authentication.
     pub(crate) fn identity(&self) -> Identity {
-        Identity {
-            explicit: self.creds.as_deref().map(Credentials::from_pair),
-            files: auth::default_files(self.authfile.as_deref(), environment),
-        }
+        let files = match caller::logins() {
+            // A remote client has read its own `--authfile`. Its logins come before this host's.
+            Some(of_client) => [vec![of_client], auth::default_files(None, environment)].concat(),
+            None => auth::default_files(self.authfile.as_deref(), environment),
+        };
+        Identity { explicit: self.creds.as_deref().map(Credentials::from_pair), files }
     }
 }
 

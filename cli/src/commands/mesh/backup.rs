@@ -6,6 +6,7 @@ use crate::commands::image::login::ask_hidden;
 use crate::commands::service::secrets;
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
+use crate::remote::caller;
 use clap::Args;
 use node::api::view::{BACKUP_KEYS, BackupAsk, Done, FileView};
 use scheduler::service::FileKind;
@@ -99,7 +100,7 @@ fn read(file: &Path, limit: u64) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     let read = match is_stdio(file) {
         true => std::io::stdin().take(limit).read_to_end(&mut bytes),
-        false => std::fs::File::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut bytes)),
+        false => caller::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut bytes)),
     };
     read.map_err(|error| Error::new(format!("failed to read {}: {error}", file.display())))?;
     Ok(bytes)

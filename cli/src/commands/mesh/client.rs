@@ -19,15 +19,21 @@ const BACK_WITHIN: Duration = Duration::from_secs(30);
 /// The `--host` flag, which selects the node to connect to.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct HostFlag {
-    /// API socket of the node to connect to [default: this host's node]
-    #[arg(long, env = "SHOAL_HOST", hide_env_values = true, value_name = "unix://PATH")]
+    /// Node to connect to: unix://SOCKET, ssh://HOST or https://NODE [default: this host's node]
+    #[arg(long, env = "SHOAL_HOST", hide_env_values = true, value_name = "URL")]
     pub(crate) host: Option<String>,
 }
 
 impl HostFlag {
     /// Returns `true` if the default local node is selected.
     pub(crate) fn is_here(&self) -> bool {
-        self.host.is_none()
+        self.socket_url().is_none()
+    }
+
+    /// Returns the flag's value unless it names a remote host. Such a value has had its effect
+    /// before the command started.
+    fn socket_url(&self) -> Option<&str> {
+        self.host.as_deref().filter(|url| !crate::remote::endpoint::is_remote(url))
     }
 }
 
@@ -48,7 +54,7 @@ impl Client {
     /// Creates a client for the socket given by `--host`, or for the default socket in the run
     /// directory.
     pub(crate) fn new(global: &Global, at: &HostFlag) -> Result<Self, Error> {
-        match &at.host {
+        match at.socket_url() {
             Some(host) => match host.strip_prefix("unix://") {
                 Some(path) => Ok(Self(client::Client::new(path.into()))),
                 None => Err(Error::new(format!("{host:?} is not unix:///PATH")).code(2)),

@@ -287,7 +287,13 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
             version: env!("CARGO_PKG_VERSION").to_owned(),
         },
         socket: roots.run.join("node.sock"),
-        api: up.api.clone().map(|address| ApiListen { address, folder: roots.data.join("api") }),
+        api: up.api.clone().map(|address| ApiListen {
+            address,
+            folder: roots.data.join("api"),
+            command_arguments: (roots.root().into_iter().flat_map(|root| ["--root".into(), root.into()]))
+                .chain([crate::remote::protocol::SERVE_COMMAND.into()])
+                .collect(),
+        }),
         capacity,
     })
 }

@@ -3,6 +3,7 @@
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
+use crate::remote::caller;
 use clap::Args;
 use engine::host::terminal::{self, Raw};
 use node::api::view::{InstanceView, ServiceView};
@@ -89,7 +90,7 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
 }
 
 fn with_value(entry: String) -> Option<String> {
-    if entry.contains('=') { Some(entry) } else { std::env::var(&entry).ok().map(|value| format!("{entry}={value}")) }
+    if entry.contains('=') { Some(entry) } else { caller::variable(&entry).map(|value| format!("{entry}={value}")) }
 }
 
 /// Finds a running instance by service name, by replica name (such as `web.2`), or by the ID shown

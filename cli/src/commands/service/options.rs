@@ -4,6 +4,7 @@
 use super::container_flags::{ContainerFlags, add};
 use crate::commands::engine::flags::{Common, here, pair};
 use crate::error::Error;
+use crate::remote::caller;
 use clap::{Args, ValueEnum};
 use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol};
 use engine::network::{PortMapping, publish};
@@ -400,15 +401,16 @@ pub(crate) fn parse_env(text: &str) -> Result<String, Error> {
     if text.contains('=') {
         return Ok(text.to_owned());
     }
-    match std::env::var(text) {
-        Ok(value) => Ok(format!("{text}={value}")),
-        Err(_) => Err(Error::new(format!("--env {text}: the variable is not set here")).code(2)),
+    match caller::variable(text) {
+        Some(value) => Ok(format!("{text}={value}")),
+        None => Err(Error::new(format!("--env {text}: the variable is not set here")).code(2)),
     }
 }
 
 /// Reads a file of `KEY=VALUE` lines, skipping blank lines and `#` comments.
 pub(crate) fn read_env_file(path: &Path) -> Result<Vec<String>, Error> {
-    let text = std::fs::read_to_string(path)
+    let text = caller::open(path)
+        .and_then(std::io::read_to_string)
         .map_err(|error| Error::new(format!("failed to read {}: {error}", path.display())))?;
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(parse_env).collect()

@@ -12,6 +12,7 @@ use crate::commands::engine::flags::pair;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Inspection, Output};
 use crate::error::Error;
+use crate::remote::caller;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
@@ -240,7 +241,7 @@ fn read_value(kind: FileKind, file: &Path) -> Result<Vec<u8>, Error> {
         true => ("stdin".to_owned(), std::io::stdin().take(limit).read_to_end(&mut value)),
         false => (
             file.display().to_string(),
-            std::fs::File::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut value)),
+            caller::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut value)),
         ),
     };
     read.map_err(|error| Error::new(format!("failed to read the {kind} from {source}: {error}")))?;

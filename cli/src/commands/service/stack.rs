@@ -2,7 +2,7 @@
 //!
 //! A stack is the set of services that share the same stack label.
 
-mod file;
+pub(crate) mod file;
 
 use super::list::{print_services, ps_of, warn, warn_of_missing_sources};
 use super::wait::{Wait, wait_for};

@@ -9,13 +9,13 @@ use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::output::{Column, Format};
 use crate::progress;
+use crate::remote::caller;
 use engine::{Engine, volume};
 use node::api::view::{Done, VolumeView, VolumesView};
 use node::volumes::CopyState;
 use node::volumes::protocol::{Control, Transfer, UPGRADE};
 use oci::quantity::{show_ago, show_total};
 use serde_json::{Value, json};
-use std::fs::File;
 use std::io::{self, BufReader, IsTerminal, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -286,7 +286,7 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
         Box::new(io::stdin())
     } else {
         let step = |error| Error::new(format!("failed to open {}: {error}", import.source.display()));
-        Box::new(File::open(&import.source).map_err(step)?)
+        caller::open(&import.source).map_err(step)?
     };
     match node {
         None => {

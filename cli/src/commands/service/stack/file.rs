@@ -5,6 +5,7 @@ use crate::commands::engine::flags::read;
 use crate::commands::mesh::client::Client;
 use crate::commands::service::secrets::stack::{Prepared, ensure, require, set_versions};
 use crate::error::Error;
+use crate::remote::caller;
 use compose::Options;
 use engine::Engine;
 use engine::container::security::seccomp_file;
@@ -13,7 +14,7 @@ use std::path::PathBuf;
 
 /// The flags that select the compose files of a stack.
 #[derive(Debug, clap::Args)]
-pub(super) struct File {
+pub(crate) struct File {
     /// Compose file, or `-` for stdin; later files override earlier ones [default: compose.yaml and
     /// compose.override.yaml]
     #[arg(short = 'c', long = "compose-file", value_name = "FILE", value_delimiter = ',')]
@@ -31,8 +32,8 @@ pub(super) struct File {
 }
 
 impl File {
-    /// Reads the stack and prints its warnings. `name` overrides the name in the files.
-    pub(super) fn read(&self, name: Option<&str>) -> Result<Stack, Error> {
+    /// Returns the options for loading the files. `name` overrides the name in the files.
+    pub(crate) fn options(&self, name: Option<&str>) -> Result<Options, Error> {
         let flags = ProjectFlags {
             file: self.files.clone(),
             project_name: name.map(str::to_owned),
@@ -40,8 +41,13 @@ impl File {
             profile: self.profile.clone(),
             ..ProjectFlags::default()
         };
+        Ok(Options { any_name: true, ..flags.options(&[])? })
+    }
+
+    /// Reads the stack and prints its warnings. `name` overrides the name in the files.
+    pub(super) fn read(&self, name: Option<&str>) -> Result<Stack, Error> {
         let unencrypted = if self.allow_unencrypted { Unencrypted::Allow } else { Unencrypted::Refuse };
-        let options = Options { any_name: true, ..flags.options(&[])? };
+        let options = self.options(name)?;
         let (folder, mut stack) =
             load_with(&options, |project, report| (project.folder.clone(), Stack::new(project, unencrypted, report)))?;
         for spec in &mut stack.services {
@@ -81,7 +87,7 @@ fn value(file: &StackFile) -> Result<Option<Vec<u8>>, Error> {
         StackFileSource::External => None,
         StackFileSource::Value(value) => Some(value.clone().into_bytes()),
         StackFileSource::Path(path) => Some(
-            engine::host::file::read(path, file.kind.bytes_max() as u64)
+            caller::read(path, file.kind.bytes_max() as u64)
                 .map_err(|error| Error::from(error).context(format!("failed to read {} {}", file.kind, file.name)))?,
         ),
     })

@@ -1,0 +1,219 @@
+//! Decides whether a command runs on another host, and runs it there. Also has the hidden commands
+//! of the server side. `crate::remote` implements the connection.
+
+mod inputs;
+mod parsed;
+mod project;
+
+use super::engine::copy::End;
+use super::{Global, Scope};
+use crate::error::Error;
+use crate::output::file::{FOR_ALL, FOR_OWNER, write_file};
+use crate::remote::caller::SESSION_VARIABLE;
+use crate::remote::client::{Connection, Input, Outputs};
+use crate::remote::protocol::{Request, Terminal};
+use crate::remote::selection::Selection;
+use crate::remote::server;
+use engine::{CopyOptions, StagedCopy};
+use parsed::Parsed;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::ExitCode;
+
+/// Commands that always run on the client, because they need nothing but its files.
+const ON_CLIENT: [&str; 4] = ["login", "logout", "compose config", "stack config"];
+/// Commands that systemd units start. Only a flag sends them to another host.
+const STARTED_BY_PROGRAMS: [&str; 4] = ["boot", "mesh up", "system service", "image serve"];
+
+/// Serve one command of a remote client on stdin and stdout
+#[derive(Debug, clap::Args)]
+pub(crate) struct ServeArgs {
+    /// Refuse every other command; a node passes the name that it wrote to the audit log
+    command: Option<String>,
+}
+
+/// Run the command of a remote client in a new process session
+#[derive(Debug, clap::Args)]
+pub(crate) struct StartArgs {}
+
+pub(crate) fn serve(global: &Global, args: &ServeArgs) -> Result<ExitCode, Error> {
+    server::serve(global.root.as_deref(), |request| {
+        let Some(announced) = &args.command else { return Ok(()) };
+        let words: Vec<OsString> = request.arguments.iter().map(OsString::from).collect();
+        let definition = crate::definition();
+        let commands = crate::argv::subcommands(&definition, &words);
+        match commands.iter().map(|(command, _)| command.get_name()).eq(announced.split(' ')) {
+            true => Ok(()),
+            false => Err(Error::new(format!("the arguments are not those of `shoal {announced}`"))),
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn start(_global: &Global, _args: &StartArgs) -> Result<ExitCode, Error> {
+    match server::start()? {}
+}
+
+/// Returns the host that the command is meant for, or `None` for this host. `flag` is the `--host`
+/// or `--context` before the command's name. Hidden commands, such as the monitor's cleanup, are
+/// always meant for this host.
+pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Result<Option<Selection>, Error> {
+    let parsed = Parsed::new(matches);
+    if matches.subcommand_name().and_then(super::scope) == Some(Scope::Tool)
+        || super::is_hidden(parsed.name.split(' '))
+        || ON_CLIENT.contains(&parsed.name.as_str())
+        || std::env::var_os(SESSION_VARIABLE).is_some()
+    {
+        return Ok(None);
+    }
+    // The commands of the mesh also accept `--host` after their name.
+    let own = parsed.typed("host").map(|url| Selection::Host(url.to_string_lossy().into_owned()));
+    let is_for_programs = STARTED_BY_PROGRAMS.contains(&parsed.name.as_str()) && !parsed.flag("detach");
+    let selection = match (flag, own) {
+        (Some(_), Some(_)) => return Err(Error::new("give only one --host or --context").code(2)),
+        (Some(Selection::Host(url)), None) if url.starts_with("unix://") => {
+            return Err(Error::new("--host before the command takes ssh:// or https://")
+                .hint("to name a node's socket, put --host after a command of the mesh, or set SHOAL_HOST")
+                .code(2));
+        }
+        (Some(selection), None) | (None, Some(selection)) => selection,
+        (None, None) if is_for_programs || parsed.typed("root").is_some() => return Ok(None),
+        (None, None) => Selection::implied()?,
+    };
+    Ok(Some(selection).filter(|selection| !selection.is_local()))
+}
+
+/// Runs a command on another host. `words` are its arguments as the user typed them.
+pub(crate) fn run(selection: &Selection, words: &[OsString], matches: &clap::ArgMatches) -> Result<ExitCode, Error> {
+    let (url, endpoint) = selection.endpoint()?;
+    let parsed = Parsed::new(matches);
+    let mut request = inputs::request(&parsed, words)?;
+    let input = inputs::stream(&parsed, &mut request)?;
+    let output = Output::of(&parsed)?;
+    request.terminal = Terminal {
+        stdin: input.is_some() && request.streamed.is_none() && io::stdin().is_terminal(),
+        stdout: matches!(output, Output::Stdout) && io::stdout().is_terminal(),
+        stderr: io::stderr().is_terminal(),
+        size: engine::host::terminal::size().unwrap_or_default(),
+    };
+    let cidfile = parsed.path("cidfile");
+    if let Some(path) = cidfile {
+        let failed = |error| Error::from(error).context(format!("container ID file {}", path.display()));
+        File::create_new(path).map_err(failed)?;
+    }
+    let id_file = cidfile.or_else(|| parsed.path("digestfile"));
+    request.id_file = id_file.is_some();
+    let code = Connection::open(url, endpoint, &parsed.name)
+        .and_then(|connection| output.receive(Call { connection, request, input, id_file }));
+    if let Some(path) = cidfile.filter(|path| fs::metadata(path).is_ok_and(|found| found.len() == 0)) {
+        fs::remove_file(path).ok();
+    }
+    code.map(ExitCode::from)
+}
+
+/// A command that is ready to be sent.
+struct Call<'a> {
+    connection: Connection,
+    request: Request,
+    input: Option<Input>,
+    /// The path of `--cidfile` or `--digestfile`.
+    id_file: Option<&'a Path>,
+}
+
+impl Call<'_> {
+    fn run(self, stdout: &mut dyn Write) -> Result<u8, Error> {
+        let Self { connection, request, input, id_file } = self;
+        let write_id = |id: &[u8]| {
+            let Some(path) = id_file else { return Ok(()) };
+            fs::write(path, id)
+                .map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
+        };
+        connection.run(&request, input, Outputs { stdout, id_file: &write_id })
+    }
+}
+
+/// The place on the client that receives the command's stdout.
+enum Output<'a> {
+    Stdout,
+    /// A file with this mode. It is replaced only if the command succeeds.
+    File(&'a Path, u32),
+    /// The destination of `cp`. The output is a tar archive of `source`.
+    Copy {
+        source: &'a Path,
+        destination: &'a Path,
+        options: CopyOptions,
+    },
+}
+
+impl<'a> Output<'a> {
+    fn of(parsed: &Parsed<'a>) -> Result<Self, Error> {
+        let file = |id, mode| parsed.path(id).filter(|path| *path != Path::new("-")).map(|path| Self::File(path, mode));
+        let output = match (parsed.short_name(), parsed.copy()) {
+            (_, Some((End::Container(_, source), End::Host(destination), options))) if !parsed.flag("dry_run") => {
+                Some(Self::Copy { source, destination, options })
+            }
+            ("save", _) if parsed.texts("format").any(|format| format == "oci-dir") => {
+                return Err(Error::new("a remote host cannot write a directory on this host")
+                    .hint("use --format oci-archive, and unpack the archive with tar")
+                    .code(2));
+            }
+            ("save" | "export", _) => file("output", FOR_ALL),
+            ("volume export", _) => file("output", FOR_OWNER),
+            ("mesh backup", _) => file("file", FOR_OWNER),
+            _ => None,
+        };
+        Ok(output.unwrap_or(Self::Stdout))
+    }
+
+    /// Runs the command and returns its exit code.
+    fn receive(self, call: Call<'_>) -> Result<u8, Error> {
+        match self {
+            Self::Stdout => call.run(&mut io::stdout()),
+            Self::File(path, mode) => {
+                let mut code = 0;
+                let written = write_file(path, mode, |file| {
+                    code = call.run(file)?;
+                    if code == 0 { Ok(()) } else { Err(Error::new("the command failed")) }
+                });
+                // After a failure, the command has already printed its own message.
+                if code == 0 { written.map(|()| 0) } else { Ok(code) }
+            }
+            Self::Copy { source, destination, options } => {
+                let private = fs::Permissions::from_mode(0o700);
+                let folder = tempfile::Builder::new().prefix("shoal-cp-").permissions(private).tempdir()?;
+                let copied = receive_copy(call, source, destination, options, folder.path());
+                // The copy may contain read-only directories, which `tempfile` cannot empty.
+                image::store::remove_tree(folder.path()).ok();
+                copied
+            }
+        }
+    }
+}
+
+/// Unpacks the command's output below `folder`, and copies `source` from there to `destination`.
+fn receive_copy(
+    call: Call<'_>,
+    source: &Path,
+    destination: &Path,
+    options: CopyOptions,
+    folder: &Path,
+) -> Result<u8, Error> {
+    let (archive, mut writer) = io::pipe()?;
+    let (source, folder) = (source.to_owned(), folder.join("copy"));
+    let unpacking = std::thread::spawn(move || {
+        let staged = StagedCopy::unpack(&archive, &source, folder, options);
+        // Read to the end, so that the command does not fail and hide an error of unpacking.
+        io::copy(&mut &archive, &mut io::sink()).and(staged)
+    });
+    let code = call.run(&mut writer);
+    drop(writer);
+    let staged = unpacking.join().map_err(|_| Error::new("failed to unpack the copy"))?;
+    if code == Ok(0) {
+        let failed = |error| Error::from(error).context(format!("failed to copy to {}", destination.display()));
+        staged.and_then(|staged| staged.copy_to(destination, options)).map_err(failed)?;
+    }
+    code
+}

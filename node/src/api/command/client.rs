@@ -1,0 +1,185 @@
+//! The client of the endpoint `POST /v1/commands`.
+
+use base64::Engine as _;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::body::Bytes;
+use hyper::header::{self, HeaderValue};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use sha2::{Digest as _, Sha256};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject as _};
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+
+/// The name and version of the remote command protocol, as sent in the `Upgrade` header.
+pub const UPGRADE: &str = "shoal-command/1";
+/// The prefix of a public key pin.
+pub const PIN_PREFIX: &str = "sha256//";
+/// Time allowed for connecting, the TLS handshake and the node's answer.
+const CONNECT_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum size of an error response that is read.
+const PROBLEM_BYTES_MAX: usize = 64 << 10;
+
+type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+/// The way to recognize the node's certificate.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Trust {
+    /// The hash of the node's public key, as `mesh status` shows it.
+    Pin(String),
+    /// Trusted certificates in PEM format. The node's certificate must also name the host.
+    Ca(String),
+}
+
+/// A node's TLS listener and the credentials for it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Target {
+    /// A host name or an IP address without brackets.
+    pub host: String,
+    pub port: u16,
+    pub trust: Trust,
+    /// An API token with the role `operator`.
+    pub token: String,
+}
+
+impl std::fmt::Debug for Target {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Target").field("host", &self.host).field("port", &self.port).finish_non_exhaustive()
+    }
+}
+
+/// An error from connecting to a node or from the connection.
+#[derive(Debug, thiserror::Error)]
+pub enum RelayError {
+    /// The network, TLS or HTTP failed.
+    #[error(transparent)]
+    Connection(#[from] Cause),
+    /// The node answered with an error.
+    #[error("the node answered with status {status}: {detail}")]
+    Refused { status: u16, detail: String },
+}
+
+/// Returns the pin of a public key in DER format, as `curl --pinnedpubkey` takes it.
+pub(crate) fn pin(public_key: &[u8]) -> String {
+    format!("{PIN_PREFIX}{}", base64::engine::general_purpose::STANDARD.encode(Sha256::digest(public_key)))
+}
+
+/// Asks a node to run the command called `name`, then copies bytes between the node and `local`
+/// until the connection ends. The token is sent only after the certificate has been verified.
+///
+/// # Errors
+/// See [`RelayError`].
+pub fn relay(target: &Target, name: &str, local: UnixStream) -> Result<(), RelayError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Cause::from)?;
+    runtime.block_on(async {
+        let connected = tokio::time::timeout(CONNECT_WITHIN, connect(target, name)).await;
+        let mut node = TokioIo::new(connected.map_err(|_| Cause::from("the node did not answer in time"))??);
+        local.set_nonblocking(true).map_err(Cause::from)?;
+        let mut local = tokio::net::UnixStream::from_std(local).map_err(Cause::from)?;
+        tokio::io::copy_bidirectional(&mut node, &mut local).await.map_err(Cause::from)?;
+        Ok(())
+    })
+}
+
+async fn connect(target: &Target, name: &str) -> Result<Upgraded, RelayError> {
+    let response = request(target, name).await?;
+    let status = response.status().as_u16();
+    if status == 101 {
+        return Ok(hyper::upgrade::on(response).await.map_err(Cause::from)?);
+    }
+    let body = Limited::new(response.into_body(), PROBLEM_BYTES_MAX).collect().await?.to_bytes();
+    let problem: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    Err(RelayError::Refused { status, detail: problem["detail"].as_str().unwrap_or("no reason given").to_owned() })
+}
+
+async fn request(target: &Target, name: &str) -> Result<hyper::Response<hyper::body::Incoming>, Cause> {
+    let Target { host, port, trust, token } = target;
+    let connector = TlsConnector::from(Arc::new(config(trust)?));
+    let stream = tokio::net::TcpStream::connect((host.as_str(), *port)).await?;
+    stream.set_nodelay(true)?;
+    let stream = connector.connect(ServerName::try_from(host.clone())?, stream).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection.with_upgrades());
+    let mut authorization = HeaderValue::try_from(format!("Bearer {token}"))?;
+    authorization.set_sensitive(true);
+    let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let request = hyper::Request::post(format!("/v1/commands?command={}", name.replace(' ', "+")))
+        .header(header::HOST, authority)
+        .header(header::AUTHORIZATION, authorization)
+        .header(header::CONNECTION, "upgrade")
+        .header(header::UPGRADE, UPGRADE)
+        .body(Empty::<Bytes>::new())?;
+    Ok(sender.send_request(request).await?)
+}
+
+fn config(trust: &Trust) -> Result<ClientConfig, Cause> {
+    let provider = Arc::new(crypto::ring::default_provider());
+    let algorithms = provider.signature_verification_algorithms;
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let builder = match trust {
+        Trust::Pin(pin) => {
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(PinnedKey { pin: pin.clone(), algorithms }))
+        }
+        Trust::Ca(text) => {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
+            if roots.is_empty() {
+                return Err("the CA file contains no certificate".into());
+            }
+            builder.with_root_certificates(roots)
+        }
+    };
+    Ok(builder.with_no_client_auth())
+}
+
+/// Accepts a server that proves possession of the key with this pin.
+#[derive(Debug)]
+struct PinnedKey {
+    pin: String,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for PinnedKey {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if pin(&ParsedCertificate::try_from(certificate)?.subject_public_key_info()) != self.pin {
+            return Err(rustls::Error::General("the node's public key does not match the pin".to_owned()));
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
