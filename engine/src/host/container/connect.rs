@@ -40,7 +40,7 @@ impl Engine {
         let network = networks.find(network)?;
         let mut locked = self.lock(container)?;
         let mut names = own_networks(&locked.container)?;
-        // As in docker, connecting a stopped container again replaces its settings for the network.
+        // As in docker, a stopped container may be connected to one of its networks again.
         let is_member = names.contains(&network.name);
         if is_member && locked.is_active() {
             return Err(locked.container.state_error(format!("is on network {} already", network.name)));
@@ -89,7 +89,9 @@ impl Engine {
         }
         let config = &mut locked.container.record.config;
         config.networks = names;
-        config.endpoints.insert(network.name.clone(), wanted.clone());
+        if !is_member || *wanted != Endpoint::default() {
+            config.endpoints.insert(network.name.clone(), wanted.clone());
+        }
         locked.save_record()?;
         tell(&locked.container);
         self.network_event(&network, "connect", Some(locked.container.id()));
