@@ -116,7 +116,11 @@ impl From<FilterError> for ApiError {
 
 impl From<ReferenceError> for ApiError {
     fn from(error: ReferenceError) -> Self {
-        Self::bad_request(format!("invalid reference format: {}", describe(&error)))
+        let reason = match error {
+            ReferenceError::UpperCase { .. } => "repository name must be lowercase".to_owned(),
+            _ => describe(&error),
+        };
+        Self::bad_request(format!("invalid reference format: {reason}"))
     }
 }
 

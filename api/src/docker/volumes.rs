@@ -3,6 +3,7 @@
 use super::context::Context;
 use super::document::volume::inspect as document;
 use super::error::ApiError;
+use super::mesh_node;
 use super::request::Request;
 use super::response::Response;
 use super::router::Route;
@@ -62,14 +63,15 @@ fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError
 
 fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let (volumes, name) = (context.engine.volumes(), request.name());
-    // The mesh keeps a service on the node that has its volume. Only `shoal volume rm` tells the
-    // mesh that the volume is gone.
-    if volumes.find(name).is_ok_and(|volume| volume.is_kept()) {
-        let advice = format!("the volume holds the data of a service: use `shoal volume rm {name}`");
-        return Err(ApiError::conflict(format!("remove {name}: {advice}")));
-    }
     match context.engine.remove_volume(name) {
-        Ok(_) => Ok(Response::no_content()),
+        Ok(volume) => {
+            if volume.is_kept()
+                && let Err(error) = mesh_node::client(context).forget_volume(name)
+            {
+                tracing::warn!("failed to tell the mesh that volume {name} is gone: {error}");
+            }
+            Ok(Response::no_content())
+        }
         Err(Error::NotFound { .. }) if request.flag("force") => Ok(Response::no_content()),
         Err(Error::InUse { .. }) => {
             let users = volumes.users(name)?.join(", ");

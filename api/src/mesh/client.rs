@@ -96,6 +96,12 @@ impl Client {
         Answer::read(&Head::read(&mut reader)?, reader)
     }
 
+    /// Tells the mesh that a volume was removed from this host. Services that used the volume are
+    /// then no longer tied to this host and start with a new, empty volume.
+    pub fn forget_volume(&self, name: &str) -> Result<(), ClientError> {
+        self.send("DELETE", &format!("/v1/volume-homes/{}?node=self", encode(name)), &[])?.ok().map(drop)
+    }
+
     /// Sends a GET request and parses the JSON response.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         self.send("GET", path, &[])?.json()

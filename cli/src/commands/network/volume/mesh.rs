@@ -144,12 +144,9 @@ pub(super) fn remove(global: &Global, node: &str, volume: &str) -> Result<String
     Ok(remove_from(&Client::new(global, &HostFlag::default())?, node, volume)?.subject)
 }
 
-/// Notifies the mesh that a volume was removed from this host. Services that used the volume are
-/// then no longer tied to this host and start with a new, empty volume.
+/// Tells the mesh that a volume was removed from this host, or prints a warning.
 pub(super) fn forget(global: &Global, volume: &str) {
-    let path = format!("/v1/volume-homes/{}?node=self", encode(volume));
-    let told = Client::new(global, &HostFlag::default()).and_then(|client| client.send("DELETE", &path, &[])?.ok());
-    if told.is_err() {
+    if !Client::new(global, &HostFlag::default()).is_ok_and(|client| client.0.forget_volume(volume).is_ok()) {
         eprintln!(
             "shoal: warning: the mesh was not told that volume {volume} is gone: services that used it start on this host only"
         );
