@@ -1,6 +1,6 @@
 //! Builds test images as OCI archives, so that tests need no registry.
 
-use crate::Scratch;
+use crate::{Cmd, Scratch};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -124,4 +124,12 @@ fn append(tar: &mut tar::Builder<std::fs::File>, name: &str, bytes: &[u8]) {
 
 fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
+}
+
+/// Returns a bcrypt htpasswd entry for `account`, which is written as `USER:PASSWORD`.
+pub fn htpasswd(account: &str) -> String {
+    let (user, password) = account.split_once(':').expect("user and password");
+    let script = "import crypt, sys; print(crypt.crypt(sys.argv[1], crypt.mksalt(crypt.METHOD_BLOWFISH, rounds=16)))";
+    let hash = Cmd::new("python3").args(["-W", "ignore", "-c", script, password]).ok();
+    format!("{user}:{hash}")
 }

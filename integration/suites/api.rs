@@ -4,6 +4,8 @@
 
 #[path = "api/migrate.rs"]
 mod migrate;
+#[path = "api/objects.rs"]
+mod objects;
 #[path = "api/rig.rs"]
 mod rig;
 #[path = "api/server.rs"]

@@ -1,6 +1,6 @@
 //! Fixtures of the registry tests: servers, certificates, size-limited disks and test images.
 
-use integration::image::Builder;
+use integration::image::{Builder, htpasswd};
 use integration::{Cmd, Outcome, Scratch, binaries, eventually, soon};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -48,7 +48,7 @@ impl Served {
         if guarded {
             let (certificate, key) = certificate(&scratch.join("authority"));
             let users = scratch.join("htpasswd");
-            std::fs::write(&users, htpasswd()).expect("writable");
+            std::fs::write(&users, htpasswd(USER)).expect("writable");
             serve = serve.arg("--tls-cert").arg(certificate).arg("--tls-key").arg(key).arg("--htpasswd").arg(users);
         }
         Self::started(scratch, &serve, guarded)
@@ -136,14 +136,6 @@ impl Served {
         let inspect = Cmd::new(binaries::tool("skopeo", "skopeo")).args(["inspect", "--format", "{{.Digest}}"]);
         inspect.args(self.skopeo_flags("")).arg(name).ok().trim().to_owned()
     }
-}
-
-/// Returns a bcrypt htpasswd entry for [`USER`].
-fn htpasswd() -> String {
-    let (user, password) = USER.split_once(':').expect("user and password");
-    let script = "import crypt, sys; print(crypt.crypt(sys.argv[1], crypt.mksalt(crypt.METHOD_BLOWFISH, rounds=16)))";
-    let hash = Cmd::new("python3").args(["-W", "ignore", "-c", script, password]).ok();
-    format!("{user}:{hash}")
 }
 
 /// Creates a CA as `folder/ca.crt`, and returns the paths of a certificate and key that it issued
