@@ -103,7 +103,7 @@ pub(super) fn login(_: &Context, request: &mut Request) -> Result<Response, ApiE
     }
 }
 
-/// Handles `GET /distribution/{name}/json`: returns an image's digest and platforms in its registry.
+/// Handles `GET /distribution/{name}/json`: asks the registry for an image's digest and platforms.
 pub(super) fn describe(_: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let reference: Reference = request.name().parse()?;
     let options = pull_options(request, None)?;
