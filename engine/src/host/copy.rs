@@ -225,7 +225,7 @@ impl<'a> Copier<'a> {
             // later overwritten in place instead of being replaced.
             Ok(()) | Err(Errno::ENOENT | Errno::EBUSY) => Ok(()),
             Err(Errno::EISDIR) if self.unpacked.is_some_and(|unpacked| unpacked.replaces) => {
-                // Try `rmdir` first. It fails with EBUSY for a mount point, whose contents must stay.
+                // Try `rmdir` first. It fails with EBUSY for a mount point, whose files must stay.
                 match unlinkat(to, name, UnlinkatFlags::RemoveDir) {
                     Err(Errno::ENOTEMPTY) => {
                         fs::remove_dir_all(Path::new(&format!("/proc/self/fd/{}", to.as_raw_fd())).join(name))

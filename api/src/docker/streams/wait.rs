@@ -91,7 +91,7 @@ impl Waiter {
         }
     }
 
-    /// Notes the exit code in an event of the container, and returns true if the event ends the wait.
+    /// Takes the exit code from an event of the container. Returns true if the event ends the wait.
     fn is_ended_by(&mut self, event: &Event) -> bool {
         if event.id != self.id || !matches!(event.action.as_str(), "die" | "destroy") {
             return false;

@@ -227,7 +227,7 @@ impl Engine {
             if end.is_directory() && !spot.is(SFlag::S_IFDIR) {
                 return Err(Errno::ENOTDIR.into());
             }
-            // If the directory of a symlink's target is missing, report the target as it is written.
+            // If the directory of a symlink's target is missing, report the target as written.
             let written = || readlinkat(&spot.parent, spot.name.as_os_str()).map(|to| spot.path.with_file_name(to));
             let target = || end.spot(true).map(|target| target.path).or_else(|_| written());
             let modified = i128::from(stat.st_mtime) * 1_000_000_000 + i128::from(stat.st_mtime_nsec);

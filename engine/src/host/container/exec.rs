@@ -1,7 +1,7 @@
 //! `exec`: starts an additional process in a running container.
 //!
 //! A foreground `exec` calls the OCI runtime directly. `exec --detach` asks the container's monitor
-//! process to call it. Docker's API uses exec instances instead, which `exec/instance.rs` describes.
+//! process to call it. Docker's API uses exec instances instead; see `exec/instance.rs`.
 
 mod instance;
 mod pipes;

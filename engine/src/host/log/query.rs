@@ -50,8 +50,8 @@ impl Query {
         let mut notice = None;
         self.follow(config, data, out, state, &mut || match &notice {
             // Create the inotify watch lazily, because closing one takes milliseconds and a plain
-            // `logs` never needs it. Do not wait on the new watch yet: read the log once more, since
-            // lines written before the watch existed trigger no event.
+            // `logs` never needs it. Do not wait on the new watch yet: read the log once more,
+            // since lines written before the watch existed trigger no event.
             None => {
                 let changes = libc::IN_MODIFY | libc::IN_MOVED_TO | libc::IN_CREATE | libc::IN_DELETE;
                 notice = Some(kernel::descriptor::watch(data, changes));
@@ -60,7 +60,7 @@ impl Query {
         })
     }
 
-    /// Like [`Self::read_and_follow`], but calls `pause` whenever it has reached the end of the log.
+    /// Like [`Self::read_and_follow`], but calls `pause` whenever it reaches the end of the log.
     /// `pause` should block until a file in `data` changes, but for at most a second.
     pub fn follow(
         &self,

@@ -103,7 +103,7 @@ impl Engine {
             return Ok(Some(instance));
         }
         // The command and its supervisor have both exited. Read the record again, because the
-        // supervisor may have saved the exit code after the first read. If it has not, it was killed.
+        // supervisor may have saved the exit code after the first read. Otherwise it was killed.
         let instance = load(&folder)?;
         Ok(instance.map(|instance| ExecInstance { exit_code: instance.exit_code.or(Some(LOST_CODE)), ..instance }))
     }
