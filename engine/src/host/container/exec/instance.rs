@@ -70,7 +70,7 @@ impl Engine {
         options: ExecOptions,
         streams: crate::host::container::Streams,
     ) -> Result<ExecInstance, EngineError> {
-        make_room(&self.streams_folder(container.id())?, container)?;
+        enforce_limit(&self.streams_folder(container.id())?, container)?;
         let suffix: String = container.id().chars().take(STREAMS_NAME_DIGITS).collect();
         let instance = ExecInstance {
             version: VERSION,
@@ -189,7 +189,7 @@ fn load(folder: &Path) -> Result<Option<ExecInstance>, EngineError> {
 
 /// Deletes old instances from the directory `streams` if it holds [`INSTANCES_MAX`] of them. Fails
 /// if all of them are running.
-fn make_room(streams: &Path, container: &Container) -> Result<(), EngineError> {
+fn enforce_limit(streams: &Path, container: &Container) -> Result<(), EngineError> {
     let entries = fs::read_dir(streams).map_err(EngineError::io(format!("read {}", streams.display())))?;
     let is_record = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "json");
     let mut records: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_record).collect();
