@@ -8,6 +8,8 @@ mod host;
 mod limits;
 mod mounts;
 
+pub use mounts::API_SOCKET;
+
 use crate::Report;
 use crate::model::{self, Project, Service, Ulimit};
 use container::{ContainerConfig, HealthCheck, LogConfig, RestartPolicy};
@@ -104,6 +106,7 @@ impl Project {
             oom_kill_disable: _,
             pids_limit: _,
             tmpfs: _,
+            use_api_socket: _,
             volumes: _,
             // `report_unsupported` covers these keys.
             cpu_count: _,
@@ -116,7 +119,6 @@ impl Project {
             provider: _,
             runtime: _,
             storage_opt: _,
-            use_api_socket: _,
             // These keys mean different things on a single host and on a mesh, so `Self::container`
             // and the `compose` and `stack` commands handle them.
             attach: _,
@@ -245,7 +247,6 @@ fn report_unsupported(keys: &mut Keys<'_>) {
         ("provider", service.provider.is_some(), "shoal does not run Docker plugins"),
         ("runtime", other_runtime, "shoal only uses its own runtime; for GPUs, use `gpus: all`"),
         ("storage_opt", !service.storage_opt.is_empty(), "shoal cannot limit the size of a container's files"),
-        ("use_api_socket", service.use_api_socket, "shoal does not serve Docker's API"),
     ];
     for (key, _, reason) in refused.into_iter().filter(|(_, is_set, _)| *is_set) {
         keys.fail(key, format!("not supported: {reason}"));

@@ -28,6 +28,7 @@ mod report;
 mod select;
 mod variable;
 
+pub use convert::API_SOCKET;
 pub use load::{ProjectNameError, check_project_name, documents, load};
 pub use model::{Project, Service};
 pub use options::{Environment, Options, ReadFile, STDIN};

@@ -143,6 +143,16 @@ fn naming_a_service_enables_its_profile_and_selects_its_dependencies() {
 }
 
 #[test]
+fn use_api_socket_mounts_the_socket() {
+    let text = "services: {a: {image: x, use_api_socket: true}}";
+    let project = project(&options("/srv/shop", &[]), &[("compose.yaml", text)]);
+    let mut report = Report::default();
+    let mounts = project.container("a", &project.services["a"], 1, &mut report).mounts;
+    assert_eq!(mounts.iter().map(|mount| mount.target.as_str()).collect::<Vec<_>>(), [crate::API_SOCKET]);
+    assert!(report.errors.is_empty());
+}
+
+#[test]
 fn a_mount_with_a_relative_target_is_refused() {
     let project =
         project(&options("/srv/shop", &[]), &[("compose.yaml", "services: {a: {image: x, volumes: ['/a:ro']}}")]);

@@ -41,10 +41,10 @@ impl HealthCheck {
     pub fn argv(&self, shell: &[String]) -> Option<Vec<String>> {
         match self.test.split_first() {
             Some((kind, rest)) if kind == "CMD" && !rest.is_empty() => Some(rest.to_vec()),
-            Some((kind, [line])) if kind == "CMD-SHELL" => {
+            Some((kind, rest)) if kind == "CMD-SHELL" && !rest.is_empty() => {
                 let usual = ["/bin/sh".to_owned(), "-c".to_owned()];
                 let shell = if shell.is_empty() { &usual } else { shell };
-                Some([shell, std::slice::from_ref(line)].concat())
+                Some([shell, rest].concat())
             }
             _ => None,
         }
@@ -131,6 +131,7 @@ mod tests {
         assert_eq!(argv(&[], &[]), None);
         assert_eq!(argv(&["CMD", "x"], &bash).as_deref(), Some("x"));
         assert_eq!(argv(&["CMD-SHELL", "x"], &[]).as_deref(), Some("/bin/sh -c x"));
+        assert_eq!(argv(&["CMD-SHELL", "x", "y"], &[]).as_deref(), Some("/bin/sh -c x y"));
         assert_eq!(argv(&["CMD-SHELL", "x"], &bash).as_deref(), Some("/bin/bash -eu -c x"));
     }
 }

@@ -6,6 +6,8 @@
 mod migrate;
 #[path = "api/objects.rs"]
 mod objects;
+#[path = "api/containers.rs"]
+mod containers;
 #[path = "api/rig.rs"]
 mod rig;
 #[path = "api/server.rs"]

@@ -1,5 +1,6 @@
 //! Endpoints that create, list, start, stop and remove containers.
 
+mod check;
 pub(super) mod create;
 mod lifecycle;
 mod query;

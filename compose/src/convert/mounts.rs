@@ -4,10 +4,17 @@ use super::Keys;
 use crate::model::{BindOptions, BindRecursion, MountType, Project, ServiceVolume};
 use container::{Mount, MountKind, SUBMOUNTS_WRITABLE, parse_tmpfs};
 
+/// The path at which `use_api_socket` mounts the socket of Docker's API.
+pub const API_SOCKET: &str = "/var/run/docker.sock";
+
 pub(super) fn mounts(project: &Project, keys: &mut Keys<'_>) -> Vec<Mount> {
     let service = keys.service;
     let mut mounts: Vec<Mount> = service.volumes.iter().filter_map(|volume| mount(project, volume, keys)).collect();
     mounts.extend(service.tmpfs.iter().filter_map(|text| keys.check("tmpfs", parse_tmpfs(text))));
+    if service.use_api_socket && !mounts.iter().any(|mount| mount.target == API_SOCKET) {
+        let (source, target) = (API_SOCKET.to_owned(), API_SOCKET.to_owned());
+        mounts.push(Mount { kind: MountKind::Bind, source, target, ..Mount::default() });
+    }
     mounts
 }
 

@@ -230,7 +230,7 @@ fn one(
             ports(key, value)?.iter().any(|port| exposed.contains(port))
         }
         "health" => state.health.as_ref().map_or("none", |health| health.status.as_str()) == value,
-        "is-task" => value == "false",
+        "is-task" => record.label(crate::volume::SERVICE).is_some() == matches!(value, "true" | "1"),
         "restart-policy" => record.config.restart_policy.name() == value,
         _ => false,
     })

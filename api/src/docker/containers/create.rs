@@ -32,8 +32,13 @@ pub(super) fn create(context: &Context, request: &mut Request) -> Result<Respons
         engine.remove(&created.id, false, true).ok();
         return Err(error.into());
     }
-    let warnings = [wanted.warnings, created.warnings].concat();
+    let warnings: Vec<_> = wanted.warnings.into_iter().chain(created.warnings).map(capitalized).collect();
     Ok(Response::json(&json!({"Id": created.id, "Warnings": warnings})).status(StatusCode::CREATED))
+}
+
+fn capitalized(mut text: String) -> String {
+    text.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
+    text
 }
 
 /// Adds the parts of the configuration that depend on the image or on other containers.
@@ -98,6 +103,9 @@ fn refusal(error: EngineError, image: &str) -> ApiError {
         }
         EngineError::Image { .. } if image.parse::<oci::Reference>().is_err() => {
             ApiError::bad_request(format!("invalid reference format: {}", describe(&error)))
+        }
+        EngineError::NoSource { .. } => {
+            ApiError::bad_request(format!("invalid mount config for type \"bind\": {}", describe(&error)))
         }
         other => match ApiError::from(other) {
             ApiError { status: StatusCode::NOT_FOUND, message } => ApiError::bad_request(message),

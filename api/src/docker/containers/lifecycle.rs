@@ -1,6 +1,6 @@
 //! Endpoints that start, stop, change and remove containers.
 
-use super::resources;
+use super::{check, resources};
 use crate::docker::context::Context;
 use crate::docker::document::container::types::{HostConfig, Resources};
 use crate::docker::error::{ApiError, describe};
@@ -59,7 +59,7 @@ pub(super) fn stop(context: &Context, request: &mut Request) -> Result<Response,
     let is_running = container.state.status.is_active();
     // Also stop a container whose monitor was killed, so that its restart policy no longer applies.
     if is_running || container.abandoned {
-        match context.engine.stop(container.id(), request.query("signal"), timeout) {
+        match context.engine.stop(container.id(), signal(request)?, timeout) {
             // The container has exited and removed itself in the meantime.
             Ok(()) | Err(EngineError::NoSuchContainer { .. }) => {}
             Err(error) => return Err(error.into()),
@@ -71,7 +71,11 @@ pub(super) fn stop(context: &Context, request: &mut Request) -> Result<Response,
 pub(super) fn restart(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let timeout = timeout(request)?;
     let container = context.engine.find(request.name())?;
-    Ok(started(&container, &context.engine.restart(container.id(), request.query("signal"), timeout)?))
+    Ok(started(&container, &context.engine.restart(container.id(), signal(request)?, timeout)?))
+}
+
+fn signal(request: &Request) -> Result<Option<&str>, ApiError> {
+    request.query("signal").map(check::signal).transpose()
 }
 
 /// Reads the seconds to wait before SIGKILL. Every negative number means "wait forever".
@@ -81,7 +85,7 @@ fn timeout(request: &Request) -> Result<Option<i64>, ApiError> {
 
 pub(super) fn kill(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let container = context.engine.find(request.name())?;
-    context.engine.kill(container.id(), request.query("signal").unwrap_or("KILL")).map_err(|error| {
+    context.engine.kill(container.id(), signal(request)?.unwrap_or("KILL")).map_err(|error| {
         let error = with_id(error, &container);
         match error.status {
             StatusCode::CONFLICT => {
@@ -115,7 +119,7 @@ fn with_id(error: EngineError, container: &Container) -> ApiError {
 
 pub(super) fn rename(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let name = request.query("name").ok_or_else(|| ApiError::bad_request("Neither old nor new names may be empty"))?;
-    context.engine.rename(request.name(), name.strip_prefix('/').unwrap_or(name))?;
+    context.engine.rename(request.name(), check::name(name)?)?;
     Ok(Response::no_content())
 }
 
@@ -162,7 +166,7 @@ pub(super) fn prune(context: &Context, request: &mut Request) -> Result<Response
     let filters = request.filters()?;
     let mut keys = filters.iter().filter_map(|filter| filter.split('=').next());
     if let Some(key) = keys.find(|key| !["label", "label!", "until"].contains(key)) {
-        return Err(ApiError::bad_request(format!("invalid filter '{key}'")));
+        return Err(check::invalid_filter(key));
     }
     let Pruned { removed, bytes, failures } = context.engine.prune(&filters)?;
     for failure in failures {

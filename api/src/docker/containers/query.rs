@@ -1,12 +1,13 @@
 //! Endpoints that describe containers: the list, `inspect`, `changes` and `top`.
 
+use super::check;
 use crate::docker::context::Context;
 use crate::docker::document::{self, container::summary};
 use crate::docker::error::ApiError;
 use crate::docker::request::Request;
 use crate::docker::response::{JSON, Response};
 use crate::docker::version::Version;
-use engine::{Container, Filter};
+use engine::Container;
 use serde_json::{Value, json};
 use std::io::Write;
 
@@ -24,7 +25,7 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
     let mut conditions = request.filters()?;
     conditions.extend(["since", "before"].iter().filter_map(|key| Some(format!("{key}={}", request.query(key)?))));
     let row_text = |container: &Container| summary(engine, container).to_string();
-    let rows = engine.list_cached(&context.rows, request.flag("all"), last, &Filter::parse(&conditions)?, row_text)?;
+    let rows = engine.list_cached(&context.rows, request.flag("all"), last, &check::filter(&conditions)?, row_text)?;
     let (now, size) = (engine::host::clock::now(), request.flag("size"));
     let mut body = Vec::with_capacity(rows.iter().map(|row| row.value.len() + 64).sum());
     body.push(b'[');

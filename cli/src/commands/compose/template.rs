@@ -65,6 +65,13 @@ impl<'a> Template<'a> {
         let source = session.files()?;
         let (mut config, files) = (source.container(service, first_ids)?, source.inline_files(service)?);
         let hash = hash(&(&config, &files))?;
+        if source.service(service)?.use_api_socket {
+            // The socket is at another path in rootless mode and with `--root`.
+            let socket = crate::commands::engine::service::default_path(session.engine.roots());
+            for mount in config.mounts.iter_mut().filter(|mount| mount.source == compose::API_SOCKET) {
+                mount.source = socket.to_string_lossy().into_owned();
+            }
+        }
         let image = images.get(service).cloned().unwrap_or_default();
         config.labels.extend(source.project.labels(service));
         config.labels.insert(labels::CONFIG_HASH.to_owned(), hash.clone());

@@ -3,6 +3,7 @@
 use super::mounts::{Mounts, VolumeLabels};
 use super::networks::{self, Networks};
 use super::security::{self, Security};
+use crate::docker::containers::check;
 use crate::docker::containers::resources::{self, given, refuse};
 use crate::docker::document::container::settings::RUNTIME;
 use crate::docker::document::container::types::{Config, Endpoint, Healthcheck, HostConfig, Resources, Ulimit, Words};
@@ -51,9 +52,9 @@ impl Wanted {
     pub(super) fn parse(body: Value, name: Option<&str>, platform: Option<&str>) -> Result<Self, ApiError> {
         let Nested { host_config, networking_config } = decode(body.clone())?;
         let (config, host, limits) = (decode(body)?, decode(host_config.clone())?, decode(host_config)?);
-        check(&config, &host)?;
+        validate(&config, &host)?;
         let mut wanted = translate(config, host, &limits, networking_config.endpoints_config)?;
-        wanted.config.name = name.map_or("", |name| name.strip_prefix('/').unwrap_or(name)).to_owned();
+        wanted.config.name = name.map_or(Ok(""), check::name)?.to_owned();
         if let Some(platform) = platform {
             let invalid = |error| ApiError::bad_request(format!("invalid platform {platform:?}: {error}"));
             wanted.config.platform = platform.parse::<oci::Platform>().map_err(invalid)?.to_string();
@@ -63,7 +64,7 @@ impl Wanted {
 }
 
 /// Rejects unsupported settings, and mistakes that the engine would notice only at the start.
-fn check(config: &Config, host: &HostConfig) -> Result<(), ApiError> {
+fn validate(config: &Config, host: &HostConfig) -> Result<(), ApiError> {
     if config.image.is_empty() {
         return Err(ApiError::bad_request("Config cannot be empty in order to create a container"));
     }
@@ -71,7 +72,7 @@ fn check(config: &Config, host: &HostConfig) -> Result<(), ApiError> {
         return Err(ApiError::bad_request(format!("invalid environment variable: {entry}")));
     }
     if !config.stop_signal.is_empty() {
-        engine::container::stop::signal(&config.stop_signal)?;
+        check::signal(&config.stop_signal)?;
     }
     if !RUNTIMES.contains(&host.runtime.as_str()) {
         return Err(ApiError::bad_request(format!("Unknown runtime specified {}", host.runtime)));
@@ -159,7 +160,7 @@ fn translate(
         device_cgroup_rules,
         device_requests,
         ulimits,
-        // `check` accepts only the default of these fields.
+        // `validate` accepts only the default of these fields.
         cgroup: _,
         storage_opt: _,
         runtime: _,

@@ -5,6 +5,7 @@ use crate::docker::document::container::types::{self, IpamConfig, PortBinding};
 use crate::docker::error::ApiError;
 use container::Endpoint;
 use engine::network::DEFAULT;
+use engine::network::plan::container_mac;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -66,14 +67,14 @@ pub(in crate::docker) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, A
         aliases,
         mac_address,
         driver_opts,
-        endpoint_id,
+        ip_address,
         // The caller handles these fields.
         links: _,
         gw_priority: _,
         // A client that copies an inspected container also sends the state of that container.
         network_id: _,
         gateway: _,
-        ip_address: _,
+        endpoint_id: _,
         ip_prefix_len: _,
         ipv6_gateway: _,
         global_ipv6_address: _,
@@ -82,9 +83,10 @@ pub(in crate::docker) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, A
     } = wanted;
     let IpamConfig { ipv4_address, ipv6_address, link_local_ips } = ipam_config.unwrap_or_default();
     refuse(&[("DriverOpts", driver_opts.and_then(given).is_some()), ("LinkLocalIPs", !link_local_ips.is_empty())])?;
-    // The engine derives a MAC address with this prefix from the IP address. A copy of a running
-    // container must not keep it, because another container may get that IP address later.
-    let is_generated = !endpoint_id.is_empty() && mac_address.starts_with("02:42:");
+    // The engine derives the default MAC address from the IP address. A copy of a running container
+    // must not keep it, because another container may get that IP address later.
+    let derived = ip_address.parse().ok().map(|ip| container_mac(Some(ip), "", "").map(|byte| format!("{byte:02x}")));
+    let is_generated = derived.is_some_and(|derived| derived.join(":") == mac_address);
     Ok(Endpoint {
         ip: address(&ipv4_address, "IPv4")?,
         ip6: address(&ipv6_address, "IPv6")?,

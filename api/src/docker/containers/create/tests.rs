@@ -98,6 +98,16 @@ fn endpoints_take_precedence_over_the_network_mode() {
 }
 
 #[test]
+fn a_copy_keeps_a_chosen_mac_address_but_not_a_derived_one() {
+    let mac = |mac: &str| {
+        let endpoints = json!({"a": {"IPAddress": "10.1.0.2", "MacAddress": mac, "Aliases": ["b"]}});
+        config(json!({"NetworkingConfig": {"EndpointsConfig": endpoints}})).endpoints["a"].mac.clone()
+    };
+    assert_eq!(mac("02:73:0a:01:00:02"), None);
+    assert_eq!(mac("02:73:0a:01:00:03").as_deref(), Some("02:73:0a:01:00:03"));
+}
+
+#[test]
 fn invalid_and_unsupported_settings_are_refused() {
     for (host, expected) in [
         (json!({"Binds": ["./a:/a"]}), "must be absolute"),

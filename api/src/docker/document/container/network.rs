@@ -1,6 +1,7 @@
 //! Builds docker's `NetworkSettings` of a container, and its list of ports.
 
 use super::types::{Endpoint, IpamConfig};
+use crate::docker::document::network::built_in_id;
 use container::Protocol;
 use engine::Container;
 use engine::container::record::Record;
@@ -71,7 +72,10 @@ pub(super) fn endpoints(
         Ok(Mode::Container(_)) | Err(_) => Vec::new(),
     };
     let endpoint = |name: String| {
-        let network_id = ids.get(&name).cloned().unwrap_or_default();
+        let network_id = match name.as_str() {
+            "host" | "none" => built_in_id(&name),
+            _ => ids.get(&name).cloned().unwrap_or_default(),
+        };
         (name.clone(), Endpoint { network_id, ..requested(record, &name) })
     };
     names.into_iter().map(endpoint).collect()

@@ -18,7 +18,6 @@ pub(crate) const UNMASK_ALL: &str = "systempaths=unconfined";
 /// Builds `Config`, in which the user's settings are merged with the image's.
 pub(super) fn config(record: &Record) -> Config {
     let (config, image) = (&record.config, &record.defaults);
-    let either = |own: &String, default: &String| if own.is_empty() { default.clone() } else { own.clone() };
     let (entrypoint, command) = record.command();
     let anonymous = config.mounts.iter().filter(|mount| mount.anonymous).map(|mount| &mount.target);
     let volumes = set(anonymous.chain(&image.volumes).cloned());
@@ -26,7 +25,7 @@ pub(super) fn config(record: &Record) -> Config {
     Config {
         hostname: record.hostname(),
         domainname: config.domainname.clone(),
-        user: either(&config.user, &image.user),
+        user: record.user().to_owned(),
         attach_stdin: config.interactive && is_attached,
         attach_stdout: is_attached,
         attach_stderr: is_attached,
@@ -39,14 +38,14 @@ pub(super) fn config(record: &Record) -> Config {
         healthcheck: record.health().map(healthcheck),
         image: record.image.clone(),
         volumes: (!volumes.is_empty()).then_some(volumes),
-        working_dir: either(&config.workdir, &image.workdir),
+        working_dir: record.workdir().to_owned(),
         // An empty list tells that the user cleared the image's entrypoint.
         entrypoint: (config.entrypoint.is_some() || !entrypoint.is_empty()).then(|| Words(entrypoint.to_vec())),
         network_disabled: false,
         mac_address: config.mac.clone().unwrap_or_default(),
         on_build: (),
         labels: record.labels(),
-        stop_signal: either(&config.stop_signal, &image.stop_signal),
+        stop_signal: if config.stop_signal.is_empty() { &image.stop_signal } else { &config.stop_signal }.clone(),
         stop_timeout: config.stop_grace_ms.map(|ms| if ms == FOREVER { -1 } else { ms.div_ceil(1000).cast_signed() }),
         umask: format!("{:04o}", config.umask.unwrap_or(0o022)),
     }
