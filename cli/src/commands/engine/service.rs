@@ -66,7 +66,7 @@ pub(crate) fn node_task(global: &Global, address: &str) -> Result<impl Future<Ou
 
 /// Returns the path at which docker's clients look first: `/run/docker.sock` for root, and
 /// `$XDG_RUNTIME_DIR/docker.sock` for other users. With `--root DIR` it is `DIR/run/docker.sock`.
-fn default_path(roots: &Roots) -> PathBuf {
+pub(crate) fn default_path(roots: &Roots) -> PathBuf {
     let session = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let is_usual = |folder: &&Path| *folder == Path::new("/run") || Some(*folder) == session.as_deref();
     let parent = roots.run.parent().filter(|folder| roots.root().is_none() && is_usual(folder));
