@@ -15,8 +15,8 @@ pub(crate) const FOR_OWNER: u32 = 0o600;
 
 /// Writes a file atomically: an existing file is replaced only after `write` succeeds.
 ///
-/// Symbolic links are followed. Devices and named pipes are written to directly. A command that runs
-/// for a remote client writes to stdout instead, and the client writes the file.
+/// Symbolic links are followed. Devices and named pipes are written to directly. A command that
+/// runs for a remote client writes to stdout instead, and the client writes the file.
 pub(crate) fn write_file(
     path: &Path,
     mode: u32,
