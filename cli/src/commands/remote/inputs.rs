@@ -198,8 +198,18 @@ mod tests {
     fn every_path_argument_belongs_to_the_client_or_to_the_server() {
         const OF_CLIENT: [&str; 9] =
             ["authfile", "cidfile", "digestfile", "file", "files", "input", "output", "project_directory", "source"];
-        const OF_SERVER: [&str; 9] =
-            ["access_log", "bundle", "cert_dir", "dir", "htpasswd", "root", "signature_policy", "tls_cert", "tls_key"];
+        const OF_SERVER: [&str; 10] = [
+            "access_log",
+            "bundle",
+            "cert_dir",
+            "dir",
+            "htpasswd",
+            "listen",
+            "root",
+            "signature_policy",
+            "tls_cert",
+            "tls_key",
+        ];
         fn look(command: &clap::Command, unknown: &mut Vec<String>) {
             for arg in command.get_arguments() {
                 let id = arg.get_id().as_str();
