@@ -8,6 +8,8 @@ mod migrate;
 mod objects;
 #[path = "api/containers.rs"]
 mod containers;
+#[path = "api/migrate.rs"]
+mod migrate;
 #[path = "api/rig.rs"]
 mod rig;
 #[path = "api/server.rs"]

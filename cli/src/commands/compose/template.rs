@@ -36,7 +36,8 @@ impl<'a> Template<'a> {
 
     fn check(session: &Session<'_>, service: &str) -> Result<(), Error> {
         let source = session.files()?;
-        let config = source.container(service, &BTreeMap::new())?;
+        let mut config = source.container(service, &BTreeMap::new())?;
+        Self::locate_api_socket(session, service, &mut config)?;
         if session.replicas(service)? > 1 && !source.service(service)?.container_name.is_empty() {
             return Err(Error::new("a service with container_name can have only one container"));
         }
@@ -53,6 +54,18 @@ impl<'a> Template<'a> {
         }
     }
 
+    /// Points the mount of `use_api_socket` at this engine's socket, which is at another path in
+    /// rootless mode and with `--root`.
+    fn locate_api_socket(session: &Session<'_>, service: &str, config: &mut ContainerConfig) -> Result<(), Error> {
+        if session.files()?.service(service)?.use_api_socket {
+            let socket = crate::commands::engine::service::default_path(session.engine.roots());
+            for mount in config.mounts.iter_mut().filter(|mount| mount.source == compose::API_SOCKET) {
+                mount.source = socket.to_string_lossy().into_owned();
+            }
+        }
+        Ok(())
+    }
+
     /// Builds the template of a service. `first_ids` holds a container id for each service whose
     /// namespaces or volumes this one may share. The id of a shared container goes into
     /// [`Self::hash`], so recreating that container also recreates the containers of this service.
@@ -65,13 +78,7 @@ impl<'a> Template<'a> {
         let source = session.files()?;
         let (mut config, files) = (source.container(service, first_ids)?, source.inline_files(service)?);
         let hash = hash(&(&config, &files))?;
-        if source.service(service)?.use_api_socket {
-            // The socket is at another path in rootless mode and with `--root`.
-            let socket = crate::commands::engine::service::default_path(session.engine.roots());
-            for mount in config.mounts.iter_mut().filter(|mount| mount.source == compose::API_SOCKET) {
-                mount.source = socket.to_string_lossy().into_owned();
-            }
-        }
+        Self::locate_api_socket(session, service, &mut config)?;
         let image = images.get(service).cloned().unwrap_or_default();
         config.labels.extend(source.project.labels(service));
         config.labels.insert(labels::CONFIG_HASH.to_owned(), hash.clone());
