@@ -1,5 +1,5 @@
-//! Validates names, signals and filters with the engine's parsers, and reports mistakes with docker's
-//! texts.
+//! Validates names, signals and filters with the engine's parsers, and reports mistakes with
+//! docker's texts.
 
 use crate::docker::error::ApiError;
 use engine::Filter;

@@ -13,7 +13,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use std::io::Read;
 
-/// The longest body that `start` accepts. As in docker, it leaves room for `{}` and `null`.
+/// The longest body that `start` accepts. As in docker, `{}` and `null` are allowed.
 const START_BODY_BYTES_MAX: u64 = 7;
 
 pub(super) fn start(context: &Context, request: &mut Request) -> Result<Response, ApiError> {

@@ -1,3 +1,5 @@
+//! Tests of the translation between docker's JSON and the container configuration.
+
 use super::Wanted;
 use crate::docker::document::container::{Facts, document_of};
 use container::ContainerConfig;
