@@ -65,7 +65,8 @@ fn unix_seconds([year, month, day]: [u64; 3], [hour, minute, second]: [u64; 3]) 
 /// Like [`parse`], but treats a timestamp without a zone as local time. The `local` callback
 /// converts local time to UTC, both in seconds since 1970.
 pub(crate) fn parse_in(text: &str, now: Nanos, local: &dyn Fn(i64) -> i64) -> Option<Nanos> {
-    if let Ok(ago) = parse_duration_nanos(text) {
+    // A bare `0` is a valid duration too, but docker reads it as the year 1970.
+    if let Some(ago) = parse_duration_nanos(text).ok().filter(|_| text != "0") {
         return Some(now.saturating_sub(ago));
     }
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') && !text.is_empty() {
@@ -129,6 +130,7 @@ mod tests {
     fn since_takes_every_spelling_docker_documents() {
         let now = 2_000_000_000 * SECOND;
         assert_eq!(parse("10m", now), Some(now - 600 * SECOND));
+        assert_eq!((parse("0", now), parse("0s", now)), (Some(0), Some(now)));
         assert_eq!(parse("1136073845", now), Some(1_136_073_845 * SECOND));
         assert_eq!(parse("1136073845.000000001", now), Some(1_136_073_845 * SECOND + 1));
         assert_eq!(parse("2006-01-02", now), Some(1_136_160_000 * SECOND));

@@ -87,8 +87,7 @@ pub(super) fn timestamp(request: &Request, key: &str) -> Result<Option<Nanos>, A
 
 fn parse_timestamp(text: &str) -> Option<Nanos> {
     match text.split('.').next()?.parse::<i64>().ok()? {
-        // Go clients send a negative number for "no time". The engine's parser would read a bare
-        // `0` as "zero seconds ago".
+        // Go clients send a negative number for "no time".
         ..=0 => Some(0),
         seconds if seconds.unsigned_abs() >= Nanos::MAX / 1_000_000_000 => Some(Nanos::MAX),
         _ => engine::time::parse(text, 0),

@@ -6,6 +6,9 @@ use serde_json::{Value, json};
 /// Returns an event as `GET /events` sends it.
 pub fn event(event: &Event) -> Value {
     let Event { version: _, time, kind, action, id, attributes } = event;
+    let mut attributes = attributes.clone();
+    // The engine records an exit code in `destroy` for its own use. docker's event has none.
+    attributes.retain(|key, _| action != "destroy" || key != "exitCode");
     let mut document = json!({
         "Type": kind,
         "Action": action,

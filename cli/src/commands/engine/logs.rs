@@ -82,7 +82,9 @@ pub(crate) fn query(tail: &str, since: Option<&str>, until: Option<&str>) -> Res
         }),
     };
     // Like docker, treat any non-numeric tail as "all".
-    Ok(Query { tail: tail.parse().ok(), since: time("since", since)?, until: time("until", until)? })
+    // As in docker, `--until 0` sets no limit.
+    let until = time("until", until)?.filter(|until| *until > 0);
+    Ok(Query { tail: tail.parse().ok(), since: time("since", since)?, until })
 }
 
 /// Buffers lines for stdout and stderr, and keeps their order across the two streams.

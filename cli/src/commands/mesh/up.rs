@@ -103,6 +103,7 @@ pub(crate) fn join(global: &Global, join: Join) -> Result<ExitCode, Error> {
 
 /// Runs the node, or starts it in the background.
 pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
+    let is_docker_api_new = up.docker_api.is_some();
     let up = resumed(global, up)?;
     let options = options(global, &up)?;
     if up.detach && !up.detached {
@@ -117,7 +118,14 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
     let port = node::containers::engine::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
-    let docker_api = up.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose()?;
+    let docker_api = match up.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose() {
+        // Another program has taken the saved socket since the last start. Services matter more.
+        Err(error) if !is_docker_api_new => {
+            error.context("the node starts without the Docker API").report();
+            None
+        }
+        task => task?,
+    };
     protect_from_oom(NODE_OOM_SCORE);
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));
     let file = up.detached.then(|| options.mesh.dir.join(LOG));

@@ -102,6 +102,11 @@ pub(super) struct Inventory {
 
 impl Inventory {
     pub(super) fn read(docker: &Docker) -> Result<Self, Error> {
+        let version: serde_json::Value = docker.get("/version")?;
+        if version["Platform"]["Name"].as_str().is_some_and(|name| name.starts_with("shoal ")) {
+            return Err(Error::new("the socket to migrate from is served by shoal, not by Docker")
+                .hint("name dockerd's socket with --from unix://PATH"));
+        }
         let info: Info = docker.get("/info")?;
         let mut images: Vec<Image> = docker.get("/images/json")?;
         images.sort_by_cached_key(Image::tags);

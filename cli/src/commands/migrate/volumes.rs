@@ -105,9 +105,11 @@ impl Copier<'_> {
         }
         if usage.changed > existing.created {
             if !self.allow_running {
-                return Err(Error::new("its content has changed in Docker since it was copied").hint(format!(
-                    "to copy it again, remove its containers in shoal and run `shoal volume rm {name}`"
-                )));
+                return Err(Error::new("its content has changed in Docker since it was copied")
+                    .hint("if you have already switched to shoal, its copy has your newer data: keep it")
+                    .hint(format!(
+                        "otherwise remove its containers in shoal, run `shoal volume rm {name}` and migrate again"
+                    )));
             }
             row.describe("skip: already in shoal, but changed in Docker since");
         }

@@ -234,11 +234,9 @@ impl Engine {
         done.and(released)?;
         self.release_slots(container);
         self.remove_streams(container);
-        // A failed first start has no `die` event. Report its exit code here, for clients that wait
-        // for the container's removal.
-        let code = container.state.exit_code.to_string();
-        let is_failed = container.state.started == 0 && container.state.exit_code != 0;
-        self.event(&container.record, "destroy", is_failed.then_some(("exitCode", code.as_str())).as_slice());
+        // Report the exit code for clients that wait for the container's removal. They may have
+        // missed the `die` event, and a failed first start has none.
+        self.event(&container.record, "destroy", &[("exitCode", &container.state.exit_code.to_string())]);
         self.names().release(container.name(), container.id())?;
         remove_data(&container.data)?;
         if self.ids()?.is_empty() {

@@ -4,7 +4,7 @@ use super::ImageError;
 use super::metadata::created;
 use crate::filter::{FilterError, TIME, boolean, has_label, split};
 use crate::host::clock;
-use crate::time::{self, Nanos};
+use crate::time::Nanos;
 use image::{ImageRecord, Store};
 use oci::config::ImageConfig;
 
@@ -33,8 +33,9 @@ impl ImageFilter {
                 "before" => filter.before = Some(created(&store.config(&store.find(value)?)?)),
                 "since" => filter.since = Some(created(&store.config(&store.find(value)?)?)),
                 "until" => {
-                    let until = time::parse(value, clock::now());
-                    filter.before = Some(until.ok_or_else(|| FilterError::value(key, value, TIME))?);
+                    let until = clock::parse_local(value, clock::now());
+                    let until = until.ok_or_else(|| FilterError::value(key, value, TIME))?;
+                    filter.before = filter.before.into_iter().chain([until]).min();
                 }
                 _ => filter.labels.push((value.to_owned(), key == "label")),
             }

@@ -37,6 +37,15 @@ impl Images {
                 self.store.untag(name)?;
                 Ok(self.report(image, std::slice::from_ref(name), false))
             }
+            // A digest stands for one repository, so the names in other repositories stay.
+            Some(name) if name.digest().is_some() && image.names.iter().any(|tag| tag.name() != name.name()) => {
+                let references = image.names.iter().chain(&image.digests);
+                let own: Vec<Reference> = references.filter(|known| known.name() == name.name()).cloned().collect();
+                for reference in &own {
+                    self.store.untag(reference)?;
+                }
+                Ok(self.report(image, &own, false))
+            }
             None if image.names.len() > 1 && !force => Err(ImageError::SeveralNames {
                 id: image.id,
                 names: image.names.iter().map(Reference::familiar).collect(),
@@ -67,7 +76,8 @@ impl Images {
             store.forget_seen(image)?;
         } else if force {
             // Keep the image without a name, because its containers look it up by id at each start.
-            for name in image.names.iter().chain(&image.digests) {
+            let records = others.iter().filter(|other| !named(other)).chain([image]);
+            for name in records.flat_map(|record| record.names.iter().chain(&record.digests)) {
                 store.untag(name)?;
             }
         } else {
