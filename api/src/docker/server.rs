@@ -17,6 +17,7 @@ use hyper::{StatusCode, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use percent_encoding::AsciiSet;
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
 use std::net::Shutdown;
@@ -25,6 +26,7 @@ use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 /// The number of requests that may run at once. Each has a thread, and a client that follows logs
@@ -36,6 +38,8 @@ const CONNECTIONS_MAX: usize = 16_384;
 const QUEUED_CHUNKS_MAX: usize = 2;
 /// The pause after `accept` fails, for example because the process has no free descriptor.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// The longest request line that is read ahead. hyper refuses longer URIs.
+const REQUEST_LINE_BYTES_MAX: u64 = 64 << 10;
 
 type HttpResponse = hyper::Response<BoxBody<Bytes, io::Error>>;
 
@@ -138,8 +142,12 @@ impl Connection {
         // Scripts pipe a request into `nc` or `socat`, which stop sending before the answer comes.
         // Some of them also compare header names in docker's spelling.
         builder.half_close(true).title_case_headers(true);
-        let mut http = builder.serve_connection(TokioIo::new(stream), service);
         Ok(async move {
+            let (reader, writer) = stream.into_split();
+            let mut reader = BufReader::new(reader);
+            let Ok(line) = escaped_request_line(&mut reader).await else { return };
+            let stream = tokio::io::join(io::Cursor::new(line).chain(reader), writer);
+            let mut http = builder.serve_connection(TokioIo::new(stream), service);
             // hyper's own upgrades need status 101, but docker also hands over the connection after
             // status 200. The connection is therefore taken apart before hyper writes any response.
             let handler = tokio::select! {
@@ -148,8 +156,11 @@ impl Connection {
             };
             let Some(handler) = handler else { return drop(socket.shutdown(Shutdown::Both)) };
             let http1::Parts { io, read_buf, .. } = http.into_parts();
-            if let Ok(socket) = io.into_inner().into_std() {
-                handler.send(Hijacked { socket, early_input: read_buf }).ok();
+            let (reader, writer) = io.into_inner().into_inner();
+            let (_, reader) = reader.into_inner();
+            let early_input = [&read_buf[..], reader.buffer()].concat().into();
+            if let Ok(Ok(socket)) = reader.into_inner().reunite(writer).map(tokio::net::UnixStream::into_std) {
+                handler.send(Hijacked { socket, early_input }).ok();
             }
         })
     }
@@ -247,6 +258,15 @@ fn write_separately(mut socket: &UnixStream, head: &[u8]) -> io::Result<()> {
         sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(head)], &control, MsgFlags::MSG_NOSIGNAL, None).ok()
     });
     socket.write_all(&head[sent.unwrap_or(0)..])
+}
+
+/// Reads the first line of a connection and percent-encodes the characters that dockerd accepts in
+/// a query but hyper does not. Scripts send them, as in `curl -g '...?filters={"id":["a"]}'`.
+async fn escaped_request_line(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Vec<u8>> {
+    const REFUSED: &AsciiSet = &AsciiSet::EMPTY.add(b'"').add(b'<').add(b'>');
+    let mut line = Vec::new();
+    reader.take(REQUEST_LINE_BYTES_MAX).read_until(b'\n', &mut line).await?;
+    Ok(percent_encoding::percent_encode(&line, REFUSED).to_string().into_bytes())
 }
 
 fn panicked() -> ApiError {

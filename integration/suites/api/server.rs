@@ -46,6 +46,7 @@ fn unknown_versions_and_paths_get_dockers_answers() {
     for path in ["/v1.41/nosuch", "/vx/info", "/v1.99/nosuch"] {
         assert_eq!(api.get(path).expect(404).json(), json!({"message": "page not found"}));
     }
+    assert_eq!(api.get(r#"/containers/json?filters={"status":["dead"]}"#).expect(200).json(), json!([]));
     assert!(exchange(api.connect(), "hello\r\n\r\n").starts_with("HTTP/1.1 400 Bad Request"));
 }
 
