@@ -310,7 +310,11 @@ mod tests {
             listen: vec!["127.0.0.1:0".to_owned()],
             ..p2p::mesh::Config::default()
         };
-        let api = crate::ApiListen { address: "127.0.0.1:0".to_owned(), folder: folder.join("api") };
+        let api = crate::ApiListen {
+            address: "127.0.0.1:0".to_owned(),
+            folder: folder.join("api"),
+            command_arguments: Vec::new(),
+        };
         Options { mesh, socket: folder.join("socket"), api: Some(api), capacity: None }
     }
 

@@ -23,7 +23,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("engine", &["kernel", "oci", "yaml", "container", "image"]),
     ("scheduler", &["oci", "container", "compose"]),
     ("node", &["kernel", "oci", "container", "p2p", "engine", "image", "scheduler"]),
-    ("api", &["kernel", "oci", "container", "image", "engine", "p2p", "scheduler", "node"]),
+    ("api", &["kernel", "oci", "container", "image", "engine", "scheduler", "node"]),
     ("cli", &["kernel", "oci", "yaml", "container", "compose", "image", "engine", "p2p", "scheduler", "node", "api"]),
     ("cli/runtime", &["oci", "runtime"]),
     ("cli/monitor", &["oci", "engine"]),

@@ -121,16 +121,20 @@ fn npm(node: &Path) -> Result<PathBuf> {
 
 /// Runs `installer` on the folder `name`, unless an earlier run has installed `packages` there.
 /// Returns the folder.
-fn install_once(name: &str, packages: &[&str], installer: impl FnOnce(&Path) -> Command) -> Result<PathBuf> {
+fn install_once(name: &str, packages: &[&str], installer: impl Fn(&Path) -> Command) -> Result<PathBuf> {
     let place = folder().join(name);
     let (record, wanted) = (place.join("installed.txt"), packages.join("\n"));
     if fs::read_to_string(&record).is_ok_and(|installed| installed == wanted) {
         return Ok(place);
     }
-    if place.exists() {
-        fs::remove_dir_all(&place).map_err(|error| format!("remove {}: {error}", place.display()))?;
-    }
-    shell::status(installer(&place))?;
+    let attempt = || {
+        if place.exists() {
+            fs::remove_dir_all(&place).map_err(|error| format!("remove {}: {error}", place.display()))?;
+        }
+        shell::status(installer(&place))
+    };
+    // Try three times, because a download can fail for a moment.
+    attempt().or_else(|_| attempt()).or_else(|_| attempt())?;
     fs::write(&record, wanted).map_err(|error| format!("write {}: {error}", record.display()))?;
     Ok(place)
 }

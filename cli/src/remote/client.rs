@@ -198,17 +198,23 @@ fn https_failure(thread: JoinHandle<Result<(), RelayError>>) -> Error {
 
 /// Sends this process's signals to the command. Before the command has started, they end the
 /// connection instead.
-fn forward_signals(signals: &SigSet, shared: &Shared) {
+fn forward_signals(signals: &SigSet, shared: &Arc<Shared>) {
+    /// The number of signals that may wait for a stalled connection. Further ones are dropped.
+    const QUEUED_MAX: usize = 16;
+    // Another thread sends the frames, so that repeated Ctrl-C also ends a stalled connection.
+    let (frames, queue) = mpsc::sync_channel::<(Kind, Vec<u8>)>(QUEUED_MAX);
+    let sender = Arc::clone(shared);
+    std::thread::spawn(move || queue.into_iter().try_for_each(|(kind, body)| sender.send(kind, &body)));
     let mut endings = 0;
     while let Ok(signal) = signals.wait() {
         let is_started = shared.started.load(Ordering::Acquire);
         endings += u32::from(matches!(signal, Signal::SIGINT | Signal::SIGTERM));
         if signal == Signal::SIGWINCH {
             if let Some((rows, columns)) = terminal::size().filter(|_| is_started) {
-                shared.send(Kind::Resize, &[rows.to_be_bytes(), columns.to_be_bytes()].concat()).ok();
+                frames.try_send((Kind::Resize, [rows.to_be_bytes(), columns.to_be_bytes()].concat())).ok();
             }
         } else if is_started && endings < ENDINGS {
-            shared.send(Kind::Signal, signal.as_str().as_bytes()).ok();
+            frames.try_send((Kind::Signal, signal.as_str().into())).ok();
         } else {
             shared.abort(Error::new(format!("got {signal}: disconnected")).code(128 + signal as u8));
         }

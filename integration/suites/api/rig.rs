@@ -60,7 +60,7 @@ impl Api {
     fn start_server(is_dockerd: bool) -> Self {
         let host = Host::new("api");
         let socket = host.root().join("docker.sock");
-        let api = Self { server: spawn(&host, &socket, is_dockerd), host, socket, is_dockerd };
+        let mut api = Self { server: spawn(&host, &socket, is_dockerd), host, socket, is_dockerd };
         api.wait_until_ready();
         let archive = Builder::busybox(IMAGE).archive_in(api.host.root());
         let _ = api.host.shoal(["load", "-i"]).arg(&archive).deadline(PATIENCE).ok();
@@ -84,8 +84,15 @@ impl Api {
         self.server.id()
     }
 
-    fn wait_until_ready(&self) {
-        eventually("the server answers", PATIENCE, || self.curl("GET", "/_ping").run().status.success().then_some(()));
+    fn wait_until_ready(&mut self) {
+        eventually("the server answers", 3 * PATIENCE, || {
+            // On a busy machine, dockerd gives up waiting for its containerd and exits.
+            if self.is_dockerd && self.server.try_wait().is_ok_and(|status| status.is_some()) {
+                self.server = spawn(&self.host, &self.socket, true);
+            }
+            let is_listening = UnixStream::connect(&self.socket).is_ok();
+            (is_listening && self.curl("GET", "/_ping").run().status.success()).then_some(())
+        });
     }
 
     /// Returns a command that runs on the host, with `DOCKER_HOST` set to the server.

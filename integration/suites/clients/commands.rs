@@ -30,7 +30,7 @@ fn the_docker_command_manages_containers_and_images() {
     scenario.show("docker images --format '{{.Repository}}:{{.Tag}}' | sort");
     scenario.show("docker volume rm data");
     scenario.show("docker rm old && docker volume rm data && docker network rm back");
-    scenario.show("docker logs old");
+    scenario.show("docker logs old 2>&1 | grep -o 'No such container.*'");
     scenario.compare();
 }
 

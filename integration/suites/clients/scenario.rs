@@ -95,6 +95,10 @@ impl Scenario {
         let mut last: Option<Outcome> = None;
         let stdout = soon(STEP_TIME_MAX, || {
             let outcome = last.insert(self.shell(line).run());
+            if !outcome.status.success() {
+                // A step starts several programs, so fast retries would starve the other tests.
+                integration::pace(std::time::Duration::from_millis(250));
+            }
             outcome.status.success().then(|| outcome.stdout.clone())
         });
         self.record(line, &stdout.unwrap_or_else(|| panic!("the step never succeeded: {last:#?}")));

@@ -84,9 +84,13 @@ fn command(roots: &Roots, container: &str, ask: &Ask) -> Command {
     // Turn off shoal's own logging in the child, because log lines would be mixed into the executed
     // command's stderr.
     command.env_remove("SHOAL_LOG");
-    if let Some(root) = roots.root() {
-        command.arg("--root").arg(root);
-    }
+    // Keep the command on this host, whatever the current context is, and apart from the remote
+    // session that may have started this node.
+    command.env_remove("SHOAL_REMOTE_SESSION").env_remove("SHOAL_HOST");
+    match roots.root() {
+        Some(root) => command.arg("--root").arg(root),
+        None => command.args(["--context", "default"]),
+    };
     command.arg("exec");
     for (flag, wanted) in [("-i", ask.interactive), ("-t", ask.tty), ("--privileged", ask.privileged)] {
         if wanted {

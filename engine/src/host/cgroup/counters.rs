@@ -129,7 +129,7 @@ fn block_devices(folder: &Path) -> Vec<BlockDevice> {
             let mut words = line.split([' ', '=']);
             let Some((major, minor)) = words.next().and_then(device_number) else { continue };
             let device =
-                devices.entry((major, minor)).or_insert(BlockDevice { major, minor, ..BlockDevice::default() });
+                devices.entry((major, minor)).or_insert_with(|| BlockDevice { major, minor, ..BlockDevice::default() });
             while let (Some(key), Some(value)) = (words.next(), words.next()) {
                 let counter = match (key, is_bytes) {
                     ("Read", true) | ("rbytes", _) => &mut device.read_bytes,

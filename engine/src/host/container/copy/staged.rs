@@ -59,6 +59,11 @@ impl StagedCopy {
         if fs::metadata(to).is_ok_and(|there| !there.is_file() && !there.is_dir()) {
             return Err(io::Error::other(format!("{} is a device, a pipe or a socket", to.display())));
         }
+        // An earlier copy from the same hostile host may have created the link.
+        if to.is_symlink() && !to.is_dir() {
+            let text = format!("{} is a symbolic link: remove it, or name the file it points to", to.display());
+            return Err(io::Error::other(text));
+        }
         let (user, group) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
         let own = move |_: u32, _: u32| (user, group);
         let owners: Owners<'_> = if options.archive { SAME } else { &own };
