@@ -289,7 +289,7 @@ const SYSTEM: &[Command] = &[
     command!("events", engine::events::run(&engine::events::Args)),
     command!("prune", engine::system::prune(&engine::system::PruneArgs)),
     command!("info", engine::info::info(&engine::info::InfoArgs)),
-    command!("service", engine::service::run(&engine::service::Args)),
+    command!("service", engine::service::run(&engine::service::Args)).with_log_of_its_own(),
 ];
 
 const MIGRATE: &[Command] = &[command!("docker", migrate::docker(&migrate::Args))];

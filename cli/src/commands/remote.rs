@@ -76,7 +76,8 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
         (Some(_), Some(_)) => return Err(Error::new("give only one --host or --context").code(2)),
         (Some(Selection::Host(url)), None) if url.starts_with("unix://") => {
             return Err(Error::new("--host before the command takes ssh:// or https://")
-                .hint("to name a node's socket, put --host after a command of the mesh, or set SHOAL_HOST")
+                .hint("shoal needs no socket for containers on this machine: leave out --host")
+                .hint("a mesh command takes a node's socket after its name: shoal node ls --host unix://PATH")
                 .code(2));
         }
         (Some(selection), None) | (None, Some(selection)) => selection,

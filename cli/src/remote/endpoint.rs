@@ -52,7 +52,7 @@ impl Endpoint {
         })?;
         let trust = trust.ok_or_else(|| {
             Error::new(format!("{url} needs the node's public key pin or a CA certificate"))
-                .hint("`shoal mesh status` on the node shows its pin and the path of its certificate")
+                .hint("`shoal mesh status` on the node shows the pin, which begins with sha256//")
                 .hint("set SHOAL_TLS_PIN or SHOAL_TLS_CA for --host, or use --tls-pin or --tls-ca for a context")
                 .code(2)
         })?;

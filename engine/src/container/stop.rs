@@ -43,7 +43,7 @@ pub fn signal(text: &str) -> Result<i32, EngineError> {
     for (base, number) in [("RTMIN", 34), ("RTMAX", 64)] {
         if let Some(rest) = bare.strip_prefix(base) {
             let offset: i32 = if rest.is_empty() { 0 } else { rest.parse().map_err(|_| refuse())? };
-            return Some(number + offset).filter(|number| (34..=64).contains(number)).ok_or_else(refuse);
+            return offset.checked_add(number).filter(|number| (34..=64).contains(number)).ok_or_else(refuse);
         }
     }
     let alias = match bare {

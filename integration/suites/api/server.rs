@@ -76,6 +76,8 @@ fn half_sent_bodies_and_wrong_types_create_nothing() {
         let answer = api.post("/containers/create", &wrong).expect(bad_json());
         assert!(answer.json()["message"].as_str().is_some_and(|message| message.contains(field)), "{answer:?}");
     }
+    let overflow = json!({"Image": IMAGE, "StopSignal": "RTMIN+2147483647"});
+    let _ = api.post("/containers/create", &overflow).expect(400);
     drop(stalled);
     assert_eq!(api.get("/containers/json?all=1").json(), json!([]));
 }

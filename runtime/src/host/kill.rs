@@ -95,10 +95,10 @@ pub fn signal_number(text: &str) -> Option<i32> {
         (Some(""), _) => Some(RTMIN),
         (_, Some("")) => Some(RTMAX),
         (Some(offset), _) => {
-            offset.strip_prefix('+').and_then(|more| more.parse::<i32>().ok()).map(|more| RTMIN + more)
+            offset.strip_prefix('+').and_then(|more| more.parse::<i32>().ok()).map(|more| RTMIN.saturating_add(more))
         }
         (_, Some(offset)) => {
-            offset.strip_prefix('-').and_then(|less| less.parse::<i32>().ok()).map(|less| RTMAX - less)
+            offset.strip_prefix('-').and_then(|less| less.parse::<i32>().ok()).map(|less| RTMAX.saturating_sub(less))
         }
         _ => None,
     };

@@ -37,6 +37,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if args.group.is_some() && engine::host::roots::rootless().is_some() {
         return Err(Error::new("--group needs root: the host's groups do not exist in a user namespace").code(2));
     }
+    let _log = global.log.begin_server()?;
     let engine = open(global)?;
     let path = args.listen.clone().unwrap_or_else(|| default_path(engine.roots()));
     let explain = |error| explain(error, "--listen");

@@ -39,7 +39,8 @@ impl Docker {
     pub(super) fn new(address: &str) -> Result<Self, Error> {
         let wrong = || {
             Error::new(format!("{address:?} is not unix:///PATH"))
-                .hint("run the command on Docker's host, because volumes are read from its disk")
+                .hint("write a socket's path with its prefix, as in unix:///var/run/docker.sock")
+                .hint("for a remote Docker, run the command on its host, because volumes are read from its disk")
                 .code(2)
         };
         Ok(Self { socket: address.strip_prefix("unix://").ok_or_else(wrong)?.into() })
