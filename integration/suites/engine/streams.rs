@@ -142,6 +142,8 @@ fn boot_removes_auto_remove_containers_and_keeps_stopped_ones() {
     };
     let _ = place.ok("run -d --rm --name gone BB sleep 1000");
     let _ = place.ok("run -d --restart unless-stopped --name stopped BB sleep 1000");
+    // Monitors watch each other. Freeze the second one, or it would remove the first container.
+    kill(monitor("stopped"), Signal::SIGSTOP).expect("its monitor");
     for name in ["gone", "stopped"] {
         let first = place.pid(name);
         kill(monitor(name), Signal::SIGKILL).expect("its monitor");
