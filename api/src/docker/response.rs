@@ -22,7 +22,7 @@ pub(super) struct Response {
 
 type Producer = Box<dyn FnOnce(&mut Output) -> Result<(), ApiError>>;
 
-/// What follows the headers of a [`Response`].
+/// The body of a [`Response`], or the function that takes over its connection.
 pub(super) enum Content {
     Complete(Bytes),
     Stream(Producer),

@@ -120,7 +120,7 @@ impl Server {
     }
 }
 
-/// What the requests of one connection share.
+/// The state of one connection, which its requests share.
 #[derive(Clone)]
 struct Connection {
     shared: Arc<Shared>,

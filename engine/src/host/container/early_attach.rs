@@ -30,7 +30,8 @@ const SOCKET: &str = "attach-";
 /// Maximum number of clients that wait for one container. It is below the monitor's limit of
 /// connections, so that the monitor accepts all of them.
 const WAITING_MAX: usize = 128;
-/// How long a start waits for the waiting clients to attach. Their process may be suspended.
+/// Time limit for waiting clients to attach during a start. A suspended client would otherwise
+/// block the start.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of [`Engine::attach_or_wait`].

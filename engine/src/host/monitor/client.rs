@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long [`Client::resize`] waits for a monitor that does not answer.
+/// Time limit for the monitor's answer to [`Client::resize`].
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One message or piece of output that a client receives.

@@ -24,8 +24,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long output is still relayed after the command has exited, if a background process keeps
-/// the pipes open. docker waits equally long.
+/// Time limit for relaying output after the command has exited. It applies if a background process
+/// keeps the pipes open. docker also waits two seconds.
 const LINGER: Duration = Duration::from_secs(2);
 /// Size of one read of the command's output.
 const BLOCK_BYTES: usize = 32 * 1024;
