@@ -98,10 +98,6 @@ impl Config {
             return Err((at, near.map_or_else(|| what.clone(), |near| format!("{what}: did you mean {near:?}?"))));
         };
         let values = values(flag, value).map_err(|why| (value.span().start, format!("--{name}: {why}")))?;
-        // The host is selected before this file is read, so the command would run locally.
-        if name == "host" && values.iter().flatten().any(|url| crate::remote::endpoint::is_remote(url)) {
-            return Err((at, "a remote host cannot be a default here: use `shoal context use`".to_owned()));
-        }
         let long = flag.get_long().unwrap_or(name).to_owned();
         self.flags.insert((path.to_vec(), long), values);
         Ok(())
