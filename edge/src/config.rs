@@ -1,0 +1,51 @@
+//! A snapshot, compiled for serving. All workers share it, and a new snapshot replaces it whole.
+
+use crate::balance::Balancer;
+use crate::middleware::Chain;
+use crate::stats::RouteStats;
+use ingress::table::Table;
+use ingress::{Route, Snapshot};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// The compiled form of a snapshot.
+#[derive(Debug)]
+pub(crate) struct Config {
+    pub(crate) snapshot: Snapshot,
+    /// Its answers are positions in `routes`.
+    pub(crate) table: Table,
+    pub(crate) routes: Vec<Arc<ActiveRoute>>,
+}
+
+/// A route with its state. A long request holds only this, and not the whole [`Config`].
+#[derive(Debug)]
+pub(crate) struct ActiveRoute {
+    pub(crate) route: Route,
+    pub(crate) chain: Chain,
+    pub(crate) balancer: Balancer,
+    pub(crate) stats: RouteStats,
+}
+
+impl Config {
+    /// Compiles `snapshot`. A route takes over the state of the `previous` route with its name.
+    pub(crate) fn new(snapshot: Snapshot, previous: Option<&Self>) -> Self {
+        let previous = previous.iter().flat_map(|config| &config.routes);
+        let previous: HashMap<&str, &ActiveRoute> = previous.map(|old| (old.route.name.as_str(), &**old)).collect();
+        let activate = |route: &Route| {
+            let old = previous.get(route.name.as_str());
+            Arc::new(ActiveRoute {
+                route: route.clone(),
+                chain: Chain::new(route, &snapshot, old.map(|old| &old.chain)),
+                balancer: Balancer::new(route, &snapshot, old.map(|old| &old.balancer)),
+                stats: RouteStats::new(route, &snapshot, old.map(|old| &old.stats)),
+            })
+        };
+        let routes = snapshot.routes.iter().map(activate).collect();
+        Self { table: Table::new(&snapshot.routes, &snapshot.entry_points), routes, snapshot }
+    }
+
+    /// Returns true if the snapshot has a certificate for `host`, which is in lower case.
+    pub(crate) fn has_certificate(&self, _host: &str) -> bool {
+        false
+    }
+}

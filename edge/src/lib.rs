@@ -1,0 +1,18 @@
+//! The HTTP proxy of a node. It runs as the process `shoal-edge` and outlives the node process.
+//!
+//! The proxy serves an [`ingress::Snapshot`], which it reads from a file. Each worker thread has a
+//! single-threaded runtime. The servers in `http1`, `http2` and `http3` turn connections into
+//! `message::Request`s. `proxy` finds the route and applies its middlewares, and `upstream` sends
+//! the request to the backend that `balance` chooses.
+
+mod access_log;
+mod balance;
+mod config;
+mod http1;
+mod http2;
+mod http3;
+mod message;
+mod middleware;
+mod proxy;
+mod stats;
+mod upstream;

@@ -1,0 +1,16 @@
+//! HTTP routes as data. This crate does no I/O.
+//!
+//! `shoal route add`, `x-mesh.routes` and Traefik's labels all parse into a [`Route`]. The node
+//! combines the routes with their backends and certificates in a [`Snapshot`], and the proxy
+//! `shoal-edge` serves that snapshot.
+
+pub mod control;
+pub mod middleware;
+pub mod route;
+pub mod rule;
+pub mod snapshot;
+pub mod table;
+pub mod upstream;
+
+pub use route::Route;
+pub use snapshot::Snapshot;

@@ -1,0 +1,200 @@
+//! Steps that inspect, change or answer a request before it reaches a backend. Their meaning is
+//! that of Traefik's middlewares with the same names.
+
+use crate::upstream::Endpoint;
+use ipnet::IpNet;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// One step of a route.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Middleware {
+    BasicAuth(BasicAuth),
+    ForwardAuth(ForwardAuth),
+    Headers(Box<Headers>),
+    RedirectScheme {
+        scheme: String,
+        port: Option<u16>,
+        permanent: bool,
+    },
+    /// `regex` is matched against the whole URL. `replacement` may use `$1` and `${1}`.
+    RedirectRegex {
+        regex: String,
+        replacement: String,
+        permanent: bool,
+    },
+    StripPrefix {
+        prefixes: Vec<String>,
+    },
+    AddPrefix {
+        prefix: String,
+    },
+    ReplacePathRegex {
+        regex: String,
+        replacement: String,
+    },
+    IpAllowList(IpList),
+    IpDenyList(IpList),
+    RateLimit(RateLimit),
+    Buffering(Buffering),
+    Compress(Compress),
+    ErrorPage(ErrorPage),
+}
+
+/// Asks for a user name and password (RFC 7617).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct BasicAuth {
+    /// Lines of an htpasswd file, `NAME:HASH`, with bcrypt, apr1 or SHA-1 hashes.
+    pub users: Vec<String>,
+    pub realm: Option<String>,
+    /// Hide `Authorization` from the backend.
+    pub remove_header: bool,
+    /// A header that tells the backend the user's name.
+    pub header_field: Option<String>,
+}
+
+/// Lets another server decide. Any answer other than 2xx goes to the client.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ForwardAuth {
+    /// An `http` or `https` URL.
+    pub address: String,
+    /// Set by the node if the URL's host is a service or container. Otherwise DNS resolves it.
+    pub endpoint: Option<Endpoint>,
+    pub insecure: bool,
+    pub trust_forward_header: bool,
+    /// The request headers that the server sees. An empty list means all.
+    pub request_headers: Vec<String>,
+    /// The headers of the server's answer that replace those of the request.
+    pub response_headers: Vec<String>,
+    pub response_headers_regex: Option<String>,
+    /// The cookies of the server's answer that the client receives.
+    pub response_cookies: Vec<String>,
+}
+
+/// Changes headers. An empty value removes the header.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Headers {
+    pub request: Vec<(String, String)>,
+    pub response: Vec<(String, String)>,
+    /// Response headers for requests over HTTPS only, such as `Strict-Transport-Security`.
+    pub secure_response: Vec<(String, String)>,
+    /// If not empty, requests for other hosts are refused.
+    pub allowed_hosts: Vec<String>,
+    pub cors: Option<Cors>,
+}
+
+/// Answers preflight requests and adds the headers of cross-origin resource sharing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Cors {
+    pub origins: Vec<String>,
+    pub origin_regexes: Vec<String>,
+    pub methods: Vec<String>,
+    pub headers: Vec<String>,
+    pub expose_headers: Vec<String>,
+    pub credentials: bool,
+    pub max_age_s: i64,
+    pub vary: bool,
+}
+
+/// A list of client networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct IpList {
+    #[schemars(with = "Vec<String>")]
+    pub ranges: Vec<IpNet>,
+    pub strategy: IpStrategy,
+    /// The status of a refusal. The default is 403.
+    pub status: Option<u16>,
+}
+
+/// Selects the client's address. The default is the last address that is no trusted proxy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct IpStrategy {
+    /// If above 0, the position in `X-Forwarded-For`, counted from the right.
+    pub depth: u32,
+    /// Addresses in `X-Forwarded-For` to skip.
+    #[schemars(with = "Vec<String>")]
+    pub excluded: Vec<IpNet>,
+    /// IPv6 addresses are cut to this prefix length.
+    pub ipv6_subnet: Option<u8>,
+}
+
+/// A token bucket for each client, on each node. Excess requests get 429.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RateLimit {
+    /// Requests in each period. 0 switches the limit off.
+    pub average: u64,
+    pub period_ms: u64,
+    pub burst: u64,
+    pub key: RateKey,
+}
+
+/// The property that tells the clients of a [`RateLimit`] apart.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RateKey {
+    Address(IpStrategy),
+    Header(String),
+    Host,
+}
+
+/// Reads a whole body before passing it on. The parts above the memory limits go to a file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Buffering {
+    pub max_request_bytes: Option<u64>,
+    pub memory_request_bytes: Option<u64>,
+    pub max_response_bytes: Option<u64>,
+    pub memory_response_bytes: Option<u64>,
+}
+
+/// Compresses responses for clients that accept it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Compress {
+    /// In order of preference. An empty list means all.
+    pub encodings: Vec<Encoding>,
+    /// The encoding for requests without `Accept-Encoding`.
+    pub default_encoding: Option<Encoding>,
+    /// The default is 1,024.
+    pub min_bytes: Option<u64>,
+    pub included_types: Vec<String>,
+    pub excluded_types: Vec<String>,
+}
+
+/// A content coding (RFC 9110, section 8.4.1).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Encoding {
+    Gzip,
+    Br,
+    Zstd,
+}
+
+/// Replaces the body of responses with certain statuses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ErrorPage {
+    /// Inclusive ranges.
+    pub statuses: Vec<(u16, u16)>,
+    pub page: Page,
+}
+
+/// The source of an error page.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Page {
+    Html(String),
+    /// Fetched from a service. `{status}` in the path stands for the status.
+    Service {
+        endpoint: Endpoint,
+        path: String,
+    },
+}

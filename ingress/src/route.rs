@@ -1,0 +1,114 @@
+//! The one description of a route.
+
+use crate::middleware::Middleware;
+use crate::rule::Rule;
+use crate::upstream::{Target, Upstream};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Sends the requests that match a rule to the instances of one or more services.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Route {
+    /// Unique in a snapshot. Statistics and balancing state are kept by this name.
+    pub name: String,
+    #[serde(default)]
+    pub source: Source,
+    #[serde(default)]
+    pub kind: Kind,
+    pub rule: Rule,
+    /// Of several matching routes, the highest priority wins. The default is the rule's length.
+    #[serde(default)]
+    pub priority: Option<i64>,
+    /// Names of entry points. An empty list means ports 80 and 443.
+    #[serde(default)]
+    pub entry_points: Vec<String>,
+    #[serde(default)]
+    pub tls: Tls,
+    /// Applied to the request in this order, and to the response in reverse order.
+    #[serde(default)]
+    pub middlewares: Vec<Middleware>,
+    /// May be empty if a middleware answers every request, as a redirect does.
+    #[serde(default)]
+    pub targets: Vec<Target>,
+    #[serde(default)]
+    pub upstream: Upstream,
+    #[serde(default)]
+    pub limits: Limits,
+    /// Why the route cannot be served as written. A route with a fault answers 503.
+    #[serde(default)]
+    pub fault: Option<String>,
+}
+
+/// The place where a route is defined.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Source {
+    /// `shoal route add`.
+    #[default]
+    Command,
+    /// `x-mesh.routes` of the named service or container.
+    Compose(String),
+    /// Traefik's labels on the named service or container.
+    Traefik(String),
+}
+
+/// The protocol that a route understands.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    #[default]
+    Http,
+    /// Bytes are copied in both directions. The rule tests the TLS name and the client's address.
+    Tcp,
+}
+
+/// The TLS settings of a route.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Tls {
+    pub mode: TlsMode,
+    /// If true, shoal obtains no certificate for the route and uses only those that exist.
+    pub own_certificate: bool,
+    /// The names to obtain certificates for. An empty list means the hosts of the rule.
+    pub domains: Vec<String>,
+    /// Authorities in PEM. If set, clients must present a certificate that one of them signed.
+    pub client_ca: Option<String>,
+}
+
+/// The connections that a route takes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TlsMode {
+    /// With and without TLS. HTTP redirects to HTTPS once the host has a certificate.
+    #[default]
+    Auto,
+    /// With and without TLS, and no redirect.
+    Optional,
+    /// Only with TLS.
+    Required,
+    /// Only without TLS.
+    Off,
+    /// Only with TLS, which the backend decrypts. For TCP routes.
+    Passthrough,
+}
+
+/// Size and time limits of a route. `None` means no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Limits {
+    /// A larger request body gets 413.
+    pub body_bytes: Option<u64>,
+    /// The time to connect to one backend.
+    pub connect_ms: u64,
+    /// The longest silence of a backend before its answer begins. Then the client gets 504.
+    pub response_ms: Option<u64>,
+    /// The longest time in which no byte of a body or tunnel moves in either direction.
+    pub idle_ms: Option<u64>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { body_bytes: None, connect_ms: 5_000, response_ms: Some(60_000), idle_ms: Some(3_600_000) }
+    }
+}

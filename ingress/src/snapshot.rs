@@ -1,0 +1,144 @@
+//! The file in which a node tells its proxy everything that the proxy needs.
+
+use crate::route::Route;
+use crate::upstream::Endpoint;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+/// The snapshot's name in the proxy's directory. The node replaces the file atomically.
+pub const FILE: &str = "snapshot.json";
+/// The version of the format. The proxy keeps its previous snapshot if it meets another version.
+pub const VERSION: u32 = 1;
+
+/// The complete configuration of one proxy. It contains private keys.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Snapshot {
+    pub version: u32,
+    /// Changes with each snapshot. The proxy reports the generation that it serves.
+    pub generation: u64,
+    /// The name of the node.
+    pub node: String,
+    pub entry_points: Vec<EntryPoint>,
+    pub routes: Vec<Route>,
+    /// One pool for each endpoint that a route mentions. A missing pool has no backends.
+    pub pools: Vec<Pool>,
+    pub certificates: Vec<Certificate>,
+    pub challenges: Challenges,
+    pub settings: Settings,
+}
+
+impl Snapshot {
+    /// Returns the backends of `endpoint`.
+    #[must_use]
+    pub fn backends(&self, endpoint: &Endpoint) -> &[Backend] {
+        self.pools.iter().find(|pool| pool.endpoint == *endpoint).map_or(&[], |pool| &pool.backends)
+    }
+}
+
+/// A port on which the proxy accepts connections, with and without TLS.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct EntryPoint {
+    /// The names by which routes refer to it, such as `web` and `http`.
+    pub names: Vec<String>,
+    /// The default is every IPv4 and IPv6 address.
+    pub address: Option<IpAddr>,
+    pub port: u16,
+    /// Also serve HTTP/3 on this UDP port.
+    pub http3: bool,
+    /// Connections from these networks must start with a PROXY protocol header.
+    pub proxy_protocol: Vec<IpNet>,
+}
+
+/// The instances behind an endpoint that may receive new requests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pool {
+    pub endpoint: Endpoint,
+    pub backends: Vec<Backend>,
+}
+
+/// One instance of a service, or one container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Backend {
+    /// A name such as `shop_api.2`, equal on all nodes. Hashing and sticky cookies use it.
+    pub name: String,
+    pub address: SocketAddr,
+    /// The name of the node that runs it.
+    #[serde(default)]
+    pub node: String,
+    /// Relative to the other backends of the pool.
+    #[serde(default = "one")]
+    pub weight: u32,
+}
+
+const fn one() -> u32 {
+    1
+}
+
+/// A certificate with its private key.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Certificate {
+    /// DNS names in lower case. They may start with `*.`. If several certificates have a name, the
+    /// proxy uses the first.
+    pub names: Vec<String>,
+    /// In PEM, the server's certificate first.
+    pub chain: String,
+    /// In PEM.
+    pub key: String,
+}
+
+impl std::fmt::Debug for Certificate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Certificate").field("names", &self.names).finish_non_exhaustive()
+    }
+}
+
+/// The answers to open ACME challenges.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Challenges {
+    /// The key authorization for each token (RFC 8555, section 8.3).
+    pub http: BTreeMap<String, String>,
+    /// Validation certificates for the ALPN protocol `acme-tls/1` (RFC 8737).
+    pub tls_alpn: Vec<Certificate>,
+}
+
+/// The settings that apply to all routes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Settings {
+    /// The networks whose `Forwarded` and `X-Forwarded-*` headers are believed.
+    pub trusted_proxies: Vec<IpNet>,
+    pub access_log: AccessLog,
+    /// The time for a TLS handshake or a request's header. A slower header gets 408.
+    pub header_timeout_ms: u64,
+    /// The time after which a client connection without a request is closed.
+    pub keep_alive_ms: u64,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            trusted_proxies: Vec::new(),
+            access_log: AccessLog::Json,
+            header_timeout_ms: 10_000,
+            keep_alive_ms: 180_000,
+        }
+    }
+}
+
+/// The format of the access log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccessLog {
+    Off,
+    Json,
+    /// The combined log format of Apache and nginx.
+    Combined,
+}
