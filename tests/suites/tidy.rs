@@ -232,7 +232,8 @@ fn every_public_item_is_used() {
 
 /// Directories whose code must not use files, sockets, processes, clocks, threads or the
 /// environment.
-const PURE: &[&str] = &["oci/src/", "yaml/src/", "container/src/", "compose/src/", "scheduler/src/", "engine/src/"];
+const PURE: &[&str] =
+    &["oci/src/", "yaml/src/", "container/src/", "ingress/src/", "compose/src/", "scheduler/src/", "engine/src/"];
 /// Path prefix of the only engine module that may call the operating system.
 const ENGINE_HOST: &str = "engine/src/host";
 

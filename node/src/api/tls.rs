@@ -85,7 +85,7 @@ pub fn open(address: &str, folder: &Path, name: &str) -> Result<Listener, TlsErr
     socket.set_nonblocking(true).map_err(|error| listen(error.to_string()))?;
     let bound = socket.local_addr().map_err(|error| listen(error.to_string()))?;
     let key = key(folder)?;
-    let pin = pin(&key.public_key_der());
+    let pin = pin(&rcgen::PublicKeyData::subject_public_key_info(&key));
     let path = folder.join("certificate.pem");
     let failed = |what, reason: String| TlsError::Key { what, path: path.clone(), reason };
     let certificate = certificate(&key, name, bound.ip()).map_err(|error| failed("generate", error.to_string()))?;
