@@ -14,5 +14,7 @@ mod http3;
 mod message;
 mod middleware;
 mod proxy;
+mod record;
+mod report;
 mod stats;
 mod upstream;

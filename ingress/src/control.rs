@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 pub const SOCKET: &str = "control.sock";
 /// The access log's name in the proxy's directory.
 pub const ACCESS_LOG: &str = "access.log";
+/// The name that a full access log gets. It holds the lines before those of [`ACCESS_LOG`].
+pub const OLD_ACCESS_LOG: &str = "access.log.1";
 /// The version of the messages. The proxy outlives upgrades of the node, so both check it.
 pub const VERSION: u32 = 1;
 
@@ -31,6 +33,12 @@ pub enum Request {
     Stop,
     /// Sent by a new proxy process. The answer carries the listening sockets.
     TakeOver,
+    /// Answers with [`crate::stats::Stats`].
+    Stats,
+    /// Answers with the statistics as a text in Prometheus's format.
+    Metrics,
+    /// Answers with [`crate::explain::Explanation`].
+    Explain(crate::explain::Question),
 }
 
 /// The state of the proxy process.

@@ -5,10 +5,13 @@
 //! `shoal-edge` serves that snapshot.
 
 pub mod control;
+pub mod explain;
 pub mod middleware;
+pub mod options;
 pub mod route;
 pub mod rule;
 pub mod snapshot;
+pub mod stats;
 pub mod table;
 pub mod upstream;
 
