@@ -152,6 +152,7 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("node", "Manage the nodes of the mesh", NODE),
             Command::group("service", "Manage services that run on the mesh", SERVICE),
             Command::group("stack", "Manage stacks of services defined in compose files", STACK),
+            Command::group("route", "Manage the routes that lead HTTP requests to services", ROUTE),
             Command::group("secret", "Manage secrets, such as passwords, that services get as files", SECRET),
             Command::group("config", "Manage configuration files that services get from the mesh", CONFIG),
             Command::group("kv", "Manage the key-value store that is replicated to every node", KV),
@@ -371,6 +372,8 @@ const STACK: &[Command] = &[
     command!("logs", service::stack::logs(&service::stack::Logs)),
     command!("rm" | "remove" | "down", service::stack::rm(&service::stack::Rm)),
 ];
+
+const ROUTE: &[Command] = &[];
 
 const SECRET: &[Command] = &[
     command!("create", service::secrets::secret::create(&service::secrets::Create))
