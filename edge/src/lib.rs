@@ -8,11 +8,13 @@
 mod access_log;
 mod balance;
 mod config;
+mod forwarded;
 mod http1;
 mod http2;
 mod http3;
 mod message;
 mod middleware;
+mod path;
 mod proxy;
 mod record;
 mod report;

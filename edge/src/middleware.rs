@@ -1,14 +1,203 @@
 //! Runs the middlewares of a route.
+//!
+//! [`Chain::enter`] shows the request to each middleware in order, until one answers it.
+//! [`Pending::leave`] shows the response to the middlewares that the request passed, in reverse.
 
+mod address;
+mod basic_auth;
+mod buffering;
+mod compress;
+mod context;
+mod error_page;
+mod forward_auth;
+mod headers;
+mod password;
+mod rate_limit;
+mod redirect;
+mod rewrite;
+
+pub(crate) use context::Context;
+
+use crate::message::{Request, Response};
+use context::{Invalid, Refusal};
+use http::{HeaderMap, HeaderValue, Method};
+use ingress::middleware::{Buffering, Encoding, ErrorPage, ForwardAuth, IpList, Middleware, Page};
 use ingress::{Route, Snapshot};
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 /// The compiled middlewares of one route, shared by all workers.
 #[derive(Debug)]
-pub(crate) struct Chain {}
+pub(crate) struct Chain {
+    links: Result<Vec<Link>, Invalid>,
+}
+
+#[derive(Debug)]
+struct Link {
+    source: Middleware,
+    step: Arc<Step>,
+    /// The backends of the service that the middleware calls.
+    backends: Vec<SocketAddr>,
+}
+
+#[derive(Debug)]
+enum Step {
+    BasicAuth(basic_auth::BasicAuth),
+    ForwardAuth(Box<forward_auth::ForwardAuth>),
+    Headers(Box<headers::Headers>),
+    Redirect(redirect::Redirect),
+    Rewrite(rewrite::Rewrite),
+    IpList { list: IpList, allow: bool },
+    RateLimit(rate_limit::RateLimit),
+    Buffering(Buffering),
+    Compress(compress::Compress),
+    ErrorPage(ErrorPage),
+}
+
+/// The work that the middlewares have left for the response.
+#[derive(Default)]
+pub(crate) struct Pending<'a>(Vec<Task<'a>>);
+
+enum Task<'a> {
+    /// Holds the request's `Origin`.
+    Headers(&'a headers::Headers, Option<HeaderValue>),
+    AuthCookies(Vec<HeaderValue>),
+    Buffer(&'a Buffering),
+    Compress(&'a compress::Compress, Option<Encoding>),
+    ErrorPage(&'a ErrorPage, &'a [SocketAddr], HeaderMap),
+}
 
 impl Chain {
-    /// Compiles the middlewares, and takes over the state of the route's `previous` chain.
-    pub(crate) fn new(_route: &Route, _snapshot: &Snapshot, _previous: Option<&Self>) -> Self {
-        Self {}
+    /// Compiles the middlewares. Those that are unchanged since `previous` keep their state.
+    pub(crate) fn new(route: &Route, snapshot: &Snapshot, previous: Option<&Self>) -> Self {
+        let mut old: Vec<&Link> = previous.iter().flat_map(|chain| chain.links.iter().flatten()).collect();
+        let link = |source: &Middleware| {
+            let step = match old.iter().position(|link| link.source == *source) {
+                Some(position) => old.remove(position).step.clone(),
+                None => Arc::new(Step::new(source)?),
+            };
+            Ok(Link { source: source.clone(), step, backends: called_backends(source, snapshot) })
+        };
+        let links: Result<_, Invalid> = route.middlewares.iter().map(link).collect();
+        if let Err(error) = &links {
+            tracing::warn!("failed to set up a middleware of route {}, which now answers 503: {error}", route.name);
+        }
+        Self { links }
+    }
+
+    /// Returns the reason why the middlewares cannot run. The route must not serve without them.
+    pub(crate) fn fault(&self) -> Option<&impl std::error::Error> {
+        self.links.as_ref().err()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.links.as_ref().is_ok_and(Vec::is_empty)
+    }
+
+    /// Applies the middlewares to a request. Returns the response if one of them answers.
+    pub(crate) async fn enter<'a>(
+        &'a self,
+        request: &mut Request,
+        context: &Context<'_>,
+        pending: &mut Pending<'a>,
+    ) -> Option<Response> {
+        let Ok(links) = &self.links else {
+            return Some(Response::status(http::StatusCode::SERVICE_UNAVAILABLE));
+        };
+        for link in links {
+            match link.enter(request, context).await {
+                Ok(task) => pending.0.extend(task),
+                Err(Refusal(response)) => return Some(*response),
+            }
+        }
+        None
+    }
+}
+
+impl Pending<'_> {
+    /// Applies the middlewares to the response.
+    pub(crate) async fn leave(self, response: &mut Response, context: &Context<'_>) {
+        for task in self.0.into_iter().rev() {
+            match task {
+                Task::Headers(step, origin) => step.leave(&mut response.head.headers, origin, context.origin.secure),
+                Task::AuthCookies(cookies) => forward_auth::add_cookies(&mut response.head.headers, cookies),
+                Task::Buffer(settings) => Box::pin(buffering::response(settings, response, context)).await,
+                Task::Compress(step, encoding) => step.leave(response, encoding),
+                Task::ErrorPage(page, backends, headers) => {
+                    if error_page::applies(page, response.head.status) {
+                        Box::pin(error_page::replace(&page.page, backends, headers, response, context)).await;
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Link {
+    async fn enter(&self, request: &mut Request, context: &Context<'_>) -> Result<Option<Task<'_>>, Refusal> {
+        let head = &mut request.head;
+        let is_head = head.method == Method::HEAD;
+        match &*self.step {
+            Step::BasicAuth(step) => step.enter(&mut head.headers).await?,
+            Step::ForwardAuth(step) => {
+                let cookies = Box::pin(step.enter(head, &self.backends, context)).await?;
+                return Ok((!cookies.is_empty()).then_some(Task::AuthCookies(cookies)));
+            }
+            Step::Headers(step) => return Ok(Some(Task::Headers(step, step.enter(head)?))),
+            Step::Redirect(step) => step.enter(head, context.origin)?,
+            Step::Rewrite(step) => step.enter(head)?,
+            Step::IpList { list, allow } => address::check(list, *allow, context.origin)?,
+            Step::RateLimit(step) => step.enter(&head.headers, context.origin).await?,
+            Step::Buffering(settings) => {
+                Box::pin(buffering::request(settings, request, context)).await?;
+                return Ok((!is_head).then_some(Task::Buffer(settings)));
+            }
+            Step::Compress(step) => {
+                return Ok(Some(Task::Compress(step, step.negotiate(&head.headers).filter(|_| !is_head))));
+            }
+            Step::ErrorPage(page) => {
+                let headers = error_page::request_headers(&page.page, &head.headers);
+                return Ok(Some(Task::ErrorPage(page, &self.backends, headers)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Step {
+    fn new(source: &Middleware) -> Result<Self, Invalid> {
+        use {redirect::Redirect, rewrite::Rewrite};
+        Ok(match source {
+            Middleware::BasicAuth(settings) => Self::BasicAuth(basic_auth::BasicAuth::new(settings)?),
+            Middleware::ForwardAuth(settings) => Self::ForwardAuth(Box::new(forward_auth::ForwardAuth::new(settings)?)),
+            Middleware::Headers(settings) => Self::Headers(Box::new(headers::Headers::new(settings)?)),
+            Middleware::RedirectScheme { scheme, port, permanent } => {
+                Self::Redirect(Redirect::scheme(scheme, *port, *permanent))
+            }
+            Middleware::RedirectRegex { regex, replacement, permanent } => {
+                Self::Redirect(Redirect::regex(context::regex(regex)?, replacement, *permanent))
+            }
+            Middleware::StripPrefix { prefixes } => Self::Rewrite(Rewrite::strip(prefixes)),
+            Middleware::AddPrefix { prefix } => Self::Rewrite(Rewrite::Add(prefix.clone())),
+            Middleware::ReplacePathRegex { regex, replacement } => {
+                Self::Rewrite(Rewrite::Replace(context::regex(regex.trim())?, replacement.trim().to_owned()))
+            }
+            Middleware::IpAllowList(list) => Self::IpList { list: list.clone(), allow: true },
+            Middleware::IpDenyList(list) => Self::IpList { list: list.clone(), allow: false },
+            Middleware::RateLimit(settings) => Self::RateLimit(rate_limit::RateLimit::new(settings)),
+            Middleware::Buffering(settings) => Self::Buffering(settings.clone()),
+            Middleware::Compress(settings) => Self::Compress(compress::Compress::new(settings)),
+            Middleware::ErrorPage(page) => Self::ErrorPage(page.clone()),
+        })
+    }
+}
+
+fn called_backends(source: &Middleware, snapshot: &Snapshot) -> Vec<SocketAddr> {
+    match source {
+        Middleware::ForwardAuth(ForwardAuth { endpoint: Some(endpoint), .. })
+        | Middleware::ErrorPage(ErrorPage { page: Page::Service { endpoint, .. }, .. }) => {
+            snapshot.backends(endpoint).iter().map(|backend| backend.address).collect()
+        }
+        _ => Vec::new(),
     }
 }

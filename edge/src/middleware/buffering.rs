@@ -1,0 +1,185 @@
+//! Reads a whole body before passing it on.
+
+use super::context::{self, Context, Refusal};
+use crate::message::{Body, BodyError, Request, Response};
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, EXPECT};
+use http::{HeaderMap, StatusCode};
+use http_body::Frame;
+use ingress::middleware::Buffering;
+use std::io;
+use std::pin::Pin;
+use std::task::{Poll, ready};
+use std::time::Duration;
+use tokio::fs::File;
+use tokio::io::{AsyncRead, AsyncSeekExt, AsyncWriteExt, ReadBuf};
+
+/// The default size from which a body goes to a file, as in Traefik.
+const MEMORY_BYTES: u64 = 1 << 20;
+/// The largest body if the route sets no limit. An endless body must not fill the disk.
+const BODY_BYTES_MAX: u64 = 4 << 30;
+/// The size of one read from the file.
+const READ_BYTES: usize = 64 << 10;
+
+/// Reads the request's body.
+pub(super) async fn request(settings: &Buffering, request: &mut Request, context: &Context<'_>) -> Result<(), Refusal> {
+    if request.upgrade.is_some() {
+        return Ok(());
+    }
+    let max = settings.max_request_bytes.filter(|&max| max > 0).into_iter().chain(context.limits.body_bytes).min();
+    let bounds = Bounds::new(max, settings.memory_request_bytes, context);
+    buffer(&mut request.head.headers, &mut request.body, bounds).await.map_err(|failure| match failure {
+        Failure::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+        Failure::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,
+        Failure::Body(_) => StatusCode::BAD_REQUEST,
+        Failure::File => StatusCode::INTERNAL_SERVER_ERROR,
+    })?;
+    request.head.headers.remove(EXPECT);
+    Ok(())
+}
+
+/// Reads the response's body. If that fails, an error takes the place of the response.
+pub(super) async fn response(settings: &Buffering, response: &mut Response, context: &Context<'_>) {
+    if context::must_pass_unchanged(response) {
+        return;
+    }
+    let bounds =
+        Bounds::new(settings.max_response_bytes.filter(|&max| max > 0), settings.memory_response_bytes, context);
+    let Err(failure) = buffer(&mut response.head.headers, &mut response.body, bounds).await else { return };
+    let error = Response::status(match failure {
+        Failure::Body(BodyError::TooLarge) | Failure::File => StatusCode::INTERNAL_SERVER_ERROR,
+        Failure::Body(BodyError::TimedOut) => StatusCode::GATEWAY_TIMEOUT,
+        Failure::Body(_) => StatusCode::BAD_GATEWAY,
+    });
+    (response.head, response.body) = (error.head, error.body);
+}
+
+#[derive(Clone, Copy)]
+struct Bounds {
+    max: u64,
+    memory: u64,
+    idle: Duration,
+}
+
+impl Bounds {
+    fn new(max: Option<u64>, memory: Option<u64>, context: &Context<'_>) -> Self {
+        Self {
+            max: max.unwrap_or(BODY_BYTES_MAX),
+            memory: memory.filter(|&bytes| bytes > 0).unwrap_or(MEMORY_BYTES),
+            idle: context.limits.idle_ms.map_or(Duration::MAX, Duration::from_millis),
+        }
+    }
+}
+
+enum Failure {
+    Body(BodyError),
+    File,
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        tracing::warn!("failed to buffer a body in {}: {error}", std::env::temp_dir().display());
+        Self::File
+    }
+}
+
+/// Replaces `body` with a stored copy.
+async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Result<(), Failure> {
+    if context::known_length(headers, body).is_some_and(|length| length > bounds.max) {
+        return Err(Failure::Body(BodyError::TooLarge));
+    }
+    if !matches!(body, Body::Stream(_)) {
+        return Ok(());
+    }
+    let (mut stored, mut length) = (Stored::default(), 0);
+    let stalled = |_| Failure::Body(BodyError::TimedOut);
+    while let Some(frame) = tokio::time::timeout(bounds.idle, body.frame()).await.map_err(stalled)? {
+        match frame.map_err(Failure::Body)?.into_data() {
+            Ok(data) => {
+                length += data.len() as u64;
+                if length > bounds.max {
+                    return Err(Failure::Body(BodyError::TooLarge));
+                }
+                stored.append(&data, length <= bounds.memory).await?;
+            }
+            Err(frame) => stored.trailers = frame.into_trailers().ok(),
+        }
+    }
+    // HTTP/1.1 can send trailers only without a length.
+    if stored.trailers.is_none() {
+        headers.insert(CONTENT_LENGTH, length.into());
+    }
+    *body = stored.into_body().await?;
+    Ok(())
+}
+
+/// A body whose start is in memory and whose rest is in a file without a name.
+#[derive(Default)]
+struct Stored {
+    memory: Vec<u8>,
+    file: Option<File>,
+    trailers: Option<HeaderMap>,
+}
+
+impl Stored {
+    async fn append(&mut self, data: &[u8], fits_in_memory: bool) -> io::Result<()> {
+        if fits_in_memory {
+            self.memory.extend_from_slice(data);
+            return Ok(());
+        }
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => temporary_file().await?,
+        };
+        self.file.insert(file).write_all(data).await
+    }
+
+    async fn into_body(mut self) -> io::Result<Body> {
+        match &mut self.file {
+            None if self.trailers.is_none() && self.memory.is_empty() => return Ok(Body::Empty),
+            None if self.trailers.is_none() => return Ok(Body::Full(self.memory.into())),
+            None => {}
+            Some(file) => {
+                file.flush().await?;
+                file.rewind().await?;
+            }
+        }
+        Ok(Body::stream(self))
+    }
+}
+
+impl http_body::Body for Stored {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut std::task::Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let stored = self.get_mut();
+        if !stored.memory.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut stored.memory).into()))));
+        }
+        if let Some(file) = &mut stored.file {
+            let mut space = Vec::with_capacity(READ_BYTES);
+            let mut read = ReadBuf::uninit(space.spare_capacity_mut());
+            ready!(Pin::new(file).poll_read(cx, &mut read))?;
+            if !read.filled().is_empty() {
+                return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(read.filled())))));
+            }
+            stored.file = None;
+        }
+        Poll::Ready(stored.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
+    }
+}
+
+async fn temporary_file() -> io::Result<File> {
+    let path = std::env::temp_dir().join(format!("shoal-edge-{:032x}", rand::random::<u128>()));
+    // One blocking task, so that a request that is dropped in between leaves no file behind.
+    let create = move || {
+        use std::os::unix::fs::OpenOptionsExt;
+        let file = std::fs::File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+        std::fs::remove_file(&path).map(|()| File::from_std(file))
+    };
+    tokio::task::spawn_blocking(create).await?
+}

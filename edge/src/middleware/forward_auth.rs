@@ -1,0 +1,206 @@
+//! Lets another server decide whether a request may pass.
+
+use super::context::{self, Context, Invalid, Refusal};
+use crate::forwarded::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PROTO};
+use crate::message::{Body, Response};
+use http::header::{EXPECT, HOST, LOCATION, SET_COOKIE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use ingress::middleware;
+use regex_lite::Regex;
+use std::net::SocketAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+const X_FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
+const X_FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
+
+/// The time for which an answer of DNS is used. Each lookup occupies a thread.
+const DNS_LIFETIME: Duration = Duration::from_secs(10);
+/// The longest wait for the body of an approval. Reading it lets the connection be used again.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
+
+#[derive(Debug)]
+pub(super) struct ForwardAuth {
+    server: Server,
+    trust_forward_header: bool,
+    request_headers: Vec<HeaderName>,
+    response_headers: Vec<HeaderName>,
+    response_headers_regex: Option<Regex>,
+    response_cookies: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Server {
+    https: bool,
+    insecure: bool,
+    authority: HeaderValue,
+    host: String,
+    port: u16,
+    target: Uri,
+    /// The last answer of DNS and its time. `None` if the snapshot supplies the addresses.
+    resolved: Option<Mutex<(Vec<SocketAddr>, Instant)>>,
+}
+
+impl ForwardAuth {
+    pub(super) fn new(settings: &middleware::ForwardAuth) -> Result<Self, Invalid> {
+        let middleware::ForwardAuth {
+            address,
+            endpoint,
+            insecure,
+            trust_forward_header,
+            request_headers,
+            response_headers,
+            response_headers_regex,
+            response_cookies,
+        } = settings;
+        let names = |names: &[String]| names.iter().map(|name| context::header_name(name)).collect::<Result<_, _>>();
+        let regex = response_headers_regex.as_ref().filter(|regex| !regex.is_empty());
+        Ok(Self {
+            server: Server::new(address, endpoint.is_none(), *insecure).ok_or_else(|| Invalid::new("URL", address))?,
+            trust_forward_header: *trust_forward_header,
+            request_headers: names(request_headers)?,
+            response_headers: names(response_headers)?,
+            response_headers_regex: regex.map(|regex| context::regex(&format!("(?i){regex}"))).transpose()?,
+            response_cookies: response_cookies.clone(),
+        })
+    }
+
+    /// Asks the server. Returns its `Set-Cookie` values that the client is to receive.
+    pub(super) async fn enter(
+        &self,
+        head: &mut Parts,
+        backends: &[SocketAddr],
+        context: &Context<'_>,
+    ) -> Result<Vec<HeaderValue>, Refusal> {
+        let server = &self.server;
+        let tls = server.https.then_some((server.host.as_str(), server.insecure));
+        let question = self.question(head, context);
+        let answer = context.get(server.addresses(backends).await, tls, server.target.clone(), question).await;
+        let mut answer = answer.map_err(|cause| {
+            tracing::debug!("failed to ask the authentication server {}: {cause}", server.host);
+            StatusCode::INTERNAL_SERVER_ERROR
+        })?;
+        if answer.head.status.is_informational() {
+            return Err(StatusCode::INTERNAL_SERVER_ERROR.into());
+        }
+        if !answer.head.status.is_success() {
+            server.make_location_absolute(&mut answer);
+            return Err(Refusal(Box::new(answer)));
+        }
+        drain(&mut answer.body).await;
+        self.copy_headers(&answer.head.headers, &mut head.headers);
+        let is_wanted =
+            |cookie: &&HeaderValue| self.response_cookies.iter().any(|name| name.as_bytes() == cookie_name(cookie));
+        Ok(answer.head.headers.get_all(SET_COOKIE).iter().filter(is_wanted).cloned().collect())
+    }
+
+    /// Returns the headers of the request to the server.
+    fn question(&self, head: &Parts, context: &Context<'_>) -> HeaderMap {
+        let is_wanted = |name: &HeaderName| self.request_headers.is_empty() || self.request_headers.contains(name);
+        let copied =
+            head.headers.iter().filter(|(name, _)| is_wanted(name) && !context::is_framing(name) && *name != EXPECT);
+        let mut headers: HeaderMap = copied.map(|(name, value)| (name.clone(), value.clone())).collect();
+        let tls = context.client.tls.is_some();
+        let host = context::text(&head.headers, HOST);
+        let port = host[forwarded::without_port(host).len()..].strip_prefix(':');
+        for (name, own) in [
+            (X_FORWARDED_FOR, context.client.peer.ip().to_string().as_str()),
+            (X_FORWARDED_METHOD, head.method.as_str()),
+            (X_FORWARDED_PROTO, if tls { "https" } else { "http" }),
+            (X_FORWARDED_HOST, host),
+            (X_FORWARDED_PORT, port.unwrap_or(if tls { "443" } else { "80" })),
+            (X_FORWARDED_URI, head.uri.path_and_query().map_or("/", |target| target.as_str())),
+        ] {
+            let reported = head.headers.get(&name).filter(|_| self.trust_forward_header).cloned();
+            match reported.or_else(|| HeaderValue::try_from(own).ok()) {
+                Some(value) => headers.insert(name, value),
+                None => headers.remove(name),
+            };
+        }
+        headers.insert(HOST, self.server.authority.clone());
+        headers
+    }
+
+    /// Replaces the selected headers. The client's own values go even if the server sent none.
+    fn copy_headers(&self, answer: &HeaderMap, request: &mut HeaderMap) {
+        let is_selected = |name: &str| {
+            let matches = |regex: &Regex| regex.is_match(name) || regex.is_match(&name.replace('_', "-"));
+            self.response_headers.iter().any(|listed| forwarded::is_alias(listed.as_str(), name))
+                || self.response_headers_regex.as_ref().is_some_and(matches)
+        };
+        let is_protected =
+            |name: &str| HeaderName::try_from(name).is_ok_and(|name| name == HOST || context::is_framing(&name));
+        forwarded::remove_if(request, |name| is_selected(name) && !is_protected(name));
+        for (name, value) in
+            answer.iter().filter(|(name, _)| is_selected(name.as_str()) && !is_protected(name.as_str()))
+        {
+            request.append(name, value.clone());
+        }
+    }
+}
+
+impl Server {
+    fn new(address: &str, uses_dns: bool, insecure: bool) -> Option<Self> {
+        let url: Uri = address.parse().ok()?;
+        let https = url.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))? == "https";
+        Some(Self {
+            https,
+            insecure,
+            authority: url.authority().filter(|authority| !authority.as_str().contains('@'))?.as_str().parse().ok()?,
+            host: url.host()?.trim_matches(['[', ']']).to_owned(),
+            port: url.port_u16().unwrap_or(if https { 443 } else { 80 }),
+            target: crate::path::replace(&url, url.path())?,
+            resolved: uses_dns.then(|| Mutex::new((Vec::new(), Instant::now()))),
+        })
+    }
+
+    /// Returns the server's addresses. If DNS fails, the last known ones stay.
+    async fn addresses(&self, backends: &[SocketAddr]) -> Vec<SocketAddr> {
+        let Some(resolved) = &self.resolved else { return backends.to_vec() };
+        let lock = || resolved.lock().unwrap_or_else(PoisonError::into_inner);
+        {
+            let (known, at) = &mut *lock();
+            if !known.is_empty() && at.elapsed() < DNS_LIFETIME {
+                return known.clone();
+            }
+            // Other requests use the known addresses during the lookup.
+            *at = Instant::now();
+        }
+        if let Ok(found) = tokio::net::lookup_host((self.host.as_str(), self.port)).await {
+            lock().0 = found.collect();
+        }
+        lock().0.clone()
+    }
+
+    /// A relative `Location` refers to the server, and not to the host that the client asked.
+    fn make_location_absolute(&self, answer: &mut Response) {
+        let location = context::text(&answer.head.headers, LOCATION);
+        if location.starts_with('/') && !location.starts_with("//") {
+            let scheme: &[u8] = if self.https { b"https://" } else { b"http://" };
+            if let Ok(absolute) =
+                HeaderValue::try_from([scheme, self.authority.as_bytes(), location.as_bytes()].concat())
+            {
+                answer.head.headers.insert(LOCATION, absolute);
+            }
+        }
+    }
+}
+
+/// Adds the server's cookies to the response, in place of the backend's cookies with these names.
+pub(super) fn add_cookies(headers: &mut HeaderMap, cookies: Vec<HeaderValue>) {
+    let is_kept = |own: &&HeaderValue| cookies.iter().all(|cookie| cookie_name(cookie) != cookie_name(own));
+    let kept: Vec<HeaderValue> = headers.get_all(SET_COOKIE).iter().filter(is_kept).cloned().collect();
+    headers.remove(SET_COOKIE);
+    for cookie in kept.into_iter().chain(cookies) {
+        headers.append(SET_COOKIE, cookie);
+    }
+}
+
+fn cookie_name(cookie: &HeaderValue) -> &[u8] {
+    cookie.as_bytes().split(|&byte| byte == b'=').next().unwrap_or_default().trim_ascii()
+}
+
+async fn drain(body: &mut Body) {
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
+}

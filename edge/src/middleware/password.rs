@@ -1,0 +1,101 @@
+//! Verifies passwords against the hashes of an htpasswd file.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use md5::{Digest, Md5};
+use subtle::ConstantTimeEq;
+
+#[derive(Clone)]
+pub(super) enum Hash {
+    Bcrypt(String),
+    /// Apache's `$apr1$`, or the `$1$` of crypt(3).
+    Md5 {
+        magic: &'static str,
+        salt: String,
+        digest: String,
+    },
+    Sha1(Vec<u8>),
+}
+
+impl std::fmt::Debug for Hash {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Hash(..)")
+    }
+}
+
+impl Hash {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        if let Some(digest) = text.strip_prefix("{SHA}") {
+            return BASE64_STANDARD.decode(digest).ok().map(Self::Sha1);
+        }
+        if let Some(magic) = ["$apr1$", "$1$"].into_iter().find(|magic| text.starts_with(magic)) {
+            let (salt, digest) = text[magic.len()..].split_once('$')?;
+            return Some(Self::Md5 { magic, salt: salt.to_owned(), digest: digest.to_owned() });
+        }
+        text.parse::<bcrypt::HashParts>().ok().map(|_| Self::Bcrypt(text.to_owned()))
+    }
+
+    /// Returns true if `password` has this hash. With bcrypt, this can take seconds.
+    pub(super) fn verify(&self, password: &[u8]) -> bool {
+        match self {
+            Self::Bcrypt(hash) => bcrypt::verify(password, hash).unwrap_or(false),
+            Self::Md5 { magic, salt, digest } => {
+                md5_crypt(password, magic.as_bytes(), salt.as_bytes()).ct_eq(digest.as_bytes()).into()
+            }
+            Self::Sha1(digest) => {
+                ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, password).as_ref().ct_eq(digest).into()
+            }
+        }
+    }
+}
+
+/// Computes the encoded digest of the MD5-based crypt algorithm.
+fn md5_crypt(password: &[u8], magic: &[u8], salt: &[u8]) -> Vec<u8> {
+    let md5 = |parts: &[&[u8]]| -> [u8; 16] { parts.iter().fold(Md5::new(), Md5::chain_update).finalize().into() };
+    let mut tail: Vec<u8> = md5(&[password, salt, password]).into_iter().cycle().take(password.len()).collect();
+    let mut bits = password.len();
+    while bits > 0 {
+        tail.push(if bits & 1 == 1 { 0 } else { password[0] });
+        bits >>= 1;
+    }
+    let mut digest = md5(&[password, magic, salt, &tail]);
+    for round in 0..1000 {
+        let (first, last) = if round % 2 == 1 { (password, &digest[..]) } else { (&digest[..], password) };
+        digest =
+            md5(&[first, if round % 3 == 0 { &[] } else { salt }, if round % 7 == 0 { &[] } else { password }, last]);
+    }
+    const ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let groups: [&[usize]; 6] = [&[0, 6, 12], &[1, 7, 13], &[2, 8, 14], &[3, 9, 15], &[4, 10, 5], &[11]];
+    let encode = |group: &[usize]| {
+        let number = group.iter().fold(0, |number, &position| (number << 8) | usize::from(digest[position]));
+        (0..=group.len()).map(move |digit| ALPHABET[(number >> (6 * digit)) & 63])
+    };
+    groups.into_iter().flat_map(encode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_from_other_tools_accept_only_their_password() {
+        for (hash, password) in [
+            ("$apr1$dUFMVJ4J$0eRABx75wUlRWCTou1LAo0", "secret"),
+            ("$apr1$KOwB7cgr$dP8wJ/AAt5QVydpw0Ah53/", "a password of more than 16 bytes"),
+            ("$1$3114FW2R$md2OiLCzk6ixmow8BM9Pk1", "secret"),
+            ("{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=", "secret"),
+            ("$2y$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW", "secret"),
+        ] {
+            let parsed = Hash::parse(hash).unwrap();
+            assert!(parsed.verify(password.as_bytes()), "{hash}");
+            assert!(!parsed.verify(b"wrong") && !parsed.verify(b""), "{hash}");
+        }
+    }
+
+    #[test]
+    fn plain_text_is_no_hash() {
+        for text in ["secret", "", "$apr1$", "$2y$05$short", "{SHA}!"] {
+            assert!(Hash::parse(text).is_none(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Finds the route for a request, or the answer that the proxy gives in its place.
+
+use crate::config::{ActiveRoute, Config};
+use crate::forwarded::Origin;
+use crate::message::{Body, Client, Request, Response};
+use crate::path;
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, HOST, LOCATION};
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, StatusCode, Uri};
+use ingress::route::TlsMode;
+use ingress::snapshot::EntryPoint;
+use ingress::table::Facts;
+use std::borrow::Cow;
+use std::sync::Arc;
+
+/// The path under which an ACME server asks for tokens (RFC 8555, section 8.3).
+const ACME_PREFIX: &str = "/.well-known/acme-challenge/";
+/// Tells the backend of a route with client certificates who the client is.
+const CLIENT_SUBJECT: HeaderName = HeaderName::from_static("x-forwarded-tls-client-subject");
+
+/// The result of routing.
+pub(super) enum Verdict {
+    Pass(Arc<ActiveRoute>),
+    /// The proxy answers. The route is known if one matched.
+    Answer(Option<Arc<ActiveRoute>>, Box<Response>),
+}
+
+impl Verdict {
+    fn refuse(active: Option<&Arc<ActiveRoute>>, status: StatusCode) -> Self {
+        Self::Answer(active.cloned(), Box::new(Response::status(status)))
+    }
+}
+
+/// Normalises the request's path and decides who answers it.
+pub(super) fn decide(config: &Config, request: &mut Request, origin: &Origin) -> Verdict {
+    let (true, Ok(lenient)) = (has_valid_host(&request.head), normalise(&mut request.head.uri)) else {
+        return Verdict::refuse(None, StatusCode::BAD_REQUEST);
+    };
+    let (head, client) = (&request.head, &*request.client);
+    if let Some(answer) = acme_answer(config, head.uri.path()) {
+        return Verdict::Answer(None, Box::new(answer));
+    }
+    let host = host_name(head);
+    let facts = Facts {
+        port: client.port,
+        tls: client.tls.is_some(),
+        host: &host,
+        method: &head.method,
+        uri: &head.uri,
+        headers: &head.headers,
+        client: client.peer.ip(),
+    };
+    let position = config.table.find(&facts);
+    // A backend might read this path as one that belongs to another route.
+    if lenient.is_some_and(|uri| config.table.find(&Facts { uri: &uri, ..facts }) != position) {
+        return Verdict::refuse(None, StatusCode::BAD_REQUEST);
+    }
+    let active = position.and_then(|position| config.routes.get(position));
+    let wants_tls = active.is_none_or(|active| active.route.tls.mode == TlsMode::Auto);
+    if wants_tls
+        && !facts.tls
+        && !origin.secure
+        && let Some(redirect) = redirect_to_https(config, &facts)
+    {
+        return Verdict::Answer(active.cloned(), Box::new(redirect));
+    }
+    let Some(active) = active else {
+        return Verdict::refuse(None, StatusCode::NOT_FOUND);
+    };
+    if active.route.fault.is_some() || active.chain.fault().is_some() {
+        return Verdict::refuse(Some(active), StatusCode::SERVICE_UNAVAILABLE);
+    }
+    if let Some(authority) = &active.route.tls.client_ca {
+        match verified_subject(client, &host, authority) {
+            Ok(subject) => drop(request.head.headers.insert(CLIENT_SUBJECT, subject)),
+            Err(status) => return Verdict::refuse(Some(active), status),
+        }
+    }
+    Verdict::Pass(active.clone())
+}
+
+/// Returns false if `Host` has a character that no host or port has (RFC 3986, section 3.2.2).
+fn has_valid_host(head: &Parts) -> bool {
+    let is_valid =
+        |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b':' | b'_' | b'[' | b']' | b'~');
+    head.headers.get(HOST).is_none_or(|host| host.as_bytes().iter().all(is_valid))
+}
+
+/// The path cannot be passed on safely.
+struct BadPath;
+
+/// Normalises the path. Returns its [`path::lenient`] reading if that differs.
+fn normalise(uri: &mut Uri) -> Result<Option<Uri>, BadPath> {
+    if path::is_plain(uri.path()) {
+        return Ok(None);
+    }
+    let normal = path::normalise(uri.path());
+    let lenient = path::lenient(&normal).ok_or(BadPath)?;
+    if normal != uri.path() {
+        *uri = path::replace(uri, &normal).ok_or(BadPath)?;
+    }
+    (lenient != normal).then(|| path::replace(uri, &lenient).ok_or(BadPath)).transpose()
+}
+
+/// Returns the host in lower case, without port and final dot.
+fn host_name(head: &Parts) -> Cow<'_, str> {
+    let authority = head.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let host = crate::forwarded::without_port(authority);
+    let host = host.strip_suffix('.').unwrap_or(host);
+    if host.bytes().any(|byte| byte.is_ascii_uppercase()) { host.to_ascii_lowercase().into() } else { host.into() }
+}
+
+/// Answers an open challenge. Other tokens go to the routes, whose services may use ACME too.
+fn acme_answer(config: &Config, path: &str) -> Option<Response> {
+    let key_authorization = config.snapshot.challenges.http.get(path.strip_prefix(ACME_PREFIX)?)?;
+    let mut response = Response::new(StatusCode::OK, Body::Full(Bytes::from(key_authorization.clone())));
+    response.head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    Some(response)
+}
+
+/// Redirects to HTTPS if the host has a certificate and a route would take the request there.
+fn redirect_to_https(config: &Config, facts: &Facts<'_>) -> Option<Response> {
+    if !config.has_certificate(facts.host) {
+        return None;
+    }
+    let is_https = |entry: &&EntryPoint| entry.names.iter().any(|name| name == "websecure" || name == "https");
+    let is_http = |entry: &&EntryPoint| entry.names.iter().any(|name| name == "web" || name == "http");
+    let entries = &config.snapshot.entry_points;
+    let is_from_http = entries.iter().filter(is_http).any(|entry| entry.port == facts.port);
+    // Any other entry point serves HTTPS on its own port.
+    let port = if is_from_http { entries.iter().find(is_https)?.port } else { facts.port };
+    config.table.find(&Facts { port, tls: true, ..*facts })?;
+    let target = facts.uri.path_and_query().map(|target| target.as_str()).filter(|target| target.starts_with('/'))?;
+    let port = if port == 443 { String::new() } else { format!(":{port}") };
+    let location = HeaderValue::try_from(format!("https://{}{port}{target}", facts.host)).ok()?;
+    let mut response = Response::status(StatusCode::PERMANENT_REDIRECT);
+    response.head.headers.insert(LOCATION, location);
+    Some(response)
+}
+
+/// Returns the subject of the client's certificate if `authority` signed it.
+fn verified_subject(client: &Client, host: &str, authority: &str) -> Result<HeaderValue, StatusCode> {
+    let tls = client.tls.as_ref().ok_or(StatusCode::FORBIDDEN)?;
+    // The handshake followed the rules of another name. After 421, a browser opens a new
+    // connection (RFC 9110, section 15.5.20).
+    if tls.name != host {
+        return Err(StatusCode::MISDIRECTED_REQUEST);
+    }
+    let identity =
+        tls.identity.as_ref().filter(|identity| identity.authorities.iter().any(|known| **known == *authority));
+    identity.and_then(|identity| HeaderValue::try_from(&identity.subject).ok()).ok_or(StatusCode::FORBIDDEN)
+}
