@@ -8,6 +8,7 @@ pub mod control;
 pub mod explain;
 pub mod middleware;
 pub mod options;
+pub mod path;
 pub mod route;
 pub mod rule;
 pub mod snapshot;
@@ -16,4 +17,5 @@ pub mod table;
 pub mod upstream;
 
 pub use route::Route;
+pub use rule::Rule;
 pub use snapshot::Snapshot;

@@ -1,7 +1,12 @@
 //! The one description of a route.
 
+mod check;
+
+pub use check::RouteError;
+
 use crate::middleware::Middleware;
-use crate::rule::Rule;
+use crate::rule::{Rule, RuleError};
+use crate::snapshot::EntryPoint;
 use crate::upstream::{Target, Upstream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -38,6 +43,71 @@ pub struct Route {
     /// Why the route cannot be served as written. A route with a fault answers 503.
     #[serde(default)]
     pub fault: Option<String>,
+}
+
+impl Route {
+    /// Creates an HTTP route with default settings and without targets.
+    #[must_use]
+    pub fn new(name: impl Into<String>, rule: Rule) -> Self {
+        Self {
+            name: name.into(),
+            source: Source::default(),
+            kind: Kind::default(),
+            rule,
+            priority: None,
+            entry_points: Vec::new(),
+            tls: Tls::default(),
+            middlewares: Vec::new(),
+            targets: Vec::new(),
+            upstream: Upstream::default(),
+            limits: Limits::default(),
+            fault: None,
+        }
+    }
+
+    /// Creates the route for `HOST`, `HOST/PATH` or `/PATH`, as [`Rule::from_address`] reads them.
+    /// The route for `shop.example.com/api` gets the name `shop.example.com-api`.
+    pub fn from_address(address: &str) -> Result<Self, RuleError> {
+        let rule = Rule::from_address(address)?;
+        let (host, path) = address.split_once('/').unwrap_or((address, ""));
+        let host = if host.is_empty() { "*" } else { host.trim_end_matches('.') };
+        let host = host.to_ascii_lowercase().replace('*', "any");
+        let words = path.split(|next: char| !next.is_ascii_alphanumeric() && !matches!(next, '.' | '_'));
+        let words: Vec<&str> = [host.as_str()].into_iter().chain(words.filter(|word| !word.is_empty())).collect();
+        Ok(Self::new(words.join("-"), rule))
+    }
+
+    /// Returns the priority that decides between matching routes. As in Traefik, an unset priority
+    /// or 0 means the length of the rule, and -1 for ``HostSNI(`*`)``.
+    #[must_use]
+    pub fn effective_priority(&self) -> i64 {
+        match self.priority {
+            None | Some(0) if self.kind == Kind::Tcp && self.rule.takes_every_connection() => -1,
+            None | Some(0) => i64::try_from(self.rule.as_str().len()).unwrap_or(i64::MAX),
+            Some(priority) => priority,
+        }
+    }
+
+    /// Returns the ports of those `entry_points` that the route listens on.
+    #[must_use]
+    pub fn ports(&self, entry_points: &[EntryPoint]) -> Vec<u16> {
+        let listens = |entry: &&EntryPoint| match self.entry_points.as_slice() {
+            [] => is_named(entry, "web") || is_named(entry, "websecure"),
+            names => names.iter().any(|name| is_named(entry, name)),
+        };
+        entry_points.iter().filter(listens).map(|entry| entry.port).collect()
+    }
+}
+
+/// Returns true if `name` refers to `entry`. The names `web` and `http` also mean port 80 and each
+/// other, and so do `websecure` and `https` for port 443.
+pub(crate) fn is_named(entry: &EntryPoint, name: &str) -> bool {
+    let has = |name: &str| entry.names.iter().any(|own| own.eq_ignore_ascii_case(name));
+    match name.to_ascii_lowercase().as_str() {
+        "web" | "http" => entry.port == 80 || has("web") || has("http"),
+        "websecure" | "https" => entry.port == 443 || has("websecure") || has("https"),
+        _ => has(name),
+    }
 }
 
 /// The place where a route is defined.

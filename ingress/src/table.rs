@@ -1,6 +1,11 @@
 //! Finds the route for a request.
 
-use crate::route::Route;
+use crate::path::{self, PathError};
+use crate::route::{Kind, Route, TlsMode};
+use crate::rule::{Rule, Subject};
+use crate::snapshot::EntryPoint;
+use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 /// The properties of a request that rules can test.
@@ -19,35 +24,207 @@ pub struct Facts<'a> {
     pub client: IpAddr,
 }
 
+impl<'a> Facts<'a> {
+    fn subject(&self, path: &'a str) -> Subject<'a> {
+        let Self { port: _, tls: _, host, method, uri, headers, client } = *self;
+        Subject { host, path, query: uri.query().unwrap_or(""), head: Some((method, headers)), client }
+    }
+}
+
 /// An index of routes. Its answers are positions in the slice that it was built from.
 #[derive(Debug, Default)]
-pub struct Table {}
+pub struct Table {
+    /// The route with the highest priority comes first. A position in this list is called a rank.
+    entries: Vec<Entry>,
+    http: Index,
+    tcp: Index,
+}
 
 impl Table {
     /// Indexes `routes`. `entry_points` translates their entry point names to ports.
     #[must_use]
-    pub fn new(_routes: &[Route], _entry_points: &[crate::snapshot::EntryPoint]) -> Self {
-        Self {}
+    pub fn new(routes: &[Route], entry_points: &[EntryPoint]) -> Self {
+        let mut sorted: Vec<(usize, &Route)> = routes.iter().enumerate().collect();
+        // Ties are broken by content, so that every node chooses the same route.
+        sorted.sort_by_cached_key(|&(_, route)| {
+            let hosts = route.rule.required_hosts();
+            let exact = hosts.is_some_and(|hosts| !hosts.iter().any(|host| host.starts_with("*.")));
+            let one_protocol = !matches!(route.tls.mode, TlsMode::Auto | TlsMode::Optional);
+            (Reverse((route.effective_priority(), exact, one_protocol)), &route.name)
+        });
+        let mut table = Self::default();
+        for (rank, (position, route)) in sorted.into_iter().enumerate() {
+            match route.kind {
+                Kind::Http => table.http.insert(rank, &route.rule),
+                Kind::Tcp => table.tcp.insert(rank, &route.rule),
+            }
+            let (rule, ports) = (route.rule.clone(), route.ports(entry_points));
+            table.entries.push(Entry { position, kind: route.kind, rule, ports, mode: route.tls.mode });
+        }
+        table
     }
 
     /// Returns the matching HTTP route with the highest priority.
+    ///
+    /// Rules see the normalised path, so the caller must forward the result of [`path::normalize`].
+    /// No route matches if a backend might take the path for one that belongs to another route.
     #[must_use]
-    pub fn find(&self, _facts: &Facts<'_>) -> Option<usize> {
-        Some(0)
+    pub fn find(&self, facts: &Facts<'_>) -> Option<usize> {
+        if path::is_plain(facts.uri.path()) {
+            return self.find_path(facts, facts.uri.path());
+        }
+        let path = path::decoded(facts.uri.path()).ok()?;
+        let found = self.find_path(facts, &path)?;
+        path::other_readings(&path).iter().all(|other| self.find_path(facts, other) == Some(found)).then_some(found)
     }
 
     /// Returns the matching TCP route with the highest priority. `name` is the TLS server name in
     /// lower case, which is empty if the client sent none. It is `None` for a connection without
     /// TLS.
+    ///
+    /// As in Traefik, ``HostSNI(`*`)`` does not take the TLS names that HTTP routes ask for.
     #[must_use]
-    pub fn find_tcp(&self, _port: u16, _name: Option<&str>, _client: IpAddr) -> Option<usize> {
-        None
+    pub fn find_tcp(&self, port: u16, name: Option<&str>, client: IpAddr) -> Option<usize> {
+        let subject = Subject { host: name.unwrap_or(""), path: "", query: "", head: None, client };
+        let entry = self.best(&self.tcp, port, name.is_some(), &subject)?;
+        let serves_https = |rank: &usize| self.entries[*rank].listens(port, true);
+        let is_web_host = |name| self.http.named(name).into_iter().flatten().any(serves_https);
+        (!(entry.rule.takes_every_connection() && name.is_some_and(is_web_host))).then_some(entry.position)
     }
 
     /// Returns true if a route on `port` needs the client's first bytes: an HTTP route, or a TCP
     /// route with TLS. Otherwise the server may be the side that speaks first.
     #[must_use]
-    pub fn inspects(&self, _port: u16) -> bool {
-        true
+    pub fn inspects(&self, port: u16) -> bool {
+        let is_plain_tcp = |entry: &Entry| entry.kind == Kind::Tcp && entry.mode == TlsMode::Off;
+        let mut on_port = self.entries.iter().filter(|entry| entry.ports.contains(&port)).peekable();
+        // A port without routes answers HTTP requests with 404.
+        on_port.peek().is_none() || !on_port.all(is_plain_tcp)
+    }
+
+    /// Returns the position of each HTTP route and why it takes the request or not. The route with
+    /// the highest priority comes first.
+    #[must_use]
+    pub fn explain(&self, facts: &Facts<'_>) -> Vec<(usize, Verdict)> {
+        let chosen = self.find(facts);
+        let path = path::decoded(facts.uri.path());
+        let verdict = |entry: &Entry| match &path {
+            _ if chosen == Some(entry.position) => Verdict::Chosen,
+            Err(error) => Verdict::BadPath(*error),
+            Ok(path) if !entry.rule.matches(&facts.subject(path)) => {
+                Verdict::Mismatch(entry.rule.mismatch(&facts.subject(path)))
+            }
+            Ok(_) if !entry.ports.contains(&facts.port) => Verdict::OtherPort,
+            Ok(_) if !entry.listens(facts.port, facts.tls) && facts.tls => Verdict::RefusesTls,
+            Ok(_) if !entry.listens(facts.port, facts.tls) => Verdict::NeedsTls,
+            Ok(_) if chosen.is_some() => Verdict::Outranked,
+            Ok(_) => Verdict::AmbiguousPath,
+        };
+        let entries = self.entries.iter().filter(|entry| entry.kind == Kind::Http);
+        entries.map(|entry| (entry.position, verdict(entry))).collect()
+    }
+
+    fn find_path(&self, facts: &Facts<'_>, path: &str) -> Option<usize> {
+        self.best(&self.http, facts.port, facts.tls, &facts.subject(path)).map(|entry| entry.position)
+    }
+
+    fn best(&self, index: &Index, port: u16, tls: bool, subject: &Subject<'_>) -> Option<&Entry> {
+        let takes = |entry: &Entry| entry.listens(port, tls) && entry.rule.matches(subject);
+        let [exact, wildcard] = index.named(subject.host);
+        let mut best = usize::MAX;
+        for ranks in [exact, wildcard, &index.unnamed] {
+            let mut better = ranks.iter().copied().take_while(|rank| *rank < best);
+            best = better.find(|rank| takes(&self.entries[*rank])).unwrap_or(best);
+        }
+        self.entries.get(best)
     }
 }
+
+/// The reason why a route takes a request or not. Its text is meant for users.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    Chosen,
+    /// The route matches, but another one has precedence.
+    Outranked,
+    /// The rule does not match. The text names the matchers that fail.
+    Mismatch(String),
+    OtherPort,
+    NeedsTls,
+    RefusesTls,
+    BadPath(PathError),
+    /// A backend might take the path for one that belongs to another route.
+    AmbiguousPath,
+}
+
+impl std::fmt::Display for Verdict {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Chosen => "it is the matching route with the highest priority",
+            Self::Outranked => "the rule matches, but another route has precedence",
+            Self::Mismatch(reason) => reason,
+            Self::OtherPort => "the rule matches, but the route does not listen on this port",
+            Self::NeedsTls => "the rule matches, but the route takes only HTTPS",
+            Self::RefusesTls => "the rule matches, but the route takes only plain HTTP",
+            Self::BadPath(error) => return error.fmt(f),
+            Self::AmbiguousPath => "the rule matches, but the choice depends on how a backend reads %2F, \\ or ;",
+        })
+    }
+}
+
+/// The parts of a route that decide whether it matches.
+#[derive(Debug)]
+struct Entry {
+    /// The route's position in the slice that the table was built from.
+    position: usize,
+    kind: Kind,
+    rule: Rule,
+    ports: Vec<u16>,
+    mode: TlsMode,
+}
+
+impl Entry {
+    fn listens(&self, port: u16, tls: bool) -> bool {
+        self.ports.contains(&port)
+            && match self.mode {
+                TlsMode::Auto | TlsMode::Optional => true,
+                TlsMode::Required | TlsMode::Passthrough => tls,
+                TlsMode::Off => !tls,
+            }
+    }
+}
+
+/// The ranks of the routes that can match a host, in ascending order.
+#[derive(Debug, Default)]
+struct Index {
+    exact: HashMap<String, Vec<usize>>,
+    /// The key for `*.example.com` is `example.com`.
+    wildcard: HashMap<String, Vec<usize>>,
+    /// The routes whose rules are not limited to a list of names.
+    unnamed: Vec<usize>,
+}
+
+impl Index {
+    fn insert(&mut self, rank: usize, rule: &Rule) {
+        // An IPv6 address may arrive with or without brackets, so it is no usable key.
+        let hosts = rule.required_hosts().filter(|hosts| !hosts.iter().any(|host| host.contains(':')));
+        let Some(hosts) = hosts else { return self.unnamed.push(rank) };
+        for host in hosts {
+            let ranks = match host.strip_prefix("*.") {
+                Some(parent) => self.wildcard.entry(parent.to_owned()).or_default(),
+                None => self.exact.entry(host.to_owned()).or_default(),
+            };
+            if ranks.last() != Some(&rank) {
+                ranks.push(rank);
+            }
+        }
+    }
+
+    /// Returns the routes that name `host` exactly, and those that name it with a wildcard.
+    fn named(&self, host: &str) -> [&[usize]; 2] {
+        let wildcard = host.split_once('.').and_then(|(_, parent)| self.wildcard.get(parent));
+        [self.exact.get(host), wildcard].map(|ranks| ranks.map_or(&[][..], Vec::as_slice))
+    }
+}
+
+#[cfg(test)]
+mod tests;
