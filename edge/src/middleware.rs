@@ -138,7 +138,7 @@ impl Link {
         let head = &mut request.head;
         let is_head = head.method == Method::HEAD;
         match &*self.step {
-            Step::BasicAuth(step) => step.enter(&mut head.headers).await?,
+            Step::BasicAuth(step) => context.user.set(Some(step.enter(&mut head.headers).await?)),
             Step::ForwardAuth(step) => {
                 let cookies = Box::pin(step.enter(head, &self.backends, context)).await?;
                 return Ok((!cookies.is_empty()).then_some(Task::AuthCookies(cookies)));

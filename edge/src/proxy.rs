@@ -4,11 +4,12 @@ mod routing;
 
 use crate::access_log::AccessLog;
 use crate::config::{ActiveRoute, Config};
-use crate::forwarded::{self, Origin};
+use crate::forwarded::{self, Origin, X_REQUEST_ID};
 use crate::message::{Client, Handler, Request, Response, Timeouts};
 use crate::middleware::{Context, Pending};
+use crate::record::{Record, Recorder};
 use crate::stats::Totals;
-use crate::upstream::{Attempts, Connections};
+use crate::upstream::Connections;
 use http::StatusCode;
 use routing::Verdict;
 use std::cell::{Cell, RefCell};
@@ -21,15 +22,15 @@ pub(crate) struct Proxy {
     config: RefCell<Arc<Config>>,
     connections: Connections,
     pub(crate) totals: Arc<Totals>,
-    log: Arc<AccessLog>,
+    pub(crate) recorder: Rc<Recorder>,
     pub(crate) closing: Cell<bool>,
 }
 
 impl Proxy {
     /// Creates the state. The caller is inside the worker's `LocalSet`.
     pub(crate) fn new(config: Arc<Config>, totals: Arc<Totals>, log: Arc<AccessLog>) -> Rc<Self> {
-        let config = RefCell::new(config);
-        Rc::new(Self { config, connections: Connections::default(), totals, log, closing: Cell::new(false) })
+        let (config, recorder) = (RefCell::new(config), Recorder::new(totals.clone(), &log));
+        Rc::new(Self { config, connections: Connections::default(), totals, recorder, closing: Cell::new(false) })
     }
 
     pub(crate) fn config(&self) -> Arc<Config> {
@@ -42,12 +43,20 @@ impl Proxy {
         self.config.replace(config);
     }
 
-    /// Adds the forwarding headers and finds the route.
-    fn admit(&self, request: &mut Request) -> (Origin, Verdict) {
+    /// Adds the forwarding headers, starts the record and finds the route.
+    fn admit(&self, request: &mut Request) -> (Origin, Record, Verdict) {
         let config = self.config.borrow();
-        let origin = forwarded::apply(&mut request.head, &request.client, &config.snapshot.settings.trusted_proxies);
+        let settings = &config.snapshot.settings;
+        let origin = forwarded::apply(&mut request.head, &request.client, &settings.trusted_proxies);
+        let mut record = self.recorder.begin(settings.access_log, request, origin.address);
+        if let Some(id) = request.head.headers.get(X_REQUEST_ID) {
+            record.request_id(id);
+        }
         let verdict = routing::decide(&config, request, &origin);
-        (origin, verdict)
+        if let Verdict::Pass(active) | Verdict::Answer(Some(active), _) = &verdict {
+            record.route(&active.stats);
+        }
+        (origin, record, verdict)
     }
 
     /// Passes a request through the route's middlewares to a backend, and the response back.
@@ -56,14 +65,24 @@ impl Proxy {
         active: &ActiveRoute,
         mut request: Request,
         origin: &Origin,
-        attempts: &mut Attempts,
+        record: &mut Record,
     ) -> Response {
         let client = request.client.clone();
-        let context = Context { client: &client, origin, limits: &active.route.limits, connections: &self.connections };
+        let context = Context {
+            client: &client,
+            origin,
+            limits: &active.route.limits,
+            connections: &self.connections,
+            user: Cell::new(None),
+        };
         let mut pending = Pending::default();
-        let mut response = match active.chain.enter(&mut request, &context, &mut pending).await {
+        let answer = active.chain.enter(&mut request, &context, &mut pending).await;
+        if let Some(user) = context.user.take() {
+            record.user(&String::from_utf8_lossy(user.as_bytes()));
+        }
+        let mut response = match answer {
             Some(answer) => answer,
-            None => self.connections.forward(&active.route, &active.balancer, request, attempts).await,
+            None => self.connections.forward(&active.route, &active.balancer, request, &mut record.attempts).await,
         };
         pending.leave(&mut response, &context).await;
         response
@@ -72,18 +91,21 @@ impl Proxy {
 
 impl Handler for Proxy {
     async fn handle(&self, mut request: Request) -> Response {
-        let (origin, verdict) = self.admit(&mut request);
-        let mut attempts = Attempts::default();
-        match verdict {
-            Verdict::Answer(_active, response) => *response,
+        let (origin, mut record, verdict) = self.admit(&mut request);
+        let mut response = match verdict {
+            Verdict::Answer(_, response) => *response,
             Verdict::Pass(active) if active.chain.is_empty() => {
-                self.connections.forward(&active.route, &active.balancer, request, &mut attempts).await
+                self.connections.forward(&active.route, &active.balancer, request, &mut record.attempts).await
             }
-            Verdict::Pass(active) => Box::pin(self.run_chain(&active, request, &origin, &mut attempts)).await,
-        }
+            Verdict::Pass(active) => Box::pin(self.run_chain(&active, request, &origin, &mut record)).await,
+        };
+        record.finish(&mut response);
+        response
     }
 
-    fn refused(&self, _client: &Rc<Client>, _status: StatusCode) {}
+    fn refused(&self, client: &Rc<Client>, status: StatusCode) {
+        self.recorder.refused(self.config.borrow().snapshot.settings.access_log, client, status);
+    }
 
     fn timeouts(&self) -> Timeouts {
         Timeouts::from(&self.config.borrow().snapshot.settings)

@@ -53,7 +53,8 @@ impl BasicAuth {
         })
     }
 
-    pub(super) async fn enter(&self, headers: &mut HeaderMap) -> Result<(), Refusal> {
+    /// Returns the user's name if the password is right.
+    pub(super) async fn enter(&self, headers: &mut HeaderMap) -> Result<HeaderValue, Refusal> {
         let (name, password) = credentials(headers).ok_or_else(|| self.refusal())?;
         let known = self.users.iter().find(|user| user.name.as_bytes() == name);
         // An unknown name costs a hash too, so that the time does not reveal which names exist.
@@ -69,7 +70,7 @@ impl BasicAuth {
             context::remove_with_aliases(headers, field);
             headers.insert(field, user.name.clone());
         }
-        Ok(())
+        Ok(user.name.clone())
     }
 
     fn refusal(&self) -> Refusal {

@@ -7,6 +7,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use ingress::route::Limits;
 use regex_lite::Regex;
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,6 +21,8 @@ pub(crate) struct Context<'a> {
     pub(crate) origin: &'a Origin,
     pub(crate) limits: &'a Limits,
     pub(crate) connections: &'a Connections,
+    /// The name of the user whose password was right.
+    pub(crate) user: Cell<Option<HeaderValue>>,
 }
 
 impl Context<'_> {
