@@ -269,3 +269,80 @@ fn parse_address(text: &[u8]) -> Option<IpAddr> {
     let bare = text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     bare.or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip())).ok().map(|address| address.to_canonical())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the origin and the headers, without the request id. `10.0.0.0/8` is trusted.
+    fn forward(peer: &str, headers: &[(&str, &str)]) -> (Origin, Vec<String>) {
+        let request =
+            headers.iter().fold(http::Request::builder(), |request, (name, value)| request.header(*name, *value));
+        let (mut head, ()) = request.body(()).unwrap().into_parts();
+        let peer = SocketAddr::new(peer.parse().unwrap(), 1);
+        let client = Client { peer, local: peer, port: 80, tls: None };
+        let origin = apply(&mut head, &client, &["10.0.0.0/8".parse().unwrap()]);
+        assert_eq!(client_address(&client, &head), origin.address);
+        assert_eq!(head.headers.remove(X_REQUEST_ID).unwrap().len(), 32);
+        let mut lines: Vec<_> =
+            head.headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
+        lines.sort();
+        (origin, lines)
+    }
+
+    #[test]
+    fn the_claims_of_an_untrusted_client_are_replaced() {
+        let claims =
+            ["forwarded", "x-forwarded-for", "x_forwarded-for", "x-forwarded-user", "x_real_ip", "x-request-id"];
+        let mut headers = vec![("host", "[::1]:81"), ("x_foo", "1"), ("x-forwarded-proto", "https")];
+        headers.extend(claims.map(|name| (name, "10.0.0.1")));
+        let (origin, lines) = forward("2001:db8::1", &headers);
+        assert!(!origin.secure && origin.hops().next().is_none());
+        let expected = [
+            r#"forwarded: for="[2001:db8::1]";proto=http;host="[::1]:81""#,
+            "host: [::1]:81",
+            "x-forwarded-for: 2001:db8::1",
+            "x-forwarded-host: [::1]:81",
+            "x-forwarded-port: 81",
+            "x-forwarded-proto: http",
+            "x-real-ip: 2001:db8::1",
+            "x_foo: 1",
+        ];
+        assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn the_client_is_the_last_address_that_is_no_trusted_proxy() {
+        for (name, value, client) in [
+            ("x-forwarded-for", "10.9.9.9, 192.0.2.1:5, 10.0.0.2", "192.0.2.1"),
+            ("x-forwarded-for", "192.0.2.1, nonsense", "10.0.0.1"),
+            ("x-forwarded-for", "::ffff:192.0.2.1", "192.0.2.1"),
+            ("forwarded", r#"for=1.1.1.1, For="[2001:db8::1]:5";proto=http"#, "2001:db8::1"),
+            ("x-real-ip", "192.0.2.1", "10.0.0.1"),
+            ("x-request-id", "no id", "10.0.0.1"),
+        ] {
+            let (origin, lines) = forward("10.0.0.1", &[(name, value)]);
+            assert_eq!(origin.address.to_string(), client);
+            assert!(lines.contains(&format!("x-real-ip: {client}")));
+        }
+    }
+
+    #[test]
+    fn the_headers_of_a_trusted_proxy_are_extended() {
+        let (origin, lines) = forward(
+            "10.0.0.1",
+            &[("host", "a"), ("forwarded", "for=192.0.2.1;proto=https"), ("x_forwarded_for", "1.1.1.1")],
+        );
+        assert!(origin.secure);
+        let expected = [
+            r#"forwarded: for=192.0.2.1;proto=https, for=10.0.0.1;proto=http;host="a""#,
+            "host: a",
+            "x-forwarded-for: 192.0.2.1, 10.0.0.1",
+            "x-forwarded-host: a",
+            "x-forwarded-port: 443",
+            "x-forwarded-proto: https",
+            "x-real-ip: 192.0.2.1",
+        ];
+        assert_eq!(lines, expected);
+    }
+}

@@ -126,7 +126,7 @@ impl Member {
             sample = sample.max((2.0 * self.latency(now).unwrap_or(sample)).min(LATENCY_PENALTY_MAX_S));
         }
         let estimate = match self.latency {
-            Some((estimate, at)) if estimate > sample => sample + (estimate - sample) * decay(now, at),
+            Some((estimate, at)) if estimate * decay(now, at) > sample => sample + (estimate - sample) * decay(now, at),
             _ => sample,
         };
         self.latency = Some((estimate, now));
