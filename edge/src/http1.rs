@@ -1,13 +1,16 @@
 //! HTTP/1.1 (RFC 9112), towards clients and towards backends.
+//!
+//! The task of a client connection also drives the backend connection. A small request therefore
+//! costs two reads and two writes, and wakes no other task. Each message is parsed and written
+//! anew, so a backend never sees the framing that a client chose.
 
-use crate::message::{Client, Handler};
-use std::rc::Rc;
-use tokio::io::{AsyncRead, AsyncWrite};
+mod alarm;
+pub(crate) mod client;
+mod decode;
+mod encode;
+mod exchange;
+mod parse;
+mod server;
+mod wire;
 
-/// Serves one client connection until it ends.
-pub(crate) async fn serve<S, H>(_stream: S, _client: Rc<Client>, _handler: Rc<H>)
-where
-    S: AsyncRead + AsyncWrite + Unpin + 'static,
-    H: Handler,
-{
-}
+pub(crate) use server::serve;

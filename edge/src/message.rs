@@ -16,6 +16,12 @@ use std::task::{Context, Poll};
 /// The largest header of a request or response. Long tokens and cookies need more than 20 kB.
 pub(crate) const HEADER_BYTES_MAX: usize = 64 << 10;
 
+/// The status that nginx records for a client that left before the response.
+pub(crate) const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
+    Ok(status) => status,
+    Err(_) => StatusCode::BAD_REQUEST,
+};
+
 /// Answers the requests that the servers have parsed.
 pub(crate) trait Handler: 'static {
     /// Answers one request. The server drops the future if the client disappears.
@@ -79,6 +85,16 @@ pub(crate) struct Identity {
 pub(crate) trait Interim {
     /// Queues the response. It is dropped if the client cannot take it or too many are queued.
     fn send(&self, status: StatusCode, headers: HeaderMap);
+
+    /// Announces that the backend answers `Expect: 100-continue`. Without this call, the server
+    /// sends status 100 when the body is first read.
+    fn leave_continue_to_backend(&self) {}
+
+    /// Returns true if the client has closed its direction of the connection after the request. The
+    /// server polls the handler or the response's body when this changes.
+    fn is_half_closed(&self) -> bool {
+        false
+    }
 }
 
 /// A request from a client.

@@ -1,0 +1,385 @@
+//! Sends a request over a backend connection and reads the response.
+
+use super::alarm::Alarm;
+use super::decode::Decoder;
+use super::encode::{self, Framing, SendError, Sender};
+use super::parse::{self, LineEnds, ResponseHead, Scanner};
+use super::wire::Wire;
+use crate::message::{Body, BodyError, Interim, Response};
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode, header};
+use http_body::{Frame, SizeHint};
+use ingress::route::Limits;
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+/// A stream to a backend, with or without TLS.
+pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin {
+    /// Returns the socket below the stream.
+    fn socket(&self) -> &TcpStream;
+}
+
+/// Keeps connections between their requests.
+pub(crate) trait Keeper {
+    fn keep(&self, connection: Rc<Connection>);
+}
+
+/// A connection to a backend.
+pub(crate) struct Connection {
+    wire: RefCell<Wire<Box<dyn Transport>>>,
+    /// The connection closes after its request if the keeper no longer exists.
+    keeper: Option<Weak<dyn Keeper>>,
+    alarm: RefCell<Alarm>,
+    /// The progress of `wire`, and the time since which it is unchanged.
+    quiet: Cell<Option<(u64, Instant)>>,
+    /// Set if the request's body fails after the response has begun.
+    upload_error: Cell<Option<BodyError>>,
+}
+
+/// The parts of a request that stay the same in each attempt.
+#[derive(Clone, Copy)]
+pub(crate) struct Call<'a> {
+    pub(crate) head: &'a http::request::Parts,
+    pub(crate) upgrade: Option<&'a HeaderValue>,
+    pub(crate) interim: Option<&'a Rc<dyn Interim>>,
+    pub(crate) limits: &'a Limits,
+}
+
+/// The reason why a request got no response.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// The backend had closed the connection before the request arrived.
+    NotReceived,
+    /// The backend closed or reset the connection, and may have read the request.
+    Closed,
+    Malformed,
+    Silent,
+    /// The request's body failed.
+    Upload(BodyError),
+    /// The client closed its direction of the connection, and then the backend closed too.
+    ClientClosed,
+}
+
+/// The head of a response, whose body is still on the connection.
+pub(crate) struct Answer {
+    head: http::response::Parts,
+    download: Download<()>,
+    /// The part of the request that has not been sent yet.
+    upload: Option<Sender>,
+}
+
+impl Connection {
+    pub(crate) fn new(stream: Box<dyn Transport>, keeper: Option<Weak<dyn Keeper>>) -> Rc<Self> {
+        let (wire, alarm) = (RefCell::new(Wire::new(stream)), RefCell::default());
+        Rc::new(Self { wire, keeper, alarm, quiet: Cell::new(None), upload_error: Cell::new(None) })
+    }
+
+    /// Returns false if the backend has closed this idle connection or has sent bytes on it. This
+    /// makes a system call only if epoll has reported the socket.
+    pub(crate) fn is_usable(&self) -> bool {
+        let mut wire = self.wire.borrow_mut();
+        let read = tokio::task::unconstrained(poll_fn(|cx| wire.poll_fill(cx)));
+        std::pin::pin!(read).poll(&mut Context::from_waker(Waker::noop())).is_pending()
+    }
+
+    /// Sends a request and waits for the head of the final response. The body of an upgrade
+    /// request is not read unless the backend switches protocols.
+    pub(crate) async fn send(self: Rc<Self>, call: Call<'_>, body: Body) -> Result<Answer, Failure> {
+        let (body, tunnel) = if call.upgrade.is_some() { (Body::Empty, Some(body)) } else { (body, None) };
+        let mut pending = Pending::new(&self, call, body);
+        // A body that is malformed from its start stops the request before the backend sees it.
+        poll_fn(|cx| Poll::Ready(pending.gather(cx))).await?;
+        let ResponseHead { mut parts, decoder, keep_alive, upgrade } = poll_fn(|cx| pending.poll(cx)).await?;
+        let Pending { mut upload, state, .. } = pending;
+        let switched = parts.status == StatusCode::SWITCHING_PROTOCOLS;
+        if switched {
+            let protocol = upgrade.filter(|chosen| call.upgrade.is_some_and(|offer| is_offered(chosen, offer)));
+            parts.headers.insert(header::UPGRADE, protocol.ok_or(Failure::Malformed)?);
+            upload = tunnel.map(|body| Sender::new(body, Framing::Close));
+        }
+        let download = Download {
+            reusable: keep_alive && state == Sending::Done && call.upgrade.is_none() && !binds_user(call.head),
+            client: call.interim.filter(|_| !switched && state == Sending::Done).cloned(),
+            upload_outlives: switched || parts.status.is_success(),
+            idle: call.limits.idle_ms.map(Duration::from_millis),
+            connection: Some(self),
+            decoder,
+            upload: None,
+            guard: None,
+        };
+        Ok(Answer { head: parts, download, upload })
+    }
+
+    /// Returns `Ready` once no byte has moved for `limit`.
+    fn poll_quiet(&self, alarm: &mut Alarm, limit: Option<Duration>, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(limit) = limit else { return Poll::Pending };
+        let progress = self.wire.borrow().progress();
+        let since = self.quiet.get().filter(|(then, _)| *then == progress).map_or_else(Instant::now, |(_, at)| at);
+        self.quiet.set(Some((progress, since)));
+        alarm.poll(cx, since, limit)
+    }
+}
+
+/// Returns true if the client offered each protocol that the backend chose (RFC 9110, section 7.8).
+fn is_offered(chosen: &HeaderValue, offer: &HeaderValue) -> bool {
+    let offered = |chosen: &[u8]| parse::tokens(offer.as_bytes()).any(|one| one.eq_ignore_ascii_case(chosen));
+    parse::tokens(chosen.as_bytes()).all(offered)
+}
+
+/// Returns true if the request logs in the whole connection, which no other client may then use.
+fn binds_user(head: &http::request::Parts) -> bool {
+    let schemes = head.headers.get_all(header::AUTHORIZATION).into_iter();
+    let mut schemes = schemes.filter_map(|value| value.as_bytes().split(|byte| *byte == b' ').next());
+    schemes.any(|scheme| scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate"))
+}
+
+/// The progress of sending a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sending {
+    Running,
+    Done,
+    /// The request is complete, and the client's half-close has been passed on.
+    HalfClosed,
+    /// A write failed. The backend may still have answered.
+    Refused,
+}
+
+/// A request that waits for the head of its response.
+struct Pending<'a> {
+    connection: &'a Connection,
+    call: Call<'a>,
+    upload: Option<Sender>,
+    state: Sending,
+    scanner: Scanner,
+    /// The connection's counters before this request.
+    written_before: u64,
+    read_before: u64,
+}
+
+impl<'a> Pending<'a> {
+    fn new(connection: &'a Connection, call: Call<'a>, body: Body) -> Self {
+        let mut wire = connection.wire.borrow_mut();
+        let framing = encode::request_head(&mut wire.output.buffer, call.head, &body, call.upgrade);
+        if let Some(interim) = call.interim {
+            interim.leave_continue_to_backend();
+        }
+        let (upload, scanner) = (Some(Sender::new(body, framing)), Scanner::default());
+        let (written_before, read_before) = (wire.written, wire.read);
+        Self { connection, call, upload, state: Sending::Running, scanner, written_before, read_before }
+    }
+
+    fn gather(&mut self, cx: &mut Context<'_>) -> Result<(), Failure> {
+        let Some(upload) = &mut self.upload else { return Ok(()) };
+        upload.gather(&self.connection.wire, cx);
+        upload.take_error().map_or(Ok(()), |error| Err(Failure::Upload(error)))
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<ResponseHead, Failure>> {
+        let connection = self.connection;
+        if let Some(Poll::Ready(result)) = self.upload.as_mut().map(|upload| upload.poll(&connection.wire, cx)) {
+            self.upload = None;
+            self.state = match result {
+                Ok(()) => Sending::Done,
+                Err(SendError::Connection) => Sending::Refused,
+                Err(SendError::Body(error)) => return Poll::Ready(Err(Failure::Upload(error))),
+            };
+        }
+        if let Poll::Ready(result) = self.poll_head(cx) {
+            return Poll::Ready(result);
+        }
+        if self.state == Sending::Done && self.call.interim.is_some_and(|client| client.is_half_closed()) {
+            _ = connection.wire.borrow_mut().poll_shutdown(cx);
+            self.state = Sending::HalfClosed;
+        }
+        let awaits_client = self.upload.as_ref().is_some_and(Sender::awaits_body);
+        let limit = if awaits_client { self.call.limits.idle_ms } else { self.call.limits.response_ms };
+        ready!(connection.poll_quiet(&mut connection.alarm.borrow_mut(), limit.map(Duration::from_millis), cx));
+        Poll::Ready(Err(if awaits_client { Failure::Upload(BodyError::TimedOut) } else { Failure::Silent }))
+    }
+
+    /// Reads heads until the final one, and passes the informational ones on.
+    fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<ResponseHead, Failure>> {
+        let mut wire = self.connection.wire.borrow_mut();
+        loop {
+            while let Some(head) = self.scanner.take(&mut wire.input, LineEnds::Any).map_err(|_| Failure::Malformed)? {
+                let head = parse::response(&head, &self.call.head.method).ok_or(Failure::Malformed)?;
+                let status = head.parts.status;
+                if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
+                    return Poll::Ready(Ok(head));
+                }
+                if let Some(interim) = self.call.interim {
+                    interim.send(status, head.parts.headers);
+                }
+            }
+            let result = ready!(wire.poll_fill(cx));
+            if !matches!(result, Ok(true)) {
+                return Poll::Ready(Err(self.explain_end(&wire)));
+            }
+        }
+    }
+
+    /// Classifies a connection that ended before the response.
+    fn explain_end(&self, wire: &Wire<Box<dyn Transport>>) -> Failure {
+        if self.state == Sending::HalfClosed {
+            Failure::ClientClosed
+        } else if wire.read == self.read_before && wire.written == self.written_before {
+            Failure::NotReceived
+        } else {
+            Failure::Closed
+        }
+    }
+}
+
+impl Answer {
+    pub(crate) fn head(&mut self) -> &mut http::response::Parts {
+        &mut self.head
+    }
+
+    /// Returns the response. `guard` is dropped when the backend has finished with the request.
+    pub(crate) fn into_response<G: Unpin + 'static>(self, guard: G) -> Response {
+        let Self { head, download, upload } = self;
+        let mut download = download.guarded(guard, upload);
+        let body = download.take_if_complete().unwrap_or_else(|| Body::stream(download));
+        Response { head, body, on_end: None }
+    }
+}
+
+/// The body of a response.
+struct Download<G> {
+    /// `None` once the body has ended.
+    connection: Option<Rc<Connection>>,
+    decoder: Decoder,
+    reusable: bool,
+    idle: Option<Duration>,
+    /// The client, until its half-close has been passed on.
+    client: Option<Rc<dyn Interim>>,
+    upload: Option<AbortOnDrop>,
+    /// True if the upload goes on after a complete response.
+    upload_outlives: bool,
+    guard: Option<Guard<G>>,
+}
+
+/// A guard, which is shared only if an upload goes on.
+enum Guard<G> {
+    Own { _guard: G },
+    Shared { _guard: Rc<G> },
+}
+
+struct AbortOnDrop(Option<AbortHandle>);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        if let Some(task) = &self.0 {
+            task.abort();
+        }
+    }
+}
+
+impl Download<()> {
+    /// Adds the guard, and starts a task for the rest of the request. The two directions need
+    /// separate tasks, since a client that does not read must still be able to send.
+    fn guarded<G: 'static>(self, guard: G, rest: Option<Sender>) -> Download<G> {
+        let Self { connection, decoder, reusable, idle, client, upload: _, upload_outlives, guard: _ } = self;
+        let (guard, upload) = match rest.zip(connection.as_ref()) {
+            Some((sender, connection)) => {
+                let guard = Rc::new(guard);
+                let task = tokio::task::spawn_local(finish_upload(connection.clone(), sender, idle, guard.clone()));
+                (Guard::Shared { _guard: guard }, Some(AbortOnDrop(Some(task.abort_handle()))))
+            }
+            None => (Guard::Own { _guard: guard }, None),
+        };
+        Download { connection, decoder, reusable, idle, client, upload, upload_outlives, guard: Some(guard) }
+    }
+}
+
+/// Sends the rest of a request, or the client's direction of a tunnel.
+async fn finish_upload<G>(connection: Rc<Connection>, mut sender: Sender, idle: Option<Duration>, _guard: Rc<G>) {
+    let mut alarm = Alarm::default();
+    let result = poll_fn(|cx| match sender.poll(&connection.wire, cx) {
+        Poll::Pending => {
+            connection.poll_quiet(&mut alarm, idle, cx).map(|()| Err(SendError::Body(BodyError::TimedOut)))
+        }
+        ready => ready,
+    });
+    if let Err(SendError::Body(error)) = result.await {
+        connection.upload_error.set(Some(error));
+        // This tells the backend, and wakes the reader of the response.
+        _ = socket2::SockRef::from(connection.wire.borrow().stream.socket()).shutdown(std::net::Shutdown::Both);
+    }
+}
+
+impl<G> Download<G> {
+    /// Returns the whole body if it came with the head. Most do, and then need no stream.
+    fn take_if_complete(&mut self) -> Option<Body> {
+        let mut wire = self.connection.as_ref()?.wire.borrow_mut();
+        let body = match self.decoder {
+            Decoder::Done => Body::Empty,
+            Decoder::Length(length) if length <= wire.input.len() as u64 => {
+                Body::Full(self.decoder.next(&mut wire.input).ok()??.into_data().ok()?)
+            }
+            _ => return None,
+        };
+        drop(wire);
+        self.finish();
+        Some(body)
+    }
+
+    /// Releases the connection after a complete response.
+    fn finish(&mut self) {
+        if let Some(mut upload) = self.upload.take().filter(|_| self.upload_outlives) {
+            upload.0 = None;
+        }
+        self.guard = None;
+        // Bytes after the response would be taken for the response to another client's request.
+        if let Some(connection) = self.connection.take()
+            && self.reusable
+            && connection.wire.borrow().input.is_empty()
+            && let Some(keeper) = connection.keeper.as_ref().and_then(Weak::upgrade)
+        {
+            keeper.keep(connection);
+        }
+    }
+}
+
+impl<G: Unpin> http_body::Body for Download<G> {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let this = self.get_mut();
+        let Some(connection) = &this.connection else { return Poll::Ready(None) };
+        if let Some(error) = connection.upload_error.take() {
+            this.decoder = Decoder::Failed;
+            return Poll::Ready(Some(Err(error)));
+        }
+        let frame = this.decoder.poll_frame(&mut connection.wire.borrow_mut(), cx);
+        if frame.is_pending() {
+            if this.client.take_if(|client| client.is_half_closed()).is_some() {
+                _ = connection.wire.borrow_mut().poll_shutdown(cx);
+                this.reusable = false;
+            }
+            ready!(connection.poll_quiet(&mut connection.alarm.borrow_mut(), this.idle, cx));
+            return Poll::Ready(Some(Err(BodyError::TimedOut)));
+        }
+        if this.decoder.is_done() {
+            this.finish();
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.connection.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.decoder.size_hint()
+    }
+}

@@ -1,0 +1,303 @@
+//! Parses the heads of requests and responses, and decides how their bodies are framed.
+
+use super::decode::Decoder;
+use crate::message::HEADER_BYTES_MAX;
+use bytes::{Buf, Bytes, BytesMut};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::{Method, StatusCode, Uri, Version};
+use std::mem::MaybeUninit;
+
+/// The most fields in one head. HAProxy allows 101, and each takes 32 bytes of stack.
+pub(super) const FIELDS_MAX: usize = 256;
+/// Room for the fields that the proxy adds, so that the map need not grow.
+const FIELDS_ADDED: usize = 8;
+
+const BAD: StatusCode = StatusCode::BAD_REQUEST;
+const TOO_LARGE: StatusCode = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+
+/// Finds the empty line that ends a head. It looks at each byte once, however the bytes arrive.
+#[derive(Debug, Default)]
+pub(super) struct Scanner {
+    position: usize,
+}
+
+/// The line ends that a [`Scanner`] accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LineEnds {
+    CrLf,
+    /// Also a bare line feed, which simple backends send (RFC 9112, section 2.2).
+    Any,
+}
+
+impl Scanner {
+    /// Removes a complete head from `input`, if there is one.
+    pub(super) fn take(&mut self, input: &mut BytesMut, ends: LineEnds) -> Result<Option<Bytes>, StatusCode> {
+        // Old clients send an empty line after a body (RFC 9112, section 2.2).
+        while input.starts_with(b"\r\n") {
+            input.advance(2);
+            self.position = 0;
+        }
+        let window = &input[..input.len().min(HEADER_BYTES_MAX)];
+        for feed in memchr::memchr_iter(b'\n', &window[self.position..]).map(|at| at + self.position) {
+            let before = &window[..feed];
+            if ends == LineEnds::CrLf && !before.ends_with(b"\r") {
+                return Err(BAD);
+            }
+            if before.ends_with(b"\n\r") || before.ends_with(b"\n") {
+                self.position = 0;
+                let head = if feed + 1 == input.len() { std::mem::take(input) } else { input.split_to(feed + 1) };
+                return Ok(Some(head.freeze()));
+            }
+        }
+        self.position = window.len();
+        if window.len() == HEADER_BYTES_MAX { Err(TOO_LARGE) } else { Ok(None) }
+    }
+}
+
+/// The head of a request, normalised as `message::Request` describes.
+#[derive(Debug)]
+pub(super) struct RequestHead {
+    pub(super) parts: http::request::Parts,
+    pub(super) decoder: Decoder,
+    pub(super) keep_alive: bool,
+    pub(super) upgrade: Option<HeaderValue>,
+    pub(super) expects_continue: bool,
+}
+
+/// The head of a response, without hop-by-hop fields.
+#[derive(Debug)]
+pub(super) struct ResponseHead {
+    pub(super) parts: http::response::Parts,
+    pub(super) decoder: Decoder,
+    pub(super) keep_alive: bool,
+    pub(super) upgrade: Option<HeaderValue>,
+}
+
+/// Parses a complete request head. The error is the status of the refusal.
+pub(super) fn request(head: &Bytes) -> Result<RequestHead, StatusCode> {
+    let mut slots = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+    let mut raw = httparse::Request::new(&mut []);
+    match raw.parse_with_uninit_headers(head, &mut slots) {
+        Ok(httparse::Status::Complete(_)) => {}
+        Err(httparse::Error::TooManyHeaders) => return Err(TOO_LARGE),
+        Ok(httparse::Status::Partial) | Err(_) => return Err(BAD),
+    }
+    let (mut parts, ()) = http::Request::new(()).into_parts();
+    parts.method = Method::from_bytes(raw.method.ok_or(BAD)?.as_bytes()).map_err(|_| BAD)?;
+    parts.version = version(raw.version);
+    if parts.method == Method::CONNECT {
+        return Err(StatusCode::METHOD_NOT_ALLOWED);
+    }
+    let hop = fields(head, raw.headers, &mut parts.headers).ok_or(BAD)?;
+    let modern = parts.version == Version::HTTP_11;
+    if hop.hosts > 1 || (hop.hosts == 0 && modern) || hop.lengths > 1 {
+        return Err(BAD);
+    }
+    set_target(&mut parts, head.slice_ref(raw.path.ok_or(BAD)?.as_bytes())).ok_or(BAD)?;
+    // RFC 9112, sections 6.1 and 6.3.
+    let decoder = match (hop.coding, hop.length) {
+        (Coding::None, length) => Decoder::with_length(length.unwrap_or(0)),
+        (Coding::Chunked, None) if modern => Decoder::chunked(),
+        (Coding::Stacked, None) if modern => return Err(StatusCode::NOT_IMPLEMENTED),
+        _ => return Err(BAD),
+    };
+    if hop.wants_trailers {
+        parts.headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    }
+    if hop.expects_continue && !modern {
+        parts.headers.remove(header::EXPECT);
+    }
+    let keep_alive = hop.persists(parts.version);
+    let may_switch = modern && hop.names_upgrade && decoder.is_done();
+    let upgrade = hop.upgrade.filter(|offer| may_switch && !tokens(offer.as_bytes()).any(is_http));
+    let expects_continue = hop.expects_continue && modern && !decoder.is_done();
+    Ok(RequestHead { parts, decoder, keep_alive, upgrade, expects_continue })
+}
+
+/// Parses a complete head of the response to a request with `method`.
+pub(super) fn response(head: &Bytes, method: &Method) -> Option<ResponseHead> {
+    let mut slots = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+    let mut raw = httparse::Response::new(&mut []);
+    let mut config = httparse::ParserConfig::default();
+    // A proxy must remove such spaces from a response (RFC 9112, section 5.1).
+    config.allow_spaces_after_header_name_in_responses(true);
+    config.parse_response_with_uninit_headers(&mut raw, head, &mut slots).ok().filter(httparse::Status::is_complete)?;
+    let (mut parts, ()) = http::Response::new(()).into_parts();
+    parts.status = StatusCode::from_u16(raw.code?).ok()?;
+    parts.version = version(raw.version);
+    let hop = fields(head, raw.headers, &mut parts.headers)?;
+    let decoder = match (hop.coding, hop.length) {
+        _ if parts.status == StatusCode::SWITCHING_PROTOCOLS => Decoder::UntilClose,
+        _ if *method == Method::HEAD || forbids_body(parts.status) => Decoder::Done,
+        (Coding::None, Some(length)) => Decoder::with_length(length),
+        (Coding::None, None) => Decoder::UntilClose,
+        (Coding::Chunked, None) if parts.version == Version::HTTP_11 => Decoder::chunked(),
+        _ => return None,
+    };
+    let keep_alive = hop.persists(parts.version) && !matches!(decoder, Decoder::UntilClose);
+    let upgrade = hop.upgrade.filter(|_| hop.names_upgrade);
+    Some(ResponseHead { parts, decoder, keep_alive, upgrade })
+}
+
+/// Returns true if a response with `status` never has a body (RFC 9112, section 6.3).
+pub(super) fn forbids_body(status: StatusCode) -> bool {
+    status.is_informational() || status == StatusCode::NO_CONTENT || status == StatusCode::NOT_MODIFIED
+}
+
+/// Splits a list that is separated by commas.
+pub(super) fn tokens(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii).filter(|token| !token.is_empty())
+}
+
+/// Parses the value of `Content-Length`, which has only digits.
+pub(super) fn length(value: &[u8]) -> Option<u64> {
+    let digit = |sum: u64, byte: &u8| sum.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into());
+    value.iter().try_fold(0, digit).filter(|sum| !value.is_empty() && i64::try_from(*sum).is_ok())
+}
+
+/// Returns true for the fields that concern only one connection (RFC 9110, section 7.6.1).
+pub(super) fn is_hop_by_hop(name: &str) -> bool {
+    matches!(name, "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade")
+}
+
+fn version(minor: Option<u8>) -> Version {
+    if minor == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 }
+}
+
+/// Returns true for a protocol that carries HTTP requests. A tunnel for one would let a client
+/// send requests past the rules and middlewares.
+fn is_http(protocol: &[u8]) -> bool {
+    let name = protocol.split(|byte| matches!(byte, b'/' | b'-' | b' ' | b'\t' | b';')).next().unwrap_or_default();
+    ["h2c", "h2", "http", "tls"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+}
+
+/// Stores path and query in the URI. An absolute target replaces `Host` (RFC 9112, section 3.2).
+fn set_target(parts: &mut http::request::Parts, target: Bytes) -> Option<()> {
+    if target.contains(&b'#') {
+        return None;
+    }
+    let relative = target.starts_with(b"/") || (target == "*" && parts.method == Method::OPTIONS);
+    parts.uri = Uri::from_maybe_shared(target).ok()?;
+    if !relative {
+        parts.uri.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))?;
+        parts.headers.insert(header::HOST, HeaderValue::from_str(parts.uri.authority()?.as_str()).ok()?);
+        let query = parts.uri.query().map(|query| ["?", query].concat()).unwrap_or_default();
+        parts.uri = [parts.uri.path(), &query].concat().parse().ok()?;
+    }
+    parts.headers.get(header::HOST).is_none_or(|host| is_host(host.as_bytes())).then_some(())
+}
+
+/// Returns true for a name or an address in brackets, with an optional port.
+fn is_host(value: &[u8]) -> bool {
+    let in_name = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'~');
+    let in_address = |byte: &&u8| byte.is_ascii_hexdigit() || matches!(byte, b'.' | b':');
+    let rest = match value.strip_prefix(b"[") {
+        Some(inner) => inner[inner.iter().take_while(in_address).count()..].strip_prefix(b"]"),
+        None => Some(&value[value.iter().take_while(in_name).count()..]),
+    };
+    match rest {
+        Some([]) => true,
+        Some([b':', port @ ..]) => port.iter().all(u8::is_ascii_digit),
+        _ => false,
+    }
+}
+
+/// The meaning of a message's `Transfer-Encoding` fields.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Coding {
+    #[default]
+    None,
+    Chunked,
+    /// Another coding, and then `chunked`.
+    Stacked,
+    Invalid,
+}
+
+impl Coding {
+    fn of(value: &[u8]) -> Self {
+        let is_chunked = |token: &&[u8]| token.eq_ignore_ascii_case(b"chunked");
+        match tokens(value).filter(is_chunked).count() {
+            1 if is_chunked(&value) => Self::Chunked,
+            1 if tokens(value).count() > 1 && tokens(value).last().as_ref().is_some_and(is_chunked) => Self::Stacked,
+            _ => Self::Invalid,
+        }
+    }
+}
+
+/// The facts in a head that concern the connection and the framing.
+#[derive(Debug, Default)]
+struct Hop {
+    length: Option<u64>,
+    lengths: usize,
+    hosts: usize,
+    coding: Coding,
+    names_close: bool,
+    names_keep_alive: bool,
+    names_upgrade: bool,
+    upgrade: Option<HeaderValue>,
+    wants_trailers: bool,
+    expects_continue: bool,
+}
+
+impl Hop {
+    fn persists(&self, version: Version) -> bool {
+        !self.names_close && (version == Version::HTTP_11 || self.names_keep_alive)
+    }
+
+    /// Reads a `Connection` field, and adds the other fields that it names to `named`.
+    fn read_connection<'a>(&mut self, value: &'a [u8], named: &mut Vec<&'a [u8]>) {
+        for token in tokens(value) {
+            let is = |known: &str| token.eq_ignore_ascii_case(known.as_bytes());
+            if is("keep-alive") {
+                self.names_keep_alive = true;
+            } else if is("close") {
+                self.names_close = true;
+            } else if is("upgrade") {
+                self.names_upgrade = true;
+            } else if !is("host") && !is("content-length") {
+                named.push(token);
+            }
+        }
+    }
+}
+
+/// Puts the end-to-end fields into `headers`. Their values share the memory of `head`.
+fn fields(head: &Bytes, raw: &[httparse::Header<'_>], headers: &mut HeaderMap) -> Option<Hop> {
+    let (mut hop, mut named) = (Hop::default(), Vec::new());
+    *headers = HeaderMap::with_capacity(raw.len() + FIELDS_ADDED);
+    for field in raw {
+        let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
+        let value = || HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok();
+        let lists = |wanted: &[u8]| tokens(field.value).any(|token| token.eq_ignore_ascii_case(wanted));
+        let text = name.as_str();
+        match text {
+            "host" => hop.hosts += 1,
+            "expect" => hop.expects_continue |= lists(b"100-continue"),
+            "content-length" => {
+                let length = length(field.value)?;
+                hop.lengths += 1;
+                match hop.length.replace(length) {
+                    Some(earlier) if earlier == length => continue,
+                    Some(_) => return None,
+                    None => {}
+                }
+            }
+            "connection" => hop.read_connection(field.value, &mut named),
+            "transfer-encoding" if hop.coding == Coding::None => hop.coding = Coding::of(field.value),
+            "transfer-encoding" => hop.coding = Coding::Invalid,
+            "te" => hop.wants_trailers |= lists(b"trailers"),
+            "upgrade" if hop.upgrade.is_none() && !field.value.is_empty() => hop.upgrade = Some(value()?),
+            _ => {}
+        }
+        if !is_hop_by_hop(text) {
+            headers.try_append(name, value()?).ok()?;
+        }
+    }
+    for name in named.into_iter().filter_map(|name| str::from_utf8(name).ok()) {
+        headers.remove(name);
+    }
+    Some(hop)
+}
+
+#[cfg(test)]
+mod tests;

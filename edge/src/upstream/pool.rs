@@ -1,0 +1,93 @@
+//! The idle HTTP/1.1 connections of one worker.
+
+use super::connect::Destination;
+use crate::http1::client::{Connection, Keeper};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, HashSet};
+use std::net::SocketAddr;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+/// The pause between two sweeps over the idle connections.
+const SWEEP_PERIOD: Duration = Duration::from_secs(1);
+/// An idle connection closes at this sweep, after 3 to 4 s. Node.js, Apache and uvicorn close
+/// theirs after 5 s, and a request that meets such a close can be lost.
+const IDLE_SWEEPS_MAX: u8 = 4;
+/// The most idle connections to one destination. Each holds a file descriptor at both ends.
+const IDLE_MAX: usize = 1024;
+/// The most destinations. Clients choose TLS names and PROXY headers, and so could add any number.
+const DESTINATIONS_MAX: usize = 4096;
+
+type Lists = RefCell<BTreeMap<Destination, Rc<Idle>>>;
+
+/// Idle connections by destination.
+#[derive(Default)]
+pub(super) struct Pool {
+    lists: Rc<Lists>,
+    sweeping: Rc<Cell<bool>>,
+}
+
+/// The idle connections to one destination, newest last, each with the sweeps that it has seen.
+#[derive(Default)]
+struct Idle(RefCell<Vec<(Rc<Connection>, u8)>>);
+
+impl Keeper for Idle {
+    fn keep(&self, connection: Rc<Connection>) {
+        let mut idle = self.0.borrow_mut();
+        if idle.len() < IDLE_MAX {
+            idle.push((connection, 0));
+        }
+    }
+}
+
+impl std::fmt::Debug for Pool {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.lists.borrow().keys()).finish()
+    }
+}
+
+impl Pool {
+    /// Removes the newest connection that the backend has not closed.
+    pub(super) fn take(&self, destination: &Destination) -> Option<Rc<Connection>> {
+        let lists = self.lists.borrow();
+        let mut idle = lists.get(destination)?.0.borrow_mut();
+        std::iter::from_fn(|| idle.pop()).map(|(connection, _)| connection).find(|connection| connection.is_usable())
+    }
+
+    /// Returns the place to which a new connection returns after each request.
+    pub(super) fn keeper(&self, destination: &Destination) -> Option<Weak<dyn Keeper>> {
+        let mut lists = self.lists.borrow_mut();
+        // Destinations that clients choose may fill only half, so that others always find room.
+        let chosen = destination.preamble.is_some() || destination.tls.is_some();
+        let limit = if chosen { DESTINATIONS_MAX / 2 } else { DESTINATIONS_MAX };
+        if lists.len() >= limit && !lists.contains_key(destination) {
+            return None;
+        }
+        if !self.sweeping.replace(true) {
+            tokio::task::spawn_local(sweep(Rc::downgrade(&self.lists), self.sweeping.clone()));
+        }
+        Some(Rc::<Idle>::downgrade(lists.entry(destination.clone()).or_default()))
+    }
+
+    /// Closes the connections to all other addresses.
+    pub(super) fn retain(&self, addresses: &HashSet<SocketAddr>) {
+        self.lists.borrow_mut().retain(|destination, _| addresses.contains(&destination.address));
+    }
+}
+
+/// Closes old and broken connections, until the pool is empty.
+async fn sweep(lists: Weak<Lists>, sweeping: Rc<Cell<bool>>) {
+    while sweeping.get() {
+        tokio::time::sleep(SWEEP_PERIOD).await;
+        let Some(lists) = lists.upgrade() else { return };
+        lists.borrow_mut().retain(|_, list| {
+            list.0.borrow_mut().retain_mut(|(connection, sweeps)| {
+                *sweeps += 1;
+                *sweeps < IDLE_SWEEPS_MAX && connection.is_usable()
+            });
+            // Each open connection holds a weak reference.
+            Rc::weak_count(list) > 0
+        });
+        sweeping.set(!lists.borrow().is_empty());
+    }
+}

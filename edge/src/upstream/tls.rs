@@ -1,0 +1,93 @@
+//! TLS towards backends.
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+type LazyConfig = OnceLock<Result<Arc<ClientConfig>, rustls::Error>>;
+
+/// The TLS settings for one backend.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Peer {
+    /// The name or address that the certificate must have.
+    name: String,
+    insecure: bool,
+    offers_http2: bool,
+}
+
+impl Peer {
+    /// Returns the settings. `address` stands in for a `name` that is no DNS name or address.
+    pub(super) fn new(name: &str, address: SocketAddr, insecure: bool, offers_http2: bool) -> Self {
+        let name =
+            if ServerName::try_from(name).is_ok() { name.to_ascii_lowercase() } else { address.ip().to_string() };
+        Self { name, insecure, offers_http2 }
+    }
+
+    pub(super) async fn handshake(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        // Each kind is built on first use, since most proxies never need the system's authorities.
+        static CONFIGS: [[LazyConfig; 2]; 2] = [const { [const { OnceLock::new() }; 2] }; 2];
+        let config = CONFIGS[usize::from(self.insecure)][usize::from(self.offers_http2)].get_or_init(|| self.config());
+        let name = ServerName::try_from(self.name.clone()).map_err(io::Error::other)?;
+        TlsConnector::from(config.clone().map_err(io::Error::other)?).connect(name, stream).await
+    }
+
+    fn config(&self) -> Result<Arc<ClientConfig>, rustls::Error> {
+        let provider = Arc::new(crypto::ring::default_provider());
+        let verifier: Arc<dyn ServerCertVerifier> = if self.insecure {
+            Arc::new(AnyCertificate(provider.signature_verification_algorithms))
+        } else {
+            Arc::new(rustls_platform_verifier::Verifier::new(provider.clone())?)
+        };
+        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+        config.alpn_protocols = self.offers_http2.then(|| b"h2".to_vec()).into_iter().collect();
+        config.alpn_protocols.push(b"http/1.1".to_vec());
+        Ok(Arc::new(config))
+    }
+}
+
+/// Accepts every certificate whose key the backend holds.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _certificate: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}
