@@ -8,7 +8,7 @@ mod scalars;
 mod tests;
 mod values;
 
-pub use values::{OptionError, default_name};
+pub use values::OptionError;
 
 use scalars::{flag, list, one};
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,7 @@ options! {
     values {
         /// The default is derived from the host and the path.
         name: String,
-        /// A prefix of the path, such as `/api`.
+        /// A path such as `/api`, which also matches the paths below it.
         path: String,
         /// A rule in Traefik's syntax, which must match as well.
         rule: String,

@@ -1,13 +1,13 @@
 //! Converts [`RouteOptions`] to a [`Route`].
 
 use super::RouteOptions;
-use super::values::{self, OptionError, Parsed, default_name};
+use super::values::{self, OptionError, Parsed};
 use crate::middleware::{
     BasicAuth, Buffering, Compress, Cors, ErrorPage, ForwardAuth, Headers, IpList, IpStrategy, Middleware, Page,
     RateKey, RateLimit,
 };
 use crate::route::{Kind, Limits, Route, Source, Tls, TlsMode};
-use crate::rule::Rule;
+use crate::rule::{Rule, RuleError};
 use crate::upstream::{Balancing, Check, Probe, Target, Upstream};
 
 /// The methods that `cors_origin` allows.
@@ -137,10 +137,10 @@ impl RouteOptions {
     }
 
     fn name(&self, own_service: Option<&str>) -> Converted<String> {
-        let host = self.host.first().map(|host| host.to_ascii_lowercase()).unwrap_or_default();
-        let derived = default_name(&format!("{host}{}", self.path.as_deref().unwrap_or_default()));
+        let address = format!("{}{}", self.host.first().map_or("", String::as_str), self.path.as_deref().unwrap_or(""));
+        let derived = Route::from_address(&address).ok().map(|route| route.name);
         let service = || self.service.first().and_then(|text| text.split([':', '=']).next()).or(own_service);
-        let name = self.name.clone().or_else(|| (!derived.is_empty()).then_some(derived));
+        let name = self.name.clone().or(derived);
         name.or_else(|| service().map(str::to_owned)).map_or_else(|| refuse("name", "is required for this route"), Ok)
     }
 
@@ -150,7 +150,9 @@ impl RouteOptions {
         let methods = values!(self.method, values::method).into_iter().map(|name| format!("Method(`{name}`)"));
         let path = value!(self.path, values::path).filter(|path| path != "/" || self.host.is_empty());
         let mut terms = vec![hosts.collect::<Vec<_>>().join(" || ")];
-        terms.extend(path.map(|path| format!("PathPrefix(`{path}`)")));
+        if let Some(path) = path {
+            terms.push(Rule::from_address(&path).or_else(|error| invalid("path", &error))?.as_str().to_owned());
+        }
         terms.push(methods.collect::<Vec<_>>().join(" || "));
         terms.extend(values!(self.match_header, values::header_matcher));
         if let Some(rule) = &self.rule {
@@ -320,7 +322,11 @@ fn unless_empty(headers: Headers) -> Option<Middleware> {
 }
 
 fn parse_rule(text: &str) -> Converted<Rule> {
-    serde_json::from_value(text.into()).or_else(|error| refuse("rule", format!("is invalid: {error}")))
+    text.parse().or_else(|error| invalid("rule", &error))
+}
+
+fn invalid(option: &'static str, error: &RuleError) -> Converted<Rule> {
+    refuse(option, format!("cannot be {:?}: {}", error.rule, error.cause))
 }
 
 fn parse<T>(option: &'static str, text: &str, parser: impl FnOnce(&str) -> Parsed<T>) -> Converted<T> {

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 fn convert(options: Value) -> Result<Route, String> {
     let options: RouteOptions = serde_json::from_value(options).map_err(|error| error.to_string())?;
-    options.to_route(Source::Command, Some("own")).map_err(|error| error.to_string())
+    let route = options.to_route(Source::Command, Some("own")).map_err(|error| error.to_string())?;
+    route.check().map(|()| route).map_err(|error| error.to_string())
 }
 
 fn as_json(options: Value) -> Value {
@@ -28,7 +29,7 @@ fn all_conditions_must_match() {
         "host": ["a.test", "b.test"], "path": "/api", "method": "get", "match_header": "X-Beta: 1", "port": 80,
         "rule": "Path(`/api/a`) || Path(`/api/b`)",
     }));
-    let rule = "(Host(`a.test`) || Host(`b.test`)) && PathPrefix(`/api`) && Method(`GET`) && Header(`X-Beta`, `1`) \
+    let rule = "(Host(`a.test`) || Host(`b.test`)) && PathUnder(`/api`) && Method(`GET`) && Header(`X-Beta`, `1`) \
                 && (Path(`/api/a`) || Path(`/api/b`))";
     assert_eq!((&route["name"], &route["rule"]), (&json!("a.test-api"), &json!(rule)));
 }

@@ -21,14 +21,6 @@ pub struct OptionError {
 
 pub(super) type Parsed<T> = Result<T, &'static str>;
 
-/// Derives a route's name from its address: `shop.example.com/api` gives `shop.example.com-api`.
-#[must_use]
-pub fn default_name(address: &str) -> String {
-    let address = address.replace('*', "any");
-    let words = address.split(|letter: char| !letter.is_ascii_alphanumeric() && !"._".contains(letter));
-    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-")
-}
-
 pub(super) fn host(text: &str) -> Parsed<String> {
     let name = text.strip_prefix("*.").unwrap_or(text).trim_end_matches('.');
     let is_label =
