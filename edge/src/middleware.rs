@@ -18,8 +18,10 @@ mod rewrite;
 
 pub(crate) use context::Context;
 
+use crate::forwarded::Origin;
 use crate::message::{Request, Response};
 use context::{Invalid, Refusal};
+use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method};
 use ingress::middleware::{Buffering, Encoding, ErrorPage, ForwardAuth, IpList, Middleware, Page};
 use ingress::{Route, Snapshot};
@@ -92,6 +94,27 @@ impl Chain {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.links.as_ref().is_ok_and(Vec::is_empty)
+    }
+
+    /// Applies the middlewares that keep no state and call no server. If one of them answers,
+    /// returns its name and its response. Passwords are not checked.
+    pub(crate) fn preview(&self, head: &mut Parts, origin: &Origin) -> Option<(&'static str, Response)> {
+        self.links.iter().flatten().find_map(|link| {
+            let outcome = match &*link.step {
+                Step::BasicAuth(_) if head.headers.contains_key(http::header::AUTHORIZATION) => Ok(()),
+                Step::BasicAuth(_) => Err(http::StatusCode::UNAUTHORIZED.into()),
+                Step::Headers(step) => step.enter(head).map(drop),
+                Step::Redirect(step) => step.enter(head, origin),
+                Step::Rewrite(step) => step.enter(head),
+                Step::IpList { list, allow } => address::check(list, *allow, origin),
+                Step::ForwardAuth(_)
+                | Step::RateLimit(_)
+                | Step::Buffering(_)
+                | Step::Compress(_)
+                | Step::ErrorPage(_) => Ok(()),
+            };
+            outcome.err().map(|Refusal(response)| (link.source.name(), *response))
+        })
     }
 
     /// Applies the middlewares to a request. Returns the response if one of them answers.

@@ -1,6 +1,6 @@
 //! Takes a request from its route through the middlewares to a backend.
 
-mod routing;
+pub(crate) mod routing;
 
 use crate::access_log::AccessLog;
 use crate::config::{ActiveRoute, Config};

@@ -1,10 +1,14 @@
 //! Answers the control requests `stats`, `metrics` and `explain`.
 
+mod explain;
+
+pub(crate) use explain::explain;
+
 use crate::access_log::AccessLog;
+use crate::balance::View;
 use crate::config::{ActiveRoute, Config};
 use crate::stats::{BackendStats, Totals};
-use ingress::explain::{Explanation, Question};
-use ingress::stats::{BackendCounts, RouteCounts, Stats};
+use ingress::stats::{BackendCounts, Counts, RouteCounts, Stats};
 use std::sync::atomic::Ordering::Relaxed;
 
 /// Reads all counters.
@@ -26,23 +30,23 @@ pub(crate) fn metrics(config: &Config, totals: &Totals, log: &AccessLog) -> Stri
     ingress::stats::prometheus(&[stats(config, totals, log)])
 }
 
-/// Says what the proxy would do with a request, without changing any state.
-pub(crate) fn explain(_config: &Config, _question: &Question) -> Result<Explanation, String> {
-    Ok(Explanation::default())
-}
-
 fn route_counts(active: &ActiveRoute) -> RouteCounts {
-    let of_backend = |BackendStats { backend, counters, names: _ }: &BackendStats| BackendCounts {
-        name: backend.name.clone(),
-        address: backend.address.to_string(),
-        node: backend.node.clone(),
-        ejected: 0,
-        counts: counters.read(),
+    let View { backends: states, queued, circuit_open } = active.balancer.view();
+    let of_backend = |BackendStats { backend, counters, names: _ }: &BackendStats| {
+        let states = || states.iter().filter(|state| state.backend.address == backend.address);
+        BackendCounts {
+            name: backend.name.clone(),
+            address: backend.address.to_string(),
+            node: backend.node.clone(),
+            ejected: states().any(|state| state.ejected).into(),
+            counts: Counts { active: states().map(|state| u64::from(state.open)).sum(), ..counters.read() },
+        }
     };
     RouteCounts {
         name: active.route.name.clone(),
         counts: active.stats.counters().read(),
-        queued: 0,
+        queued: queued as u64,
+        circuit_open: circuit_open.into(),
         backends: active.stats.backends().iter().map(of_backend).collect(),
     }
 }

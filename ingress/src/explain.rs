@@ -24,10 +24,12 @@ pub struct Question {
 pub struct Explanation {
     /// The route that takes the request.
     pub route: Option<Match>,
-    /// Further routes whose rules match, and that do not take the request.
+    /// Routes that do not take the request although they match it or name its host.
     pub others: Vec<Match>,
     /// The route's middlewares, in order.
     pub middlewares: Vec<String>,
+    /// The path and query that the backend would see.
+    pub path: Option<String>,
     /// The backends that the route chooses from.
     pub backends: Vec<String>,
     /// The backend that the request would go to now.
@@ -38,7 +40,7 @@ pub struct Explanation {
     pub reason: String,
 }
 
-/// A route whose rule matches a request.
+/// A route that was compared with a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "RouteMatch")]

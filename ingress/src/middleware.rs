@@ -42,6 +42,29 @@ pub enum Middleware {
     ErrorPage(ErrorPage),
 }
 
+impl Middleware {
+    /// Returns the name of the variant, as JSON spells it.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::BasicAuth { .. } => "basic_auth",
+            Self::ForwardAuth { .. } => "forward_auth",
+            Self::Headers { .. } => "headers",
+            Self::RedirectScheme { .. } => "redirect_scheme",
+            Self::RedirectRegex { .. } => "redirect_regex",
+            Self::StripPrefix { .. } => "strip_prefix",
+            Self::AddPrefix { .. } => "add_prefix",
+            Self::ReplacePathRegex { .. } => "replace_path_regex",
+            Self::IpAllowList { .. } => "ip_allow_list",
+            Self::IpDenyList { .. } => "ip_deny_list",
+            Self::RateLimit { .. } => "rate_limit",
+            Self::Buffering { .. } => "buffering",
+            Self::Compress { .. } => "compress",
+            Self::ErrorPage { .. } => "error_page",
+        }
+    }
+}
+
 /// Asks for a user name and password (RFC 7617).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]

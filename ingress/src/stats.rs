@@ -43,6 +43,8 @@ pub struct RouteCounts {
     pub counts: Counts,
     /// Requests that wait for a backend now.
     pub queued: u64,
+    /// The number of proxies whose circuit breaker is open.
+    pub circuit_open: u64,
     pub backends: Vec<BackendCounts>,
 }
 
@@ -113,10 +115,11 @@ impl Stats {
 
 impl RouteCounts {
     fn add(&mut self, other: &Self) {
-        let Self { name, counts, queued, backends } = other;
+        let Self { name, counts, queued, circuit_open, backends } = other;
         self.name.clone_from(name);
         self.counts.add(counts);
         add(&mut self.queued, *queued);
+        add(&mut self.circuit_open, *circuit_open);
         for backend in backends {
             merge(
                 &mut self.backends,
@@ -196,6 +199,7 @@ mod tests {
             name: (*name).into(),
             counts: counts.clone(),
             queued: 1,
+            circuit_open: 0,
             backends: vec![backend.clone()],
         };
         Stats { routes: routes.iter().map(route).collect(), ..Stats::default() }

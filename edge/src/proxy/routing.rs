@@ -20,7 +20,7 @@ const ACME_PREFIX: &str = "/.well-known/acme-challenge/";
 const CLIENT_SUBJECT: HeaderName = HeaderName::from_static("x-forwarded-tls-client-subject");
 
 /// The result of routing.
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     Pass(Arc<ActiveRoute>),
     /// The proxy answers. The route is known if one matched.
     Answer(Option<Arc<ActiveRoute>>, Box<Response>),
@@ -33,7 +33,7 @@ impl Verdict {
 }
 
 /// Normalises the request's path and decides who answers it.
-pub(super) fn decide(config: &Config, request: &mut Request, origin: &Origin) -> Verdict {
+pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) -> Verdict {
     let (true, Ok(lenient)) = (has_valid_host(&request.head), normalise(&mut request.head.uri)) else {
         return Verdict::refuse(None, StatusCode::BAD_REQUEST);
     };
@@ -104,7 +104,7 @@ fn normalise(uri: &mut Uri) -> Result<Option<Uri>, BadPath> {
 }
 
 /// Returns the host in lower case, without port and final dot.
-fn host_name(head: &Parts) -> Cow<'_, str> {
+pub(crate) fn host_name(head: &Parts) -> Cow<'_, str> {
     let authority = head.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let host = crate::forwarded::without_port(authority);
     let host = host.strip_suffix('.').unwrap_or(host);

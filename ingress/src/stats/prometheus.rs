@@ -1,6 +1,6 @@
 //! Writes statistics in Prometheus's text format, version 0.0.4.
 
-use super::{Counts, LATENCY_BOUNDS_US, Stats, total};
+use super::{Counts, LATENCY_BOUNDS_US, RouteCounts, Stats, total};
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ const OF_REQUESTS: &[Metric<Counts>] = &[
 #[must_use]
 pub fn prometheus(proxies: &[Stats]) -> String {
     let mut out = Text::default();
-    let (mut routes, mut queues, mut backends, mut ejected) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut routes, mut states, mut backends, mut ejected) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for (name, help, read) in OF_PROCESS {
         let samples = proxies.iter().map(|stats| (label("node", &stats.node), read(stats)));
         out.metric(&format!("edge_{name}"), help, samples);
@@ -43,12 +43,14 @@ pub fn prometheus(proxies: &[Stats]) -> String {
                 ejected.push((labels.clone(), backend.ejected));
                 backends.push((labels, &backend.counts));
             }
-            queues.push((labels.clone(), route.queued));
+            states.push((labels.clone(), route));
             routes.push((labels, &route.counts));
         }
     }
     out.requests("route", &routes);
-    out.metric("route_requests_queued", "Requests that wait for a backend.", queues);
+    let of_states = |read: fn(&RouteCounts) -> u64| states.iter().map(move |(labels, route)| (labels, read(route)));
+    out.metric("route_requests_queued", "Requests that wait for a backend.", of_states(|route| route.queued));
+    out.metric("route_circuit_open", "1 while the circuit breaker is open.", of_states(|route| route.circuit_open));
     out.requests("backend", &backends);
     out.metric("backend_ejected", "1 while the proxy avoids the backend after failures.", ejected);
     out.0
@@ -104,7 +106,6 @@ fn seconds(microseconds: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::RouteCounts;
     use super::*;
 
     #[test]
