@@ -21,6 +21,7 @@ pub(crate) fn project(project: &Project, report: &mut Report) {
         {
             check.fail("container_name", &format!("service {other} has the same container name"));
         }
+        project.declared(name, service, report);
     }
     for (key, volume) in &project.volumes {
         let mut check = Check { section: format!("volumes.{key}"), origin: &volume.origin, report };

@@ -7,6 +7,7 @@ mod devices;
 mod host;
 mod limits;
 mod mounts;
+mod traffic;
 
 pub use mounts::API_SOCKET;
 
@@ -154,6 +155,7 @@ impl Project {
         } = service;
         report_unsupported(keys);
         let (devices, device_requests) = devices::devices(keys);
+        let healthcheck = healthcheck.as_ref().map(health_check).filter(|check| *check != HealthCheck::default());
         ContainerConfig {
             image: self.image(name, service),
             args: command.clone().unwrap_or_default(),
@@ -167,7 +169,7 @@ impl Project {
             group_add: group_add.clone(),
             tty: *tty,
             init: *init == Some(true),
-            healthcheck: healthcheck.as_ref().map(health_check).filter(|check| *check != HealthCheck::default()),
+            healthcheck: healthcheck.or_else(|| traffic::command_check(service)),
             logging: logging.as_ref().map(log_config).unwrap_or_default(),
             stop_signal: stop_signal.clone(),
             stop_grace_ms: stop_grace_period.map(model::Nanos::millis),

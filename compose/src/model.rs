@@ -11,6 +11,7 @@ mod port;
 mod quantity;
 mod resource;
 mod service;
+mod traffic;
 
 pub use crate::read::Origin;
 pub use build::*;
@@ -20,6 +21,7 @@ pub use port::*;
 pub use quantity::*;
 pub use resource::*;
 pub use service::*;
+pub use traffic::*;
 
 use crate::Environment;
 use std::collections::BTreeMap;

@@ -196,3 +196,37 @@ secrets: {key: {file: key.pem}}";
     assert_eq!(report, Report::default());
     insta::assert_snapshot!(yaml::to_string(&config).unwrap());
 }
+
+#[test]
+fn errors_in_routes_and_checks_have_their_position() {
+    let text = "
+services:
+  a:
+    image: a
+    x-mesh:
+      routes:
+        - a.test
+        - {host: b.test, port: 80, stiky: cookie}
+        - {host: c.test, port: http}
+        - {host: d.test, port: 80, tls: maybe}
+        - https://e.test
+      ready: {http: {path: /, port: 80, status: 2xx}}
+  b:
+    image: b
+    ports: ['80']
+    x-mesh: {routes: b.test, lb: {algorithm: fastest}, ready: {tcp: 80, cmd: 'true'}}
+";
+    insta::assert_snapshot!(errors(&[("compose.yaml", text)]));
+}
+
+#[test]
+fn a_container_carries_its_routes_in_a_label_and_printing_keeps_them() {
+    let text = "services: {web: {image: a, x-mesh: {routes: [{host: a.test, port: '${PORT}'}], ready: {http: /up}}}}";
+    let options = options("/srv/shop", &[("PORT", "81")]);
+    let loaded = project(&options, &[("compose.yaml", text)]);
+    assert_eq!(project(&options, &[("compose.yaml", &loaded.to_yaml().unwrap())]), loaded);
+    let config = loaded.container("web", &loaded.services["web"], 1, &mut Report::default());
+    let declared = ingress::declared::Declared::from_labels(&config.labels).unwrap().unwrap();
+    assert_eq!(declared.routes[0].targets[0].endpoint.to_string(), "shop_web:81");
+    assert_eq!(declared.ready.unwrap().to_string(), "GET /up on port 81, every 2000 ms");
+}

@@ -5,6 +5,7 @@
 //! `shoal-edge` serves that snapshot.
 
 pub mod control;
+pub mod declared;
 pub mod explain;
 pub mod middleware;
 pub mod options;

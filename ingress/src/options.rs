@@ -8,7 +8,7 @@ mod scalars;
 mod tests;
 mod values;
 
-pub use values::OptionError;
+pub use values::{OptionError, statuses as parse_statuses};
 
 use scalars::{flag, list, one};
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,11 @@ macro_rules! options {
                 #[serde(deserialize_with = "flag", skip_serializing_if = "std::ops::Not::not")]
                 pub $flag: bool,
             )*
+        }
+
+        impl RouteOptions {
+            /// The names of all options.
+            pub const KEYS: &[&str] = &[$(stringify!($value),)* $(stringify!($list),)* $(stringify!($flag),)*];
         }
     };
 }

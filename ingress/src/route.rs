@@ -1,6 +1,6 @@
 //! The one description of a route.
 
-mod check;
+pub(crate) mod check;
 
 pub use check::RouteError;
 

@@ -16,10 +16,12 @@ mod homes;
 pub mod jobs;
 pub mod moves;
 mod nodes;
+mod readiness;
 mod sources;
 mod stewardship;
 
 pub use brake::MassFailure;
+pub use readiness::NOT_CHECKED;
 
 use crate::conflict::{LostVersion, Settlement};
 use crate::model::{
@@ -31,7 +33,7 @@ use crate::port::Observed;
 use crate::random::Rng;
 use crate::reconcile::{NodeEffect, standing};
 use crate::service::{Mode, Service};
-use container::Amount;
+use container::{Amount, HealthStatus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// How long to wait for the membership protocol to report a node that this scheduler does not know
@@ -115,6 +117,16 @@ pub enum Event {
         id: String,
         seen: Observed,
     },
+    /// The readiness checks of a local instance have a new result.
+    Checked {
+        /// The instance id.
+        id: String,
+        /// The reason why the instance must get no traffic, or `None` if all checks pass.
+        failure: Option<String>,
+    },
+    /// The current set of services that are the target of a route with a check. Their new instances
+    /// get no traffic before an [`Event::Checked`].
+    CheckedServices(BTreeSet<String>),
     /// The engine has finished listing the local containers at startup. A local instance that has
     /// had no [`Event::Container`] by now has no container.
     ContainersListed,
@@ -242,6 +254,8 @@ struct LocalInstance {
     /// service appears in this node's copy of the replicated table.
     reserved_with: Option<Box<Known>>,
     running_since: Option<Ms>,
+    /// The health that the engine last reported, without the effect of readiness checks.
+    health: Option<HealthStatus>,
     /// True once the engine has reported a container for the instance.
     seen: bool,
     /// True once this node has tried to register itself as the owner of the instance's volumes.
@@ -302,6 +316,8 @@ pub struct Core {
     /// True after [`Event::Retire`]: this node is leaving the mesh, so it neither runs nor
     /// schedules new instances.
     retired: bool,
+    /// Names of the services that are the target of a route with a check.
+    checked: BTreeSet<String>,
     /// Read-only nodes.
     readers: BTreeSet<NodeId>,
     /// Nodes that published new `NodeFacts` while this node still considered them down. Publishing
@@ -340,6 +356,7 @@ impl Core {
             watches: BTreeMap::new(),
             pending: BTreeMap::new(),
             works_since: BTreeMap::new(),
+            checked: BTreeSet::new(),
             ended_seen: BTreeMap::new(),
             dirty: BTreeSet::new(),
             own_dirty: false,
@@ -409,6 +426,8 @@ impl Core {
             Event::Release(call, release) => self.release_asked(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),
             Event::Container { id, seen } => self.container_seen(&id, seen),
+            Event::Checked { id, failure } => self.readiness_changed(&id, failure),
+            Event::CheckedServices(services) => self.checked = services,
             Event::ContainersListed => self.containers_listed(),
             Event::TablesRead => self.tables_read(),
             Event::StopFailed { id, message } => self.stop_failed(&id, &message),

@@ -88,6 +88,8 @@ pub(crate) mod tests {
             devices: Vec::new(),
             phase,
             health: HealthStatus::None,
+            ready: None,
+            unready: None,
             attempt: 0,
             container: None,
             addresses: Vec::new(),

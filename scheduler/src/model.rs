@@ -5,6 +5,7 @@
 
 use crate::service::{Mode, ServiceSpec};
 use container::{Amount, DeviceCatalog, HealthStatus};
+use ingress::declared::Readiness;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -268,6 +269,13 @@ pub struct InstanceRow {
     /// The result of the health check.
     #[serde(default)]
     pub health: HealthStatus,
+    /// The readiness check of the template that the instance was created from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready: Option<Readiness>,
+    /// The reason why a readiness check keeps traffic away. While it is set, `health` is at best
+    /// `starting`, so that nodes of older releases send no traffic either.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unready: Option<String>,
     /// Number of consecutive times this replica had failed before this instance was created.
     #[serde(default)]
     pub attempt: u32,

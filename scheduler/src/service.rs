@@ -10,6 +10,7 @@ mod job;
 mod name;
 mod placeholder;
 mod port;
+mod routes;
 
 pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
@@ -21,6 +22,8 @@ pub(crate) use placeholder::{Placeholder, walk};
 pub use port::{GIVEN_PORTS, Port, PortMode};
 
 use container::{ContainerConfig, Mount, MountKind};
+use ingress::Route;
+use ingress::declared::Readiness;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +67,9 @@ pub struct ServiceSpec {
     /// Published ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
+    /// HTTP routes that belong to the service. Changing them replaces no instance.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<Route>,
     /// Settings for rolling updates.
     #[serde(default)]
     pub update: UpdateConfig,
@@ -138,6 +144,9 @@ pub struct Template {
     /// The secrets and configs that each instance gets as files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<FileRef>,
+    /// A check that an instance must pass to get traffic. A failure does not restart the instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready: Option<Readiness>,
     /// The policy for restarting instances that exit.
     #[serde(default)]
     pub restart: RestartPolicy,
@@ -309,6 +318,7 @@ impl ServiceSpec {
             endpoint_mode: EndpointMode::default(),
             aliases: Vec::new(),
             ports: Vec::new(),
+            routes: Vec::new(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             lost_after_ms: lost_after_default(),
@@ -336,6 +346,7 @@ impl ServiceSpec {
         port::check(&self.ports, &self.template.container.networks).map_err(|reason| fail("ports", reason))?;
         self.check_aliases().map_err(|error| fail("aliases", error.to_string()))?;
         self.check_template().map_err(|(field, reason)| fail(field, reason))?;
+        self.check_routes().map_err(|(field, reason)| fail(field, reason))?;
         for (field, config) in [("update", &self.update), ("rollback", &self.rollback)] {
             if !(0.0..=1.0).contains(&config.max_failure_ratio) {
                 let reason = format!("max_failure_ratio {} is not between 0 and 1", config.max_failure_ratio);
@@ -458,6 +469,7 @@ impl ServiceSpec {
         let lists = [
             ("labels", self.labels.len()),
             ("ports", self.ports.len()),
+            ("routes", self.routes.len()),
             ("aliases", self.aliases.len()),
             ("placement.constraints", self.placement.constraints.len()),
             ("placement.preferences", self.placement.preferences.len()),

@@ -1,5 +1,6 @@
 //! A service and its smaller sections.
 
+use super::{Balancing, Ready, RouteEntry};
 use super::{Build, Bytes, Cpus, Deploy, Develop, DeviceRequest, FileMode, Nanos, Port, ServiceVolume, deploy, port};
 use crate::read::{Item, Merge, Origin, Reader, append, forms, keywords, merge_entries, merge_keys, sections};
 use serde::Serialize;
@@ -121,6 +122,9 @@ sections! {
         lost_after: Option<Nanos>,
         partition: Option<PartitionClass>,
         umask: Option<FileMode> = umask,
+        routes: Vec<RouteEntry> = forms::one_or_many,
+        lb: Option<Balancing>,
+        ready: Option<Ready>,
     }
 
     /// The `extends` key, which names the service whose settings this service inherits.

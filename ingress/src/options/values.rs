@@ -104,7 +104,8 @@ pub(super) fn time_limit(text: &str) -> Parsed<Option<u64>> {
     if text == "none" { Ok(None) } else { duration(text).map(Some).map_err(|_| "a duration such as 30s, or none") }
 }
 
-pub(super) fn statuses(text: &str) -> Parsed<(u16, u16)> {
+/// Parses a status or a range of statuses. The error describes the expected form.
+pub fn statuses(text: &str) -> Result<(u16, u16), &'static str> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = first.parse().ok().zip(last.parse().ok());
     range

@@ -328,7 +328,7 @@ fn sticky(Sticky { name, secure: _, http_only: _, same_site, max_age_s: _, path,
     path.iter().chain(domain).try_for_each(|text| valid(is_attribute(text), text, "cookie attribute"))
 }
 
-fn health_check(Check { probe, port, interval_ms, timeout_ms, success, failure }: &Check) -> Checked {
+pub(crate) fn health_check(Check { probe, port, interval_ms, timeout_ms, success, failure }: &Check) -> Checked {
     require(*port != Some(0), "a port must be between 1 and 65535")?;
     duration(*interval_ms, "the interval of a check")?;
     duration(*timeout_ms, "the timeout of a check")?;

@@ -4,6 +4,7 @@
 //! from the replicated tables which of its own instances are no longer needed.
 
 use super::homes::Affinity;
+use super::readiness::{self, NOT_CHECKED};
 use super::{Action, Core, HISTORY_MAX, Known, LocalInstance};
 use crate::model::{Answer, FailureKind, InstanceRow, Ms, Phase, Release, Reserve, Slot};
 use crate::place::{Used, admit, choose_devices};
@@ -13,6 +14,7 @@ use crate::reconcile::{NodeEffect, standing};
 use crate::rollout;
 use crate::service::{Mode, PortMode, STOP_GRACE_MS};
 use container::HealthStatus;
+use ingress::declared::Readiness;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// If a replica is running twice, the instance that will be kept must be healthy for this long
@@ -115,6 +117,8 @@ impl Core {
             devices,
             phase: Phase::Reserved,
             health: HealthStatus::None,
+            ready: service.spec.template.ready.clone(),
+            unready: None,
             attempt: reserve.attempt,
             container: None,
             addresses: Vec::new(),
@@ -200,10 +204,16 @@ impl Core {
                     return;
                 }
                 row.container = Some(container);
-                row.health = health;
+                own.health = Some(health);
+                let is_checked = matches!(row.ready, Some(Readiness::Check(_))) || self.checked.contains(&row.service);
+                if row.phase < Phase::Running && is_checked {
+                    row.unready = Some(NOT_CHECKED.to_owned());
+                }
+                row.health = readiness::health(health, &row);
                 row.addresses = addresses;
                 advance(&mut row, Phase::Running);
-                if health == HealthStatus::Unhealthy && own.failing.is_none() {
+                let restarts = row.ready != Some(Readiness::Healthcheck);
+                if health == HealthStatus::Unhealthy && restarts && own.failing.is_none() {
                     own.failing = Some("unhealthy: its health check failed".to_owned());
                     self.put_if_changed(row);
                     self.stop(id, "unhealthy");
@@ -544,7 +554,7 @@ impl Core {
         self.own_wake = Some(self.own_wake.map_or(at, |before| before.min(at)));
     }
 
-    fn put_if_changed(&mut self, row: InstanceRow) {
+    pub(super) fn put_if_changed(&mut self, row: InstanceRow) {
         if self.instances.get(&row.id) != Some(&row) {
             self.put(row);
         }

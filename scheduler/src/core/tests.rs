@@ -10,6 +10,7 @@ mod homes;
 mod jobs;
 mod options;
 mod partitions;
+mod readiness;
 
 /// Simulated network latency for table replication and for calls between nodes.
 const LINK_MS: Ms = 20;

@@ -38,6 +38,8 @@ pub enum Feature {
     Jobs,
     /// Requests for GPUs and other CDI devices.
     DeviceRequests,
+    /// HTTP routes and readiness checks in a service's spec.
+    ServiceRoutes,
 }
 
 impl Feature {
@@ -51,6 +53,7 @@ impl Feature {
         Self::Secrets,
         Self::Jobs,
         Self::DeviceRequests,
+        Self::ServiceRoutes,
     ];
 
     /// Returns the name under which the feature is stored and shown. It must never change.
@@ -65,6 +68,7 @@ impl Feature {
             Self::Secrets => "secrets",
             Self::Jobs => "jobs",
             Self::DeviceRequests => "device-requests",
+            Self::ServiceRoutes => "service-routes",
         }
     }
 
@@ -76,6 +80,7 @@ impl Feature {
             Self::Secrets => !spec.template.files.is_empty(),
             Self::Jobs => spec.mode.is_job(),
             Self::DeviceRequests => !container.device_requests.is_empty(),
+            Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
             Self::MountOptions => container.mounts.iter().any(has_mount_options),
             Self::ContainerOptions => has_container_options(container),
             Self::ConstraintSpelling => {

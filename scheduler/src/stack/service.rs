@@ -4,6 +4,7 @@ use super::{Keys, deploy, files, network};
 use crate::service::{RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, ServiceSpec};
 use compose::model::{Project, Service, VolumeOptions};
 use container::{ContainerConfig, HealthCheck};
+use ingress::declared::Declared;
 
 /// Docker's default timing and retries for a health check. They are written into the service spec
 /// if the compose file gives none.
@@ -17,6 +18,8 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     spec.template.restart = restart(&service.restart, keys);
     spec.ports = network::ports(service, keys);
     spec.aliases = network::aliases(project, name, service);
+    let Declared { service: _, routes, ready } = project.declared(name, service, keys.report);
+    (spec.routes, spec.template.ready) = (routes, ready);
     deploy::apply(service, &mut spec, keys);
     if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
         spec.lost_after_ms = lost_after.millis();
@@ -58,6 +61,7 @@ fn key_of(field: &str) -> &str {
         "mounts" => "volumes",
         "env" => "environment",
         "args" => "command",
+        "routes" | "ready" => "x-mesh",
         "aliases" => "networks",
         "replicas" | "placement" | "resources" | "update" | "rollback" => "deploy",
         key => key,
@@ -110,6 +114,8 @@ fn restart(text: &str, keys: &mut Keys<'_>) -> RestartPolicy {
 fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
     let has_image = !service.image.is_empty();
     let has_policy = service.deploy.as_ref().is_some_and(|deploy| deploy.restart_policy.is_some());
+    // `expose` gives routes and checks their default port.
+    let has_traffic_keys = service.mesh.as_ref().is_some_and(|mesh| !mesh.routes.is_empty() || mesh.ready.is_some());
     let pulls = !["never", "build"].contains(&service.pull_policy.as_str());
     let harmless = [
         ("attach", service.attach.is_some(), "`stack deploy` prints no logs"),
@@ -117,7 +123,7 @@ fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
         ("container_name", !service.container_name.is_empty(), "instances are named STACK_SERVICE.SLOT"),
         ("depends_on", keys.origin.has("depends_on"), "services do not wait for each other"),
         ("develop", service.develop.is_some(), "`stack deploy` watches no files"),
-        ("expose", !service.expose.is_empty(), "services reach all of each other's ports"),
+        ("expose", !service.expose.is_empty() && !has_traffic_keys, "services reach all of each other's ports"),
         ("links", !service.links.is_empty(), "services find each other by name and by the link's alias"),
         ("restart", !service.restart.is_empty() && has_policy, "deploy.restart_policy overrides it"),
         ("pull_policy", !service.pull_policy.is_empty() && pulls, "--resolve-image decides when tags are looked up"),

@@ -205,3 +205,40 @@ volumes: {media: {driver_opts: {type: nfs, o: addr=nas, device: ':/media'}}}",
     assert_eq!(template.container.mounts[0].driver_options, ["device=:/media", "o=addr=nas", "type=nfs"]);
     assert_eq!(template.container.device_requests[0].selection, DeviceSelection::Count(2));
 }
+
+#[test]
+fn routes_get_the_only_port_and_the_defaults_of_lb_and_keep_the_revision() {
+    let file =
+        |mesh: &str| format!("services:\n  web: {{image: a, expose: [80], x-mesh: {mesh}}}\n  new: {{image: b}}");
+    let (stack, warnings) = accepted(&file(
+        "{routes: [shop.test/api, {host: shop.test, path: /api, method: POST, balance: latency, service: [web=9, 'new:81']}],
+            lb: {algorithm: least_conn, local_first: true, client_ip: preserve, slow_start: 10s}}",
+    ));
+    assert_eq!(warnings, [""; 0]);
+    let web = stack.services[1].clone().accept_new().unwrap();
+    let describe = |route: ingress::Route| {
+        let targets: Vec<String> = route.targets.iter().map(|target| target.endpoint.to_string()).collect();
+        let balancing = route.upstream.balancing;
+        format!("{} {} {:?} {}", route.name, targets.join(","), balancing.algorithm, balancing.slow_start_ms)
+    };
+    assert_eq!(
+        web.spec.declared_routes().map(describe).collect::<Vec<_>>(),
+        [
+            "shop_web-shop.test-api shop_web:80 LeastConn 10000",
+            "shop_web-shop.test-api-2 shop_web:80,shop_new:81 Latency 10000"
+        ]
+    );
+    assert_eq!(web.features, [crate::service::Feature::ServiceRoutes].into());
+    let revision = |mesh| accepted(&file(mesh)).0.services[1].clone().accept_new().unwrap().revision;
+    assert_eq!(web.revision, revision("{}"));
+    assert_ne!(web.revision, revision("{ready: {tcp: {}}}"));
+}
+
+#[test]
+fn a_ready_command_becomes_the_health_check() {
+    let (stack, _) = accepted("services: {web: {image: a, x-mesh: {ready: {cmd: [/ready], failure: 5}}}}");
+    let template = &stack.services[0].template;
+    let check = template.container.healthcheck.as_ref().unwrap();
+    assert_eq!((check.test.join(" "), check.retries), ("CMD /ready".to_owned(), 5));
+    assert_eq!(template.ready, Some(ingress::declared::Readiness::Healthcheck));
+}

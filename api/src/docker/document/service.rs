@@ -115,7 +115,7 @@ pub fn spec(spec: &ServiceSpec, catalog: &Catalog) -> Value {
 
 /// Returns docker's `TaskSpec`.
 pub(super) fn task_template(spec: &ServiceSpec, catalog: &Catalog) -> Value {
-    let Template { container: config, restart, force, files: _, extra: _ } = &spec.template;
+    let Template { container: config, restart, force, files: _, ready: _, extra: _ } = &spec.template;
     let resources = &config.resources;
     json!({
         "ContainerSpec": container(&spec.template, catalog),

@@ -95,6 +95,7 @@ mod tests {
             "security_opt": ["no-new-privileges", "mask=/a"], "stop_grace_ms": u64::MAX, "tomorrow": 1,
             "resources": {"limits": {"memory_bytes": 1024, "cpu_shares": 7}},
             "healthcheck": {"test": ["CMD", "true"]},
+            "ready": "healthcheck",
             "files": [{"kind": "secret", "source": "key", "version": "v1"}],
             "mounts": [
                 {"kind": "bind", "source": "/z", "target": "/z", "options": ["nosuid"]},

@@ -203,7 +203,8 @@ impl<'a> Translator<'a> {
         container.logging =
             LogConfig { driver: if name == LogConfig::default().driver() { String::new() } else { name }, options };
         let restart = restart_policy.translate()?;
-        spec.template = Template { container, files, restart, force: force_update, extra: BTreeMap::new() };
+        spec.template =
+            Template { container, files, ready: None, restart, force: force_update, extra: BTreeMap::new() };
         spec.placement = placement.translate()?;
         self.attach(if networks.is_empty() { old_networks } else { networks }, spec)
     }

@@ -161,6 +161,7 @@ fn waits_for(view: &ServiceView, instances: &[&InstanceView]) -> Option<WaitReas
         let row = &new.instance;
         let what = match (row.phase, row.health) {
             _ if row.works() => return None,
+            (Phase::Running, _) if row.unready.is_some() => "has not passed its readiness check",
             (Phase::Running, HealthStatus::Starting) if view.service.spec.template.container.healthcheck.is_some() => {
                 "has not passed its health check yet"
             }
@@ -170,7 +171,8 @@ fn waits_for(view: &ServiceView, instances: &[&InstanceView]) -> Option<WaitReas
             (Phase::Starting, _) => "is being started",
             _ => "waits for its node to start it",
         };
-        let line = format!("on {} {what} ({})", new.node_name, since(new));
+        let cause = row.unready.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default();
+        let line = format!("on {} {what} ({}){cause}", new.node_name, since(new));
         return Some(WaitReason { what: what.to_owned(), line, age_ms: new.age_ms });
     }
     if let Some(old) = stopping {

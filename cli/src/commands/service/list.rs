@@ -264,6 +264,9 @@ fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> R
             let name = if view.name == last { format!(" \\_ {}", view.name) } else { view.name.clone() };
             last.clone_from(&view.name);
             let state = match row.phase {
+                Phase::Running if row.unready.is_some() || row.health == container::HealthStatus::Unhealthy => {
+                    "Not ready".to_owned()
+                }
                 Phase::Running if !row.works() => "Starting (health)".to_owned(),
                 phase => phase.word().to_owned(),
             };
@@ -275,6 +278,7 @@ fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> R
             let error = match (row.phase, row.exit_code) {
                 (Phase::Failed, Some(code)) if row.message.is_empty() => format!("\"task: non-zero exit ({code})\""),
                 (Phase::Failed, _) => format!("\"{}\"", row.message),
+                (Phase::Running, _) => row.unready.as_ref().map(|cause| format!("\"{cause}\"")).unwrap_or_default(),
                 _ => String::new(),
             };
             let host_ports: Vec<String> = row.host_ports.iter().map(mapping).collect();
@@ -348,6 +352,13 @@ fn pretty(view: &ServiceView) {
     }
     if !spec.ports.is_empty() {
         println!("Ports:        {}", ports(&spec.ports));
+    }
+    for route in &spec.routes {
+        let targets: Vec<String> = route.targets.iter().map(|target| target.endpoint.to_string()).collect();
+        println!("Route:        {} -> {}", route.rule, targets.join(", "));
+    }
+    if let Some(ready) = &spec.template.ready {
+        println!("Ready check:  {ready}");
     }
     if let Some(rollout) = &view.rollout {
         println!("UpdateStatus: {} {}", state_word(rollout.state), rollout.message);

@@ -1,0 +1,39 @@
+//! Applies the results of readiness checks to the rows of local instances.
+//!
+//! An instance that fails a check counts as starting. Proxies, published ports, DNS answers and
+//! rolling updates all wait for such an instance, and nothing restarts it.
+
+use super::Core;
+use crate::model::{InstanceRow, Phase};
+use container::HealthStatus;
+
+/// The reason why a new instance is not ready before its checks have a result.
+pub const NOT_CHECKED: &str = "the check has no result yet";
+
+impl Core {
+    /// Records the result of an instance's checks.
+    pub(super) fn readiness_changed(&mut self, id: &str, failure: Option<String>) {
+        // After a restart of the node, the engine's report may still be missing. The caller repeats
+        // the result until the row has it.
+        let Some(of_engine) = self.own.get(id).and_then(|own| own.health) else { return };
+        let Some(mut row) = self.instances.get(id).filter(|row| row.phase == Phase::Running).cloned() else { return };
+        let task = row.slot.task_name(&row.service);
+        match (row.unready.as_deref(), &failure) {
+            (None, Some(cause)) => {
+                self.note("not-ready", &row.service, format!("{task} gets no traffic: {cause}"));
+            }
+            (Some(cause), None) if cause != NOT_CHECKED => {
+                self.note("ready", &row.service, format!("{task} passes its check"));
+            }
+            _ => {}
+        }
+        row.unready = failure;
+        row.health = health(of_engine, &row);
+        self.put_if_changed(row);
+    }
+}
+
+/// Returns the health for `row`, given the health that the engine reports.
+pub(super) fn health(of_engine: HealthStatus, row: &InstanceRow) -> HealthStatus {
+    if row.unready.is_some() && of_engine != HealthStatus::Unhealthy { HealthStatus::Starting } else { of_engine }
+}
