@@ -41,6 +41,11 @@ pub(crate) struct Origin {
 struct ClientAddress(IpAddr);
 
 impl Origin {
+    /// Returns the origin of a connection, without the claims of any header.
+    pub(crate) fn direct(client: &Client) -> Self {
+        Self { address: client.peer.ip(), secure: client.tls.is_some(), chain: None }
+    }
+
     /// Returns the addresses that trusted proxies reported, the nearest first. An entry that is no
     /// address yields `None`.
     pub(crate) fn hops(&self) -> impl Iterator<Item = Option<IpAddr>> {
@@ -64,7 +69,7 @@ pub(crate) fn apply(head: &mut Parts, client: &Client, trusted_proxies: &[IpNet]
     let trusted = is_trusted(client.peer.ip());
     let headers = &mut head.headers;
     remove_if(headers, |name| is_forwarding_header(name) && (!trusted || name.contains('_')));
-    let mut origin = Origin { address: client.peer.ip(), secure: client.tls.is_some(), chain: None };
+    let mut origin = Origin::direct(client);
     let values = Values::new(client, headers.get(HOST));
     if !trusted {
         headers.reserve(7);

@@ -14,7 +14,6 @@ mod http2;
 mod http3;
 mod message;
 mod middleware;
-mod path;
 mod proxy;
 mod record;
 mod report;

@@ -19,7 +19,7 @@ mod rewrite;
 pub(crate) use context::Context;
 
 use crate::forwarded::Origin;
-use crate::message::{Request, Response};
+use crate::message::{Client, Request, Response};
 use context::{Invalid, Refusal};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method};
@@ -115,6 +115,16 @@ impl Chain {
             };
             outcome.err().map(|Refusal(response)| (link.source.name(), *response))
         })
+    }
+
+    /// Returns true if a connection may use a TCP route. Such a route has only IP lists.
+    pub(crate) fn admits_connection(&self, client: &Client) -> bool {
+        let origin = Origin::direct(client);
+        let admits = |link: &Link| match &*link.step {
+            Step::IpList { list, allow } => address::check(list, *allow, &origin).is_ok(),
+            _ => false,
+        };
+        self.links.as_ref().is_ok_and(|links| links.iter().all(admits))
     }
 
     /// Applies the middlewares to a request. Returns the response if one of them answers.

@@ -77,7 +77,7 @@ impl Invalid {
 }
 
 pub(super) fn regex(text: &str) -> Result<Regex, Invalid> {
-    Regex::new(text).map_err(|_| Invalid::new("regular expression", text))
+    ingress::rule::compile_regex(text).map_err(|_| Invalid::new("regular expression", text))
 }
 
 pub(super) fn header_name(text: &str) -> Result<HeaderName, Invalid> {

@@ -150,7 +150,11 @@ impl Server {
             authority: url.authority().filter(|authority| !authority.as_str().contains('@'))?.as_str().parse().ok()?,
             host: url.host()?.trim_matches(['[', ']']).to_owned(),
             port: url.port_u16().unwrap_or(if https { 443 } else { 80 }),
-            target: crate::path::replace(&url, url.path())?,
+            target: url
+                .query()
+                .map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()))
+                .parse()
+                .ok()?,
             resolved: uses_dns.then(|| Mutex::new((Vec::new(), Instant::now()))),
         })
     }

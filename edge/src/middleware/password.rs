@@ -5,15 +5,12 @@ use base64::prelude::BASE64_STANDARD;
 use md5::{Digest, Md5};
 use subtle::ConstantTimeEq;
 
+const APR1: &str = "$apr1$";
+
 #[derive(Clone)]
 pub(super) enum Hash {
     Bcrypt(String),
-    /// Apache's `$apr1$`, or the `$1$` of crypt(3).
-    Md5 {
-        magic: &'static str,
-        salt: String,
-        digest: String,
-    },
+    Apr1 { salt: String, digest: String },
     Sha1(Vec<u8>),
 }
 
@@ -28,9 +25,9 @@ impl Hash {
         if let Some(digest) = text.strip_prefix("{SHA}") {
             return BASE64_STANDARD.decode(digest).ok().map(Self::Sha1);
         }
-        if let Some(magic) = ["$apr1$", "$1$"].into_iter().find(|magic| text.starts_with(magic)) {
-            let (salt, digest) = text[magic.len()..].split_once('$')?;
-            return Some(Self::Md5 { magic, salt: salt.to_owned(), digest: digest.to_owned() });
+        if let Some(rest) = text.strip_prefix(APR1) {
+            let (salt, digest) = rest.split_once('$')?;
+            return Some(Self::Apr1 { salt: salt.to_owned(), digest: digest.to_owned() });
         }
         text.parse::<bcrypt::HashParts>().ok().map(|_| Self::Bcrypt(text.to_owned()))
     }
@@ -39,9 +36,7 @@ impl Hash {
     pub(super) fn verify(&self, password: &[u8]) -> bool {
         match self {
             Self::Bcrypt(hash) => bcrypt::verify(password, hash).unwrap_or(false),
-            Self::Md5 { magic, salt, digest } => {
-                md5_crypt(password, magic.as_bytes(), salt.as_bytes()).ct_eq(digest.as_bytes()).into()
-            }
+            Self::Apr1 { salt, digest } => apr1(password, salt.as_bytes()).ct_eq(digest.as_bytes()).into(),
             Self::Sha1(digest) => {
                 ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, password).as_ref().ct_eq(digest).into()
             }
@@ -49,8 +44,8 @@ impl Hash {
     }
 }
 
-/// Computes the encoded digest of the MD5-based crypt algorithm.
-fn md5_crypt(password: &[u8], magic: &[u8], salt: &[u8]) -> Vec<u8> {
+/// Computes the encoded digest of Apache's variant of the MD5-based crypt(3).
+fn apr1(password: &[u8], salt: &[u8]) -> Vec<u8> {
     let md5 = |parts: &[&[u8]]| -> [u8; 16] { parts.iter().fold(Md5::new(), Md5::chain_update).finalize().into() };
     let mut tail: Vec<u8> = md5(&[password, salt, password]).into_iter().cycle().take(password.len()).collect();
     let mut bits = password.len();
@@ -58,7 +53,7 @@ fn md5_crypt(password: &[u8], magic: &[u8], salt: &[u8]) -> Vec<u8> {
         tail.push(if bits & 1 == 1 { 0 } else { password[0] });
         bits >>= 1;
     }
-    let mut digest = md5(&[password, magic, salt, &tail]);
+    let mut digest = md5(&[password, APR1.as_bytes(), salt, &tail]);
     for round in 0..1000 {
         let (first, last) = if round % 2 == 1 { (password, &digest[..]) } else { (&digest[..], password) };
         digest =
@@ -82,7 +77,6 @@ mod tests {
         for (hash, password) in [
             ("$apr1$dUFMVJ4J$0eRABx75wUlRWCTou1LAo0", "secret"),
             ("$apr1$KOwB7cgr$dP8wJ/AAt5QVydpw0Ah53/", "a password of more than 16 bytes"),
-            ("$1$3114FW2R$md2OiLCzk6ixmow8BM9Pk1", "secret"),
             ("{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=", "secret"),
             ("$2y$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW", "secret"),
         ] {

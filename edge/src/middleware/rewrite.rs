@@ -1,13 +1,16 @@
 //! Changes the path of a request.
 
 use super::context::{self, Refusal};
-use crate::path;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, StatusCode, Uri};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use regex_lite::Regex;
 
 const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 const X_REPLACED_PATH: HeaderName = HeaderName::from_static("x-replaced-path");
+
+/// The characters that a path must not contain literally.
+const FORBIDDEN: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'<').add(b'>').add(b'?').add(b'`');
 
 #[derive(Debug)]
 pub(super) enum Rewrite {
@@ -19,7 +22,7 @@ pub(super) enum Rewrite {
 
 impl Rewrite {
     pub(super) fn strip(prefixes: &[String]) -> Self {
-        Self::Strip(prefixes.iter().map(|prefix| path::escape(prefix.trim()).into_owned()).collect())
+        Self::Strip(prefixes.iter().map(|prefix| utf8_percent_encode(prefix.trim(), FORBIDDEN).to_string()).collect())
     }
 
     pub(super) fn enter(&self, head: &mut Parts) -> Result<(), Refusal> {
@@ -39,10 +42,17 @@ impl Rewrite {
                 regex.replace_all(old, replacement.as_str()).into_owned()
             }
         };
-        let uri = path::replace(&head.uri, &path::escape(&new));
-        // Removing `/api` from `/api../x` forms a `..` segment that routing has not seen.
-        let is_safe = |uri: &http::Uri| path::is_plain(uri.path()) || path::lenient(uri.path()).is_some();
-        head.uri = uri.filter(is_safe).ok_or(StatusCode::BAD_REQUEST)?;
+        head.uri = with_path(&head.uri, &new).ok_or(StatusCode::BAD_REQUEST)?;
         Ok(())
     }
+}
+
+/// Returns `uri` with another path and its old query, unless the path leads to a parent directory.
+/// Removing `/api` from `/api../x` forms a `..` segment that routing has not seen.
+fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
+    let mut target = String::from(if path.starts_with('/') { "" } else { "/" });
+    target.extend(utf8_percent_encode(path, FORBIDDEN));
+    target.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
+    let uri = Uri::try_from(target).ok()?;
+    (!path.split('/').any(|segment| segment == "..") && ingress::path::normalize(&uri).is_ok()).then_some(uri)
 }

@@ -3,11 +3,10 @@
 use crate::config::{ActiveRoute, Config};
 use crate::forwarded::Origin;
 use crate::message::{Body, Client, Request, Response};
-use crate::path;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, LOCATION};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, StatusCode, Uri};
+use http::{HeaderName, HeaderValue, StatusCode};
 use ingress::route::TlsMode;
 use ingress::snapshot::EntryPoint;
 use ingress::table::Facts;
@@ -34,9 +33,11 @@ impl Verdict {
 
 /// Normalises the request's path and decides who answers it.
 pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) -> Verdict {
-    let (true, Ok(lenient)) = (has_valid_host(&request.head), normalise(&mut request.head.uri)) else {
-        return Verdict::refuse(None, StatusCode::BAD_REQUEST);
-    };
+    match ingress::path::normalize(&request.head.uri) {
+        Ok(None) if has_valid_host(&request.head) => {}
+        Ok(Some(uri)) if has_valid_host(&request.head) => request.head.uri = uri,
+        Ok(_) | Err(_) => return Verdict::refuse(None, StatusCode::BAD_REQUEST),
+    }
     let (head, client) = (&request.head, &*request.client);
     if let Some(answer) = acme_answer(config, head.uri.path()) {
         return Verdict::Answer(None, Box::new(answer));
@@ -51,12 +52,7 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) ->
         headers: &head.headers,
         client: client.peer.ip(),
     };
-    let position = config.table.find(&facts);
-    // A backend might read this path as one that belongs to another route.
-    if lenient.is_some_and(|uri| config.table.find(&Facts { uri: &uri, ..facts }) != position) {
-        return Verdict::refuse(None, StatusCode::BAD_REQUEST);
-    }
-    let active = position.and_then(|position| config.routes.get(position));
+    let active = config.table.find(&facts).and_then(|position| config.routes.get(position));
     let wants_tls = active.is_none_or(|active| active.route.tls.mode == TlsMode::Auto);
     if wants_tls
         && !facts.tls
@@ -85,22 +81,6 @@ fn has_valid_host(head: &Parts) -> bool {
     let is_valid =
         |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b':' | b'_' | b'[' | b']' | b'~');
     head.headers.get(HOST).is_none_or(|host| host.as_bytes().iter().all(is_valid))
-}
-
-/// The path cannot be passed on safely.
-struct BadPath;
-
-/// Normalises the path. Returns its [`path::lenient`] reading if that differs.
-fn normalise(uri: &mut Uri) -> Result<Option<Uri>, BadPath> {
-    if path::is_plain(uri.path()) {
-        return Ok(None);
-    }
-    let normal = path::normalise(uri.path());
-    let lenient = path::lenient(&normal).ok_or(BadPath)?;
-    if normal != uri.path() {
-        *uri = path::replace(uri, &normal).ok_or(BadPath)?;
-    }
-    (lenient != normal).then(|| path::replace(uri, &lenient).ok_or(BadPath)).transpose()
 }
 
 /// Returns the host in lower case, without port and final dot.
