@@ -4,6 +4,7 @@
 
 mod cipher;
 mod error;
+mod internal;
 mod keyring;
 mod rows;
 
@@ -57,11 +58,16 @@ pub(crate) struct Edit<'a> {
 impl Edit<'_> {
     /// Validates the change and returns the resulting record, without the key of a new version.
     pub(crate) fn record(&self) -> Result<Record, SecretError> {
-        let Self { kind, name, before, ref labels, value, now_ms } = *self;
+        let Self { kind, name, value, .. } = *self;
         kind.check_name(name)?;
         if let Some(value) = value.filter(|value| value.len() > kind.bytes_max()) {
             return Err(SecretError::TooLarge { kind, name: name.to_owned(), bytes: value.len() });
         }
+        Ok(self.unchecked_record())
+    }
+
+    fn unchecked_record(&self) -> Record {
+        let Self { kind: _, name, before, ref labels, value, now_ms } = *self;
         let mut record = before.cloned().unwrap_or_else(|| Record {
             v: rows::FORMAT,
             id: hex::encode(rand::random::<[u8; 12]>()),
@@ -80,7 +86,7 @@ impl Edit<'_> {
         if value.is_some() {
             record.version = rows::version_id(now_ms, rand::random());
         }
-        Ok(record)
+        record
     }
 }
 
@@ -129,7 +135,7 @@ impl Secrets {
 
     async fn lacks_keys(&self) -> bool {
         for kind in FileKind::ALL {
-            let records = self.list(kind).await.unwrap_or_default();
+            let records = self.records(kind).await.unwrap_or_default();
             if records.iter().flat_map(|record| &record.keys).any(|id| self.keyring.get(id).is_none()) {
                 return true;
             }
@@ -137,8 +143,15 @@ impl Secrets {
         false
     }
 
-    /// Returns all records of one kind, sorted by name.
+    /// Returns the users' records of one kind, sorted by name.
     pub(crate) async fn list(&self, kind: FileKind) -> Result<Vec<Record>, SecretError> {
+        let mut records = self.records(kind).await?;
+        records.retain(|record| !internal::is_internal(&record.name));
+        Ok(records)
+    }
+
+    /// Returns all records of one kind, including the internal ones.
+    async fn records(&self, kind: FileKind) -> Result<Vec<Record>, SecretError> {
         let mut records = Vec::new();
         for row in self.mesh.rows_with(rows::table(kind), rows::RECORDS, true).await? {
             match Record::parse(&row) {
@@ -149,9 +162,10 @@ impl Secrets {
         Ok(records)
     }
 
-    /// Returns the record with exactly this name.
+    /// Returns the user's record with exactly this name.
     pub(crate) async fn get(&self, kind: FileKind, name: &str) -> Result<Option<Record>, SecretError> {
-        Ok(self.mesh.get(rows::record_key(kind, name)).await?.as_ref().and_then(Record::parse))
+        let row = self.mesh.get(rows::record_key(kind, name)).await?;
+        Ok(row.as_ref().and_then(Record::parse).filter(|_| !internal::is_internal(name)))
     }
 
     /// Finds a record by name, id or id prefix.
@@ -210,6 +224,8 @@ impl Secrets {
         let deadline = tokio::time::Instant::now() + ARRIVE_WITHIN;
         let (mut contents, mut delay) = (Vec::new(), RETRY_MIN);
         while let Some(file) = files.get(contents.len()) {
+            // The check refuses the names of internal secrets.
+            file.kind.check_name(&file.source)?;
             match self.value(file.kind, &file.source, &file.version).await {
                 Ok(bytes) => contents.push(FileContent { file: file.clone(), bytes }),
                 Err(SecretError::NoVersion { .. } | SecretError::NoKey { .. })
@@ -227,7 +243,16 @@ impl Secrets {
     /// Writes a change: first the parts of a new version, then the record. Fails if the record has
     /// changed since `edit.before` was read.
     pub(crate) async fn write(&self, edit: &Edit<'_>, actor: &Actor) -> Result<(Record, Durability), SecretError> {
-        let (kind, name, mut record) = (edit.kind, edit.name, edit.record()?);
+        self.store(edit, edit.record()?, actor).await
+    }
+
+    async fn store(
+        &self,
+        edit: &Edit<'_>,
+        mut record: Record,
+        actor: &Actor,
+    ) -> Result<(Record, Durability), SecretError> {
+        let (kind, name) = (edit.kind, edit.name);
         let mut parts = Vec::new();
         if let Some(value) = edit.value {
             let key = self.keyring.current().await?;
@@ -299,7 +324,7 @@ impl Secrets {
     pub(crate) async fn export_keys(&self, passphrase: String) -> Result<LockedKeys, SecretError> {
         self.keyring.fetch().await?;
         for kind in FileKind::ALL {
-            if let Some(record) = self.list(kind).await?.into_iter().find(|record| !self.can_decrypt(record)) {
+            if let Some(record) = self.records(kind).await?.into_iter().find(|record| !self.can_decrypt(record)) {
                 return Err(SecretError::NoKey { kind, name: record.name });
             }
         }

@@ -115,3 +115,20 @@ async fn pruning_keeps_needed_versions_and_a_stale_write_leaves_no_rows() {
     node.secrets.remove(KIND, "a", &Actor::default()).await.unwrap();
     assert_eq!(node.secrets.mesh.rows(Table::SECRET).await.unwrap(), []);
 }
+
+#[tokio::test]
+async fn an_internal_secret_is_hidden_from_users_and_cannot_be_mounted() {
+    let node = Node::start("n1", Intent::ResumeOrCreate).await;
+    let (name, actor) = ("tls:own:shop", Actor::default());
+    let edit = Edit { kind: KIND, name, before: None, labels: BTreeMap::new(), value: Some(b"key"), now_ms: 1 };
+    assert!(matches!(node.secrets.write(&edit, &actor).await, Err(SecretError::Name(_))));
+    node.secrets.write_internal(&edit, &actor).await.unwrap();
+    let record = node.secrets.list_internal("tls:").await.unwrap().remove(0);
+    assert_eq!(node.value(&record).await.unwrap(), b"key");
+    assert_eq!(node.secrets.list(KIND).await.unwrap(), []);
+    for wanted in [name, &record.id] {
+        assert!(matches!(node.secrets.find(KIND, wanted).await, Err(SecretError::NotFound { .. })));
+    }
+    let file = FileRef { version: record.version, ..FileRef::new(KIND, name) };
+    assert!(matches!(node.secrets.contents(&[file]).await, Err(SecretError::Name(_))));
+}

@@ -1,0 +1,40 @@
+//! Secrets that the node stores for itself, such as the private keys of certificates.
+//!
+//! Their names contain a colon, which the name of a user's secret cannot. The API for secrets does
+//! not find them, and no service can mount them. Encryption and backups treat them like any secret.
+
+use super::error::SecretError;
+use super::rows::{self, Record};
+use super::{Edit, Secrets};
+use p2p::mesh::{Actor, Durability};
+use scheduler::service::FileKind;
+use std::collections::BTreeSet;
+
+/// Returns true if `name` is the name of an internal secret.
+pub(super) fn is_internal(name: &str) -> bool {
+    name.contains(':')
+}
+
+impl Secrets {
+    /// Returns the internal secrets whose names start with `prefix`, sorted by name.
+    pub(crate) async fn list_internal(&self, prefix: &str) -> Result<Vec<Record>, SecretError> {
+        let prefix = format!("{}{prefix}", rows::RECORDS);
+        let rows = self.mesh.rows_with(rows::table(FileKind::Secret), &prefix, true).await?;
+        Ok(rows.iter().filter_map(Record::parse).filter(|record| is_internal(&record.name)).collect())
+    }
+
+    /// Returns the internal secret with exactly this name.
+    pub(crate) async fn get_internal(&self, name: &str) -> Result<Option<Record>, SecretError> {
+        Ok(self.mesh.get(rows::record_key(FileKind::Secret, name)).await?.as_ref().and_then(Record::parse))
+    }
+
+    /// Writes an internal secret, and deletes its versions before the one that is replaced.
+    pub(crate) async fn write_internal(&self, edit: &Edit<'_>, actor: &Actor) -> Result<Durability, SecretError> {
+        debug_assert!(is_internal(edit.name));
+        let (record, durability) = self.store(edit, edit.unchecked_record(), actor).await?;
+        let mut needed = BTreeSet::from([record.version]);
+        needed.extend(edit.before.map(|before| before.version.clone()));
+        self.prune(edit.kind, edit.name, &needed, edit.now_ms).await;
+        Ok(durability)
+    }
+}
