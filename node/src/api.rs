@@ -4,6 +4,7 @@
 //! problem details.
 
 mod backup;
+mod certificates;
 pub mod command;
 pub mod describe;
 mod drain;
@@ -26,6 +27,7 @@ pub mod tls;
 pub mod view;
 mod volumes;
 
+use super::certificates::Certificates;
 use super::containers::Worker;
 use super::journal::Journal;
 use super::mirror::Pushes;
@@ -86,6 +88,7 @@ pub struct Context {
     pub(super) mesh: Mesh,
     pub(super) handle: Handle,
     pub(super) worker: Worker,
+    pub(super) certificates: Certificates,
     pub(super) journal: Arc<Journal>,
     pub(super) pushes: Arc<Pushes>,
     pub(super) volumes: Volumes,
@@ -110,6 +113,7 @@ impl Context {
         mesh: Mesh,
         handle: Handle,
         worker: Worker,
+        certificates: Certificates,
         journal: Arc<Journal>,
         pushes: Arc<Pushes>,
         volumes: Volumes,
@@ -122,6 +126,7 @@ impl Context {
             mesh,
             handle,
             worker,
+            certificates,
             journal,
             pushes,
             volumes,
@@ -363,6 +368,11 @@ async fn dispatch(
         Op::ConfigUpdate => secrets::update(context, &call, FileKind::Config).await,
         Op::ConfigRemove => secrets::remove(context, &call, FileKind::Config).await,
         Op::ConfigData => secrets::config_data(context, &call).await,
+        Op::CertificateList => certificates::list(context).await,
+        Op::CertificateAdd => certificates::add(context, &call).await,
+        Op::CertificateRemove => certificates::remove(context, &call).await,
+        Op::AuthorityGet => certificates::authority(context).await,
+        Op::AuthorityCreate => certificates::create_authority(context, &call).await,
         Op::MirrorList => mirrors::list(context).await,
         Op::MirrorAdd => mirrors::add(context, &call).await,
         Op::MirrorGet => mirrors::get(context, &call).await,

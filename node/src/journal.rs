@@ -50,6 +50,8 @@ pub(crate) enum Subject<'a> {
     /// An image mirroring rule, by its name.
     Mirror(&'a str),
     Site(&'a str),
+    /// A TLS certificate, by its name.
+    Certificate(&'a str),
 }
 
 /// Writes an event into the log and the journal.
@@ -63,6 +65,7 @@ macro_rules! write_event {
             | Subject::Node(name)
             | Subject::Volume(name)
             | Subject::Mirror(name)
+            | Subject::Certificate(name)
             | Subject::Site(name) => (name, None),
         };
         tracing::event!(
@@ -75,6 +78,7 @@ macro_rules! write_event {
             node = only(matches!(subject, Subject::Node(_)), name),
             volume = only(matches!(subject, Subject::Volume(_)), name),
             mirror = only(matches!(subject, Subject::Mirror(_)), name),
+            certificate = only(matches!(subject, Subject::Certificate(_)), name),
             site = only(matches!(subject, Subject::Site(_)), name),
             "{}",
             $message

@@ -12,6 +12,7 @@ pub mod api;
 pub mod blobs;
 mod calls;
 pub mod capacity;
+pub mod certificates;
 pub mod cluster;
 pub mod containers;
 pub mod error;
@@ -75,6 +76,8 @@ pub struct Options {
     pub api: Option<ApiListen>,
     /// The resources that services may reserve. Detected from the host if absent.
     pub capacity: Option<container::Amount>,
+    /// The settings for ordering certificates. Without them, this node orders none.
+    pub acme: Option<certificates::Acme>,
 }
 
 /// Settings of the API's TLS listener.

@@ -3,6 +3,7 @@
 //! Shutdown follows a fixed order. If a long-lived task exits unexpectedly, the node exits with a
 //! fatal error.
 
+use crate::certificates::{self, Certificates};
 use crate::error::HostError;
 use crate::journal::Journal;
 use crate::port::{Engine, Images};
@@ -91,6 +92,7 @@ impl Process {
         traffic::claim(&mesh, &options, &port, &me, &mut facts).await;
         let secrets = Secrets::start(&mesh, &options.mesh.dir).await?;
         tasks.spawn("secret keys", secrets.clone().fetch_keys());
+        let certificates = Certificates::start(&mesh, secrets.clone(), clock, options.acme.clone()).await?;
         let worker = containers::Worker::new(
             me.clone(),
             facts.clone(),
@@ -168,6 +170,7 @@ impl Process {
         tasks.spawn("mirror", mirror::follow(context));
         let context = volumes::moves::Context { volumes: volumes.clone(), clock, me: me.clone() };
         tasks.spawn("volume mover", volumes::moves::follow(context));
+        tasks.spawn("certificates", certificates::follow(certificates.clone(), handle.clone()));
         let (site, folder) = (options.mesh.site.clone(), options.mesh.dir.clone());
         tasks.spawn("site summary", sites::follow(mesh.clone(), site.clone()));
         tasks.spawn("capacity", capacity::follow(mesh.clone(), site, folder));
@@ -182,6 +185,7 @@ impl Process {
             mesh.clone(),
             core,
             worker,
+            certificates,
             journal,
             pushes,
             volumes,
@@ -315,7 +319,7 @@ mod tests {
             folder: folder.join("api"),
             command_arguments: Vec::new(),
         };
-        Options { mesh, socket: folder.join("socket"), api: Some(api), capacity: None }
+        Options { mesh, socket: folder.join("socket"), api: Some(api), capacity: None, acme: None }
     }
 
     fn journal() -> Arc<Journal> {

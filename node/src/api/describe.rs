@@ -7,6 +7,7 @@ use super::view::{
     InstanceView, KvView, LogView, MemberView, MirrorView, NodePatch, NodeView, PinView, RoutesView, RowView,
     ServiceView, StatusView, TokenAsk, TokenMade, TokenView, VolumesView,
 };
+use crate::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
 use crate::sites::SiteView;
 use crate::volumes::CopyState;
 use scheduler::core::moves::Move;
@@ -184,6 +185,9 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         Op::SecretList | Op::ConfigList => json_of::<Vec<FileView>>,
         Op::SecretGet | Op::ConfigGet => json_of::<FileView>,
         Op::SecretCreate | Op::SecretUpdate | Op::ConfigCreate | Op::ConfigUpdate => json_of::<FileChange>,
+        Op::CertificateList => json_of::<Vec<CertificateView>>,
+        Op::CertificateAdd => json_of::<CertificateView>,
+        Op::AuthorityGet | Op::AuthorityCreate => json_of::<AuthorityView>,
         Op::MirrorList => json_of::<Vec<MirrorView>>,
         Op::MirrorAdd | Op::MirrorGet => json_of::<MirrorView>,
         Op::VolumeList => json_of::<VolumesView>,
@@ -203,6 +207,7 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         | Op::ServiceRemove
         | Op::SecretRemove
         | Op::ConfigRemove
+        | Op::CertificateRemove
         | Op::MirrorRemove
         | Op::HomeForget
         | Op::VolumeRemove
@@ -230,6 +235,7 @@ fn ask(op: Op, shapes: &mut SchemaGenerator) -> Option<Value> {
         Op::ServiceCreate | Op::ServiceUpdate => json_of::<ServiceSpec>(shapes),
         Op::SecretCreate | Op::ConfigCreate => json_of::<FileCreate>(shapes),
         Op::SecretUpdate | Op::ConfigUpdate => json_of::<FileUpdate>(shapes),
+        Op::CertificateAdd => json_of::<CertificateAdd>(shapes),
         Op::BackupWithKeys => json_of::<BackupAsk>(shapes),
         Op::MirrorAdd => json_of::<Policy>(shapes),
         _ => return None,
@@ -252,6 +258,7 @@ fn example(op: Op) -> Value {
             json!({"name": "greeting", "labels": {"team": "web"}, "data": "aGVsbG8="})
         }
         Op::SecretUpdate | Op::ConfigUpdate => json!({"data": "aGVsbG8="}),
+        Op::CertificateAdd => json!({"chain": "the chain in PEM", "key": "the private key in PEM"}),
         Op::BackupWithKeys => json!({"passphrase": "several random words"}),
         Op::MirrorAdd => json!({
             "v": 1,

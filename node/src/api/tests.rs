@@ -82,7 +82,20 @@ impl Bench {
         let (ended, _) = oneshot::channel();
         let handle = Handle { inputs: outer, tasks: tasks.spawner() };
         let socket = folder.path().join("socket");
-        let context = Context::new(mesh, handle, worker, journal, Pushes::new(), volumes, clock, ended, socket, None);
+        let certificates = Certificates::start(&mesh, worker.secrets().clone(), clock, None).await.unwrap();
+        let context = Context::new(
+            mesh,
+            handle,
+            worker,
+            certificates,
+            journal,
+            Pushes::new(),
+            volumes,
+            clock,
+            ended,
+            socket,
+            None,
+        );
         Self { context, pushed, folder, _tasks: tasks }
     }
 

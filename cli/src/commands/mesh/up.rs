@@ -303,6 +303,7 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
                 .collect(),
         }),
         capacity,
+        acme: None,
     })
 }
 

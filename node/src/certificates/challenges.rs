@@ -1,0 +1,125 @@
+//! Turns replicated challenges into answers for the proxy, and finds out when all proxies have them.
+
+use super::error::CertificateError;
+use super::model::{Challenge, Order, OrderState};
+use super::settings::ChallengeKind;
+use super::x509;
+use crate::calls;
+use ingress::snapshot::{Certificate, Challenges};
+use p2p::Mesh;
+use p2p::membership::Liveness;
+use p2p::mesh;
+use scheduler::model::Ms;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tracing::warn;
+
+/// The request is a key authorization as a JSON string. The response is `true` if the node's proxy
+/// answers that challenge.
+const PROTOCOL: &str = "/shoal/acme-challenge/1";
+/// The time for which a node waits for its proxy before it responds with `false`.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// The time after which validation starts without the nodes that have not confirmed.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(45);
+/// The delay before a node is asked again.
+const ASK_AGAIN: Duration = Duration::from_millis(500);
+
+/// The answers to the open challenges, by key authorization.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Answers(BTreeMap<String, Answer>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Answer {
+    Http { token: String },
+    TlsAlpn(Certificate),
+}
+
+impl Answers {
+    /// Returns the answers for `orders`, reusing the certificates of the present ones.
+    pub(super) fn updated(&self, orders: &[Order], now: Ms) -> Self {
+        let answer = |order: &Order| {
+            let OrderState::Running { challenge: Some(challenge), .. } = &order.state else { return None };
+            let Challenge { kind, token, key_authorization } = challenge;
+            let answer = self.0.get(key_authorization).cloned().or_else(|| match kind {
+                ChallengeKind::Http => Some(Answer::Http { token: token.clone() }),
+                ChallengeKind::TlsAlpn => {
+                    x509::new_validation(&order.name, key_authorization).ok().map(Answer::TlsAlpn)
+                }
+                ChallengeKind::Dns => None,
+            });
+            Some((key_authorization.clone(), answer?))
+        };
+        Self(orders.iter().filter(|order| order.is_open(now)).filter_map(answer).collect())
+    }
+
+    /// Returns the answers in the form of the snapshot.
+    pub(super) fn challenges(&self) -> Challenges {
+        let mut challenges = Challenges::default();
+        for (key_authorization, answer) in &self.0 {
+            match answer {
+                Answer::Http { token } => drop(challenges.http.insert(token.clone(), key_authorization.clone())),
+                Answer::TlsAlpn(certificate) => challenges.tls_alpn.push(certificate.clone()),
+            }
+        }
+        challenges
+    }
+
+    /// Returns the key authorizations whose answers are in `served`.
+    pub(super) fn among(&self, served: &Challenges) -> BTreeSet<String> {
+        let found = self.0.iter().filter(|(_, answer)| match answer {
+            Answer::Http { token } => served.http.contains_key(token),
+            Answer::TlsAlpn(certificate) => served.tls_alpn.contains(certificate),
+        });
+        found.map(|(key_authorization, _)| key_authorization.clone()).collect()
+    }
+}
+
+/// The key authorizations that this node's proxy answers with. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Confirmed(watch::Sender<BTreeSet<String>>);
+
+impl Confirmed {
+    pub(super) fn set(&self, key_authorizations: BTreeSet<String>) {
+        self.0.send_replace(key_authorizations);
+    }
+
+    /// Answers the questions of other nodes.
+    pub(super) async fn serve(&self, mesh: &Mesh) -> Result<(), mesh::Error> {
+        let confirmed = self.clone();
+        let handler: mesh::Handler = Arc::new(move |_, bytes| {
+            let confirmed = confirmed.clone();
+            Box::pin(async move {
+                let key_authorization: String = calls::read(&bytes)?;
+                Ok(serde_json::to_vec(&confirmed.here(&key_authorization, ANSWER_WITHIN).await)?)
+            })
+        });
+        mesh.serve(PROTOCOL, handler).await
+    }
+
+    /// Waits until the proxies of all live nodes answer a challenge. One broken node must not stop
+    /// all renewals, so after a while this node's own proxy is enough.
+    pub(super) async fn everywhere(&self, mesh: &Mesh, key_authorization: &str) -> Result<(), CertificateError> {
+        let mut members = mesh.members().await?;
+        members.retain(|member| !member.is_self && member.liveness == Liveness::Alive);
+        let peers = members.into_iter().map(|member| async move {
+            let ask = async {
+                while !calls::call::<bool>(mesh, member.id, PROTOCOL, &key_authorization).await.unwrap_or(false) {
+                    tokio::time::sleep(ASK_AGAIN).await;
+                }
+            };
+            if tokio::time::timeout(CONFIRM_WITHIN, ask).await.is_err() {
+                warn!(peer = member.name, "the node has not confirmed that its proxy answers an ACME challenge");
+            }
+        });
+        let (is_served, _) =
+            tokio::join!(self.here(key_authorization, CONFIRM_WITHIN), futures::future::join_all(peers));
+        if is_served { Ok(()) } else { Err(CertificateError::NotServed) }
+    }
+
+    async fn here(&self, key_authorization: &str, within: Duration) -> bool {
+        let mut confirmed = self.0.subscribe();
+        tokio::time::timeout(within, confirmed.wait_for(|all| all.contains(key_authorization))).await.is_ok()
+    }
+}

@@ -1,0 +1,72 @@
+//! Errors from checking, storing and obtaining certificates. No message contains a private key.
+
+use crate::secrets::SecretError;
+use std::path::PathBuf;
+use thiserror::Error;
+
+/// Failure of an operation on a certificate.
+#[derive(Debug, Error)]
+pub(crate) enum CertificateError {
+    #[error("the chain has no readable certificate; expected PEM, starting with -----BEGIN CERTIFICATE-----")]
+    NoCertificate,
+    #[error("the chain or the key has more than {most} bytes")]
+    TooLarge { most: usize },
+    #[error("found no private key; expected PEM (PKCS #8, PKCS #1 or SEC 1) without a passphrase")]
+    NoKey,
+    #[error("the private key does not belong to the first certificate of the chain")]
+    KeyMismatch,
+    #[error("failed to use the certificate and its key: {0}")]
+    Unusable(tokio_rustls::rustls::Error),
+    #[error("the certificate has no DNS name in its subject alternative names, so clients would refuse it")]
+    NoNames,
+    #[error("the certificate has expired")]
+    Expired,
+    #[error("the certificate is not valid yet")]
+    NotYetValid,
+    #[error(
+        "certificate {position} of the chain did not issue the one before it; put each issuer after the certificate that it signed"
+    )]
+    Order { position: usize },
+    #[error("failed to verify the chain: {0}")]
+    Chain(tokio_rustls::rustls::Error),
+    #[error("{0:?} is not a valid name for a certificate; use a DNS name or a word in lower case")]
+    Name(String),
+    #[error("no certificate {0}; `shoal route cert ls` lists them")]
+    NotFound(String),
+    #[error("the mesh has reached the limit of {most} certificates; remove some with `shoal route cert rm`")]
+    TooMany { most: usize },
+    #[error("failed to generate a certificate: {0}")]
+    Generate(#[from] rcgen::Error),
+    #[error("the request to the ACME server failed: {}", with_causes(.0))]
+    Acme(#[from] instant_acme::Error),
+    /// The ACME server did not accept a challenge, or answered against the protocol.
+    #[error("{0}")]
+    Refused(String),
+    #[error("the order was not complete after {minutes} minutes")]
+    Late { minutes: u64 },
+    #[error("no proxy is ready to answer the challenge; see `shoal route ls`")]
+    NotServed,
+    #[error("failed to run the hook {} {verb}: {cause}", path.display())]
+    Hook { path: PathBuf, verb: &'static str, cause: String },
+    #[error("failed to read {}: {cause}", path.display())]
+    File { path: PathBuf, cause: String },
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+}
+
+impl From<p2p::mesh::Error> for CertificateError {
+    fn from(error: p2p::mesh::Error) -> Self {
+        Self::Secret(error.into())
+    }
+}
+
+/// Returns an error's message and those of its causes. An HTTP client's own message is too vague.
+fn with_causes(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
