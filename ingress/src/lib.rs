@@ -15,6 +15,7 @@ pub mod rule;
 pub mod snapshot;
 pub mod stats;
 pub mod table;
+pub mod traefik;
 pub mod upstream;
 
 pub use route::Route;

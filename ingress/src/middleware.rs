@@ -95,6 +95,8 @@ pub struct ForwardAuth {
     pub response_headers_regex: Option<String>,
     /// The cookies of the server's answer that the client receives.
     pub response_cookies: Vec<String>,
+    /// Pass on a relative `Location` unchanged. By default it is resolved against `address`.
+    pub preserve_location: bool,
 }
 
 /// Changes headers. An empty value removes the header.

@@ -7,7 +7,7 @@ mod matcher;
 mod parse;
 
 pub use matcher::compile_regex;
-pub(crate) use matcher::{Subject, is_host_name};
+pub(crate) use matcher::{Subject, is_host_name, parse_network};
 
 use crate::path;
 use matcher::Matcher;

@@ -28,6 +28,7 @@ pub(super) struct ForwardAuth {
     response_headers: Vec<HeaderName>,
     response_headers_regex: Option<Regex>,
     response_cookies: Vec<String>,
+    preserve_location: bool,
 }
 
 #[derive(Debug)]
@@ -53,6 +54,7 @@ impl ForwardAuth {
             response_headers,
             response_headers_regex,
             response_cookies,
+            preserve_location,
         } = settings;
         let names = |names: &[String]| names.iter().map(|name| context::header_name(name)).collect::<Result<_, _>>();
         let regex = response_headers_regex.as_ref().filter(|regex| !regex.is_empty());
@@ -63,6 +65,7 @@ impl ForwardAuth {
             response_headers: names(response_headers)?,
             response_headers_regex: regex.map(|regex| context::regex(&format!("(?i){regex}"))).transpose()?,
             response_cookies: response_cookies.clone(),
+            preserve_location: *preserve_location,
         })
     }
 
@@ -85,7 +88,9 @@ impl ForwardAuth {
             return Err(StatusCode::INTERNAL_SERVER_ERROR.into());
         }
         if !answer.head.status.is_success() {
-            server.make_location_absolute(&mut answer);
+            if !self.preserve_location {
+                server.make_location_absolute(&mut answer);
+            }
             return Err(Refusal(Box::new(answer)));
         }
         drain(&mut answer.body).await;

@@ -4,7 +4,6 @@ use crate::middleware::{IpStrategy, Page, RateKey};
 use crate::route::TlsMode;
 use crate::upstream::{Algorithm, CircuitBreaker, Endpoint, HashKey, Protocol, ProxyProtocol, Sticky, Target};
 use ipnet::IpNet;
-use std::net::IpAddr;
 
 /// The time for which a circuit stays open unless the option names one. Traefik has this default.
 const CIRCUIT_OPEN_MS: u64 = 10_000;
@@ -88,8 +87,7 @@ pub(super) fn rewrite(text: &str) -> Parsed<(String, String)> {
 }
 
 pub(super) fn network(text: &str) -> Parsed<IpNet> {
-    let single = || text.parse::<IpAddr>().map(IpNet::from);
-    text.parse().or_else(|_| single()).map_err(|_| "an address or a network such as 10.0.0.0/8")
+    crate::rule::parse_network(text).map_err(|_| "an address or a network such as 10.0.0.0/8")
 }
 
 pub(super) fn bytes(text: &str) -> Parsed<u64> {

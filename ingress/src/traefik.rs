@@ -1,0 +1,89 @@
+//! Translates Traefik's labels on services and containers into routes.
+//!
+//! A label that shoal cannot honour might protect a page. The route that it belongs to therefore
+//! gets a [`Route::fault`] that names the label, and answers 503.
+
+mod headers;
+mod labels;
+mod middlewares;
+mod routers;
+mod section;
+mod services;
+
+pub use labels::Workload;
+
+use crate::route::{Kind, Route};
+use crate::snapshot::EntryPoint;
+use labels::{Catalog, Labels};
+use routers::Router;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The routes that labels define.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Translation {
+    /// Each passes [`Route::check`]. The router `shop` becomes the route `shop@traefik`.
+    pub routes: Vec<Route>,
+    /// Sentences for the user about labels that have no effect.
+    pub notes: Vec<String>,
+}
+
+/// Translates the labels of all `workloads`. A router may use the middlewares and services that
+/// another workload defines. The result does not depend on the order of the workloads.
+///
+/// `entry_points` are all that the settings define, whether they are open or not.
+#[must_use]
+pub fn translate(workloads: &[Workload], entry_points: &[EntryPoint]) -> Translation {
+    let mut notes = BTreeSet::new();
+    let mut all: Vec<Labels<'_>> = workloads.iter().filter_map(|workload| Labels::read(workload, &mut notes)).collect();
+    all.sort_by_key(|labels| &labels.workload.name);
+    let catalog = Catalog::new(&all);
+    let mut by_name: BTreeMap<String, Vec<Router>> = BTreeMap::new();
+    for labels in &all {
+        for router in routers::translate(labels, &catalog, entry_points, &mut notes) {
+            by_name.entry(router.route.name.clone()).or_default().push(router);
+        }
+    }
+    Translation { routes: by_name.into_values().flat_map(merge).collect(), notes: notes.into_iter().collect() }
+}
+
+/// Returns true if `labels` ask for a route, so that [`translate`] has something to say about them.
+#[must_use]
+pub fn wants_routes(labels: &BTreeMap<String, String>) -> bool {
+    let workload = Workload { name: "any".to_owned(), labels: labels.clone(), ports: vec![80] };
+    let has_routers =
+        |labels: Labels<'_>| [Kind::Http, Kind::Tcp].iter().any(|kind| !labels.of(*kind).routers.is_empty());
+    Labels::read(&workload, &mut BTreeSet::new()).is_some_and(has_routers)
+}
+
+/// Returns true if `image` is Traefik, from any registry and with any tag. Other images of its
+/// makers, such as `traefik/whoami`, are not.
+#[must_use]
+pub fn is_traefik(image: &str) -> bool {
+    let name = image.split('@').next().and_then(|name| name.rsplit('/').next()).unwrap_or(image);
+    matches!(name.split(':').next(), Some("traefik" | "traefik-hub" | "traefikee" | "mirrored-library-traefik"))
+}
+
+/// Combines the routers that have one name. Equal routers, as on the replicas of a compose service,
+/// become one route. Routers that differ all answer 503.
+fn merge(mut routers: Vec<Router>) -> Vec<Route> {
+    let other = routers.iter().find(|router| !router.agrees_with(&routers[0]));
+    let Some(other) = other else {
+        routers.truncate(1);
+        return routers.into_iter().map(|router| router.route).collect();
+    };
+    let fault = format!(
+        "the labels {}.* differ between {} and {}; give each router its own name",
+        other.label, routers[0].owner, other.owner
+    );
+    let refuse = |(index, Router { mut route, .. })| {
+        if index > 0 {
+            route.name = format!("{}-{}", route.name, index + 1);
+        }
+        routers::refuse(&mut route, &fault);
+        route
+    };
+    routers.into_iter().enumerate().map(refuse).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,203 @@
+//! Translates the labels `traefik.http.routers.*` and `traefik.tcp.routers.*`.
+
+use super::labels::{Catalog, Labels};
+use super::section::{Read, Section};
+use super::{middlewares, services};
+use crate::middleware::Middleware;
+use crate::route::{Kind, Route, Source, TlsMode, is_named};
+use crate::snapshot::EntryPoint;
+use crate::upstream::Upstream;
+use std::collections::BTreeSet;
+
+/// The most entries of `tls.domains`. Let's Encrypt puts at most 100 names into a certificate.
+const DOMAINS_MAX: usize = 100;
+
+/// The route for one router of one workload.
+#[derive(Debug)]
+pub(super) struct Router {
+    pub(super) route: Route,
+    /// The name of the workload.
+    pub(super) owner: String,
+    /// The common prefix of the router's labels.
+    pub(super) label: String,
+}
+
+impl Router {
+    /// Returns true if the two routes differ only in their source.
+    pub(super) fn agrees_with(&self, other: &Self) -> bool {
+        self.route == Route { source: self.route.source.clone(), ..other.route.clone() }
+    }
+}
+
+/// Translates the routers of one workload.
+pub(super) fn translate(
+    labels: &Labels<'_>,
+    catalog: &Catalog<'_>,
+    entry_points: &[EntryPoint],
+    notes: &mut BTreeSet<String>,
+) -> Vec<Router> {
+    let owner = &labels.workload.name;
+    let mut translator = Translator { labels, catalog, entry_points, notes: Vec::new() };
+    let (mut routers, mut common_fault) = (Vec::new(), labels.fault.clone());
+    for kind in [Kind::Http, Kind::Tcp] {
+        for (name, section) in &labels.of(kind).routers {
+            match translator.route(kind, name, section.clone()) {
+                Ok(route) => routers.push(Router { route, owner: owner.clone(), label: section.prefix.clone() }),
+                Err(problem) => {
+                    // The workload's other routers would serve the pages that this one protects.
+                    if section.has("middlewares") {
+                        common_fault.get_or_insert_with(|| problem.clone());
+                    }
+                    translator.notes.push(problem);
+                }
+            }
+        }
+    }
+    if let Some(fault) = common_fault {
+        routers.iter_mut().for_each(|router| refuse(&mut router.route, &fault));
+    }
+    notes.extend(translator.notes.iter().map(|note| format!("{owner}: {note}")));
+    routers
+}
+
+/// Makes `route` answer 503. It keeps only the settings that select its requests.
+pub(super) fn refuse(route: &mut Route, fault: &str) {
+    // Labels are untrusted, and the text reaches terminals.
+    route.fault.get_or_insert_with(|| fault.replace(char::is_control, " "));
+    route.middlewares.clear();
+    route.targets.clear();
+    route.tls.domains.clear();
+    route.upstream = Upstream::default();
+}
+
+struct Translator<'a> {
+    labels: &'a Labels<'a>,
+    catalog: &'a Catalog<'a>,
+    entry_points: &'a [EntryPoint],
+    notes: Vec<String>,
+}
+
+impl Translator<'_> {
+    /// Fails if the labels do not even say which requests the router takes.
+    fn route(&mut self, kind: Kind, name: &str, mut section: Section<'_>) -> Read<Route> {
+        let prefix = section.prefix.clone();
+        let check = |route: &Route| route.check().map_err(|error| format!("in the labels {prefix}.*, {}", error.cause));
+        let label = section.label("rule");
+        let rule = match kind {
+            Kind::Http if !section.has("rule") => format!("Host(`{}`)", self.labels.default_name()),
+            Kind::Http | Kind::Tcp => section.required("rule")?,
+        };
+        let rule = rule.parse().map_err(|error| format!("the label {label} gives no route: {error}"))?;
+        let suffix = if kind == Kind::Tcp { "traefik-tcp" } else { "traefik" };
+        let mut route = Route::new(format!("{name}@{suffix}"), rule);
+        route.kind = kind;
+        route.source = Source::Traefik(self.labels.workload.name.clone());
+        // Traefik waits for a response without limit, and no label could raise a limit.
+        route.limits.response_ms = None;
+        // All three run even after a failure, so that a route with a fault takes the right requests.
+        let selection = [
+            section.number("priority").map(|priority| route.priority = priority),
+            self.entry_points(&mut route, &mut section),
+            self.tls(&mut route, &mut section),
+        ];
+        let result = selection.into_iter().collect::<Read<()>>().and_then(|()| self.handling(&mut route, &mut section));
+        if let Err(fault) = result.and_then(|()| check(&route)) {
+            refuse(&mut route, &fault);
+            check(&route)?;
+        }
+        Ok(route)
+    }
+
+    fn entry_points(&mut self, route: &mut Route, section: &mut Section<'_>) -> Read<()> {
+        let label = section.label("entrypoints");
+        route.entry_points = section.list("entrypoints");
+        let is_unknown = |name: &&String| !self.entry_points.iter().any(|entry| is_named(entry, name));
+        let Some(name) = route.entry_points.iter().find(is_unknown) else { return Ok(()) };
+        let problem = format!("the label {label} names the entry point {name}, which shoal's settings do not define");
+        if route.ports(self.entry_points).is_empty() {
+            return Err(problem);
+        }
+        self.notes.push(problem);
+        Ok(())
+    }
+
+    fn tls(&self, route: &mut Route, section: &mut Section<'_>) -> Read<()> {
+        let unset_mode = match route.kind {
+            Kind::Http if !section.has("tls") => self.implied_mode(route),
+            Kind::Http | Kind::Tcp => TlsMode::Off,
+        };
+        route.tls.mode = TlsMode::Required;
+        let tls = section.group("tls", |tls| {
+            if route.kind == Kind::Tcp && tls.flag("passthrough")? {
+                route.tls.mode = TlsMode::Passthrough;
+            }
+            // Every resolver means shoal's own ACME account.
+            tls.text("certresolver");
+            let is_default = |name: &str| name.split('@').next() == Some("default");
+            tls.parsed("options", |name| is_default(name).then_some(()).ok_or("default: shoal reads no TLS options"))?;
+            for index in 0..DOMAINS_MAX {
+                let names = ["main", "sans"].map(|field| tls.list(&format!("domains[{index}].{field}")));
+                route.tls.domains.extend(names.concat().iter().map(|name| name.to_ascii_lowercase()));
+            }
+            Ok(())
+        })?;
+        if tls.is_none() {
+            route.tls.mode = unset_mode;
+        }
+        Ok(())
+    }
+
+    /// Returns the mode of an HTTP router without TLS labels. Many installations of Traefik switch
+    /// TLS on for the whole entry point `websecure`, in a file that shoal does not see.
+    fn implied_mode(&self, route: &Route) -> TlsMode {
+        let only_on = |name: &str| {
+            let is_port =
+                |port: &u16| self.entry_points.iter().any(|entry| entry.port == *port && is_named(entry, name));
+            let ports = route.ports(self.entry_points);
+            !ports.is_empty() && ports.iter().all(is_port)
+        };
+        let has_tls = |router: &Section<'_>| router.clone().group("tls", |_| Ok(())) != Ok(None);
+        if only_on("websecure") {
+            TlsMode::Required
+        } else if only_on("web") || self.labels.of(Kind::Http).routers.values().any(has_tls) {
+            // This router must not take HTTPS requests from the router with TLS labels, which may
+            // be the one that asks for a password.
+            TlsMode::Off
+        } else {
+            TlsMode::Optional
+        }
+    }
+
+    /// Reads the options that say what happens to a request.
+    fn handling(&mut self, route: &mut Route, section: &mut Section<'_>) -> Read<()> {
+        self.notes.extend(section.skip(&["observability."]));
+        // The parser recognises the syntax by its shape.
+        section.parsed("rulesyntax", |text| matches!(text, "v2" | "v3" | "default").then_some(()).ok_or("v2 or v3"))?;
+        let (steps_label, service_label) = (section.label("middlewares"), section.label("service"));
+        let (steps, service) = (section.list("middlewares"), section.text("service"));
+        section.finish()?;
+        let retries = middlewares::add(route, &steps, &steps_label, self.catalog)?;
+        let is_redirect =
+            |step: &Middleware| matches!(step, Middleware::RedirectScheme { scheme, .. } if scheme == "https");
+        // A router that redirects to HTTPS leaves the redirected requests to another router.
+        if route.tls.mode == TlsMode::Optional && route.middlewares.iter().any(is_redirect) && self.has_twin(route) {
+            route.tls.mode = TlsMode::Off;
+        }
+        let own: Vec<&String> = self.labels.of(route.kind).services.keys().collect();
+        let service = match (&service, &own[..]) {
+            (Some(service), _) if service == "noop@internal" => return Ok(()),
+            (Some(service), _) | (None, &[service]) => service,
+            (None, _) => return Err(format!("the label {service_label} is missing, and there are several services")),
+        };
+        let definitions = self.catalog.find(route.kind, "service", service, &service_label)?;
+        (route.targets, route.upstream) = services::translate(route.kind, definitions, &mut self.notes)?;
+        route.upstream.retries = retries;
+        Ok(())
+    }
+
+    /// Returns true if another router is likely to serve the HTTPS requests that `route` matches:
+    /// the workload has a second router, or the rule is not limited to certain hosts.
+    fn has_twin(&self, route: &Route) -> bool {
+        self.labels.of(Kind::Http).routers.len() > 1 || route.rule.required_hosts().is_none()
+    }
+}
