@@ -1,13 +1,15 @@
 //! HTTP/2 (RFC 9113), towards clients and towards backends.
+//!
+//! The `h2` crate handles frames, HPACK and stream states. HTTP/3 has the same rules for fields
+//! and streams, and so shares `activity`, `fields` and `timer`.
 
-use crate::message::{Client, Handler};
-use std::rc::Rc;
-use tokio::io::{AsyncRead, AsyncWrite};
+pub(crate) mod activity;
+mod body;
+pub(crate) mod client;
+pub(crate) mod fields;
+mod server;
+pub(crate) mod timer;
+mod websocket;
+mod wire;
 
-/// Serves one client connection until it ends. The stream starts with the client preface.
-pub(crate) async fn serve<S, H>(_stream: S, _client: Rc<Client>, _handler: Rc<H>)
-where
-    S: AsyncRead + AsyncWrite + Unpin + 'static,
-    H: Handler,
-{
-}
+pub(crate) use server::serve;
