@@ -3,6 +3,7 @@
 use crate::balance::Balancer;
 use crate::middleware::Chain;
 use crate::stats::RouteStats;
+use crate::tls::Tls;
 use ingress::table::Table;
 use ingress::{Route, Snapshot};
 use std::collections::HashMap;
@@ -15,6 +16,7 @@ pub(crate) struct Config {
     /// Its answers are positions in `routes`.
     pub(crate) table: Table,
     pub(crate) routes: Vec<Arc<ActiveRoute>>,
+    pub(crate) tls: Tls,
 }
 
 /// A route with its state. A long request holds only this, and not the whole [`Config`].
@@ -29,6 +31,7 @@ pub(crate) struct ActiveRoute {
 impl Config {
     /// Compiles `snapshot`. A route takes over the state of the `previous` route with its name.
     pub(crate) fn new(snapshot: Snapshot, previous: Option<&Self>) -> Self {
+        let tls = Tls::new(&snapshot, previous.map(|config| &config.tls));
         let previous = previous.iter().flat_map(|config| &config.routes);
         let previous: HashMap<&str, &ActiveRoute> = previous.map(|old| (old.route.name.as_str(), &**old)).collect();
         let activate = |route: &Route| {
@@ -41,11 +44,11 @@ impl Config {
             })
         };
         let routes = snapshot.routes.iter().map(activate).collect();
-        Self { table: Table::new(&snapshot.routes, &snapshot.entry_points), routes, snapshot }
+        Self { table: Table::new(&snapshot.routes, &snapshot.entry_points), routes, tls, snapshot }
     }
 
     /// Returns true if the snapshot has a certificate for `host`, which is in lower case.
-    pub(crate) fn has_certificate(&self, _host: &str) -> bool {
-        false
+    pub(crate) fn has_certificate(&self, host: &str) -> bool {
+        self.tls.has_certificate(host)
     }
 }

@@ -5,6 +5,7 @@
 //! `message::Request`s. `proxy` finds the route and applies its middlewares, and `upstream` sends
 //! the request to the backend that `balance` chooses.
 
+mod accept;
 mod access_log;
 mod balance;
 mod config;
@@ -14,8 +15,12 @@ mod http2;
 mod http3;
 mod message;
 mod middleware;
+mod process;
 mod proxy;
 mod record;
 mod report;
 mod stats;
+mod tls;
 mod upstream;
+
+pub use process::{Error, Options, run};

@@ -1,0 +1,99 @@
+//! Serves TCP routes: copies bytes between a client and a backend.
+
+use super::POSTGRES_TLS_REQUEST;
+use crate::config::ActiveRoute;
+use crate::message::{Client, Transfer};
+use crate::proxy::Proxy;
+use crate::upstream::{self, Attempts};
+use ingress::Route;
+use ingress::middleware::Middleware;
+use std::cell::Cell;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+/// The buffer for one direction. It holds one TLS record.
+const BUFFER_BYTES: usize = 16 << 10;
+
+/// Connects `stream` to a backend of `active` until both sides have closed.
+pub(super) async fn serve<S>(stream: S, client: Rc<Client>, active: Arc<ActiveRoute>, postgres: bool, _proxy: Rc<Proxy>)
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let mut attempts = Attempts::default();
+    if !admits(&active.route, &client) {
+        return;
+    }
+    let connected = upstream::connect_tcp(&active.route, &active.balancer, &client, &mut attempts).await;
+    let Some((mut backend, _lease)) = connected else { return };
+    let limit = Duration::from_millis(active.route.limits.connect_ms);
+    if postgres && !matches!(tokio::time::timeout(limit, ask_postgres_for_tls(&mut backend)).await, Ok(Ok(true))) {
+        return;
+    }
+    let _transfer = join(stream, backend, active.route.limits.idle_ms.map(Duration::from_millis)).await;
+}
+
+/// Returns true if the route accepts the client. Only IP lists apply to TCP, so any other
+/// middleware refuses the connection and is not skipped.
+fn admits(route: &Route, client: &Client) -> bool {
+    let listed = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client.peer.ip()));
+    let passes = |middleware: &Middleware| match middleware {
+        Middleware::IpAllowList(list) => listed(&list.ranges),
+        Middleware::IpDenyList(list) => !listed(&list.ranges),
+        _ => false,
+    };
+    let identity = client.tls.as_ref().and_then(|tls| tls.identity.as_ref());
+    let is_verified =
+        |ca: &str| identity.is_some_and(|identity| identity.authorities.iter().any(|known| **known == *ca));
+    route.fault.is_none()
+        && route.middlewares.iter().all(passes)
+        && route.tls.client_ca.as_deref().is_none_or(is_verified)
+}
+
+async fn ask_postgres_for_tls(backend: &mut TcpStream) -> io::Result<bool> {
+    backend.write_all(POSTGRES_TLS_REQUEST).await?;
+    Ok(backend.read_u8().await? == b'S')
+}
+
+/// Copies in both directions. The end of one direction is passed on, and the other continues.
+async fn join(client: impl AsyncRead + AsyncWrite, mut backend: TcpStream, idle: Option<Duration>) -> Transfer {
+    let (received, sent, moved) = (Cell::new(0), Cell::new(0), Cell::new(Instant::now()));
+    let (from_client, to_client) = tokio::io::split(client);
+    let (from_backend, to_backend) = backend.split();
+    let both = futures::future::try_join(
+        copy(from_client, to_backend, &received, &moved),
+        copy(from_backend, to_client, &sent, &moved),
+    );
+    let stalled = async {
+        let Some(idle) = idle else { return std::future::pending().await };
+        while let Some(left) = idle.checked_sub(moved.get().elapsed()) {
+            tokio::time::sleep(left).await;
+        }
+    };
+    let complete = tokio::select! {
+        result = both => result.is_ok(),
+        () = stalled => false,
+    };
+    Transfer { received: received.get(), sent: sent.get(), complete }
+}
+
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    count: &Cell<u64>,
+    moved: &Cell<Instant>,
+) -> io::Result<()> {
+    let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+    while from.read_buf(&mut buffer).await? > 0 {
+        to.write_all(&buffer).await?;
+        to.flush().await?;
+        count.set(count.get() + buffer.len() as u64);
+        moved.set(Instant::now());
+        buffer.clear();
+    }
+    to.shutdown().await
+}

@@ -1,0 +1,128 @@
+//! The worker threads. The main thread is the first worker, and it distributes new connections.
+
+use super::Error;
+use crate::accept;
+use crate::access_log::AccessLog;
+use crate::config::Config;
+use crate::proxy::Proxy;
+use crate::stats::Totals;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+
+/// The most messages that wait for one worker. Further connections wait in the listen backlog.
+const QUEUE_MAX: usize = 1_024;
+
+enum Message {
+    Connection { tcp: std::net::TcpStream, peer: SocketAddr, port: u16, open: Open },
+    Configure(Arc<Config>, oneshot::Sender<()>),
+    Close,
+}
+
+/// Counts one connection as open until it is dropped.
+struct Open {
+    load: Arc<AtomicUsize>,
+    totals: Arc<Totals>,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.load.fetch_sub(1, Ordering::Relaxed);
+        self.totals.connections_open.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// All workers of the process.
+pub(super) struct Workers {
+    /// The state of the main thread's worker.
+    pub(super) first: Rc<Proxy>,
+    others: Vec<mpsc::Sender<Message>>,
+    /// The open connections of each worker, starting with the first.
+    loads: Vec<Arc<AtomicUsize>>,
+}
+
+impl Workers {
+    /// Starts `count - 1` threads. The caller is inside the main thread's `LocalSet`.
+    pub(super) fn start(count: usize, config: &Arc<Config>, log: &Arc<AccessLog>) -> Result<Self, Error> {
+        let totals = Arc::new(Totals::default());
+        let mut others = Vec::new();
+        for number in 1..count {
+            let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+            let runtime = super::runtime()?;
+            let (config, totals, log) = (config.clone(), totals.clone(), log.clone());
+            let body = move || {
+                let work = async { work(Proxy::new(config, totals, log), receiver).await };
+                tokio::task::LocalSet::new().block_on(&runtime, work);
+            };
+            std::thread::Builder::new().name(format!("worker-{number}")).spawn(body).map_err(Error::Thread)?;
+            others.push(sender);
+        }
+        let loads = (0..=others.len()).map(|_| Arc::default()).collect();
+        Ok(Self { first: Proxy::new(config.clone(), totals, log.clone()), others, loads })
+    }
+
+    /// Returns the number of open client connections.
+    pub(super) fn connections(&self) -> u64 {
+        self.first.totals.connections_open.load(Ordering::Relaxed)
+    }
+
+    /// Gives a new connection to the worker that has the fewest.
+    pub(super) async fn dispatch(&self, tcp: TcpStream, peer: SocketAddr, port: u16) {
+        let least = (0..self.loads.len()).min_by_key(|at| self.loads[*at].load(Ordering::Relaxed)).unwrap_or(0);
+        let open = Open { load: self.loads[least].clone(), totals: self.first.totals.clone() };
+        open.load.fetch_add(1, Ordering::Relaxed);
+        open.totals.connections_open.fetch_add(1, Ordering::Relaxed);
+        open.totals.connections_accepted.fetch_add(1, Ordering::Relaxed);
+        if least == 0 {
+            spawn(&self.first, tcp, peer, port, open);
+        } else if let Ok(tcp) = tcp.into_std() {
+            let _ = self.others[least - 1].send(Message::Connection { tcp, peer, port, open }).await;
+        }
+    }
+
+    /// Returns once every worker serves `config`.
+    pub(super) async fn configure(&self, config: Arc<Config>) {
+        for worker in &self.others {
+            let (done, applied) = oneshot::channel();
+            let _ = worker.send(Message::Configure(config.clone(), done)).await;
+            let _ = applied.await;
+        }
+        self.first.reconfigure(config);
+    }
+
+    /// Tells every worker to end its connections after their open requests.
+    pub(super) async fn close(&self) {
+        self.first.closing.set(true);
+        for worker in &self.others {
+            let _ = worker.send(Message::Close).await;
+        }
+    }
+}
+
+async fn work(proxy: Rc<Proxy>, mut messages: mpsc::Receiver<Message>) {
+    while let Some(message) = messages.recv().await {
+        match message {
+            Message::Connection { tcp, peer, port, open } => {
+                if let Ok(tcp) = TcpStream::from_std(tcp) {
+                    spawn(&proxy, tcp, peer, port, open);
+                }
+            }
+            Message::Configure(config, done) => {
+                proxy.reconfigure(config);
+                let _ = done.send(());
+            }
+            Message::Close => proxy.closing.set(true),
+        }
+    }
+}
+
+fn spawn(proxy: &Rc<Proxy>, tcp: TcpStream, peer: SocketAddr, port: u16, open: Open) {
+    let proxy = proxy.clone();
+    tokio::task::spawn_local(async move {
+        accept::serve(proxy, tcp, peer, port).await;
+        drop(open);
+    });
+}

@@ -1,0 +1,239 @@
+//! TLS towards clients: selects the certificate by server name, and verifies client certificates.
+
+use crate::message::{ClientTls, Identity};
+use ingress::Snapshot;
+use ingress::route::Kind;
+use ingress::snapshot::Certificate;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, NoServerSessionStorage, ProducesTickets, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::{RootCertStore, ServerConfig};
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+
+/// The ALPN protocol of the ACME challenge tls-alpn-01 (RFC 8737).
+pub(crate) const ACME_ALPN: &[u8] = b"acme-tls/1";
+
+static PROVIDER: LazyLock<Arc<rustls::crypto::CryptoProvider>> =
+    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+
+/// Encrypts session tickets. It outlives snapshots, so sessions resume after a change of routes.
+static TICKETER: LazyLock<Option<Arc<dyn ProducesTickets>>> =
+    LazyLock::new(|| rustls::crypto::ring::Ticketer::new().ok());
+
+/// A self-signed certificate for names without their own. With it, a client reports an untrusted
+/// certificate and not a broken handshake, and `curl --insecure` reaches the route.
+static FALLBACK: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+    let key = rcgen::KeyPair::generate().ok()?;
+    let mut params = rcgen::CertificateParams::new(["shoal.invalid".to_owned()]).ok()?;
+    params.distinguished_name.push(rcgen::DnType::CommonName, "shoal has no certificate for this name");
+    let chain = vec![params.self_signed(&key).ok()?.der().clone()];
+    CertifiedKey::from_der(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()), &PROVIDER).ok().map(Arc::new)
+});
+
+/// The protocol that follows a handshake. It decides the ALPN values that the proxy offers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Purpose {
+    Http,
+    Tcp,
+    AcmeChallenge,
+}
+
+/// The TLS settings of one snapshot.
+#[derive(Debug)]
+pub(crate) struct Tls {
+    certificates: Arc<Certificates>,
+    challenges: Arc<Certificates>,
+    authorities: Vec<Authority>,
+    /// The hosts that HTTP routes name.
+    http_hosts: HashSet<String>,
+    /// Built on first use. The key holds positions in `authorities`, so the snapshot bounds the map.
+    configs: Mutex<HashMap<ConfigKey, Arc<ServerConfig>>>,
+}
+
+type ConfigKey = (Purpose, Vec<usize>);
+
+/// The `client_ca` of one route.
+#[derive(Debug)]
+struct Authority {
+    pem: Arc<str>,
+    /// The hosts of the route. An empty list means any host.
+    hosts: Vec<String>,
+    roots: RootCertStore,
+    /// `None` if the PEM has no usable certificate. The route then accepts no client.
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
+}
+
+impl Authority {
+    fn new(pem: &str, hosts: Vec<String>) -> Self {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), PROVIDER.clone()).build();
+        Self { pem: pem.into(), hosts, roots, verifier: verifier.ok() }
+    }
+
+    fn covers(&self, name: &str) -> bool {
+        let wildcard = wildcard(name);
+        self.hosts.is_empty() || self.hosts.iter().any(|host| host == name || Some(host) == wildcard.as_ref())
+    }
+}
+
+/// Returns the wildcard name that covers `name`: `*.example.com` for `shop.example.com`.
+fn wildcard(name: &str) -> Option<String> {
+    name.split_once('.').map(|(_, parent)| format!("*.{parent}"))
+}
+
+impl Tls {
+    /// Compiles the settings. Keys that `previous` has parsed already are not parsed again.
+    pub(crate) fn new(snapshot: &Snapshot, previous: Option<&Self>) -> Self {
+        let routes = || snapshot.routes.iter();
+        let authority =
+            |route: &ingress::Route| Some(Authority::new(route.tls.client_ca.as_ref()?, route.rule.hosts()));
+        let previous = previous.map(|tls| &*tls.certificates);
+        Self {
+            certificates: Arc::new(Certificates::new(&snapshot.certificates, previous)),
+            challenges: Arc::new(Certificates::new(&snapshot.challenges.tls_alpn, None)),
+            authorities: routes().filter_map(authority).collect(),
+            http_hosts: routes()
+                .filter(|route| route.kind == Kind::Http)
+                .flat_map(|route| route.rule.hosts())
+                .collect(),
+            configs: Mutex::default(),
+        }
+    }
+
+    /// Returns true if a certificate covers `name`, which is in lower case.
+    pub(crate) fn has_certificate(&self, name: &str) -> bool {
+        self.certificates.find(name).is_some()
+    }
+
+    /// Returns true if an ACME challenge is open for `name`.
+    pub(crate) fn has_challenge(&self, name: &str) -> bool {
+        self.challenges.find(name).is_some()
+    }
+
+    /// Returns true if the rule of an HTTP route names this host.
+    pub(crate) fn is_http_host(&self, name: &str) -> bool {
+        self.http_hosts.contains(name) || wildcard(name).is_some_and(|name| self.http_hosts.contains(&name))
+    }
+
+    /// Returns the selector of certificates, for a handshake that [`Self::config`] cannot serve.
+    pub(crate) fn resolver(&self) -> Arc<dyn ResolvesServerCert> {
+        self.certificates.clone()
+    }
+
+    /// Returns the configuration for a client that asked for the server `name`.
+    ///
+    /// It requests a client certificate if a route for that name has a `client_ca`. The certificate
+    /// is optional, because other routes of the same host may not need one.
+    pub(crate) fn config(&self, name: &str, purpose: Purpose) -> Option<Arc<ServerConfig>> {
+        let asks = |at: &usize| purpose != Purpose::AcmeChallenge && self.authorities[*at].covers(name);
+        let key = (purpose, (0..self.authorities.len()).filter(asks).collect());
+        let mut configs = self.configs.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(config) = configs.get(&key) {
+            return Some(config.clone());
+        }
+        let config = Arc::new(self.build(&key)?);
+        configs.insert(key, config.clone());
+        Some(config)
+    }
+
+    fn build(&self, (purpose, authorities): &ConfigKey) -> Option<ServerConfig> {
+        let roots: RootCertStore =
+            authorities.iter().flat_map(|at| self.authorities[*at].roots.roots.clone()).collect();
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), PROVIDER.clone());
+        let verifier =
+            verifier.allow_unauthenticated().build().unwrap_or_else(|_| WebPkiClientVerifier::no_client_auth());
+        let (certificates, protocols): (_, &[&[u8]]) = match purpose {
+            Purpose::Http => (&self.certificates, &[b"h2", b"http/1.1", b"http/1.0"]),
+            Purpose::Tcp => (&self.certificates, &[]),
+            Purpose::AcmeChallenge => (&self.challenges, &[ACME_ALPN]),
+        };
+        let builder =
+            ServerConfig::builder_with_provider(PROVIDER.clone()).with_safe_default_protocol_versions().ok()?;
+        let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(certificates.clone());
+        config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        // A resumed session skips the request for a client certificate.
+        if let (Some(ticketer), true) = (&*TICKETER, authorities.is_empty()) {
+            config.ticketer = ticketer.clone();
+        }
+        Some(config)
+    }
+
+    /// Describes a finished handshake. `chain` is the client's, whose key the handshake has proved.
+    pub(crate) fn describe(&self, name: String, chain: Option<&[CertificateDer<'_>]>) -> ClientTls {
+        let identity = chain.and_then(<[_]>::split_first).map(|(leaf, intermediates)| {
+            let accepts = |authority: &&Authority| {
+                let verifier = authority.verifier.as_ref().filter(|_| authority.covers(&name));
+                verifier
+                    .is_some_and(|verifier| verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok())
+            };
+            let subject = x509_parser::parse_x509_certificate(leaf).map(|(_, parsed)| parsed.subject().to_string());
+            Identity {
+                subject: subject.unwrap_or_default(),
+                authorities: self.authorities.iter().filter(accepts).map(|authority| authority.pem.clone()).collect(),
+            }
+        });
+        ClientTls { name, identity }
+    }
+}
+
+/// Certificates by the names that they cover.
+#[derive(Debug, Default)]
+struct Certificates {
+    by_name: HashMap<String, Arc<CertifiedKey>>,
+    by_chain: HashMap<String, Arc<CertifiedKey>>,
+}
+
+impl Certificates {
+    fn new(certificates: &[Certificate], previous: Option<&Self>) -> Self {
+        let mut all = Self::default();
+        for certificate in certificates {
+            let known = previous.and_then(|previous| previous.by_chain.get(&certificate.chain)).cloned();
+            match known.map_or_else(|| parse(certificate), Ok) {
+                Ok(key) => {
+                    for name in &certificate.names {
+                        all.by_name.entry(name.clone()).or_insert_with(|| key.clone());
+                    }
+                    all.by_chain.insert(certificate.chain.clone(), key);
+                }
+                Err(error) => {
+                    tracing::warn!("failed to load the certificate for {}: {error}", certificate.names.join(", "))
+                }
+            }
+        }
+        all
+    }
+
+    fn find(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
+        if self.by_name.is_empty() {
+            return None;
+        }
+        self.by_name.get(name).or_else(|| self.by_name.get(&wildcard(name)?))
+    }
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.find(&server_name(&hello)).cloned().or_else(|| FALLBACK.clone())
+    }
+}
+
+/// Returns the server name in lower case, or an empty string if the client sent none.
+pub(crate) fn server_name(hello: &ClientHello<'_>) -> String {
+    hello.server_name().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase()
+}
+
+/// Parses a certificate and its key. The node has checked that they belong together. rustls could
+/// not check it for an ACME challenge, whose certificate has an unknown critical extension.
+fn parse(certificate: &Certificate) -> Result<Arc<CertifiedKey>, Box<dyn std::error::Error>> {
+    let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+    if chain.is_empty() {
+        return Err("the chain is empty".into());
+    }
+    let key = PROVIDER.key_provider.load_private_key(PrivateKeyDer::from_pem_slice(certificate.key.as_bytes())?)?;
+    Ok(Arc::new(CertifiedKey::new(chain, key)))
+}

@@ -1,0 +1,7 @@
+//! Tests the HTTP proxy `shoal-edge` alone, with snapshots that the tests write.
+//!
+//! With `SHOAL_PROXY=haproxy` or `SHOAL_PROXY=nginx`, the tests that use `Proxy::standard` run
+//! against that program instead.
+
+#[path = "edge/rig.rs"]
+mod rig;
