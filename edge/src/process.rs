@@ -11,6 +11,7 @@ mod workers;
 
 use crate::access_log::AccessLog;
 use crate::config::Config;
+use crate::report;
 use control::{Control, Owner};
 use ingress::Snapshot;
 use ingress::control::{Request, Status};
@@ -215,7 +216,11 @@ impl Process {
 
     async fn answer(&mut self, request: Request, mut stream: UnixStream) {
         let is_watch = request == Request::Watch;
+        let (config, totals) = (self.workers.first.config(), self.workers.first.totals.clone());
         let line = match request {
+            Request::Stats => control::line_of(&Ok(report::stats(&config, &totals, &self.log))),
+            Request::Metrics => control::line_of(&Ok(report::metrics(&config, &totals, &self.log))),
+            Request::Explain(question) => control::line_of(&report::explain(&config, &question)),
             Request::Status | Request::Watch => {
                 self.refresh().await;
                 control::line_of(&Ok(self.status()))
