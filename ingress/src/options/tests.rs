@@ -24,6 +24,16 @@ fn a_host_and_a_port_are_enough() {
 }
 
 #[test]
+fn aliases_do_not_lift_a_site_above_the_route_for_one_of_its_paths() {
+    let priority = |hosts: &[&str], path: &str| {
+        convert(json!({"host": hosts, "path": path, "port": 80})).unwrap().effective_priority()
+    };
+    let (short, long) = ("a.test", "a-very-long-alias-for-the-same-site.test");
+    assert!(priority(&[long, short], "/") < priority(&[short], "/admin"));
+    assert!(priority(&[long], "/") < priority(&[long, short], "/admin"));
+}
+
+#[test]
 fn all_conditions_must_match() {
     let route = as_json(json!({
         "host": ["a.test", "b.test"], "path": "/api", "method": "get", "match_header": "X-Beta: 1", "port": 80,
