@@ -97,6 +97,10 @@ pub struct ForwardAuth {
     pub response_cookies: Vec<String>,
     /// Pass on a relative `Location` unchanged. By default it is resolved against `address`.
     pub preserve_location: bool,
+    /// Ask the server with the method of the request. The default is GET.
+    pub preserve_method: bool,
+    /// The header of the server's answer that names the user for the access log.
+    pub user_header: Option<String>,
 }
 
 /// Changes headers. An empty value removes the header.

@@ -60,22 +60,12 @@ impl Rule {
         let path = path::decoded(path).map_err(|error| refuse(&error.to_string()))?;
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         let text = match (host.as_str(), path.trim_end_matches('/')) {
-            ("" | "*", "") => call("PathUnder", &["/"]),
-            ("" | "*", path) => call("PathUnder", &[path]),
-            (host, "") => call("Host", &[host]),
-            (host, path) => format!("{} && {}", call("Host", &[host]), call("PathUnder", &[path])),
+            ("" | "*", "") => call("PathUnder", "/"),
+            ("" | "*", path) => call("PathUnder", path),
+            (host, "") => call("Host", host),
+            (host, path) => format!("{} && {}", call("Host", host), call("PathUnder", path)),
         };
         text.parse()
-    }
-
-    /// Returns a rule that also requires one more matcher, such as `Method` with `["GET", "HEAD"]`
-    /// or `Header` with a name and a value. The arguments may contain any characters.
-    pub fn and(&self, matcher: &str, arguments: &[&str]) -> Result<Self, RuleError> {
-        let call = call(matcher, arguments);
-        match *self.condition {
-            Condition::Any(_) => format!("({self}) && {call}").parse(),
-            Condition::Test { .. } | Condition::Not(_) | Condition::All(_) => format!("{self} && {call}").parse(),
-        }
     }
 
     /// Returns the rule as it was written.
@@ -129,13 +119,12 @@ impl Rule {
     }
 }
 
-/// Writes a matcher with quoted arguments.
-fn call(matcher: &str, arguments: &[&str]) -> String {
-    let quote = |text: &&str| match text.contains('`') {
-        true => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
-        false => format!("`{text}`"),
-    };
-    format!("{matcher}({})", arguments.iter().map(quote).collect::<Vec<_>>().join(", "))
+/// Writes a matcher with one argument, which may contain any characters.
+fn call(matcher: &str, argument: &str) -> String {
+    match argument.contains('`') {
+        true => format!("{matcher}(\"{}\")", argument.replace('\\', "\\\\").replace('"', "\\\"")),
+        false => format!("{matcher}(`{argument}`)"),
+    }
 }
 
 /// A parsed rule or a part of it.
@@ -268,11 +257,9 @@ mod tests {
     }
 
     #[test]
-    fn an_added_argument_cannot_change_the_rest_of_the_rule() {
-        let rule: Rule = "Host(`a`) || Host(`b`)".parse().unwrap();
-        let rule = rule.and("Header", &["X", r#"`) || Host("c\"#]).unwrap();
-        assert_eq!(rule.required_hosts().unwrap(), ["a", "b"]);
-        assert_eq!(rule.matchers().len(), 3);
+    fn a_path_cannot_change_the_rest_of_the_rule() {
+        let rule = Rule::from_address(r#"a.test/`) || Host("b"#).unwrap();
+        assert_eq!((rule.required_hosts().unwrap(), rule.matchers().len()), (vec!["a.test"], 2));
     }
 
     #[test]

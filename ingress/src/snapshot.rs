@@ -53,6 +53,29 @@ pub struct EntryPoint {
     pub proxy_protocol: Vec<IpNet>,
 }
 
+impl Route {
+    /// Returns the ports of those `entry_points` that the route listens on.
+    #[must_use]
+    pub fn ports(&self, entry_points: &[EntryPoint]) -> Vec<u16> {
+        let listens = |entry: &&EntryPoint| match self.entry_points.as_slice() {
+            [] => is_named(entry, "web") || is_named(entry, "websecure"),
+            names => names.iter().any(|name| is_named(entry, name)),
+        };
+        entry_points.iter().filter(listens).map(|entry| entry.port).collect()
+    }
+}
+
+/// Returns true if `name` refers to `entry`. The names `web` and `http` also mean port 80 and each
+/// other, and so do `websecure` and `https` for port 443.
+pub(crate) fn is_named(entry: &EntryPoint, name: &str) -> bool {
+    let has = |name: &str| entry.names.iter().any(|own| own.eq_ignore_ascii_case(name));
+    match name.to_ascii_lowercase().as_str() {
+        "web" | "http" => entry.port == 80 || has("web") || has("http"),
+        "websecure" | "https" => entry.port == 443 || has("websecure") || has("https"),
+        _ => has(name),
+    }
+}
+
 /// The instances behind an endpoint that may receive new requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

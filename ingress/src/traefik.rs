@@ -43,7 +43,9 @@ pub fn translate(workloads: &[Workload], entry_points: &[EntryPoint]) -> Transla
             by_name.entry(router.route.name.clone()).or_default().push(router);
         }
     }
-    Translation { routes: by_name.into_values().flat_map(merge).collect(), notes: notes.into_iter().collect() }
+    // Labels are untrusted, and the notes reach terminals.
+    let notes = notes.iter().map(|note| note.replace(char::is_control, " ")).collect();
+    Translation { routes: by_name.into_values().flat_map(merge).collect(), notes }
 }
 
 /// Returns true if `labels` ask for a route, so that [`translate`] has something to say about them.

@@ -26,11 +26,12 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Sends a GET request to one of `addresses`, starting with a random one.
-    pub(super) async fn get(
+    /// Sends a request without a body to one of `addresses`, starting with a random one.
+    pub(super) async fn fetch(
         &self,
         mut addresses: Vec<SocketAddr>,
         tls: Option<(&str, bool)>,
+        method: http::Method,
         uri: Uri,
         headers: HeaderMap,
     ) -> Result<Response, &'static str> {
@@ -39,7 +40,7 @@ impl Context<'_> {
             addresses.rotate_left(first);
         }
         let (mut head, ()) = http::Request::new(()).into_parts();
-        (head.uri, head.headers) = (uri, headers);
+        (head.method, head.uri, head.headers) = (method, uri, headers);
         let request = Request { head, body: Body::Empty, client: self.client.clone(), upgrade: None, interim: None };
         let answer = tokio::time::timeout(FETCH_TIMEOUT, self.connections.fetch(&addresses, tls, request)).await;
         answer.unwrap_or(Err("no answer in time"))

@@ -5,7 +5,7 @@ use crate::forwarded::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT
 use crate::message::{Body, Response};
 use http::header::{EXPECT, HOST, LOCATION, SET_COOKIE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use ingress::middleware;
 use regex_lite::Regex;
 use std::net::SocketAddr;
@@ -29,6 +29,8 @@ pub(super) struct ForwardAuth {
     response_headers_regex: Option<Regex>,
     response_cookies: Vec<String>,
     preserve_location: bool,
+    preserve_method: bool,
+    user_header: Option<HeaderName>,
 }
 
 #[derive(Debug)]
@@ -55,6 +57,8 @@ impl ForwardAuth {
             response_headers_regex,
             response_cookies,
             preserve_location,
+            preserve_method,
+            user_header,
         } = settings;
         let names = |names: &[String]| names.iter().map(|name| context::header_name(name)).collect::<Result<_, _>>();
         let regex = response_headers_regex.as_ref().filter(|regex| !regex.is_empty());
@@ -66,6 +70,8 @@ impl ForwardAuth {
             response_headers_regex: regex.map(|regex| context::regex(&format!("(?i){regex}"))).transpose()?,
             response_cookies: response_cookies.clone(),
             preserve_location: *preserve_location,
+            preserve_method: *preserve_method,
+            user_header: user_header.as_deref().map(context::header_name).transpose()?,
         })
     }
 
@@ -79,7 +85,9 @@ impl ForwardAuth {
         let server = &self.server;
         let tls = server.https.then_some((server.host.as_str(), server.insecure));
         let question = self.question(head, context);
-        let answer = context.get(server.addresses(backends).await, tls, server.target.clone(), question).await;
+        let method = if self.preserve_method { head.method.clone() } else { Method::GET };
+        let answer =
+            context.fetch(server.addresses(backends).await, tls, method, server.target.clone(), question).await;
         let mut answer = answer.map_err(|cause| {
             tracing::debug!("failed to ask the authentication server {}: {cause}", server.host);
             StatusCode::INTERNAL_SERVER_ERROR
@@ -94,6 +102,9 @@ impl ForwardAuth {
             return Err(Refusal(Box::new(answer)));
         }
         drain(&mut answer.body).await;
+        if let Some(user) = self.user_header.as_ref().and_then(|name| answer.head.headers.get(name)) {
+            context.user.set(Some(user.clone()));
+        }
         self.copy_headers(&answer.head.headers, &mut head.headers);
         let is_wanted =
             |cookie: &&HeaderValue| self.response_cookies.iter().any(|name| name.as_bytes() == cookie_name(cookie));

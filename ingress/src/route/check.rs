@@ -247,6 +247,7 @@ fn forward_auth(auth: &ForwardAuth) -> Checked {
     auth.endpoint.as_ref().map_or(Ok(()), endpoint)?;
     all(&auth.request_headers, header_name)?;
     all(&auth.response_headers, header_name)?;
+    auth.user_header.as_deref().map_or(Ok(()), header_name)?;
     all(&auth.response_cookies, cookie_name)?;
     auth.response_headers_regex.as_deref().map_or(Ok(()), regex)
 }

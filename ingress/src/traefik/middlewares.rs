@@ -56,8 +56,10 @@ impl Resolver<'_> {
         let name = section.first_word();
         let prefix = format!("{}.{name}", section.prefix);
         let steps = section.group(&name, |options| self.steps(&name, options))?;
-        // A middleware has exactly one type, so the labels of a second type are left over.
-        section.finish()?;
+        if section.finish().is_err() {
+            let second = section.first_word();
+            return Err(format!("the labels {}.* have two types, {name} and {second}; use a chain", section.prefix));
+        }
         for step in steps.ok_or_else(|| format!("the label {prefix} switches its middleware off"))? {
             check_middleware(&step).map_err(|cause| format!("in the labels {prefix}.*, {cause}"))?;
             self.route.middlewares.push(step);
@@ -102,8 +104,11 @@ impl Resolver<'_> {
             (Kind::Http, "errors") => Middleware::ErrorPage(self.error_page(options)?),
             (Kind::Http, "retry") => return retry(options).map(|()| Vec::new()),
             (Kind::Http, "chain") => {
-                let label = options.label("middlewares");
-                return self.add_all(&options.list("middlewares"), &label).map(|()| Vec::new());
+                let (label, names) = (options.label("middlewares"), options.list("middlewares"));
+                if names.is_empty() {
+                    return Err(format!("the label {label} names no middleware"));
+                }
+                return self.add_all(&names, &label).map(|()| Vec::new());
             }
             _ => return options.finish().and(Err(format!("shoal does not support the label {}", options.prefix))),
         };
@@ -152,7 +157,6 @@ fn basic_auth(options: &mut Section<'_>) -> Read<BasicAuth> {
 
 fn forward_auth(options: &mut Section<'_>) -> Read<ForwardAuth> {
     options.off("forwardbody")?;
-    options.off("preserverequestmethod")?;
     // These limits protect Traefik's memory. The proxy keeps neither of the two bodies in memory.
     options.number::<i64>("maxbodysize")?;
     options.number::<i64>("maxresponsebodysize")?;
@@ -166,6 +170,8 @@ fn forward_auth(options: &mut Section<'_>) -> Read<ForwardAuth> {
         response_headers_regex: options.text("authresponseheadersregex"),
         response_cookies: options.list("addauthcookiestoresponse"),
         preserve_location: options.flag("preservelocationheader")?,
+        preserve_method: options.flag("preserverequestmethod")?,
+        user_header: options.text("headerfield"),
     })
 }
 

@@ -4,8 +4,8 @@ use super::labels::{Catalog, Labels};
 use super::section::{Read, Section};
 use super::{middlewares, services};
 use crate::middleware::Middleware;
-use crate::route::{Kind, Route, Source, TlsMode, is_named};
-use crate::snapshot::EntryPoint;
+use crate::route::{Kind, Route, Source, TlsMode};
+use crate::snapshot::{EntryPoint, is_named};
 use crate::upstream::Upstream;
 use std::collections::BTreeSet;
 
@@ -94,7 +94,7 @@ impl Translator<'_> {
         route.source = Source::Traefik(self.labels.workload.name.clone());
         // Traefik waits for a response without limit, and no label could raise a limit.
         route.limits.response_ms = None;
-        // All three run even after a failure, so that a route with a fault takes the right requests.
+        // Each runs even if another fails, so that a route with a fault takes the right requests.
         let selection = [
             section.number("priority").map(|priority| route.priority = priority),
             self.entry_points(&mut route, &mut section),
@@ -127,12 +127,13 @@ impl Translator<'_> {
             Kind::Http | Kind::Tcp => TlsMode::Off,
         };
         route.tls.mode = TlsMode::Required;
+        route.tls.own_certificate = true;
         let tls = section.group("tls", |tls| {
             if route.kind == Kind::Tcp && tls.flag("passthrough")? {
                 route.tls.mode = TlsMode::Passthrough;
             }
             // Every resolver means shoal's own ACME account.
-            tls.text("certresolver");
+            route.tls.own_certificate = tls.text("certresolver").is_none();
             let is_default = |name: &str| name.split('@').next() == Some("default");
             tls.parsed("options", |name| is_default(name).then_some(()).ok_or("default: shoal reads no TLS options"))?;
             for index in 0..DOMAINS_MAX {

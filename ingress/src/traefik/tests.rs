@@ -72,6 +72,7 @@ fn keys_ignore_case_and_the_only_service_is_the_default() {
     assert_eq!((route.name.as_str(), &route.fault, route.priority), ("shop@traefik", &None, Some(7)));
     assert_eq!(route.tls.domains, ["a.test", "*.a.test", "b.test"]);
     assert_eq!(targets(&route), ["app:81=1"]);
+    assert!(!route.tls.own_certificate && one(&[RULE, "http.routers.r.tls=true"]).tls.own_certificate);
 }
 
 #[test]
@@ -177,6 +178,7 @@ fn a_label_that_cannot_be_honoured_makes_the_route_answer_503_and_is_named() {
         &["compress=true", "ipallowlist.sourcerange=::1"],
         &["redirectregex.regex=(", "redirectregex.replacement=/"],
         &["chain.middlewares=m"],
+        &["chain.middlewares="],
     ];
     let routes = routers.iter().map(|labels| one(&[&[RULE], *labels].concat()));
     let routes: Vec<Route> = routes.chain(middlewares.map(with_middleware)).collect();
@@ -218,6 +220,8 @@ fn the_options_of_each_middleware_are_translated() {
             "forwardauth.authRequestHeaders=Cookie",
             "forwardauth.addAuthCookiesToResponse=session",
             "forwardauth.preserveLocationHeader=true",
+            "forwardauth.preserveRequestMethod=true",
+            "forwardauth.headerField=Remote-User",
             "forwardauth.maxResponseBodySize=1000",
             "forwardauth.tls.insecureSkipVerify=true",
         ],
