@@ -3,19 +3,21 @@
 //! A request moves on to the next backend as long as no backend has received it. After that it is
 //! sent again only if the route allows it, since a request may be what made the backend crash.
 
+mod attempt;
 mod budget;
 mod connect;
 mod pool;
 mod source;
 mod tls;
 
+use self::attempt::{Attempt, Error, Refusal, upload_refusal};
 use self::budget::Budgets;
 use self::connect::{Destination, Unreachable};
 use self::pool::Pool;
 use self::source::Source;
 use crate::balance::{Balancer, Lease, Outcome, Unavailable};
-use crate::http1::client::{Answer, Call, Connection, Failure};
-use crate::message::{BodyError, CLIENT_CLOSED, Client, Request, Response};
+use crate::http1::client::Failure;
+use crate::message::{Client, Request, Response};
 use http::StatusCode;
 use http::header::{HOST, HeaderValue};
 use ingress::route::Limits;
@@ -56,49 +58,6 @@ impl Attempts {
     }
 }
 
-/// The status with which the proxy answers in place of a backend, and the reason.
-type Refusal = (StatusCode, &'static str);
-
-/// The reason why one attempt got no response.
-#[derive(Debug)]
-enum Error {
-    Unreachable(Unreachable),
-    Failed(Failure),
-}
-
-impl Error {
-    fn refusal(&self) -> Refusal {
-        let bad_gateway = |reason| (StatusCode::BAD_GATEWAY, reason);
-        match self {
-            Self::Unreachable(cause @ Unreachable::TimedOut) => (StatusCode::GATEWAY_TIMEOUT, cause.reason()),
-            Self::Unreachable(cause) => bad_gateway(cause.reason()),
-            Self::Failed(Failure::NotReceived | Failure::Closed) => bad_gateway("the backend closed the connection"),
-            Self::Failed(Failure::Malformed) => bad_gateway("the backend's response is malformed"),
-            Self::Failed(Failure::Silent) => (StatusCode::GATEWAY_TIMEOUT, "the backend did not answer in time"),
-            Self::Failed(Failure::ClientClosed) => (CLIENT_CLOSED, "the client closed the connection"),
-            Self::Failed(Failure::Upload(error)) => upload_refusal(error),
-        }
-    }
-
-    /// Returns the result for the balancer. A client's fault must not count against a backend.
-    fn outcome(&self) -> Option<Outcome> {
-        match self {
-            Self::Unreachable(Unreachable::Local) | Self::Failed(Failure::Upload(_) | Failure::ClientClosed) => None,
-            Self::Unreachable(_) | Self::Failed(Failure::NotReceived) => Some(Outcome::Unreachable),
-            Self::Failed(Failure::Closed | Failure::Malformed | Failure::Silent) => Some(Outcome::Failed),
-        }
-    }
-}
-
-fn upload_refusal(error: &BodyError) -> Refusal {
-    match error {
-        BodyError::Malformed => (StatusCode::BAD_REQUEST, "the request's body is malformed"),
-        BodyError::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "the request's body is larger than the limit"),
-        BodyError::TimedOut => (StatusCode::REQUEST_TIMEOUT, "the request's body stalled"),
-        BodyError::Io(_) => (StatusCode::BAD_REQUEST, "the request's body was cut off"),
-    }
-}
-
 fn unavailable(reason: Unavailable) -> Refusal {
     let reason = match reason {
         Unavailable::NoBackend | Unavailable::AllTried => "the route has no backend",
@@ -123,21 +82,21 @@ impl Connections {
         &self,
         route: &Route,
         balancer: &Balancer,
-        request: Request,
+        mut request: Request,
         attempts: &mut Attempts,
     ) -> Response {
-        let Request { mut head, body, client, upgrade, interim } = request;
-        let source = match Source::new(&head, body, route.limits.body_bytes.filter(|_| upgrade.is_none())) {
+        let limit = route.limits.body_bytes.filter(|_| request.upgrade.is_none());
+        let source = match Source::take(&mut request, limit) {
             Ok(source) => source,
             Err(error) => return attempts.give_up(upload_refusal(&error)),
         };
-        let own_host = route.upstream.rewrite_host || !head.headers.contains_key(HOST);
+        let own_host = route.upstream.rewrite_host || !request.head.headers.contains_key(HOST);
         let mut search = Search { retries: route.upstream.retries, ..Search::default() };
         if search.retries > 0 {
             self.budgets.deposit(&route.name);
         }
         loop {
-            let lease = match balancer.pick(&client, Some(&head), &search.tried).await {
+            let lease = match balancer.pick(&request.client, Some(&request.head), &search.tried).await {
                 Ok(lease) => lease,
                 Err(Unavailable::AllTried) if search.reopen() => continue,
                 Err(reason) => return attempts.give_up(search.last.unwrap_or_else(|| unavailable(reason))),
@@ -145,12 +104,12 @@ impl Connections {
             attempts.begin(lease.backend());
             let address = lease.backend().address;
             if own_host && let Ok(host) = HeaderValue::try_from(address.to_string()) {
-                head.headers.insert(HOST, host);
+                request.head.headers.insert(HOST, host);
             }
-            let destination = Destination::of_route(route, address, &head, upgrade.is_some(), &client);
-            let call =
-                Call { head: &head, upgrade: upgrade.as_ref(), interim: interim.as_ref(), limits: &route.limits };
-            let error = match self.attempt(&destination, call, &source).await {
+            let (pool, destination) = (&self.pool, Destination::of_route(route, address, &request));
+            let mut attempt =
+                Attempt { pool, destination, request: &mut request, source: &source, limits: &route.limits };
+            let error = match attempt.run().await {
                 Ok(mut answer) => {
                     lease.report(Outcome::Answered(answer.head().status));
                     lease.add_cookie(&mut answer.head().headers);
@@ -173,42 +132,23 @@ impl Connections {
         &self,
         addresses: &[SocketAddr],
         tls: Option<(&str, bool)>,
-        request: Request,
+        mut request: Request,
     ) -> Result<Response, &'static str> {
-        let Request { head, body, client: _, upgrade: _, interim: _ } = request;
-        let source = Source::new(&head, body, None).map_err(|error| upload_refusal(&error).1)?;
+        let source = Source::take(&mut request, None).map_err(|error| upload_refusal(&error).1)?;
         let defaults = Limits::default();
         let limits = Limits { idle_ms: defaults.response_ms, ..defaults };
-        let call = Call { head: &head, upgrade: None, interim: None, limits: &limits };
         let mut reason = "no backend";
         for &address in addresses {
             let tls = tls.map(|(name, insecure)| tls::Peer::new(name, address, insecure, false));
-            match self.attempt(&Destination::new(address, tls), call, &source).await {
+            let (pool, destination) = (&self.pool, Destination::new(address, tls));
+            let mut attempt = Attempt { pool, destination, request: &mut request, source: &source, limits: &limits };
+            match attempt.run().await {
                 Ok(answer) => return Ok(answer.into_response(())),
                 Err(error @ Error::Unreachable(_)) => reason = error.refusal().1,
                 Err(error) => return Err(error.refusal().1),
             }
         }
         Err(reason)
-    }
-
-    /// Sends the request to one backend, over an idle connection if there is one.
-    async fn attempt(&self, destination: &Destination, call: Call<'_>, source: &Source) -> Result<Answer, Error> {
-        if let Some(connection) = self.pool.take(destination) {
-            match connection.send(call, source.body()).await {
-                Err(Failure::NotReceived) if source.can_restart() => {}
-                result => return result.map_err(Error::Failed),
-            }
-        }
-        Box::pin(self.attempt_new(destination, call, source)).await
-    }
-
-    async fn attempt_new(&self, destination: &Destination, call: Call<'_>, source: &Source) -> Result<Answer, Error> {
-        // The keeper is taken first, so that it ends if the backend leaves during the handshake.
-        let keeper = self.pool.keeper(destination);
-        let limit = Duration::from_millis(call.limits.connect_ms);
-        let (stream, _http2) = destination.connect(limit).await.map_err(Error::Unreachable)?;
-        Connection::new(stream, keeper).send(call, source.body()).await.map_err(Error::Failed)
     }
 }
 
@@ -235,7 +175,7 @@ impl Search {
                 self.reached = Some(address);
                 true
             }
-            Error::Failed(_) => false,
+            Error::Failed(_) | Error::Unsupported => false,
         }
     }
 

@@ -51,7 +51,7 @@ pub(crate) struct Connection {
 /// The reason why a request got no response.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The backend did not process the request, and the request is whole. It may be sent again.
+    /// The backend did not process the request, so it may be sent again.
     Unsent,
     /// The backend may have processed the request, and then failed.
     Failed,
@@ -115,18 +115,14 @@ impl Connection {
         let head = self.translate(request).ok_or(Failure::Unsupported)?;
         let is_empty = request.body.is_end_stream();
         let (response, stream) = self.sender.clone().send_request(head, is_empty).map_err(|_| Failure::Unsent)?;
-        let is_repeatable = is_empty || matches!(request.body, Body::Full(_));
         let upload = (!is_empty).then(|| match &mut request.body {
             Body::Full(bytes) => Outgoing::new(stream, Body::Full(bytes.clone())),
             body => Outgoing::new(stream, std::mem::take(body)),
         });
         let progress = Rc::new(Progress { last: Cell::new(Instant::now()), _open: self.activity.open() });
         let mut call = Call { response, upload, progress, timer: Timer::default(), interim_left: INTERIM_MAX };
-        let response = match poll_fn(|cx| call.poll(cx, request, limits)).await {
-            Err(Failure::Unsent) if !is_repeatable => Err(Failure::Failed),
-            result => result,
-        };
-        call.finish(response?, request, limits)
+        let response = poll_fn(|cx| call.poll(cx, request, limits)).await?;
+        call.finish(response, request, limits)
     }
 
     /// Builds the head for the backend. A WebSocket handshake becomes an extended CONNECT.

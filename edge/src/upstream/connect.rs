@@ -2,7 +2,7 @@
 
 use super::tls;
 use crate::http1::client::Transport;
-use crate::message::Client;
+use crate::message::{Client, Request};
 use ingress::Route;
 use ingress::upstream::{Protocol, ProxyProtocol};
 use rustix::io::Errno;
@@ -30,6 +30,7 @@ pub(super) enum Unreachable {
     TimedOut,
     Certificate,
     Handshake,
+    NoHttp2,
     /// This process has no file descriptors or memory left, which is not the backend's fault.
     Local,
 }
@@ -41,6 +42,7 @@ impl Unreachable {
             Self::TimedOut => "the backend did not accept the connection in time",
             Self::Certificate => "the backend's certificate is not trusted",
             Self::Handshake => "the TLS handshake with the backend failed",
+            Self::NoHttp2 => "the backend does not speak HTTP/2",
             Self::Local => "the proxy has no resources for another connection",
         }
     }
@@ -66,34 +68,25 @@ impl Destination {
     }
 
     /// Returns the destination of a request. A TLS backend must have a certificate for its `Host`.
-    pub(super) fn of_route(
-        route: &Route,
-        address: SocketAddr,
-        head: &http::request::Parts,
-        upgrade: bool,
-        client: &Client,
-    ) -> Self {
+    pub(super) fn of_route(route: &Route, address: SocketAddr, request: &Request) -> Self {
+        let Request { head, body: _, client, upgrade, interim: _ } = request;
         let upstream = &route.upstream;
-        // An upgrade exists only in HTTP/1.1.
         let tls = (upstream.protocol == Protocol::Https).then(|| {
             let host = head.headers.get(http::header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-            tls::Peer::new(host.split(':').next().unwrap_or_default(), address, upstream.insecure, !upgrade)
+            // Few backends take an upgrade over HTTP/2.
+            tls::Peer::new(host.split(':').next().unwrap_or_default(), address, upstream.insecure, upgrade.is_none())
         });
         let preamble = upstream.proxy_protocol.map(|version| proxy_header(version, client));
-        Self { address, tls, h2c: upstream.protocol == Protocol::H2c && !upgrade, preamble }
+        Self { address, tls, h2c: upstream.protocol == Protocol::H2c, preamble }
     }
 
-    /// Opens a connection, and returns it with true if it speaks HTTP/2. `limit` includes the TLS
-    /// handshake.
-    pub(super) async fn connect(&self, limit: Duration) -> Result<(Box<dyn Transport>, bool), Unreachable> {
-        within(limit, async {
-            let stream = tcp(self.address, self.preamble.as_deref()).await?;
-            let Some(peer) = &self.tls else { return Ok((Box::new(stream) as Box<dyn Transport>, self.h2c)) };
-            let stream = Box::pin(peer.handshake(stream)).await?;
-            let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-            Ok((Box::new(stream), http2))
-        })
-        .await
+    /// Opens a connection, and returns it with true if it speaks HTTP/2.
+    pub(super) async fn connect(&self) -> io::Result<(Box<dyn Transport>, bool)> {
+        let stream = tcp(self.address, self.preamble.as_deref()).await?;
+        let Some(peer) = &self.tls else { return Ok((Box::new(stream), self.h2c)) };
+        let stream = Box::pin(peer.handshake(stream)).await?;
+        let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+        Ok((Box::new(stream), http2))
     }
 }
 

@@ -1,7 +1,8 @@
-//! The idle HTTP/1.1 connections of one worker.
+//! The open backend connections of one worker that can take a request.
 
 use super::connect::Destination;
 use crate::http1::client::{Connection, Keeper};
+use crate::http2::client as http2;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -27,13 +28,28 @@ pub(super) struct Pool {
     sweeping: Rc<Cell<bool>>,
 }
 
-/// The idle connections to one destination, newest last, each with the sweeps that it has seen.
+/// The connections to one destination.
 #[derive(Default)]
-struct Idle(RefCell<Vec<(Rc<Connection>, u8)>>);
+pub(super) struct Idle {
+    /// Newest last, each with the number of sweeps that it has seen.
+    http1: RefCell<Vec<(Rc<Connection>, u8)>>,
+    /// These stay here while requests use them.
+    http2: RefCell<Vec<http2::Connection>>,
+}
+
+impl Idle {
+    /// Offers an HTTP/2 connection to later requests.
+    pub(super) fn add_shared(&self, connection: http2::Connection) {
+        let mut shared = self.http2.borrow_mut();
+        if shared.len() < IDLE_MAX {
+            shared.push(connection);
+        }
+    }
+}
 
 impl Keeper for Idle {
     fn keep(&self, connection: Rc<Connection>) {
-        let mut idle = self.0.borrow_mut();
+        let mut idle = self.http1.borrow_mut();
         if idle.len() < IDLE_MAX {
             idle.push((connection, 0));
         }
@@ -50,12 +66,19 @@ impl Pool {
     /// Removes the newest connection that the backend has not closed.
     pub(super) fn take(&self, destination: &Destination) -> Option<Rc<Connection>> {
         let lists = self.lists.borrow();
-        let mut idle = lists.get(destination)?.0.borrow_mut();
+        let mut idle = lists.get(destination)?.http1.borrow_mut();
         std::iter::from_fn(|| idle.pop()).map(|(connection, _)| connection).find(|connection| connection.is_usable())
     }
 
+    /// Returns the oldest HTTP/2 connection that has room for a request.
+    pub(super) fn share(&self, destination: &Destination) -> Option<http2::Connection> {
+        let lists = self.lists.borrow();
+        let shared = lists.get(destination)?.http2.borrow();
+        shared.iter().find(|connection| connection.has_room() && !connection.is_closed()).cloned()
+    }
+
     /// Returns the place to which a new connection returns after each request.
-    pub(super) fn keeper(&self, destination: &Destination) -> Option<Weak<dyn Keeper>> {
+    pub(super) fn list(&self, destination: &Destination) -> Option<Weak<Idle>> {
         let mut lists = self.lists.borrow_mut();
         // Destinations that clients choose may fill only half, so that others always find room.
         let chosen = destination.preamble.is_some() || destination.tls.is_some();
@@ -66,7 +89,7 @@ impl Pool {
         if !self.sweeping.replace(true) {
             tokio::task::spawn_local(sweep(Rc::downgrade(&self.lists), self.sweeping.clone()));
         }
-        Some(Rc::<Idle>::downgrade(lists.entry(destination.clone()).or_default()))
+        Some(Rc::downgrade(lists.entry(destination.clone()).or_default()))
     }
 
     /// Closes the connections to all other addresses.
@@ -81,12 +104,13 @@ async fn sweep(lists: Weak<Lists>, sweeping: Rc<Cell<bool>>) {
         tokio::time::sleep(SWEEP_PERIOD).await;
         let Some(lists) = lists.upgrade() else { return };
         lists.borrow_mut().retain(|_, list| {
-            list.0.borrow_mut().retain_mut(|(connection, sweeps)| {
+            list.http1.borrow_mut().retain_mut(|(connection, sweeps)| {
                 *sweeps += 1;
                 *sweeps < IDLE_SWEEPS_MAX && connection.is_usable()
             });
-            // Each open connection holds a weak reference.
-            Rc::weak_count(list) > 0
+            list.http2.borrow_mut().retain(|connection| !connection.is_closed());
+            // Each open HTTP/1.1 connection holds a weak reference.
+            Rc::weak_count(list) > 0 || !list.http2.borrow().is_empty()
         });
         sweeping.set(!lists.borrow().is_empty());
     }

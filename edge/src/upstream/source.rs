@@ -1,6 +1,6 @@
 //! The body of a request, limited in size and readable again for another attempt.
 
-use crate::message::{Body, BodyError};
+use crate::message::{Body, BodyError, Request};
 use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use std::cell::RefCell;
@@ -29,8 +29,9 @@ struct State {
 }
 
 impl Source {
-    /// Wraps `body`. Fails at once if its declared length is above `limit`.
-    pub(super) fn new(head: &http::request::Parts, body: Body, limit: Option<u64>) -> Result<Self, BodyError> {
+    /// Takes the body out of `request`. Fails at once if its declared length is above `limit`.
+    pub(super) fn take(request: &mut Request, limit: Option<u64>) -> Result<Self, BodyError> {
+        let (head, body) = (&request.head, std::mem::take(&mut request.body));
         if matches!(body, Body::Empty) {
             return Ok(Self(None));
         }

@@ -105,7 +105,10 @@ fn the_framing_of_a_response_follows_method_status_and_fields() {
     assert_eq!(framing("HTTP/1.0 200 OK\nContent-Length: 2\n\n", Method::GET).unwrap(), "Length(2) false");
     assert_eq!(framing("HTTP/1.1 200\r\n\r\n", Method::GET).unwrap(), "UntilClose false");
     assert_eq!(framing("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\n", Method::GET), None);
-    assert_eq!(framing("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n", Method::GET), None);
+    assert_eq!(
+        framing("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n", Method::GET),
+        None
+    );
 }
 
 proptest! {
