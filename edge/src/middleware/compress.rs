@@ -34,7 +34,7 @@ pub(super) struct Compress {
 impl Compress {
     pub(super) fn new(settings: &middleware::Compress) -> Self {
         let middleware::Compress { encodings, default_encoding, min_bytes, included_types, excluded_types } = settings;
-        let all = [Encoding::Gzip, Encoding::Br, Encoding::Zstd];
+        let all = [Encoding::Zstd, Encoding::Br, Encoding::Gzip];
         let types = |types: &[String]| types.iter().map(|text| context::media_type(text)).collect();
         Self {
             encodings: if encodings.is_empty() { all.to_vec() } else { encodings.clone() },
@@ -51,8 +51,10 @@ impl Compress {
         if !request.contains_key(ACCEPT_ENCODING) {
             return self.default_encoding;
         }
+        // Many clients that send `*` can decode only gzip.
+        let wildcard = |encoding| if encoding == Encoding::Gzip { weight(request, "*") } else { None };
         let weighted = self.encodings.iter().rev().filter_map(|&encoding| {
-            Some((encoding, weight(request, token(encoding)).or_else(|| weight(request, "*"))?))
+            Some((encoding, weight(request, token(encoding)).or_else(|| wildcard(encoding))?))
         });
         let (encoding, best) = weighted.max_by(|a, b| a.1.total_cmp(&b.1))?;
         (best > 0.0 && weight(request, "identity").is_none_or(|identity| identity <= best)).then_some(encoding)
@@ -223,9 +225,10 @@ mod tests {
     fn the_weights_of_the_client_come_before_the_order_of_the_route() {
         let compress = Compress::new(&middleware::Compress::default());
         for (accepted, expected) in [
-            ("zstd, br, gzip", Some(Encoding::Gzip)),
+            ("gzip, br, zstd", Some(Encoding::Zstd)),
             ("gzip;q=0.5, BR", Some(Encoding::Br)),
-            ("gzip;q=0, br; q=0, *", Some(Encoding::Zstd)),
+            ("*", Some(Encoding::Gzip)),
+("gzip; q=0, *", None),
             ("gzip;q=0.5, identity", None),
             ("gzip;q=NaN", None),
             ("deflate", None),
