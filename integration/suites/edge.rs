@@ -3,5 +3,11 @@
 //! With `SHOAL_PROXY=haproxy` or `SHOAL_PROXY=nginx`, the tests that use `Proxy::standard` run
 //! against that program instead.
 
+#[path = "edge/balancing.rs"]
+mod balancing;
+#[path = "edge/middlewares.rs"]
+mod middlewares;
 #[path = "edge/rig.rs"]
 mod rig;
+#[path = "edge/routing.rs"]
+mod routing;

@@ -53,9 +53,10 @@ impl Compress {
         }
         // Many clients that send `*` can decode only gzip.
         let wildcard = |encoding| if encoding == Encoding::Gzip { weight(request, "*") } else { None };
-        let weighted = self.encodings.iter().rev().filter_map(|&encoding| {
-            Some((encoding, weight(request, token(encoding)).or_else(|| wildcard(encoding))?))
-        });
+        let weighted =
+            self.encodings.iter().rev().filter_map(|&encoding| {
+                Some((encoding, weight(request, token(encoding)).or_else(|| wildcard(encoding))?))
+            });
         let (encoding, best) = weighted.max_by(|a, b| a.1.total_cmp(&b.1))?;
         (best > 0.0 && weight(request, "identity").is_none_or(|identity| identity <= best)).then_some(encoding)
     }
@@ -228,7 +229,7 @@ mod tests {
             ("gzip, br, zstd", Some(Encoding::Zstd)),
             ("gzip;q=0.5, BR", Some(Encoding::Br)),
             ("*", Some(Encoding::Gzip)),
-("gzip; q=0, *", None),
+            ("gzip; q=0, *", None),
             ("gzip;q=0.5, identity", None),
             ("gzip;q=NaN", None),
             ("deflate", None),
