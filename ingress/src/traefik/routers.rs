@@ -105,6 +105,9 @@ impl Translator<'_> {
             refuse(&mut route, &fault);
             check(&route)?;
         }
+        if route.tls.mode == TlsMode::Optional && self.yields_https(&route) {
+            route.tls.mode = TlsMode::Off;
+        }
         Ok(route)
     }
 
@@ -157,12 +160,9 @@ impl Translator<'_> {
             let ports = route.ports(self.entry_points);
             !ports.is_empty() && ports.iter().all(is_port)
         };
-        let has_tls = |router: &Section<'_>| router.clone().group("tls", |_| Ok(())) != Ok(None);
         if only_on("websecure") {
             TlsMode::Required
-        } else if only_on("web") || self.labels.of(Kind::Http).routers.values().any(has_tls) {
-            // This router must not take HTTPS requests from the router with TLS labels, which may
-            // be the one that asks for a password.
+        } else if only_on("web") {
             TlsMode::Off
         } else {
             TlsMode::Optional
@@ -178,12 +178,6 @@ impl Translator<'_> {
         let (steps, service) = (section.list("middlewares"), section.text("service"));
         section.finish()?;
         let retries = middlewares::add(route, &steps, &steps_label, self.catalog)?;
-        let is_redirect =
-            |step: &Middleware| matches!(step, Middleware::RedirectScheme { scheme, .. } if scheme == "https");
-        // A router that redirects to HTTPS leaves the redirected requests to another router.
-        if route.tls.mode == TlsMode::Optional && route.middlewares.iter().any(is_redirect) && self.has_twin(route) {
-            route.tls.mode = TlsMode::Off;
-        }
         let own: Vec<&String> = self.labels.of(route.kind).services.keys().collect();
         let service = match (&service, &own[..]) {
             (Some(service), _) if service == "noop@internal" => return Ok(()),
@@ -196,9 +190,23 @@ impl Translator<'_> {
         Ok(())
     }
 
-    /// Returns true if another router is likely to serve the HTTPS requests that `route` matches:
-    /// the workload has a second router, or the rule is not limited to certain hosts.
-    fn has_twin(&self, route: &Route) -> bool {
-        self.labels.of(Kind::Http).routers.len() > 1 || route.rule.required_hosts().is_none()
+    /// Returns true if `route`, which has no TLS labels, must leave HTTPS requests to another
+    /// router. That router may be the one that asks for a password.
+    fn yields_https(&self, route: &Route) -> bool {
+        use Middleware::{BasicAuth, ForwardAuth, IpAllowList, RedirectRegex, RedirectScheme};
+        let has = |test: fn(&Middleware) -> bool| route.middlewares.iter().any(test);
+        // A router that restricts access must do so over HTTPS too.
+        if route.fault.is_some() || has(|step| matches!(step, BasicAuth(_) | ForwardAuth(_) | IpAllowList(_))) {
+            return false;
+        }
+        let routers = &self.labels.of(Kind::Http).routers;
+        let has_tls = |router: &Section<'_>| router.clone().group("tls", |_| Ok(())) != Ok(None);
+        // A redirect to HTTPS does nothing over HTTPS, so the request would reach the backend.
+        let redirects = has(|step| match step {
+            RedirectScheme { scheme, .. } => scheme == "https",
+            RedirectRegex { regex, .. } => regex.starts_with("^http:"),
+            _ => false,
+        });
+        routers.values().any(has_tls) || redirects && (routers.len() > 1 || route.rule.required_hosts().is_none())
     }
 }

@@ -66,7 +66,9 @@ impl<'a> Section<'a> {
             let rest = option.strip_prefix(name).and_then(|rest| rest.strip_prefix('.'));
             rest.map(|rest| group.options.insert(rest.to_owned(), *label)).is_none()
         });
-        if !self.switch(name)?.unwrap_or(!group.options.is_empty()) {
+        // As in Traefik, the label `name` with an empty value switches the group on.
+        let is_present = self.has(name) || !group.options.is_empty();
+        if !self.switch(name)?.unwrap_or(is_present) {
             return Ok(None);
         }
         let value = read(&mut group)?;

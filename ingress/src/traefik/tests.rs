@@ -96,14 +96,18 @@ fn workloads_that_are_disabled_or_ask_for_nothing_get_no_route() {
 }
 
 #[test]
-fn a_router_without_tls_labels_never_competes_with_one_that_has_them() {
+fn a_router_without_tls_labels_takes_https_unless_that_could_open_a_page() {
     let mode = |labels: &[&str]| run(&[workload("app", &[&[RULE], labels].concat())]).routes[0].tls.mode;
     assert_eq!(mode(&[]), TlsMode::Optional);
     assert_eq!(mode(&["http.routers.r.entrypoints=http"]), TlsMode::Off);
     assert_eq!(mode(&["http.routers.r.entrypoints=websecure"]), TlsMode::Required);
     assert_eq!(mode(&["http.routers.r.tls=true"]), TlsMode::Required);
+    assert_eq!(mode(&["http.routers.r.tls="]), TlsMode::Required);
     assert_eq!(mode(&["http.routers.r.tls=false"]), TlsMode::Off);
     assert_eq!(mode(&["http.routers.s.tls.certresolver=le"]), TlsMode::Off);
+    let guard = ["http.routers.r.middlewares=m", "http.middlewares.m.ipallowlist.sourcerange=::1"];
+    assert_eq!(mode(&[guard[0], guard[1], "http.routers.s.tls=true"]), TlsMode::Optional);
+    assert_eq!(mode(&["http.routers.r.middlewares=auth@file", "http.routers.s.tls=true"]), TlsMode::Optional);
     let redirect = ["http.routers.r.middlewares=m", "http.middlewares.m.redirectscheme.scheme=https"];
     assert_eq!(mode(&redirect), TlsMode::Optional);
     assert_eq!(mode(&[redirect[0], redirect[1], "http.routers.s.entrypoints=https"]), TlsMode::Off);
