@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tcp::Destination;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -31,12 +32,7 @@ const POSTGRES_TLS_REQUEST: &[u8] = &[0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 enum Protocol {
     Http1,
     Http2,
-    /// `postgres` is true if the client asked for TLS as PostgreSQL does, and the backend has to
-    /// be asked in turn.
-    Tcp {
-        route: Arc<ActiveRoute>,
-        postgres: bool,
-    },
+    Tcp(Destination),
 }
 
 /// A connection after its handshakes.
@@ -68,7 +64,7 @@ where
     match protocol {
         Protocol::Http1 => Box::pin(http1::serve(stream, client, proxy)),
         Protocol::Http2 => Box::pin(http2::serve(stream, client, proxy)),
-        Protocol::Tcp { route, postgres } => Box::pin(tcp::serve(stream, client, route, postgres, proxy)),
+        Protocol::Tcp(destination) => Box::pin(tcp::serve(stream, client, destination, proxy)),
     }
 }
 
@@ -117,7 +113,8 @@ async fn classify(config: &Config, stream: &mut Stream, client: &mut Client) -> 
         (client.peer, client.local) = (canonical(source), canonical(destination));
     }
     let plain = config.table.find_tcp(client.port, None, client.peer.ip());
-    let plain = plain.map(|at| Protocol::Tcp { route: config.routes[at].clone(), postgres: false });
+    let plain =
+        plain.map(|at| Protocol::Tcp(Destination { active: config.routes[at].clone(), name: None, postgres: false }));
     if plain.is_none() || config.table.inspects(client.port) {
         if stream.skip(POSTGRES_GSS_REQUEST).await? {
             stream.write_all(b"N").await?;
@@ -152,7 +149,8 @@ async fn handshake(
     let purpose = match &route {
         _ if is_challenge && config.tls.has_challenge(&name) => Purpose::AcmeChallenge,
         Some(route) if route.route.tls.mode == TlsMode::Passthrough => {
-            return Ok(Some((Transport::Plain(stream), Protocol::Tcp { route: route.clone(), postgres })));
+            let destination = Destination { active: route.clone(), name: Some(name), postgres };
+            return Ok(Some((Transport::Plain(stream), Protocol::Tcp(destination))));
         }
         Some(_) => Purpose::Tcp,
         None if postgres => return Err(ErrorKind::NotFound.into()),
@@ -161,10 +159,10 @@ async fn handshake(
     let settings = config.tls.config(&name, purpose).ok_or(ErrorKind::Unsupported)?;
     let mut stream = Box::new(tokio_rustls::TlsAcceptor::from(settings).accept(stream).await?);
     let session = stream.get_ref().1;
-    client.tls = Some(config.tls.describe(name, session.peer_certificates()));
+    client.tls = Some(config.tls.describe(name.clone(), session.peer_certificates()));
     let protocol = match route {
         _ if purpose == Purpose::AcmeChallenge => return stream.shutdown().await.map(|()| None).or(Ok(None)),
-        Some(route) => Protocol::Tcp { route, postgres: false },
+        Some(active) => Protocol::Tcp(Destination { active, name: Some(name), postgres: false }),
         None if session.alpn_protocol() == Some(b"h2") => Protocol::Http2,
         None => Protocol::Http1,
     };

@@ -4,7 +4,8 @@ use super::POSTGRES_TLS_REQUEST;
 use crate::config::ActiveRoute;
 use crate::message::{Client, Transfer};
 use crate::proxy::Proxy;
-use crate::upstream::{self, Attempts};
+use crate::upstream;
+use http::StatusCode;
 use ingress::Route;
 use ingress::middleware::Middleware;
 use std::cell::Cell;
@@ -19,22 +20,51 @@ use tokio::time::Instant;
 /// The buffer for one direction. It holds one TLS record.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// Connects `stream` to a backend of `active` until both sides have closed.
-pub(super) async fn serve<S>(stream: S, client: Rc<Client>, active: Arc<ActiveRoute>, postgres: bool, _proxy: Rc<Proxy>)
+/// The TCP route of a connection, and the way in which the client reached it.
+pub(super) struct Destination {
+    pub(super) active: Arc<ActiveRoute>,
+    /// The TLS server name, or `None` without TLS.
+    pub(super) name: Option<String>,
+    /// True if the client asked for TLS as PostgreSQL does, and the backend must be asked in turn.
+    pub(super) postgres: bool,
+}
+
+/// Connects `stream` to a backend until both sides have closed. The access log gets the status
+/// that an HTTP request would have had.
+pub(super) async fn serve<S>(stream: S, client: Rc<Client>, destination: Destination, proxy: Rc<Proxy>)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut attempts = Attempts::default();
-    if !admits(&active.route, &client) {
-        return;
+    let Destination { active, name, postgres } = destination;
+    let route = &active.route;
+    let format = proxy.config().snapshot.settings.access_log;
+    let mut record = proxy.recorder.begin_tcp(format, &client, name.as_deref());
+    record.route(&active.stats);
+    let connect = async {
+        if route.fault.is_some() {
+            return Err(StatusCode::SERVICE_UNAVAILABLE);
+        }
+        if !admits(route, &client) {
+            return Err(StatusCode::FORBIDDEN);
+        }
+        let connected = upstream::connect_tcp(route, &active.balancer, &client, &mut record.attempts).await;
+        let (mut backend, lease) = connected.ok_or(StatusCode::BAD_GATEWAY)?;
+        let limit = Duration::from_millis(route.limits.connect_ms);
+        if postgres && !matches!(tokio::time::timeout(limit, ask_postgres_for_tls(&mut backend)).await, Ok(Ok(true))) {
+            return Err(StatusCode::BAD_GATEWAY);
+        }
+        Ok((backend, lease))
+    };
+    match connect.await {
+        Ok((backend, _lease)) => {
+            record.answered(StatusCode::OK);
+            record.end(join(stream, backend, route.limits.idle_ms.map(Duration::from_millis)).await);
+        }
+        Err(status) => {
+            record.answered(status);
+            record.end(Transfer { received: 0, sent: 0, complete: true });
+        }
     }
-    let connected = upstream::connect_tcp(&active.route, &active.balancer, &client, &mut attempts).await;
-    let Some((mut backend, _lease)) = connected else { return };
-    let limit = Duration::from_millis(active.route.limits.connect_ms);
-    if postgres && !matches!(tokio::time::timeout(limit, ask_postgres_for_tls(&mut backend)).await, Ok(Ok(true))) {
-        return;
-    }
-    let _transfer = join(stream, backend, active.route.limits.idle_ms.map(Duration::from_millis)).await;
 }
 
 /// Returns true if the route accepts the client. Only IP lists apply to TCP, so any other
@@ -49,9 +79,7 @@ fn admits(route: &Route, client: &Client) -> bool {
     let identity = client.tls.as_ref().and_then(|tls| tls.identity.as_ref());
     let is_verified =
         |ca: &str| identity.is_some_and(|identity| identity.authorities.iter().any(|known| **known == *ca));
-    route.fault.is_none()
-        && route.middlewares.iter().all(passes)
-        && route.tls.client_ca.as_deref().is_none_or(is_verified)
+    route.middlewares.iter().all(passes) && route.tls.client_ca.as_deref().is_none_or(is_verified)
 }
 
 async fn ask_postgres_for_tls(backend: &mut TcpStream) -> io::Result<bool> {
