@@ -7,7 +7,11 @@
 mod balancing;
 #[path = "edge/middlewares.rs"]
 mod middlewares;
+#[path = "edge/process.rs"]
+mod process;
 #[path = "edge/rig.rs"]
 mod rig;
 #[path = "edge/routing.rs"]
 mod routing;
+#[path = "edge/tls.rs"]
+mod tls;

@@ -349,3 +349,12 @@ pub(crate) fn exchange(stream: &mut BufReader<impl Read + Write>, request: impl 
     let _ = stream.get_mut().write_all(request.as_ref());
     Message::read(stream)
 }
+
+/// Sets a flag on drop, so that a test's load ends also when the test panics.
+pub(crate) struct SetOnDrop<'a>(pub(crate) &'a std::sync::atomic::AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+}
