@@ -32,20 +32,30 @@ const MUSL_PACKAGE: &str = "shoal-runtime";
 /// invocation, so that feature unification does not pull in features that only the others need.
 const LEAN: [&str; 3] = ["shoal-runtime", "shoal-monitor", "probe"];
 
+/// The package and binary of the HTTP proxy.
+const EDGE: &str = "shoal-edge";
+
 /// The cargo flags that select every package whose tests need no root.
 pub(crate) const HERMETIC_PACKAGES: [&str; 5] = ["--workspace", "--exclude", "integration", "--exclude", "probe"];
 
 /// Builds all binaries that users and integration tests need, into `target/release`.
 pub(crate) fn all() -> Result<()> {
     lean()?;
-    shell::cargo(&["build", "--release", "-p", "shoal"], &[])
+    shell::cargo(&["build", "--release", "-p", "shoal"], &[])?;
+    edge()
+}
+
+/// Builds the HTTP proxy with link-time optimisation, and copies it to `target/release`.
+pub(crate) fn edge() -> Result<()> {
+    shell::cargo(&["build", "--profile", "edge", "-p", EDGE], &[])?;
+    place(&shell::target().join("edge").join(EDGE), &shell::target().join("release"), EDGE)
 }
 
 /// Builds unoptimised binaries into `target/debug`, which is minutes faster. Use them with
 /// `SHOAL_BIN_DIR=target/debug`.
 pub(crate) fn debug() -> Result<()> {
     lean_as("dev", "debug", "debug")?;
-    shell::cargo(&["build", "-p", "shoal"], &[])
+    shell::cargo(&["build", "-p", "shoal", "-p", EDGE], &[])
 }
 
 /// The subdirectory of `target` for the binaries that CI tests. It holds release builds of the
@@ -62,13 +72,14 @@ pub(crate) fn tested() -> Result<()> {
     })
 }
 
-/// Builds the `shoal` CLI with debug assertions and copies it to `target/checked`.
+/// Builds `shoal` and `shoal-edge` with debug assertions and copies them to `target/checked`.
 ///
 /// It selects the packages of the hermetic tests. With `-p shoal`, `nix` would get other features,
 /// and the tests would then compile most of the workspace a second time.
 pub(crate) fn checked() -> Result<()> {
-    shell::cargo(&[&["build", "--bin", "shoal"][..], &HERMETIC_PACKAGES].concat(), &[])?;
-    place(&shell::target().join("debug/shoal"), &shell::target().join(CHECKED), "shoal")
+    shell::cargo(&[&["build", "--bin", "shoal", "--bin", EDGE][..], &HERMETIC_PACKAGES].concat(), &[])?;
+    let copy = |name| place(&shell::target().join("debug").join(name), &shell::target().join(CHECKED), name);
+    ["shoal", EDGE].into_iter().try_for_each(copy)
 }
 
 /// Builds the small static binaries and copies them to `target/release`.
