@@ -8,6 +8,7 @@ mod image;
 mod measured;
 mod mesh;
 mod processor;
+mod proxy;
 mod runtime;
 mod youki;
 
@@ -24,7 +25,8 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("engine") => engine::run(&args[1..]),
         Some("compose" | "api") => engine::run(args),
         Some("mesh") => mesh::run(&args[1..]),
-        _ => Err("bench takes one of: runtime image engine compose api mesh".into()),
+        Some("proxy") => proxy::run(&args[1..]),
+        _ => Err("bench takes one of: runtime image engine compose api mesh proxy".into()),
     }
 }
 

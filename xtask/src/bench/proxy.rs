@@ -1,0 +1,140 @@
+//! Benchmarks `shoal-edge` against HAProxy, nginx, Traefik and Caddy.
+//!
+//! Every proxy has CPU 0 to itself, routes by host among 100 routes, adds `X-Forwarded-For`, keeps
+//! metrics and writes an access log. The backend and the clients share CPU 1. The proxies take
+//! turns in each round, and a figure is the median of the rounds.
+
+mod load;
+mod programs;
+
+use super::figure::Figures;
+use super::measured::least_and_median;
+use crate::shell::{self, Result};
+use nix::sched::{CloneFlags, CpuSet, sched_setaffinity, unshare};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use programs::{BACKEND_PORTS, Program, Server, Setup};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+const ROUNDS: usize = 7;
+/// The length of one turn.
+const TURN: Duration = Duration::from_secs(2);
+const IDLE_CONNECTIONS: usize = 10_000;
+const ROUTE_CHANGES: usize = 1_000;
+
+/// Runs the benchmark. `SHOAL_BIN_DIR` selects a `shoal-edge` that is built already.
+pub(super) fn run(args: &[String]) -> Result<()> {
+    if std::env::var_os("SHOAL_BIN_DIR").is_none() {
+        crate::build::edge()?;
+    }
+    let setup = Setup::new()?;
+    isolate()?;
+    let _backend = setup.backend()?;
+    let servers = Program::ALL.into_iter().map(|program| setup.start(program)).collect::<Result<Vec<_>>>()?;
+    let mut figures = Figures::default();
+    let haproxy_rate = cpu(&servers, &mut figures)?;
+    latency(&servers, haproxy_rate / 2.0, &mut figures)?;
+    route_changes(&setup, &servers[0], haproxy_rate / 2.0, &mut figures)?;
+    drop(servers);
+    let [ours, theirs] = [Program::Shoal, Program::Caddy].map(|program| idle_memory(&setup.start(program)?));
+    figures.ratio("memory-10000-idle", "MB", ours?, "caddy", theirs?, Some(0.6));
+    match super::value(args, "--json") {
+        Some(file) => std::fs::write(file, figures.json()?).map_err(|error| format!("failed to write {file}: {error}")),
+        None => Ok(()),
+    }
+}
+
+/// Moves this thread and its later children to a new network namespace and to CPU 1.
+fn isolate() -> Result<()> {
+    let prepare = || {
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        let mut cpus = CpuSet::new();
+        cpus.set(1)?;
+        sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus)?;
+        let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+        setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
+    };
+    prepare().map_err(|error| format!("failed to isolate the benchmark, which needs root and two CPUs: {error}"))?;
+    shell::output("ip", &["link", "set", "lo", "up"]).map(drop)
+}
+
+fn median(values: &[f64]) -> f64 {
+    least_and_median(values).1
+}
+
+/// Measures the CPU time of a request at each proxy's highest rate. Returns HAProxy's rate.
+fn cpu(servers: &[Server], figures: &mut Figures) -> Result<f64> {
+    let mut results = vec![(Vec::new(), Vec::new()); servers.len()];
+    for round in 0..=ROUNDS {
+        for (server, (costs, rates)) in servers.iter().zip(&mut results) {
+            let before = server.cpu_us()?;
+            let requests = load::saturate(server.program.port(), TURN)?;
+            let cost = (server.cpu_us()? - before) / requests;
+            server.check_access_log()?;
+            // The first round warms up.
+            if round > 0 {
+                costs.push(cost);
+                rates.push(requests / TURN.as_secs_f64());
+            }
+        }
+    }
+    let (our_costs, our_rates) = &results[0];
+    for (server, (costs, rates)) in servers.iter().zip(&results).skip(1) {
+        let goal = if matches!(server.program, Program::Haproxy | Program::Nginx) { 1.0 } else { 0.4 };
+        let peer = server.program.name();
+        figures.ratio("cpu-per-request", "us", median(our_costs), peer, median(costs), Some(goal));
+        figures.ratio("requests-per-second", "", median(our_rates), peer, median(rates), None);
+    }
+    Ok(median(&results[1].1))
+}
+
+/// Measures the 99th percentile of latency at a fixed rate, for shoal and HAProxy.
+fn latency(servers: &[Server], rate: f64, figures: &mut Figures) -> Result<()> {
+    let mut results = [Vec::new(), Vec::new()];
+    for _ in 0..2 * ROUNDS + 1 {
+        for (server, percentiles) in servers.iter().zip(&mut results) {
+            let (outcome, ()) = while_loaded(server, rate, || std::thread::sleep(TURN / 2));
+            if outcome.failed > 0 {
+                return Err(format!("{} failed {} requests", server.program.name(), outcome.failed));
+            }
+            percentiles.push(outcome.p99_us());
+        }
+    }
+    let name = format!("p99-at-{rate:.0}-per-second");
+    figures.ratio(&name, "us", median(&results[0]), "haproxy", median(&results[1]), Some(1.0));
+    Ok(())
+}
+
+fn while_loaded<T>(server: &Server, rate: f64, work: impl FnOnce() -> T) -> (load::Outcome, T) {
+    let (stop, port) = (AtomicBool::new(false), server.program.port());
+    std::thread::scope(|scope| {
+        let clients = scope.spawn(|| load::paced(port, rate, &stop));
+        let result = work();
+        stop.store(true, Ordering::Relaxed);
+        (clients.join().expect("the clients do not panic"), result)
+    })
+}
+
+/// Counts failed requests while each snapshot replaces the route's backend and adds or removes a
+/// route.
+fn route_changes(setup: &Setup, ours: &Server, rate: f64, figures: &mut Figures) -> Result<()> {
+    let change = |number: usize| setup.change_routes(number % 2, BACKEND_PORTS[number % 2]);
+    let (outcome, changed) = while_loaded(ours, rate, || (1..=ROUTE_CHANGES).try_for_each(change));
+    changed?;
+    let name = format!("failed-of-{}-requests-in-{ROUTE_CHANGES}-route-changes", outcome.requests());
+    figures.bound(&name, "", f64::from(outcome.failed), 0.0);
+    Ok(())
+}
+
+/// Returns the resident memory in MB of a new process whose clients have each sent one request.
+fn idle_memory(server: &Server) -> Result<f64> {
+    let open = |_| {
+        let mut client = load::Client::connect(server.program.port())?;
+        client.request().map(|()| client)
+    };
+    let clients = (0..IDLE_CONNECTIONS).map(open).collect::<std::io::Result<Vec<_>>>();
+    let _clients =
+        clients.map_err(|error| format!("failed to open connections to {}: {error}", server.program.name()))?;
+    std::thread::sleep(TURN);
+    server.resident_mb()
+}
