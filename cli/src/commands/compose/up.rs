@@ -4,14 +4,19 @@ use super::converge::{self, Options};
 use super::foreground::{self, Abort};
 use super::images::Pull;
 use super::lifecycle::{Services, Timeout};
+use super::member::Member;
 use super::order;
 use super::printer::PrefixFlags;
 use super::session::Session;
 use super::unsupported;
 use crate::commands::Global;
+use crate::commands::engine::warn;
+use crate::commands::mesh::client::{Client, HostFlag};
 use crate::error::Error;
 use compose::graph::Graph;
 use compose::plan::Recreate;
+use ingress::declared::Declared;
+use ingress::traefik::{is_traefik, wants_routes};
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -179,6 +184,7 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
     if args.no_start {
         return Ok(ExitCode::SUCCESS);
     }
+    warn_of_unserved_routes(&session, &members);
     let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
     session.deadline = timeout.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
     if !args.detach && !args.wait && !session.progress.dry_run {
@@ -189,6 +195,24 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
         order::await_project(&session, &graph, &members)?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Warns if the project has HTTP routes and no node runs to serve them. Traefik's labels need no
+/// node if a Traefik container serves them.
+fn warn_of_unserved_routes(session: &Session<'_>, members: &[Member]) {
+    let labels = || members.iter().map(|member| member.container.record.labels());
+    let has_traefik = || {
+        let (all, _damaged) = session.engine.all().unwrap_or_default();
+        let running = all.iter().filter(|container| container.state.status.is_active());
+        running.chain(members.iter().map(|member| &member.container)).any(|one| is_traefik(&one.record.image))
+    };
+    let mut declared = labels().filter_map(|labels| Declared::from_labels(&labels).ok().flatten());
+    let needs_node = declared.any(|declared| !declared.routes.is_empty())
+        || labels().any(|labels| wants_routes(&labels)) && !has_traefik();
+    if needs_node && Client::new(session.global, &HostFlag::default()).is_ok_and(|node| node.0.connect().is_err()) {
+        let hint = "no node runs to serve the project's HTTP routes; start one with `shoal mesh up --detach`";
+        warn(&[hint.to_owned()]);
+    }
 }
 
 fn foreground_options(session: &Session<'_>, graph: &Graph, args: &Up) -> Result<foreground::Options, Error> {
