@@ -44,8 +44,11 @@ impl Run {
     pub(super) async fn run(mut self, before: Option<Order>) {
         let claimed = self.store.put_order(before, &self.order).await;
         tokio::time::sleep(CLAIM_PAUSE).await;
-        if claimed.is_err() || !self.store.orders().await.is_ok_and(|orders| orders.contains(&self.order)) {
-            return debug!(name = self.order.name, ?claimed, "the order was not started on this node");
+        if let Err(error) = claimed {
+            return warn!("failed to start the order for {}: {error}", self.order.name);
+        }
+        if !self.store.orders().await.is_ok_and(|orders| orders.contains(&self.order)) {
+            return debug!(name = self.order.name, "another node has started the order");
         }
         let name = self.order.name.clone();
         journal::note("certificate", Subject::Certificate(&name), &format!("ordering from {}", self.acme.directory));

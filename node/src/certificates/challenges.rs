@@ -1,4 +1,4 @@
-//! Turns replicated challenges into answers for the proxy, and finds out when all proxies have them.
+//! Turns replicated challenges into the proxy's answers, and waits until all proxies have them.
 
 use super::error::CertificateError;
 use super::model::{Challenge, Order, OrderState};

@@ -129,7 +129,7 @@ fn to_pem(der: &[u8]) -> String {
 /// Generates the root of the internal authority `id`. Its name constraints (RFC 5280, section
 /// 4.2.1.10) keep a stolen key from being used against other sites.
 pub(super) fn new_root(id: &str, now: Ms) -> Result<Certificate, CertificateError> {
-    let (mut params, key) = (root_params(id), KeyPair::generate()?);
+    let (mut params, key) = (root_params(id), new_key()?);
     set_validity(&mut params, now, ROOT_MS);
     let addresses = [CidrSubnet::from_v4_prefix([0; 4], 0), CidrSubnet::from_v6_prefix([0; 16], 0)];
     params.name_constraints = Some(NameConstraints {
@@ -153,7 +153,7 @@ fn root_params(id: &str) -> CertificateParams {
 
 /// Generates a certificate for `name`, signed by the internal authority `id`.
 pub(super) fn new_leaf(name: &str, id: &str, root_key: &str, now: Ms) -> Result<Certificate, CertificateError> {
-    let (mut params, key) = (server_params(name)?, KeyPair::generate()?);
+    let (mut params, key) = (server_params(name)?, new_key()?);
     set_validity(&mut params, now, LEAF_MS);
     params.distinguished_name.push(DnType::OrganizationName, "shoal");
     params.is_ca = IsCa::ExplicitNoCa;
@@ -166,7 +166,7 @@ pub(super) fn new_leaf(name: &str, id: &str, root_key: &str, now: Ms) -> Result<
 
 /// Generates the certificate that answers a tls-alpn-01 challenge (RFC 8737, section 3).
 pub(super) fn new_validation(name: &str, key_authorization: &str) -> Result<Certificate, CertificateError> {
-    let (mut params, key) = (server_params(name)?, KeyPair::generate()?);
+    let (mut params, key) = (server_params(name)?, new_key()?);
     params.distinguished_name.push(DnType::OrganizationName, "shoal");
     params.custom_extensions = vec![CustomExtension::new_acme_identifier(&Sha256::digest(key_authorization))];
     Ok(Certificate { names: vec![name.to_owned()], chain: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
@@ -174,8 +174,13 @@ pub(super) fn new_validation(name: &str, key_authorization: &str) -> Result<Cert
 
 /// Generates a key, and returns a signing request for `name` in DER and the key in PEM.
 pub(super) fn new_request(name: &str) -> Result<(Vec<u8>, String), CertificateError> {
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     Ok((server_params(name)?.serialize_request(&key)?.der().to_vec(), key.serialize_pem()))
+}
+
+/// Generates a P-256 key, which every client supports and which makes handshakes cheapest.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn server_params(name: &str) -> Result<CertificateParams, rcgen::Error> {
