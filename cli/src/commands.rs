@@ -4,6 +4,7 @@
 //! add a command, add a row here and a file under `commands/`.
 
 pub(crate) mod about;
+pub(crate) mod certificate;
 pub(crate) mod compose;
 pub(crate) mod context;
 pub(crate) mod engine;
@@ -373,7 +374,7 @@ const STACK: &[Command] = &[
     command!("rm" | "remove" | "down", service::stack::rm(&service::stack::Rm)),
 ];
 
-const ROUTE: &[Command] = &[];
+const ROUTE: &[Command] = &[Command::group("cert", "Manage the TLS certificates of routes", CERTIFICATE)];
 
 const SECRET: &[Command] = &[
     command!("create", service::secrets::secret::create(&service::secrets::Create))
@@ -385,6 +386,13 @@ const SECRET: &[Command] = &[
         .about("Change a secret and update the services that use it"),
     command!("rm" | "remove", service::secrets::secret::rm(&service::secrets::Rm))
         .about("Remove secrets that no service uses"),
+];
+
+const CERTIFICATE: &[Command] = &[
+    command!("add", certificate::add(&certificate::Add)),
+    command!("ls" | "list", certificate::ls(&certificate::Ls)),
+    command!("rm" | "remove", certificate::rm(&certificate::Rm)),
+    command!("ca", certificate::ca(&certificate::Ca)),
 ];
 
 const CONFIG: &[Command] = &[

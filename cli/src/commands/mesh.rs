@@ -1,5 +1,6 @@
 //! The `mesh` and `kv` commands: membership, tokens, status, backups and the key-value store.
 
+mod acme_flags;
 pub(super) mod audit;
 pub(super) mod backup;
 pub(crate) mod client;

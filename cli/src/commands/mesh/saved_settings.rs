@@ -2,6 +2,7 @@
 //!
 //! A restarted node reuses its name, addresses and other settings unless new flags override them.
 
+use super::acme_flags::AcmeFlags;
 use crate::error::Error;
 use kernel::file::Durable;
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,8 @@ pub(super) struct SavedSettings {
     pub(super) docker_api: Option<String>,
     #[serde(default)]
     pub(super) forget_after_ms: Option<u64>,
+    #[serde(flatten)]
+    pub(super) acme: AcmeFlags,
     /// Unrecognized fields written by a newer version of shoal.
     #[serde(flatten)]
     pub(super) unknown: BTreeMap<String, serde_json::Value>,

@@ -1,5 +1,6 @@
 //! `shoal mesh up`: runs this host's node in the foreground or background.
 
+use super::acme_flags::{AcmeFlags, CLEAR_SETTING};
 use super::client::{Client, roots};
 use super::saved_settings::{SavedSettings, is_member};
 use crate::commands::Global;
@@ -31,8 +32,6 @@ const LAST_WORK: Duration = Duration::from_secs(2);
 const LOG: &str = "node.log";
 /// Token argument that means "read the token from stdin".
 const FROM_STDIN: &str = "-";
-/// Flag value that clears a saved setting.
-const CLEAR_SETTING: &str = "none";
 /// Notice printed when an existing member is started with a join token.
 const ALREADY_MEMBER: &str = "this host is a member already; it also looks for the others at the token's addresses";
 /// Maximum number of bytes read for a token. Real tokens are a few hundred bytes long.
@@ -78,6 +77,8 @@ pub(crate) struct Up {
     /// Evict members that have been down for this long, such as 30d (0 disables this)
     #[arg(long, value_name = "TIME", value_parser = parse_duration_ms)]
     forget_after: Option<u64>,
+    #[command(flatten)]
+    acme: AcmeFlags,
     /// Run the node in the background and return once it is ready
     #[arg(short, long)]
     detach: bool,
@@ -188,6 +189,8 @@ fn resumed(global: &Global, mut up: Up) -> Result<Up, Error> {
     up.forget_after = up.forget_after.or(kept.forget_after_ms);
     up.api = up.api.filter(|address| address != CLEAR_SETTING);
     up.docker_api = up.docker_api.or(kept.docker_api).filter(|address| address != CLEAR_SETTING);
+    up.acme.check_against(&kept.acme)?;
+    up.acme = up.acme.or(kept.acme);
     up.advertise.retain(|address| address != CLEAR_SETTING);
     Ok(up)
 }
@@ -231,6 +234,7 @@ fn settings_to_save(up: &Up) -> SavedSettings {
         api: up.api.clone(),
         docker_api: up.docker_api.clone(),
         forget_after_ms: up.forget_after,
+        acme: up.acme.clone(),
         ..SavedSettings::default()
     }
 }
@@ -303,7 +307,7 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
                 .collect(),
         }),
         capacity,
-        acme: None,
+        acme: up.acme.settings()?,
     })
 }
 
