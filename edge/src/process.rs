@@ -70,6 +70,9 @@ pub enum Error {
 /// # Errors
 /// Fails if the directory or its snapshot is unusable. A proxy that already runs is not affected.
 pub fn run(options: &Options) -> Result<(), Error> {
+    // Leave the node's session, so that its terminal's signals do not end the proxy. The call fails
+    // if a shell started this process as a job, which then stays in the foreground.
+    let _ = rustix::process::setsid();
     let runtime = runtime()?;
     let tasks = tokio::task::LocalSet::new();
     let result = tasks.block_on(&runtime, async { Process::start(options).await?.run().await });

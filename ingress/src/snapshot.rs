@@ -77,16 +77,18 @@ pub(crate) fn is_named(entry: &EntryPoint, name: &str) -> bool {
 }
 
 /// The instances behind an endpoint that may receive new requests.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "ProxyPool")]
 pub struct Pool {
     pub endpoint: Endpoint,
     pub backends: Vec<Backend>,
 }
 
 /// One instance of a service, or one container.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "ProxyBackend")]
 pub struct Backend {
     /// A name such as `shop_api.2`, equal on all nodes. Hashing and sticky cookies use it.
     pub name: String,

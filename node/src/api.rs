@@ -20,6 +20,7 @@ mod nodes;
 mod redact;
 mod reply;
 pub mod route;
+pub mod routes;
 mod secrets;
 mod services;
 mod stream;
@@ -29,6 +30,7 @@ mod volumes;
 
 use super::certificates::Certificates;
 use super::containers::Worker;
+use super::edge::Edge;
 use super::journal::Journal;
 use super::mirror::Pushes;
 use super::volumes::Volumes;
@@ -92,6 +94,7 @@ pub struct Context {
     pub(super) journal: Arc<Journal>,
     pub(super) pushes: Arc<Pushes>,
     pub(super) volumes: Volumes,
+    pub(super) edge: Edge,
     pub(super) clock: Clock,
     pub(super) socket: PathBuf,
     /// The URL and certificate details of the API's TLS listener, or `None` if TLS is disabled.
@@ -117,6 +120,7 @@ impl Context {
         journal: Arc<Journal>,
         pushes: Arc<Pushes>,
         volumes: Volumes,
+        edge: Edge,
         clock: Clock,
         ended: oneshot::Sender<End>,
         socket: PathBuf,
@@ -130,6 +134,7 @@ impl Context {
             journal,
             pushes,
             volumes,
+            edge,
             clock,
             socket,
             told,
@@ -383,6 +388,15 @@ async fn dispatch(
         Op::VolumeRemove => volumes::remove(context, &call).await,
         Op::VolumeCopy => volumes::copy(context, &call).await,
         Op::VolumeContent => volumes::content(context, &call, Request::from_parts(parts, ())).await,
+        Op::HttpRouteList => routes::list(context).await,
+        Op::HttpRouteGet => routes::get(context, &call).await,
+        Op::HttpRoutePut => routes::put(context, &call).await,
+        Op::HttpRouteRemove => routes::remove(context, &call).await,
+        Op::ProxyExplain => routes::explain(context, &call).await,
+        Op::ProxyStats => routes::stats(context, &call).await,
+        Op::ProxyLog => routes::log(context, &call).await,
+        Op::ProxySettingsGet => routes::settings(context).await,
+        Op::ProxySettingsPut => routes::put_settings(context, &call).await,
         Op::Routes => services::routes(context).await,
         Op::Events => Ok(stream::events(context, &call)),
         Op::OpenApi => Ok(reply::json(200, &describe::open_api())),

@@ -261,9 +261,13 @@ pub(crate) async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts
 /// replaced with the node's current name in the mesh.
 pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &NodeFacts) -> Result<(), Error> {
     let owner = me.parse::<p2p::NodeId>().expect("the mesh's own id");
-    let facts = NodeFacts { name: mesh.status().await?.name, ..facts.clone() };
-    let body = Body::json(&facts).expect("the value serializes to JSON");
     let (mesh, key) = (mesh.clone(), Key::owned(Table::NODE_FACTS, owner, ""));
+    // Keep the facts about standalone containers until they are listed again. Otherwise the other
+    // nodes would briefly serve Traefik's labels although Traefik runs here.
+    let stored = mesh.get(key.clone()).await?.and_then(|row| row.body.parse::<NodeFacts>().ok()?.proxy);
+    let proxy = stored.or_else(|| facts.proxy.clone());
+    let facts = NodeFacts { name: mesh.status().await?.name, proxy, ..facts.clone() };
+    let body = Body::json(&facts).expect("the value serializes to JSON");
     // Poll the write once to queue it now. If it does not finish at once, wait for it in a
     // background task, so that replication does not delay the caller.
     let mut put = Box::pin(async move { mesh.put(key, body).await });

@@ -17,6 +17,8 @@ pub mod listening;
 #[cfg(feature = "engine")]
 mod network;
 #[cfg(feature = "engine")]
+mod proxy;
+#[cfg(feature = "engine")]
 mod volumes;
 
 use super::blobs::{self, FetchError};

@@ -34,6 +34,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         volumes: None,
         absence: None,
         host_addresses: BTreeSet::new(),
+        proxy: Some(scheduler::model::ProxyFacts::default()),
         extra: BTreeMap::new(),
     }
 }

@@ -1,7 +1,9 @@
 //! A fake container engine for tests.
 
 use crate::error::{HostError, StartError};
-use crate::port::{Containers, Engine, FileContent, Images, Network, ReadPart, Running, Volumes};
+use crate::port::{
+    Containers, Engine, FileContent, Images, LocalContainer, Network, Proxy, ReadPart, Running, Volumes,
+};
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
@@ -9,9 +11,10 @@ use scheduler::exec::Ask;
 use scheduler::mirror::{Policy, Report};
 use scheduler::model::VolumeFacts;
 use scheduler::port::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -33,6 +36,28 @@ impl Engine for Idle {
     fn inventory(&self) -> Option<Inventory> {
         self.inventory.lock().unwrap().clone()
     }
+}
+
+impl Proxy for Idle {
+    fn proxy_folder(&self) -> Option<PathBuf> {
+        None
+    }
+    fn proxy_program(&self) -> Result<PathBuf, HostError> {
+        cannot()
+    }
+    fn running(&self) -> Result<Vec<LocalContainer>, HostError> {
+        Ok(Vec::new())
+    }
+    fn watch_running(&self, _: Box<dyn Fn(bool) -> bool + Send>) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn offer_ports(&self, _: &BTreeSet<u16>, _: &BTreeSet<u16>) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn requested_ports(&self, _: &BTreeSet<u16>) -> BTreeSet<u16> {
+        BTreeSet::new()
+    }
+    fn set_routed(&self, _: &BTreeSet<ingress::upstream::Endpoint>) {}
 }
 
 impl Images for Idle {

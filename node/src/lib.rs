@@ -15,6 +15,7 @@ pub mod capacity;
 pub mod certificates;
 pub mod cluster;
 pub mod containers;
+pub mod edge;
 pub mod error;
 pub(crate) mod exec;
 pub mod host;
@@ -230,6 +231,8 @@ struct Driver {
     /// Wakes the task that updates network routing. Notified after each scheduler event that may
     /// change the routes.
     changed: Arc<Notify>,
+    /// Woken together with `changed`, to update the backends of HTTP routes.
+    edge: edge::Edge,
     /// Set to true once the scheduler has loaded the replicated tables and the list of local
     /// containers.
     ready: tokio::sync::watch::Sender<bool>,
@@ -273,6 +276,7 @@ impl Driver {
         if self.core.settled() && !self.settled {
             self.settled = true;
             self.changed.notify_one();
+            self.edge.wake();
         }
     }
 
@@ -287,6 +291,7 @@ impl Driver {
                 self.core.handle(now, event);
                 if tells {
                     self.changed.notify_one();
+                    self.edge.wake();
                 }
             }
             Input::Reserve(reserve, answer) => {

@@ -1,12 +1,13 @@
-//! The traits through which the node uses its host: [`Images`], [`Containers`], [`Volumes`] and
-//! [`Network`], combined in [`Engine`].
+//! The traits through which the node uses its host: [`Images`], [`Containers`], [`Volumes`],
+//! [`Network`] and [`Proxy`], combined in [`Engine`].
 //!
 //! `containers/` implements them with the real engine, and `idle.rs` with a fake for tests. Every
 //! method may block, so call them on a blocking thread.
 
 use crate::error::{HostError, StartError};
-use container::{ContainerConfig, Mount};
+use container::{ContainerConfig, HostPort, Mount};
 use futures::future::BoxFuture;
+use ingress::upstream::Endpoint;
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
 use scheduler::exec::Ask;
@@ -14,14 +15,16 @@ use scheduler::mirror::{Policy, Report};
 use scheduler::model::VolumeFacts;
 use scheduler::port::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
 use scheduler::service::FileRef;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 
 /// All operations that the node needs from this host's container engine.
-pub trait Engine: Images + Containers + Volumes + Network {
+pub trait Engine: Images + Containers + Volumes + Network + Proxy {
     /// Returns the host's images, networks, volumes and addresses, or `None` on error. Must be
     /// cheap, because it is called every few seconds.
     fn inventory(&self) -> Option<Inventory>;
@@ -149,6 +152,44 @@ pub trait Network: Send + Sync + 'static {
     fn rest(&self);
     /// Removes the network, its routes and its ports. Called when the node leaves the mesh.
     fn unroute(&self) -> Result<(), HostError>;
+}
+
+/// The operations that the HTTP proxy needs from this host.
+pub trait Proxy: Send + Sync + 'static {
+    /// Returns the proxy's directory, or `None` if this engine runs no proxy.
+    fn proxy_folder(&self) -> Option<PathBuf>;
+    /// Returns the path of `shoal-edge`.
+    fn proxy_program(&self) -> Result<PathBuf, HostError>;
+    /// Returns the containers that run or are about to restart.
+    fn running(&self) -> Result<Vec<LocalContainer>, HostError>;
+    /// Calls `changed` whenever [`Self::running`] or [`Self::requested_ports`] may have changed,
+    /// until it returns false. Its argument is true if a container has changed. Does not block.
+    fn watch_running(&self, changed: Box<dyn Fn(bool) -> bool + Send>) -> Result<(), HostError>;
+    /// Tells starting containers which ports the proxy may open, and which it gives up on request.
+    fn offer_ports(&self, all: &BTreeSet<u16>, releasable: &BTreeSet<u16>) -> Result<(), HostError>;
+    /// Returns those of `ports` that a starting container has asked for.
+    fn requested_ports(&self, ports: &BTreeSet<u16>) -> BTreeSet<u16>;
+    /// Records the service ports that routes use. New instances must listen on them to be ready.
+    fn set_routed(&self, endpoints: &BTreeSet<Endpoint>);
+}
+
+/// A container of this host, with the properties that matter to HTTP routes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LocalContainer {
+    pub id: String,
+    pub name: String,
+    pub image: String,
+    /// Its own labels and those of its image.
+    pub labels: BTreeMap<String, String>,
+    /// True if it runs, is not paused, and passes its health check if it has one.
+    pub is_ready: bool,
+    /// The address at which this host reaches it.
+    pub address: Option<IpAddr>,
+    /// Its DNS aliases on each of its networks.
+    pub networks: BTreeMap<String, Vec<String>>,
+    /// The TCP ports that it or its image exposes.
+    pub exposed: BTreeSet<u16>,
+    pub published: Vec<HostPort>,
 }
 
 /// A callback that downloads a byte range of a blob from a peer. It may return only the beginning

@@ -12,7 +12,7 @@ use crate::volumes::Volumes;
 use crate::{
     Clock, Driver, End, Handle, INPUTS_MAX, NodeError, Options, absence, api, blobs, cluster, containers, exec,
 };
-use crate::{capacity, host, mirror, paths, sites, socket, traffic, volumes};
+use crate::{capacity, edge, host, mirror, paths, sites, socket, traffic, volumes};
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
 use scheduler::core::{Config, Core};
@@ -102,6 +102,8 @@ impl Process {
             secrets,
         );
         let changed = Arc::new(Notify::new());
+        let edge = edge::Edge::new(port.proxy_folder());
+        edge::peers::serve(&mesh, &edge).await?;
         let (told_ready, mut is_ready) = tokio::sync::watch::channel(false);
 
         let pushes = mirror::Pushes::new();
@@ -131,6 +133,7 @@ impl Process {
             calls: HashMap::new(),
             call_serial: 0,
             changed: Arc::clone(&changed),
+            edge: edge.clone(),
             ready: told_ready,
             settled: false,
         };
@@ -147,6 +150,16 @@ impl Process {
         let (told_targets, targets) = tokio::sync::watch::channel(paths::Targets::default());
         let context = paths::Context { handle: handle.clone(), clock, targets };
         tasks.spawn("path prober", paths::follow(context));
+        let context = edge::task::Context {
+            edge: edge.clone(),
+            mesh: mesh.clone(),
+            port: Arc::<dyn Engine>::clone(&port),
+            handle: handle.clone(),
+            certificates: certificates.clone(),
+            clock,
+            traffic: Arc::clone(&changed),
+        };
+        tasks.spawn("HTTP routes", edge::task::follow(context));
         let context = traffic::Context {
             mesh: mesh.clone(),
             options: options.clone(),
@@ -157,6 +170,7 @@ impl Process {
             changed,
             clock,
             targets: told_targets,
+            edge: edge.clone(),
         };
         tasks.spawn("traffic", traffic::follow(context));
         let context = mirror::Context {
@@ -189,6 +203,7 @@ impl Process {
             journal,
             pushes,
             volumes,
+            edge,
             clock,
             told_end,
             socket.clone(),
@@ -246,6 +261,9 @@ impl Process {
         if end != Some(End::Left) {
             let _ = tokio::task::spawn_blocking(move || port.rest()).await;
             return;
+        }
+        if let Some(folder) = port.proxy_folder() {
+            edge::proxy::stop(&folder).await;
         }
         if let Err(error) = secrets::forget_keys(&self.folder) {
             warn!("failed to delete the keys for secrets: {error}");

@@ -6,6 +6,7 @@
 //! the configuration after the node process exits, so traffic keeps flowing.
 
 use super::containers::listening::{self, Held};
+use super::edge::Edge;
 use super::journal::{self, Subject};
 use super::paths::{self, Targets};
 use super::port::Engine;
@@ -165,6 +166,20 @@ fn published<'a>(
     .collect()
 }
 
+/// Returns the container addresses and ports on `node` to which the HTTP proxies of other nodes
+/// connect. As in [`published`], instances that are stopping are included.
+fn routed<'a>(
+    core: &'a Core,
+    endpoints: &'a BTreeSet<ingress::upstream::Endpoint>,
+    node: &'a str,
+) -> impl Iterator<Item = (IpAddr, Protocol, u16)> + 'a {
+    endpoints.iter().flat_map(move |endpoint| {
+        let instances = core.service(&endpoint.service).into_iter().flat_map(|(row, _)| core.instances_of(&row.id));
+        let own = instances.filter(move |row| row.node == node && !row.phase.ended());
+        own.flat_map(|row| &row.addresses).map(|address| (*address, Protocol::Tcp, endpoint.port))
+    })
+}
+
 /// Determines the IPv4 address at which peers reach this host. Tries, in order: a configured
 /// advertise or listen address, the source address of the route to a peer, and this node's
 /// addresses in the member list.
@@ -297,6 +312,7 @@ pub(crate) struct Context {
     pub(crate) clock: Clock,
     /// Tells the connectivity probing task which peers to ping.
     pub(crate) targets: watch::Sender<Targets>,
+    pub(crate) edge: Edge,
 }
 
 /// Keeps this node's published description and its overlay network configuration up to date until
@@ -362,8 +378,11 @@ impl DataPath {
             self.tunnels = tunnels::review(&self.tunnels, &seen, &remotes, own.underlay, context.clock.now());
         }
         let (me, of, known) = (context.me.clone(), context.mesh.cluster().to_string(), self.tunnels.clone());
+        let routes = context.edge.state();
         let look = move |core: &Core, _| {
-            let traffic = core.settled().then(|| wanted(core, &me, &own, &of, &known))?;
+            let routes = routes?;
+            let mut traffic = core.settled().then(|| wanted(core, &me, &own, &of, &known))?;
+            traffic.published.extend(routed(core, &routes.plan.open_endpoints, &me));
             let targets = paths::targets(core, own.subnet, &traffic.peers);
             Some((traffic, targets))
         };
@@ -522,10 +541,10 @@ fn publish_facts(context: &Context) {
     let (mesh, me, told) = (context.mesh.clone(), context.me.clone(), context.facts.clone());
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
-            // Replace this node's published record, but keep its stored `absence` (planned stop)
-            // and `name` fields. Other tasks write those two, so our copies may be out of date.
+            // Replace this node's published record, but keep its stored `absence` (planned stop),
+            // `name` and `proxy` fields. Other tasks write those, so our copies may be out of date.
             let (absence, name) = (facts.absence, std::mem::take(&mut facts.name));
-            *facts = NodeFacts { absence, name, ..told };
+            *facts = NodeFacts { absence, name, proxy: facts.proxy.take(), ..told };
         };
         if let Err(error) = cluster::change_facts(&mesh, change).await {
             journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));

@@ -589,9 +589,24 @@ pub struct NodeFacts {
     /// very long list is truncated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub host_addresses: BTreeSet<std::net::IpAddr>,
+    /// Absent if the node runs a release without HTTP routes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<ProxyFacts>,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+/// The facts about a node's standalone containers that affect the HTTP routes of other nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ProxyFacts {
+    /// The name of a running Traefik container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traefik: Option<String>,
+    /// The service ports that the routes of these containers use. Other nodes let the proxy reach
+    /// them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub endpoints: BTreeSet<ingress::upstream::Endpoint>,
 }
 
 /// The size and modification time of a node's copy of a volume. They are measured only when several

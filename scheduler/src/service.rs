@@ -449,7 +449,8 @@ impl ServiceSpec {
 
     /// Returns the service's stack and its name within the stack, such as `shop` and `web` for
     /// `shop_web`. Without the label [`STACK_LABEL`], the name is split at the first `_`.
-    pub(crate) fn stack_and_name(&self) -> Option<(&str, &str)> {
+    #[must_use]
+    pub fn stack_and_name(&self) -> Option<(&str, &str)> {
         let Some(stack) = self.labels.get(STACK_LABEL) else { return self.name.split_once('_') };
         let inner = self.name.strip_prefix(stack.as_str()).and_then(|rest| rest.strip_prefix('_'));
         Some((stack.as_str(), inner.unwrap_or(&self.name)))

@@ -361,6 +361,11 @@ impl Engine {
     pub fn monitor(&self) -> Result<PathBuf, EngineError> {
         helper("shoal-monitor", "SHOAL_MONITOR")
     }
+
+    /// Returns the path of the `shoal-edge` executable.
+    pub fn edge(&self) -> Result<PathBuf, EngineError> {
+        helper("shoal-edge", "SHOAL_EDGE")
+    }
 }
 
 impl Locked {

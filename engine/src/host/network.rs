@@ -10,6 +10,7 @@ pub(crate) mod attach;
 mod firewall;
 mod ipam;
 mod overlay;
+mod proxy;
 mod record;
 pub(crate) mod reserve;
 pub(crate) mod resolver;
@@ -23,6 +24,7 @@ pub use addresses::host_addresses;
 pub(crate) use attach::settle;
 pub use attach::{Reservation, loopback, reserve, reserve_but};
 pub use overlay::{Overlay, end_connections};
+pub use proxy::ProxyPorts;
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;
 

@@ -21,10 +21,10 @@ pub(crate) fn are_as_described(node: &Node) {
     }
     let mut looked_at = 0;
     for (pattern, calls) in document["paths"].as_object().expect("calls by path") {
-        // Skip the endpoints that need the name of an existing mirror or image. Also skip
+        // Skip the endpoints that need the name of an existing mirror, route or image. Also skip
         // `/v1/events`, because its response never ends.
-        if calls["get"].is_null() || ["/v1/mirrors/{name}", "/v1/images/pin", "/v1/events"].contains(&pattern.as_str())
-        {
+        let skipped = ["/v1/mirrors/{name}", "/v1/http-routes/{name}", "/v1/images/pin", "/v1/events"];
+        if calls["get"].is_null() || skipped.contains(&pattern.as_str()) {
             continue;
         }
         let path = PARTS.iter().fold(pattern.clone(), |path, (part, name)| path.replace(part, name));

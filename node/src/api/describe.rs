@@ -2,6 +2,7 @@
 
 use super::reply::Problem;
 use super::route::{Op, ROUTES, Route};
+use super::routes::{NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList};
 use super::view::{
     ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, Done, FileChange, FileCreate, FileUpdate, FileView, HealthView,
     InstanceView, KvView, LogView, MemberView, MirrorView, NodePatch, NodeView, PinView, RoutesView, RowView,
@@ -10,6 +11,7 @@ use super::view::{
 use crate::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
 use crate::sites::SiteView;
 use crate::volumes::CopyState;
+use ingress::explain::{Explanation, Question};
 use scheduler::core::moves::Move;
 use scheduler::mirror::Policy;
 use scheduler::service::ServiceSpec;
@@ -124,10 +126,12 @@ const WATCHED: &str = "With `watch=1`, sends server-sent events: `row` for each 
 /// because it has the same meaning in every endpoint.
 fn parameter(name: &str) -> Value {
     let (kind, text) = match name {
-        "after" => {
-            ("string", "`ID=POSITION,…`: continue each instance's log from the `next` position of an earlier response")
-        }
+        "after" => (
+            "string",
+            "`ID=POSITION,…`: continue each instance's or node's log from the `next` position of an earlier response",
+        ),
         "command" => ("string", "The name of the command without its arguments, for the audit log"),
+        "create" => ("boolean", "Fail with 409 if the route exists"),
         "dry_run" => ("boolean", "Return the result without changing anything"),
         "id" => ("string", "A unique id for this request, chosen by the caller"),
         "name" => ("string", "The name of the copy"),
@@ -143,7 +147,7 @@ fn parameter(name: &str) -> Value {
         "service" => ("string", "Only instances of this service"),
         "since" => ("integer", "Only lines written after this time, in nanoseconds since 1970"),
         "skip_stack" => ("string", "Do not update the services of this stack; the caller deploys them next"),
-        "tail" => ("integer", "Number of lines from the end of each instance's log"),
+        "tail" => ("integer", "Number of lines from the end of each instance's or node's log"),
         "take" => ("string", "`current` keeps the winning version, `lost` restores the losing one"),
         "times" => ("boolean", "Begin each line with its time"),
         "watch" => ("boolean", "Keep the connection open and stream changes"),
@@ -193,6 +197,15 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         Op::VolumeList => json_of::<VolumesView>,
         Op::VolumeCopies => json_of::<Vec<CopyState>>,
         Op::VolumeCopy => json_of::<CopyState>,
+        Op::HttpRouteList => json_of::<RouteList>,
+        Op::HttpRouteGet => json_of::<RouteDetails>,
+        Op::HttpRoutePut => json_of::<RouteChange>,
+        Op::HttpRouteRemove => json_of::<Done>,
+        Op::ProxyExplain => json_of::<Explanation>,
+        Op::ProxyStats => json_of::<Vec<NodeStats>>,
+        Op::ProxyLog => json_of::<Vec<NodeLog>>,
+        Op::ProxySettingsGet => json_of::<ProxySettings>,
+        Op::ProxySettingsPut => json_of::<Done>,
         Op::Routes => json_of::<RoutesView>,
         Op::OpenApi => json_of::<serde_json::Map<String, Value>>,
         Op::Evict
@@ -238,6 +251,9 @@ fn ask(op: Op, shapes: &mut SchemaGenerator) -> Option<Value> {
         Op::CertificateAdd => json_of::<CertificateAdd>(shapes),
         Op::BackupWithKeys => json_of::<BackupAsk>(shapes),
         Op::MirrorAdd => json_of::<Policy>(shapes),
+        Op::HttpRoutePut => json_of::<ingress::Route>(shapes),
+        Op::ProxyExplain => json_of::<Question>(shapes),
+        Op::ProxySettingsPut => json_of::<ProxySettings>(shapes),
         _ => return None,
     };
     content["application/json"]["example"] = example(op);
@@ -268,6 +284,13 @@ fn example(op: Op) -> Value {
             "include": ["3.*"],
             "every_ms": 3_600_000,
         }),
+        Op::HttpRoutePut => json!({
+            "name": "shop",
+            "rule": "Host(`shop.example.com`)",
+            "targets": [{"endpoint": {"service": "shop_web", "port": 8080}, "weight": 1}],
+        }),
+        Op::ProxyExplain => json!({"url": "https://shop.example.com/cart", "method": "GET", "client": "192.0.2.1"}),
+        Op::ProxySettingsPut => json!({"trusted_proxies": ["10.0.0.0/8"], "access_log": "combined"}),
         _ => Value::Null,
     }
 }
@@ -290,6 +313,9 @@ mod tests {
         assert!(reads::<FileUpdate>(Op::SecretUpdate));
         assert!(reads::<BackupAsk>(Op::BackupWithKeys));
         assert!(reads::<Policy>(Op::MirrorAdd));
+        assert!(reads::<ingress::Route>(Op::HttpRoutePut));
+        assert!(reads::<Question>(Op::ProxyExplain));
+        assert!(reads::<ProxySettings>(Op::ProxySettingsPut));
     }
 
     #[test]

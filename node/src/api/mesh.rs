@@ -254,6 +254,7 @@ pub(super) async fn metrics(context: &Context) -> Answer {
             let _ = writeln!(text, "shoal_peer_clock_offset_seconds{peer} {sign}{whole}.{rest:03}");
         }
     }
+    text.push_str(&super::routes::metrics(context).await);
     Ok(build(200, "text/plain; version=0.0.4", text.into_bytes()))
 }
 

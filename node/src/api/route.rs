@@ -75,6 +75,15 @@ pub enum Op {
     VolumeCopies,
     VolumeCopy,
     VolumeContent,
+    HttpRouteList,
+    HttpRouteGet,
+    HttpRoutePut,
+    HttpRouteRemove,
+    ProxyExplain,
+    ProxyStats,
+    ProxyLog,
+    ProxySettingsGet,
+    ProxySettingsPut,
     Routes,
     Events,
     OpenApi,
@@ -107,7 +116,7 @@ const fn route(
 }
 
 /// The boolean query parameters.
-pub(super) const FLAGS: [&str; 5] = ["dry_run", "reboot", "resolve", "times", "watch"];
+pub(super) const FLAGS: [&str; 6] = ["create", "dry_run", "reboot", "resolve", "times", "watch"];
 
 impl Route {
     /// Rejects unknown query parameters and invalid booleans, so that a misspelled `dry_run` does
@@ -323,6 +332,36 @@ pub const ROUTES: &[Route] = &[
         "Read or write volumes as tar: a stream of frames after `Upgrade: shoal-volume/1`",
         &[],
     ),
+    route("GET", "/v1/http-routes", Op::HttpRouteList, Reader, "List the HTTP routes of this node", &[]),
+    route("GET", "/v1/http-routes/{name}", Op::HttpRouteGet, Reader, "Get an HTTP route with its backends", &[]),
+    route(
+        "PUT",
+        "/v1/http-routes/{name}",
+        Op::HttpRoutePut,
+        Operator,
+        "Create or replace an HTTP route",
+        &["create", "dry_run"],
+    ),
+    route("DELETE", "/v1/http-routes/{name}", Op::HttpRouteRemove, Operator, "Remove an HTTP route", &[]),
+    route("POST", "/v1/proxy/explain", Op::ProxyExplain, Reader, "Tell which route would take a request, and why", &[]),
+    route(
+        "GET",
+        "/v1/proxy/stats",
+        Op::ProxyStats,
+        Reader,
+        "Get the statistics of the proxies of all nodes or of one",
+        &["node"],
+    ),
+    route(
+        "GET",
+        "/v1/proxy/log",
+        Op::ProxyLog,
+        Reader,
+        "Get the access logs of all nodes or of one",
+        &["node", "tail", "after"],
+    ),
+    route("GET", "/v1/proxy/settings", Op::ProxySettingsGet, Reader, "Get the settings of the proxies", &[]),
+    route("PUT", "/v1/proxy/settings", Op::ProxySettingsPut, Operator, "Replace the settings of the proxies", &[]),
     route("GET", "/v1/routes", Op::Routes, Reader, "List published ports and services with their backends", &[]),
     route("GET", "/v1/events", Op::Events, Reader, "Stream this node's events as server-sent events", &[]),
     route("GET", "/v1/openapi.json", Op::OpenApi, Reader, "Get this OpenAPI document", &[]),

@@ -63,6 +63,7 @@ impl Bench {
             calls: std::collections::HashMap::new(),
             call_serial: 0,
             changed: Arc::new(Notify::new()),
+            edge: Edge::new(None),
             ready: tokio::sync::watch::channel(false).0,
             settled: false,
         };
@@ -91,6 +92,7 @@ impl Bench {
             journal,
             Pushes::new(),
             volumes,
+            Edge::new(None),
             clock,
             ended,
             socket,

@@ -23,7 +23,7 @@ use scheduler::model::FailureKind;
 use scheduler::port::{
     InstanceConfig, Inventory, LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, LABEL_SERVICE, LogPart, LogQuery, Observed,
 };
-use scheduler::service::{Port, PortMode};
+use scheduler::service::{PortMode, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -46,6 +46,8 @@ pub struct Host {
     filled: Mutex<BTreeSet<String>>,
     cleanups: Cleanups,
     files: Files,
+    /// The service ports that HTTP routes use.
+    pub(super) routed: Mutex<BTreeSet<ingress::upstream::Endpoint>>,
 }
 
 /// Returns the failure kind if a start failed permanently because the command cannot be executed
@@ -82,6 +84,7 @@ impl Host {
             filled: Mutex::default(),
             cleanups: Cleanups::new(roots),
             files: Files::new(&roots.run),
+            routed: Mutex::default(),
         };
         host.label_volumes()?;
         Ok(host)
@@ -131,12 +134,14 @@ impl Host {
         self.network_state.lock().expect("the lock is not poisoned")
     }
 
-    /// Opens the firewall for traffic from a service's published ports to a container that has just
-    /// started.
-    fn open_ports(&self, id: &str, ports: &[Port]) -> Result<(), HostError> {
+    /// Opens the firewall for traffic from a service's published ports and HTTP routes to a
+    /// container that has just started.
+    fn open_ports(&self, id: &str, spec: &ServiceSpec) -> Result<(), HostError> {
         let addresses = self.addresses(&self.engine.find(id).map_err(HostError::of)?);
-        let published = ports.iter().filter(|port| port.mode == PortMode::Ingress);
-        let each = published.flat_map(|port| addresses.iter().map(|address| (*address, port.protocol, port.target)));
+        let published = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress);
+        let routed = self.routed_ports(&spec.name).into_iter().map(|port| (container::Protocol::Tcp, port));
+        let ports = published.map(|port| (port.protocol, port.target)).chain(routed);
+        let each = ports.flat_map(|(protocol, port)| addresses.iter().map(move |address| (*address, protocol, port)));
         self.network_state().overlay.open(&each.collect()).map_err(HostError::of)
     }
 
@@ -159,6 +164,10 @@ impl Host {
         let network = self.network_state().network.is_some().then_some(NETWORK);
         let mut container = instance.container(network)?;
         container.mounts.extend(files);
+        for port in self.routed_ports(&instance.service.spec.name) {
+            let ports = container.labels.entry(LABEL_LISTEN.to_owned()).or_default();
+            ports.push_str(&format!("{}{port}/tcp", if ports.is_empty() { "" } else { "," }));
+        }
         // The engine rejects a CPU limit above the host's CPU count, so cap it.
         let limits = &mut container.resources.limits;
         limits.cpu_nanos = limits.cpu_nanos.min(host_cpu_nanos());
@@ -215,7 +224,7 @@ impl Containers for Host {
         started.map_err(|error| StartError { kind: kind_of_start(&error), cause: HostError::of(error) })?;
         // Ignore a failure to open the ports, because the next update of the forwarding rules opens
         // them too. The first connections may then be delayed by up to a second.
-        let _ = self.open_ports(&id, &instance.service.spec.ports);
+        let _ = self.open_ports(&id, &instance.service.spec);
         Ok(id)
     }
 

@@ -249,6 +249,7 @@ impl Engine {
             Mode::None => &Vec::new(),
             Mode::Networks(names) => names,
         };
+        crate::host::network::ProxyPorts::request(&self.roots.run, &self.ports(container).unwrap_or_default());
         let file = container.run.join("netns");
         let others = crate::host::roots::rootless().is_some() || !self.id_mappings(container)?.0.is_empty();
         let groups = others.then(|| super::prepare::ids_known("gid_map"));

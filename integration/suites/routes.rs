@@ -1,0 +1,5 @@
+//! End-to-end tests of HTTP routes, with real nodes, containers and proxies.
+
+#[expect(dead_code, reason = "the mesh suite uses the rest of its rig")]
+#[path = "mesh/rig.rs"]
+mod rig;

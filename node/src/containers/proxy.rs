@@ -1,0 +1,117 @@
+//! Shows the HTTP proxy's task the containers and ports of this host.
+
+use super::engine::Host;
+use crate::error::HostError;
+use crate::port::{self, LocalContainer};
+use ::engine::container::record::Status;
+use ::engine::event::Event;
+use ::engine::host::events::{self, Follower, Watcher};
+use ::engine::host::network::ProxyPorts;
+use ::engine::network::{Attachment, Driver, Mode};
+use ::engine::{Container, Engine, Filter};
+use container::{HealthStatus, HostPort, Protocol};
+use ingress::upstream::Endpoint;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The label with which a container chooses among its networks.
+const NETWORK_LABEL: &str = "traefik.docker.network";
+/// The pause between two reads of the event log, so that a burst of events is read as one.
+const PAUSE: Duration = Duration::from_millis(20);
+
+impl port::Proxy for Host {
+    fn proxy_folder(&self) -> Option<PathBuf> {
+        Some(self.engine.roots().run.join("edge"))
+    }
+
+    fn proxy_program(&self) -> Result<PathBuf, HostError> {
+        self.engine.edge().map_err(HostError::of)
+    }
+
+    fn running(&self) -> Result<Vec<LocalContainer>, HostError> {
+        let listed = self.engine.list(false, None, &Filter::default()).map_err(HostError::of)?;
+        Ok(listed.containers.iter().map(|container| self.local(container)).collect())
+    }
+
+    fn watch_running(&self, changed: Box<dyn Fn(bool) -> bool + Send>) -> Result<(), HostError> {
+        let engine = Engine::open(self.engine.roots()).map_err(HostError::of)?;
+        let watcher = Watcher::new(&engine.roots().run).map_err(HostError::of)?;
+        let mut follower = Follower::new(&events::file(&engine.roots().run), false).map_err(HostError::of)?;
+        let follow = move || {
+            while watcher.wait(None).is_ok() {
+                let mut news = follower.news().unwrap_or_default();
+                news.retain(affects_routes);
+                news.iter().for_each(|event| engine.await_effect(event));
+                if !changed(!news.is_empty()) {
+                    return;
+                }
+                std::thread::sleep(PAUSE);
+            }
+        };
+        std::thread::Builder::new().name("events".to_owned()).spawn(follow).map(drop).map_err(HostError::of)
+    }
+
+    fn offer_ports(&self, all: &BTreeSet<u16>, releasable: &BTreeSet<u16>) -> Result<(), HostError> {
+        let ports = ProxyPorts { all: all.clone(), releasable: releasable.clone() };
+        ports.save(&self.engine.roots().run).map_err(HostError::of)
+    }
+
+    fn requested_ports(&self, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
+        ports.iter().copied().filter(|port| ProxyPorts::is_requested(&self.engine.roots().run, *port)).collect()
+    }
+
+    fn set_routed(&self, endpoints: &BTreeSet<Endpoint>) {
+        self.routed.lock().expect("the lock is not poisoned").clone_from(endpoints);
+    }
+}
+
+impl Host {
+    /// Returns the ports of `service` that HTTP routes use.
+    pub(super) fn routed_ports(&self, service: &str) -> Vec<u16> {
+        let routed = self.routed.lock().expect("the lock is not poisoned");
+        routed.iter().filter(|endpoint| endpoint.service == service).map(|endpoint| endpoint.port).collect()
+    }
+
+    fn local(&self, container: &Container) -> LocalContainer {
+        let (record, state) = (&container.record, &container.state);
+        let attachments = self.engine.attachments(container);
+        let health = state.health.as_ref().map_or(HealthStatus::None, |health| health.status);
+        let preferred = record.label(NETWORK_LABEL);
+        let address = match Mode::parse(&record.config.networks) {
+            Ok(Mode::Container(other)) => {
+                self.engine.find(&other).ok().and_then(|other| address(&self.engine.attachments(&other), preferred))
+            }
+            Ok(Mode::Host) => Some(Ipv4Addr::LOCALHOST.into()),
+            Ok(Mode::None | Mode::Networks(_)) | Err(_) => address(&attachments, preferred),
+        };
+        let published = attachments.iter().flat_map(|attachment| &attachment.ports);
+        let exposed = record.exposed().into_iter().filter(|(_, protocol)| *protocol == Protocol::Tcp);
+        LocalContainer {
+            id: record.id.clone(),
+            name: record.name.clone(),
+            image: record.image.clone(),
+            labels: record.labels(),
+            is_ready: state.status == Status::Running && matches!(health, HealthStatus::None | HealthStatus::Healthy),
+            address,
+            networks: attachments.iter().map(|own| (own.network.clone(), own.aliases.clone())).collect(),
+            exposed: exposed.map(|(port, _)| port).collect(),
+            published: published
+                .map(|port| HostPort { port: port.host_port, protocol: port.protocol, address: port.host_ip })
+                .collect(),
+        }
+    }
+}
+
+/// Returns a container's address on the `preferred` network, or else on its first bridge network.
+/// A host cannot reach its own containers on a macvlan network.
+fn address(attachments: &[Attachment], preferred: Option<&str>) -> Option<IpAddr> {
+    let bridged = attachments.iter().filter(|attachment| attachment.driver == Driver::Bridge);
+    let chosen = bridged.min_by_key(|attachment| Some(attachment.network.as_str()) != preferred)?;
+    chosen.addresses.first().map(ipnet::IpNet::addr)
+}
+
+fn affects_routes(event: &Event) -> bool {
+    matches!(event.kind.as_str(), "container" | "network") && !event.action.starts_with("exec_")
+}

@@ -1,0 +1,21 @@
+//! HTTP routes on a node: their rows in the replicated table, the snapshot for `shoal-edge`, and
+//! the supervision of that process.
+//!
+//! One task ([`task`]) gathers the facts, derives a [`Plan`] with pure functions ([`plan`],
+//! [`entry_points`]) and applies it ([`proxy`]). Other tasks meet it through an [`Edge`].
+
+mod access_log;
+mod cluster;
+mod entry_points;
+mod handle;
+mod names;
+pub(crate) mod peers;
+mod plan;
+pub(crate) mod proxy;
+pub(crate) mod rows;
+pub mod settings;
+pub(crate) mod task;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use handle::{Edge, State};

@@ -1,0 +1,96 @@
+//! The state that the task of HTTP routes shares with the node's other tasks.
+
+use super::plan::Plan;
+use ingress::Snapshot;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// The longest wait for a fresh [`State`]. It covers the node's start and that of the proxy.
+const REFRESH_WITHIN: Duration = Duration::from_secs(15);
+
+/// A handle to the task of HTTP routes.
+#[derive(Debug, Clone)]
+pub(crate) struct Edge(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    folder: Option<PathBuf>,
+    wake: Notify,
+    /// Counts the reasons to read the table and the containers again.
+    invalidations: AtomicU64,
+    state: watch::Sender<Option<Arc<State>>>,
+}
+
+/// The result of one round of the task.
+#[derive(Debug)]
+pub(crate) struct State {
+    pub(crate) plan: Plan,
+    /// The snapshot that the proxy was given.
+    pub(crate) snapshot: Arc<Snapshot>,
+    /// The process id of the proxy, if it runs.
+    pub(crate) pid: Option<u32>,
+    /// Why the proxy does not serve the snapshot.
+    pub(crate) error: Option<String>,
+    /// The ports that routes need and that are not open, each with the reason.
+    pub(crate) closed: BTreeMap<u16, String>,
+    /// The value of [`Edge::invalidations`] at the start of the round.
+    pub(super) invalidations: u64,
+}
+
+impl Edge {
+    /// Creates the handle. `folder` is the proxy's directory, or `None` if no proxy may run.
+    pub(crate) fn new(folder: Option<PathBuf>) -> Self {
+        Self(Arc::new(Shared {
+            folder,
+            wake: Notify::new(),
+            invalidations: AtomicU64::new(0),
+            state: watch::Sender::new(None),
+        }))
+    }
+
+    /// Returns the proxy's directory.
+    pub(crate) fn folder(&self) -> Option<&Path> {
+        self.0.folder.as_deref()
+    }
+
+    /// Starts a round soon.
+    pub(crate) fn wake(&self) {
+        self.0.wake.notify_one();
+    }
+
+    /// Returns the latest state, or `None` until the node has loaded its tables.
+    pub(crate) fn state(&self) -> Option<Arc<State>> {
+        self.0.state.borrow().clone()
+    }
+
+    /// Waits for a round that begins after this call, and returns its state. The proxy then serves
+    /// all earlier changes, unless the state has an error. Returns `None` if no round ends in time.
+    pub(crate) async fn refresh(&self) -> Option<Arc<State>> {
+        let (wanted, mut states) = (self.invalidate(), self.0.state.subscribe());
+        let fresh = states.wait_for(|state| state.as_ref().is_some_and(|state| state.invalidations >= wanted));
+        tokio::time::timeout(REFRESH_WITHIN, fresh).await.ok()?.ok()?.clone()
+    }
+
+    /// Starts a round that reads the table and the containers again. Returns the new count.
+    pub(super) fn invalidate(&self) -> u64 {
+        let count = self.0.invalidations.fetch_add(1, Ordering::SeqCst) + 1;
+        self.wake();
+        count
+    }
+
+    pub(super) fn invalidations(&self) -> u64 {
+        self.0.invalidations.load(Ordering::SeqCst)
+    }
+
+    pub(super) async fn woken(&self) {
+        self.0.wake.notified().await;
+    }
+
+    pub(super) fn publish(&self, state: State) {
+        self.0.state.send_replace(Some(Arc::new(state)));
+    }
+}

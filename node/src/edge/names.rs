@@ -1,0 +1,118 @@
+//! Resolves the names in routes to services and local containers.
+
+use super::cluster::Cluster;
+use crate::port::LocalContainer;
+use ingress::route::Source;
+use scheduler::service::DOMAIN;
+
+const PROJECT_LABEL: &str = "com.docker.compose.project";
+const SERVICE_LABEL: &str = "com.docker.compose.service";
+/// The label that is `True` on the containers of `compose run`.
+const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+/// Marks the name of local containers if a service of the mesh has the same name.
+const LOCAL: &str = ".local";
+
+/// The services of the mesh and the standalone containers of this host.
+#[derive(Debug)]
+pub(super) struct Names<'a> {
+    pub(super) cluster: &'a Cluster,
+    /// Newest first.
+    pub(super) containers: Vec<&'a LocalContainer>,
+}
+
+impl<'a> Names<'a> {
+    pub(super) fn new(cluster: &'a Cluster, containers: &'a [LocalContainer]) -> Self {
+        let is_standalone = |own: &&LocalContainer| !own.labels.contains_key(scheduler::port::LABEL_INSTANCE);
+        Self { cluster, containers: containers.iter().filter(is_standalone).collect() }
+    }
+
+    /// Returns the name by which the routes of `container` lead to it and its replicas.
+    pub(super) fn of(&self, container: &LocalContainer) -> String {
+        self.local(
+            &compose_service(container).map_or_else(|| container.name.clone(), |(one, two)| format!("{one}_{two}")),
+        )
+    }
+
+    /// Returns a form of `name` that means local containers, if there are any with this name.
+    pub(super) fn local(&self, name: &str) -> String {
+        let local = format!("{name}{LOCAL}");
+        let is_hidden = self.cluster.services.contains_key(name) && self.containers(&local).next().is_some();
+        if is_hidden { local } else { name.to_owned() }
+    }
+
+    /// Returns the containers that `name` means. A service of the mesh with this name hides them.
+    pub(super) fn containers<'b>(&'b self, name: &'b str) -> impl Iterator<Item = &'a LocalContainer> + 'b {
+        let is_hidden = self.cluster.services.contains_key(name);
+        let bare = name.strip_suffix(LOCAL).filter(|bare| self.cluster.services.contains_key(*bare)).unwrap_or(name);
+        let is_named = move |container: &LocalContainer| {
+            let is_service = |(project, service): (&str, &str)| {
+                bare.strip_prefix(project).and_then(|rest| rest.strip_prefix(['_', '-'])) == Some(service)
+            };
+            container.name == bare || compose_service(container).is_some_and(is_service)
+        };
+        self.containers.iter().copied().filter(move |container| !is_hidden && is_named(container))
+    }
+
+    /// Returns true if `name` means a service or a running container.
+    pub(super) fn exists(&self, name: &str) -> bool {
+        self.cluster.services.contains_key(name) || self.containers(name).next().is_some()
+    }
+
+    /// Returns the service or container that the host of a URL means in a route from `source`. The
+    /// names of the source's own project or stack come first, as they do in its DNS.
+    pub(super) fn host(&self, host: &str, source: &Source) -> Option<String> {
+        let owner = match source {
+            Source::Command => "",
+            Source::Compose(owner) | Source::Traefik(owner) => owner,
+        };
+        let stack = self.cluster.services.get(owner).and_then(|service| service.stack.as_deref());
+        let neighbour = || self.neighbour(self.containers(owner).next()?, host);
+        let in_domain = || match host.strip_suffix(DOMAIN)?.strip_suffix('.')? {
+            name if self.cluster.services.contains_key(name) => Some(name.to_owned()),
+            name => name.split_once('.').and_then(|(inner, stack)| self.by_alias(inner, Some(stack))),
+        };
+        let is_short = !host.contains('.');
+        neighbour()
+            .or_else(|| self.by_alias(host, Some(stack?)))
+            .or_else(in_domain)
+            .or_else(|| (is_short && self.exists(host)).then(|| host.to_owned()))
+            .or_else(|| self.by_alias(host, None).filter(|_| is_short))
+    }
+
+    /// Returns the container that has the DNS name `host` on one of the networks of `own`.
+    fn neighbour(&self, own: &LocalContainer, host: &str) -> Option<String> {
+        let project = |container| compose_service(container).map(|(project, _)| project);
+        let is_sibling = |other: &'a LocalContainer| project(own).is_some() && project(own) == project(other);
+        let answers = |other: &&'a LocalContainer| {
+            let mut shared = other.networks.iter().filter(|(network, _)| own.networks.contains_key(*network));
+            let is_service = compose_service(other).is_some_and(|(_, service)| service == host);
+            (is_service && is_sibling(other))
+                || shared.any(|(_, aliases)| other.name == host || aliases.iter().any(|alias| alias == host))
+        };
+        self.containers
+            .iter()
+            .copied()
+            .filter(answers)
+            .min_by_key(|other| !is_sibling(other))
+            .map(|other| self.of(other))
+    }
+
+    /// Returns the only service with the alias `host` in `stack`, or in the whole mesh.
+    fn by_alias(&self, host: &str, stack: Option<&str>) -> Option<String> {
+        let mut found = self.cluster.services.iter().filter(|(_, service)| {
+            (stack.is_none() || service.stack.as_deref() == stack) && service.aliases.iter().any(|alias| alias == host)
+        });
+        found.next().filter(|_| found.next().is_none()).map(|(name, _)| name.clone())
+    }
+}
+
+/// Returns true if `compose run` created the container. Its labels then define no routes.
+pub(super) fn is_one_off(container: &LocalContainer) -> bool {
+    container.labels.get(ONE_OFF_LABEL).is_some_and(|value| value == "True")
+}
+
+/// Returns the project and the service of a container of `compose up`.
+fn compose_service(container: &LocalContainer) -> Option<(&str, &str)> {
+    let label = |key| container.labels.get(key).map(String::as_str).filter(|_| !is_one_off(container));
+    label(PROJECT_LABEL).zip(label(SERVICE_LABEL))
+}

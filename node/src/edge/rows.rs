@@ -1,0 +1,134 @@
+//! The rows of the table `route`: one for each route of `shoal route add`, and one for the
+//! settings.
+//!
+//! A route that this build cannot read answers 503. Leaving it out would hand its requests to a
+//! broader route, which may lack its authentication.
+
+use super::settings::ProxySettings;
+use ingress::Route;
+use ingress::route::Source;
+use p2p::Mesh;
+use p2p::table::{Body, Key, Row, Table};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+const VERSION: u32 = 1;
+const ROUTE_PREFIX: &str = "route/";
+const SETTINGS: &str = "settings";
+const PRIORITY_MAX: i64 = i64::MAX;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RouteRow {
+    v: u32,
+    /// The hosts of the rule, for a node that cannot read the rule.
+    hosts: Vec<String>,
+    route: Route,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SettingsRow {
+    v: u32,
+    settings: ProxySettings,
+}
+
+/// The content of the table.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Stored {
+    pub(crate) routes: Vec<Route>,
+    /// The settings, or the reason why this build cannot read them.
+    pub(crate) settings: Result<ProxySettings, String>,
+}
+
+impl Default for Stored {
+    fn default() -> Self {
+        Self { routes: Vec::new(), settings: Ok(ProxySettings::default()) }
+    }
+}
+
+pub(crate) fn route_key(name: &str) -> Key {
+    Key::global(Table::ROUTE, format!("{ROUTE_PREFIX}{name}"))
+}
+
+pub(crate) fn settings_key() -> Key {
+    Key::global(Table::ROUTE, SETTINGS)
+}
+
+pub(crate) fn route_body(route: &Route) -> Body {
+    let row = RouteRow { v: VERSION, hosts: route.rule.hosts(), route: route.clone() };
+    Body::json(&row).expect("the value serializes to JSON")
+}
+
+pub(crate) fn settings_body(settings: ProxySettings) -> Body {
+    Body::json(&SettingsRow { v: VERSION, settings }).expect("the value serializes to JSON")
+}
+
+/// Reads the table.
+pub(crate) async fn read(mesh: &Mesh) -> Result<Stored, p2p::mesh::Error> {
+    let mut stored = Stored::default();
+    for Row { key, body, deleted, .. } in mesh.rows_with(Table::ROUTE, "", true).await? {
+        match key.id.strip_prefix(ROUTE_PREFIX) {
+            _ if deleted => {}
+            Some(name) => stored.routes.extend(route(name, &body)),
+            None if key.id == SETTINGS => stored.settings = settings(&body),
+            None => {}
+        }
+    }
+    stored.routes.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(stored)
+}
+
+/// Reads only the settings. The inner error tells why this build cannot read them.
+pub(crate) async fn read_settings(mesh: &Mesh) -> Result<Result<ProxySettings, String>, p2p::mesh::Error> {
+    Ok(mesh.get(settings_key()).await?.map_or_else(|| Ok(ProxySettings::default()), |row| settings(&row.body)))
+}
+
+fn settings(body: &Body) -> Result<ProxySettings, String> {
+    let SettingsRow { v, settings } = body.parse().map_err(|error| error.to_string())?;
+    check_version(v)?;
+    settings.check().map_err(|error| error.to_string())?;
+    Ok(settings)
+}
+
+fn check_version(version: u32) -> Result<(), String> {
+    if version == VERSION { Ok(()) } else { Err(format!("unsupported row version {version}, expected {VERSION}")) }
+}
+
+/// Returns the route in a row, or a route with a fault that takes at least the same requests.
+pub(super) fn route(name: &str, body: &Body) -> Option<Route> {
+    let read = body.parse::<RouteRow>().map_err(|error| error.to_string());
+    let read = read.and_then(|row| check_version(row.v).map(|()| row.route));
+    let route = read.map_or_else(|cause| blocking_route(body, &cause), Some)?;
+    Some(Route { name: name.to_owned(), source: Source::Command, ..route })
+}
+
+/// Builds a route that answers 503 from the parts of a row that are readable: its rule, or else its
+/// hosts. If neither is readable, the route takes every request.
+fn blocking_route(body: &Body, cause: &str) -> Option<Route> {
+    let row: Value = body.parse().unwrap_or_default();
+    let fault = format!("failed to read the stored route: {cause}; upgrade shoal on this node, or remove the route");
+    let old = &row["route"];
+    let (matcher, anything) =
+        if old["kind"] == "tcp" { ("HostSNI", "HostSNI(`*`)") } else { ("Host", "PathPrefix(`/`)") };
+    let hosts = row["hosts"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let hosts = hosts.map(|host| format!("{matcher}(`{host}`)")).collect::<Vec<_>>().join(" || ");
+    with_fault(old, &old["rule"], &old["priority"], &fault)
+        .or_else(|| with_fault(old, &hosts.into(), &PRIORITY_MAX.into(), &fault))
+        .or_else(|| with_fault(old, &anything.into(), &PRIORITY_MAX.into(), &fault))
+}
+
+/// Returns a route that answers 503 in place of the unreadable route `old`, or `None` if `rule` or
+/// `priority` is unreadable too.
+pub(super) fn with_fault(old: &Value, rule: &Value, priority: &Value, fault: &str) -> Option<Route> {
+    let route = json!({
+        "name": old["name"].as_str().unwrap_or("unreadable"),
+        "kind": if old["kind"] == "tcp" { "tcp" } else { "http" },
+        "rule": rule,
+        "priority": priority,
+        "entry_points": Vec::<String>::deserialize(&old["entry_points"]).unwrap_or_default(),
+        "tls": {"mode": "optional", "own_certificate": old["tls"]["own_certificate"] == true},
+        "fault": fault,
+    });
+    serde_json::from_value(route).ok()
+}

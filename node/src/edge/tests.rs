@@ -1,0 +1,1 @@
+//! Tests of the pure parts: stored rows, names, backends and entry points.
