@@ -5,6 +5,10 @@
 
 #[path = "edge/balancing.rs"]
 mod balancing;
+#[path = "edge/http1.rs"]
+mod http1;
+#[path = "edge/manual.rs"]
+mod manual;
 #[path = "edge/middlewares.rs"]
 mod middlewares;
 #[path = "edge/process.rs"]
@@ -15,3 +19,7 @@ mod rig;
 mod routing;
 #[path = "edge/tls.rs"]
 mod tls;
+#[path = "edge/upstream.rs"]
+mod upstream;
+#[path = "edge/websocket.rs"]
+mod websocket;

@@ -1,0 +1,197 @@
+//! Faults of backends, retries, time limits, and the ways to connect to a backend.
+
+use crate::manual::{Backend, End, OK, post, shoal, standard};
+use crate::rig::{self, CERTIFICATE, HOST, Message, PATIENCE, echo, get};
+use integration::eventually;
+use serde_json::json;
+use std::io::{BufReader, Write};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// Returns an address on which nothing listens.
+fn refusing(port: u16) -> SocketAddr {
+    ([127, 0, 0, 1], port).into()
+}
+
+/// Starts a backend that answers `/` and resets after any other request, whose body it records.
+fn crashing(received: &Arc<Mutex<Vec<Vec<u8>>>>) -> SocketAddr {
+    let received = received.clone();
+    rig::backend(move |stream| {
+        let mut server = End(BufReader::new(stream));
+        while let Some(request) = Message::read(&mut server.0) {
+            if !request.head.starts_with("GET / ") {
+                received.lock().unwrap().push(request.body);
+                return server.reset();
+            }
+            server.write(OK);
+        }
+    })
+}
+
+#[test]
+fn a_refused_connection_moves_the_request_and_its_body_to_the_next_backend() {
+    let proxy = shoal(json!({}), &[refusing(1), refusing(2), echo("a")]);
+    for _ in 0..6 {
+        assert!(proxy.send(post("Content-Length: 2") + "ab").body.ends_with(b"\r\n\r\nab"));
+    }
+}
+
+#[test]
+fn the_status_is_502_if_all_backends_refuse_and_503_without_a_backend() {
+    let proxy = shoal(json!({}), &[refusing(1), refusing(2)]);
+    assert_eq!(proxy.get("/", &[]).status(), 502);
+    proxy.apply(&rig::snapshot(&[rig::route(json!({}))], &[]));
+    assert_eq!(proxy.get("/", &[]).status(), 503);
+}
+
+#[test]
+fn a_reset_or_nonsense_in_place_of_a_response_gets_502() {
+    let (proxy, backend) = standard();
+    for answer in [None, Some("nonsense\r\n\r\n")] {
+        let mut client = End::client(&proxy, get("/", &[]));
+        let mut server = backend.accept();
+        server.head();
+        match answer {
+            Some(answer) => server.write(answer),
+            None => server.reset(),
+        }
+        assert_eq!(client.message().status(), 502);
+    }
+}
+
+#[test]
+fn a_request_that_reached_a_backend_is_not_sent_again() {
+    let received = Arc::default();
+    let proxy = shoal(json!({}), &[crashing(&received), crashing(&received)]);
+    // The first two requests leave an idle connection to each backend.
+    let mut client = End::client(&proxy, [get("/", &[]), get("/", &[]), get("/deadly", &[])].concat());
+    assert_eq!([(); 3].map(|()| client.message().status()), [200, 200, 502]);
+    assert_eq!(received.lock().unwrap().len(), 1);
+}
+
+#[test]
+fn a_route_with_retries_sends_a_small_request_again_but_not_a_large_one() {
+    let received = Arc::default();
+    let proxy = shoal(json!({"upstream": {"retries": 2}}), &[crashing(&received), crashing(&received)]);
+    assert_eq!(proxy.send(post("Content-Length: 2") + "ab").status(), 502);
+    assert_eq!(*received.lock().unwrap(), [b"ab"; 3]);
+    assert_eq!(proxy.send(post("Content-Length: 70000") + &"a".repeat(70_000)).status(), 502);
+    assert_eq!(received.lock().unwrap().len(), 4);
+}
+
+#[test]
+fn a_silent_backend_gets_504_and_a_stalled_upload_408() {
+    let backend = Backend::new();
+    let proxy = shoal(json!({"limits": {"response_ms": 100, "idle_ms": 100}}), &[backend.address]);
+    assert_eq!(proxy.get("/", &[]).status(), 504);
+    assert!(backend.accept().rest().starts_with("GET / "));
+    assert_eq!(proxy.send(post("Content-Length: 2") + "a").status(), 408);
+}
+
+#[test]
+fn a_steady_upload_may_take_longer_than_the_limit_for_the_response() {
+    let backend = Backend::new();
+    let proxy = shoal(json!({"limits": {"response_ms": 100}}), &[backend.address]);
+    let mut client = End::client(&proxy, post("Content-Length: 100"));
+    let mut server = backend.accept();
+    server.head();
+    for _ in 0..4 {
+        // The pause is the input of this test.
+        std::thread::sleep(Duration::from_millis(150));
+        client.write("a");
+        server.expect("a");
+    }
+    server.write(OK);
+    assert_eq!(client.message().status(), 200);
+}
+
+#[test]
+fn an_idle_connection_that_the_backend_closed_is_not_used() {
+    let backend = Backend::new();
+    let proxy = shoal(json!({}), &[backend.address]);
+    let mut client = End::client(&proxy, "");
+    for _ in 0..20 {
+        client.write(post("Content-Length: 2") + "ab");
+        let mut server = backend.accept();
+        assert_eq!(server.message().body, b"ab");
+        server.write(OK);
+        assert_eq!(client.message().status(), 200);
+        server.half_close();
+    }
+}
+
+#[test]
+fn bytes_behind_a_response_never_reach_the_next_request() {
+    let backend = Backend::new();
+    let proxy = shoal(json!({}), &[backend.address]);
+    let mut client = End::client(&proxy, get("/", &[]).repeat(2));
+    for _ in 0..2 {
+        let mut server = backend.accept();
+        server.head();
+        server.write(format!("{OK}HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"));
+        assert_eq!(client.message().status(), 200);
+    }
+}
+
+#[test]
+fn connections_are_reused_and_close_when_their_backend_leaves() {
+    // The backend answers with the proxy's port, and records the ports whose connection has ended.
+    let ended = Arc::new(Mutex::new(Vec::new()));
+    let record = ended.clone();
+    let address = rig::backend(move |stream| {
+        let port = stream.peer_addr().unwrap().port().to_string();
+        let mut server = End(BufReader::new(stream));
+        while Message::read(&mut server.0).is_some() {
+            server.write(format!("HTTP/1.1 204 No Content\r\nPort: {port}\r\n\r\n"));
+        }
+        record.lock().unwrap().push(port);
+    });
+    let proxy = shoal(json!({}), &[address]);
+    let port = eventually("two requests share a connection", PATIENCE, || {
+        let mut client = End::client(&proxy, get("/", &[]).repeat(2));
+        let [first, second] = [(); 2].map(|()| client.head().header("port").unwrap().to_owned());
+        (first == second).then_some(first)
+    });
+    proxy.apply(&rig::snapshot(&[rig::route(json!({}))], &[echo("other")]));
+    eventually("the idle connection closes", PATIENCE, || ended.lock().unwrap().contains(&port).then_some(()));
+}
+
+#[test]
+fn a_backend_learns_the_client_from_a_proxy_header() {
+    let backend = Backend::new();
+    let proxy = shoal(json!({"upstream": {"proxy_protocol": "v1", "rewrite_host": true}}), &[backend.address]);
+    // Each client gets a connection of its own.
+    let _open = [(); 3].map(|()| {
+        let mut client = End::client(&proxy, get("/", &[]));
+        let mut server = backend.accept();
+        let port = client.0.get_ref().local_addr().unwrap().port();
+        server.expect(format!("PROXY TCP4 127.0.0.1 127.0.0.1 {port} 80\r\n"));
+        assert_eq!(server.head().header("host"), Some(&*backend.address.to_string()));
+        server.write(OK);
+        assert_eq!(client.message().status(), 200);
+        (client, server)
+    });
+}
+
+#[test]
+fn a_tls_backend_needs_a_trusted_certificate_unless_the_route_is_insecure() {
+    use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+    let chain = vec![CertificateDer::from_pem_slice(CERTIFICATE.chain.as_bytes()).unwrap()];
+    let key = PrivateKeyDer::from_pem_slice(CERTIFICATE.key.as_bytes()).unwrap();
+    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let config = Arc::new(builder.with_single_cert(chain, key).unwrap());
+    let address = rig::backend(move |stream| {
+        let session = rustls::ServerConnection::new(config.clone()).unwrap();
+        let mut stream = BufReader::new(rustls::StreamOwned::new(session, stream));
+        while Message::read(&mut stream).is_some() {
+            let name = stream.get_ref().conn.server_name().unwrap_or_default().to_owned();
+            _ = write!(stream.get_mut(), "HTTP/1.1 204 No Content\r\nName: {name}\r\n\r\n");
+        }
+    });
+    let proxy = shoal(json!({"upstream": {"protocol": "https", "insecure": true}}), &[address]);
+    assert_eq!(proxy.get("/", &[]).header("name"), Some(HOST));
+    proxy.apply(&rig::snapshot(&[rig::route(json!({"upstream": {"protocol": "https"}}))], &[address]));
+    assert_eq!(proxy.get("/", &[]).status(), 502);
+}
