@@ -23,3 +23,5 @@ mod tls;
 mod upstream;
 #[path = "edge/websocket.rs"]
 mod websocket;
+#[path = "edge/seeing.rs"]
+mod seeing;
