@@ -215,7 +215,8 @@ fn begin_combined(out: &mut Vec<u8>, clock: &mut Clock, now: Instant, arrival: &
     clock.advance(now);
     address(out, client);
     put(out, &clock.combined);
-    value_or_dash(out, method.as_bytes());
+    // A TCP connection has only a protocol, and a malformed request has not even that.
+    value_or_dash(out, if method.is_empty() { protocol } else { method }.as_bytes());
     if !method.is_empty() {
         out.push(b' ');
         url(out, target.as_bytes(), COMBINED_ESCAPE);
