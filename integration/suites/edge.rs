@@ -17,11 +17,11 @@ mod process;
 mod rig;
 #[path = "edge/routing.rs"]
 mod routing;
+#[path = "edge/seeing.rs"]
+mod seeing;
 #[path = "edge/tls.rs"]
 mod tls;
 #[path = "edge/upstream.rs"]
 mod upstream;
 #[path = "edge/websocket.rs"]
 mod websocket;
-#[path = "edge/seeing.rs"]
-mod seeing;

@@ -81,7 +81,12 @@ fn a_request_is_active_until_its_client_leaves() {
         Some(app()).filter(|app| app["counts"]["active"] == 1 && app["backends"][0]["counts"]["active"] == 1)
     });
     // A reset, because a client that only closes its sending side still gets the answer.
-    nix::sys::socket::setsockopt(&client, nix::sys::socket::sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 }).unwrap();
+    nix::sys::socket::setsockopt(
+        &client,
+        nix::sys::socket::sockopt::Linger,
+        &nix::libc::linger { l_onoff: 1, l_linger: 0 },
+    )
+    .unwrap();
     drop(client);
     assert_eq!(with_status(&lines(&proxy, 1), 499)["backend"], "app.1");
     assert_eq!([&app()["counts"]["active"], &app()["counts"]["aborted"]], [0, 1]);
