@@ -6,8 +6,6 @@ use crate::message::{Client, Transfer};
 use crate::proxy::Proxy;
 use crate::upstream;
 use http::StatusCode;
-use ingress::Route;
-use ingress::middleware::Middleware;
 use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
@@ -44,7 +42,7 @@ where
         if route.fault.is_some() {
             return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
-        if !admits(route, &client) {
+        if !admits(&active, &client) {
             return Err(StatusCode::FORBIDDEN);
         }
         let connected = upstream::connect_tcp(route, &active.balancer, &client, &mut record.attempts).await;
@@ -69,17 +67,11 @@ where
 
 /// Returns true if the route accepts the client. Only IP lists apply to TCP, so any other
 /// middleware refuses the connection and is not skipped.
-fn admits(route: &Route, client: &Client) -> bool {
-    let listed = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client.peer.ip()));
-    let passes = |middleware: &Middleware| match middleware {
-        Middleware::IpAllowList(list) => listed(&list.ranges),
-        Middleware::IpDenyList(list) => !listed(&list.ranges),
-        _ => false,
-    };
+fn admits(active: &ActiveRoute, client: &Client) -> bool {
     let identity = client.tls.as_ref().and_then(|tls| tls.identity.as_ref());
     let is_verified =
         |ca: &str| identity.is_some_and(|identity| identity.authorities.iter().any(|known| **known == *ca));
-    route.middlewares.iter().all(passes) && route.tls.client_ca.as_deref().is_none_or(is_verified)
+    active.chain.admits_connection(client) && active.route.tls.client_ca.as_deref().is_none_or(is_verified)
 }
 
 async fn ask_postgres_for_tls(backend: &mut TcpStream) -> io::Result<bool> {

@@ -146,8 +146,9 @@ fn cors_answers_preflights_and_names_only_allowed_origins() {
 
 #[test]
 fn redirects_keep_the_method_and_do_not_repeat() {
+    let regex = "^http://app.test/old/(.*)";
     let middlewares = json!([
-        {"redirect_regex": {"regex": "^http://app.test/old/(.*)", "replacement": "http://new.test/${1}", "permanent": false}},
+        {"redirect_regex": {"regex": regex, "replacement": "http://new.test/${1}", "permanent": false}},
         {"redirect_scheme": {"scheme": "https", "port": 443, "permanent": true}},
     ]);
     let proxy = Proxy::start(&with(middlewares, echo("a")));
