@@ -13,6 +13,7 @@ pub mod blobs;
 mod calls;
 pub mod capacity;
 pub mod certificates;
+mod checks;
 pub mod cluster;
 pub mod containers;
 pub mod edge;

@@ -4,6 +4,7 @@
 //! fatal error.
 
 use crate::certificates::{self, Certificates};
+use crate::checks::Checks;
 use crate::error::HostError;
 use crate::journal::Journal;
 use crate::port::{Engine, Images};
@@ -150,7 +151,10 @@ impl Process {
         let (told_targets, targets) = tokio::sync::watch::channel(paths::Targets::default());
         let context = paths::Context { handle: handle.clone(), clock, targets };
         tasks.spawn("path prober", paths::follow(context));
+        let (checks, routes) = (Checks::default(), edge.clone());
+        tasks.spawn("checks", checks.clone().run(handle.clone(), me.clone(), move || routes.wake()));
         let context = edge::task::Context {
+            checks,
             edge: edge.clone(),
             mesh: mesh.clone(),
             port: Arc::<dyn Engine>::clone(&port),

@@ -88,11 +88,14 @@ impl Host {
         };
         let published = attachments.iter().flat_map(|attachment| &attachment.ports);
         let exposed = record.exposed().into_iter().filter(|(_, protocol)| *protocol == Protocol::Tcp);
+        let mut labels = record.labels();
+        // An image must not define routes through the label that `compose up` sets.
+        labels.retain(|key, _| key != ingress::declared::LABEL || record.config.labels.contains_key(key));
         LocalContainer {
             id: record.id.clone(),
             name: record.name.clone(),
             image: record.image.clone(),
-            labels: record.labels(),
+            labels,
             is_ready: state.status == Status::Running && matches!(health, HealthStatus::None | HealthStatus::Healthy),
             address,
             networks: attachments.iter().map(|own| (own.network.clone(), own.aliases.clone())).collect(),

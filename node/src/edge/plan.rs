@@ -3,6 +3,7 @@
 use super::cluster::{Cluster, Instance};
 use super::names::{Names, is_one_off};
 use super::rows;
+use crate::checks::Subject;
 use crate::port::LocalContainer;
 use container::HostPort;
 use ingress::Route;
@@ -82,6 +83,23 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
         traefik,
         notes,
     }
+}
+
+/// Returns the local containers to which routes lead, for their active checks.
+pub(super) fn checked_containers(plan: &Plan, names: &Names<'_>) -> Vec<Subject> {
+    let mut subjects: BTreeMap<&str, Subject> = BTreeMap::new();
+    for name in plan.endpoints.values().flatten().map(|endpoint| &endpoint.service).collect::<BTreeSet<_>>() {
+        for container in names.containers(name).filter(|own| own.is_ready) {
+            let Some(address) = container.address else { continue };
+            let subject = subjects.entry(&container.id).or_insert_with(|| {
+                let declared = Declared::from_labels(&container.labels).ok().flatten();
+                let ready = declared.and_then(|declared| declared.ready?.check().cloned());
+                Subject { id: container.id.clone(), names: Vec::new(), address, ready }
+            });
+            subject.names.push(name.clone());
+        }
+    }
+    subjects.into_values().collect()
 }
 
 /// Returns the backends of every endpoint in `plan`. `failing` holds the ids of the containers

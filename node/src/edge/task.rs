@@ -8,6 +8,7 @@ use super::plan::{self, Plan};
 use super::proxy::{self, Launch, Process};
 use super::rows::{self, Stored};
 use crate::certificates::Certificates;
+use crate::checks::Checks;
 use crate::containers::listening::{self, Held};
 use crate::journal::{self, Subject};
 use crate::port::{LocalContainer, Proxy};
@@ -39,6 +40,7 @@ pub(crate) struct Context {
     pub(crate) port: Arc<dyn Proxy>,
     pub(crate) handle: Handle,
     pub(crate) certificates: Certificates,
+    pub(crate) checks: Checks,
     pub(crate) clock: Clock,
     /// Wakes the task that opens the firewall for the proxies of other nodes.
     pub(crate) traffic: Arc<Notify>,
@@ -139,7 +141,8 @@ impl Task {
         let Some(cluster) = look.await? else { return Some(()) };
         let (names, all) = (Names::new(&cluster, &containers), self.entry_points());
         let plan = plan::derive(&self.stored.routes, &names, &all);
-        let pools = plan::pools(&plan, &names, &BTreeSet::new());
+        let failing = self.context.checks.update(&plan.routes, &plan::checked_containers(&plan, &names));
+        let pools = plan::pools(&plan, &names, &failing);
         let mut choice = self.choose(&all, &plan, &plan::published(&cluster, &containers));
         let snapshot = self.snapshot(&plan, pools, std::mem::take(&mut choice.open));
         if self.containers.is_some() {

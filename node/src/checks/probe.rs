@@ -1,0 +1,339 @@
+//! One attempt of an active check, by TCP, HTTP or gRPC. Each attempt has its own connection.
+
+use http_body_util::Empty;
+use hyper::body::Bytes;
+use hyper::header::{self, HeaderMap};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use ingress::upstream::{Check, Probe, Protocol, ProxyProtocol};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, SignatureScheme};
+
+/// Maximum size of a response's header, as in the proxy.
+const HEADER_BYTES_MAX: u32 = 64 << 10;
+/// Maximum size of a gRPC answer. A real one has 7 bytes.
+const ANSWER_BYTES_MAX: usize = 1_024;
+const USER_AGENT: &str = "shoal-check";
+/// PROXY protocol headers for a connection that the proxy makes on its own behalf.
+const PROXY_V1_UNKNOWN: &[u8] = b"PROXY UNKNOWN\r\n";
+const PROXY_V2_LOCAL: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
+
+type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+/// A check, together with the way in which the checked port is spoken to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Plan {
+    pub(super) check: Check,
+    pub(super) port: u16,
+    pub(super) protocol: Protocol,
+    pub(super) proxy_protocol: Option<ProxyProtocol>,
+}
+
+/// Runs the check once against `address`. The error tells the user why it failed.
+pub(super) async fn attempt(plan: &Plan, address: IpAddr) -> Result<(), String> {
+    let Check { probe, timeout_ms, .. } = &plan.check;
+    let done = tokio::time::timeout(Duration::from_millis(*timeout_ms), connect(plan, (address, plan.port).into()));
+    let result = done.await.unwrap_or_else(|_| Err(format!("no answer within {timeout_ms} ms").into()));
+    result.map_err(|cause| format!("{probe} on port {} failed: {cause}", plan.port))
+}
+
+async fn connect(plan: &Plan, address: SocketAddr) -> Result<(), Cause> {
+    let Plan { check: Check { probe, .. }, port: _, protocol, proxy_protocol } = plan;
+    let mut stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    match proxy_protocol {
+        Some(ProxyProtocol::V1) => stream.write_all(PROXY_V1_UNKNOWN).await?,
+        Some(ProxyProtocol::V2) => stream.write_all(PROXY_V2_LOCAL).await?,
+        None => {}
+    }
+    if *protocol != Protocol::Https || *probe == Probe::Tcp {
+        return ask(stream, probe, &format!("http://{address}"), *protocol == Protocol::H2c).await;
+    }
+    let stream = connector()?.connect(address.ip().into(), stream).await?;
+    let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+    ask(stream, probe, &format!("https://{address}"), is_http2).await
+}
+
+/// Sends the probe's request, if it has one. `origin` is the scheme and the address of a URL.
+async fn ask<S>(stream: S, probe: &Probe, origin: &str, is_http2: bool) -> Result<(), Cause>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    match probe {
+        Probe::Tcp => Ok(()),
+        Probe::Grpc { service } => grpc(stream, origin, service).await,
+        Probe::Http { method, path, headers, status: (lowest, highest) } => {
+            let request = http_request(method, origin, path, headers, is_http2)?;
+            let status = match is_http2 {
+                true => http2(stream, request, None, async |response| Ok(response.status())).await?,
+                false => http1(stream, request).await?,
+            };
+            let status = status.as_u16();
+            if (*lowest..=*highest).contains(&status) { Ok(()) } else { Err(format!("status {status}").into()) }
+        }
+    }
+}
+
+fn http_request(
+    method: &str,
+    origin: &str,
+    path: &str,
+    headers: &[(String, String)],
+    is_http2: bool,
+) -> Result<Request<()>, Cause> {
+    let (scheme, address) = origin.split_once("://").unwrap_or_default();
+    let (hosts, others): (Vec<_>, Vec<_>) = headers.iter().partition(|(name, _)| name.eq_ignore_ascii_case("host"));
+    let host = hosts.last().map_or(address, |(_, host)| host);
+    let request = match is_http2 {
+        true => Request::builder().uri(format!("{scheme}://{host}{path}")),
+        false => Request::builder().uri(path).header(header::HOST, host).header(header::CONNECTION, "close"),
+    };
+    let request = others.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+    let mut request = request.method(method).body(())?;
+    request.headers_mut().entry(header::USER_AGENT).or_insert(header::HeaderValue::from_static(USER_AGENT));
+    Ok(request)
+}
+
+async fn http1<S>(stream: S, request: Request<()>) -> Result<StatusCode, Cause>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let mut builder = hyper::client::conn::http1::Builder::new();
+    let (mut sender, connection) =
+        builder.max_buf_size(HEADER_BYTES_MAX as usize).handshake(TokioIo::new(stream)).await?;
+    let response = sender.send_request(request.map(|()| Empty::<Bytes>::new()));
+    Ok(drive(connection, response).await?.status())
+}
+
+/// Sends one request over HTTP/2, and passes the response to `read`.
+async fn http2<S, T, F>(
+    stream: S,
+    request: Request<()>,
+    body: Option<Bytes>,
+    read: impl FnOnce(hyper::Response<h2::RecvStream>) -> F,
+) -> Result<T, Cause>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+    F: Future<Output = Result<T, Cause>>,
+{
+    let mut builder = h2::client::Builder::new();
+    let (sender, connection) = builder.max_header_list_size(HEADER_BYTES_MAX).handshake(stream).await?;
+    let exchange = async {
+        let mut sender = sender.ready().await?;
+        let (response, mut upload) = sender.send_request(request, body.is_none())?;
+        if let Some(body) = body {
+            upload.send_data(body, true)?;
+        }
+        read(response.await?).await
+    };
+    drive(connection, exchange).await
+}
+
+/// Polls `connection` until `exchange` ends. If the connection fails, the exchange reports that.
+async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
+    let connection = async {
+        connection.await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        result = exchange => result,
+        never = connection => never,
+    }
+}
+
+/// Calls `grpc.health.v1.Health/Check`
+/// (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>).
+async fn grpc(stream: impl AsyncRead + AsyncWrite + Unpin, origin: &str, service: &str) -> Result<(), Cause> {
+    let request = Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
+        .header(header::CONTENT_TYPE, "application/grpc")
+        .header(header::TE, "trailers")
+        .header(header::USER_AGENT, USER_AGENT)
+        .body(())?;
+    http2(stream, request, Some(grpc_request(service)?), grpc_response).await
+}
+
+/// Encodes a `HealthCheckRequest`, whose field 1 is the name of the service.
+fn grpc_request(service: &str) -> Result<Bytes, Cause> {
+    let (mut message, mut length) = (vec![0x0a], service.len());
+    while length >= 0x80 {
+        message.push(length.to_le_bytes()[0] | 0x80);
+        length >>= 7;
+    }
+    message.push(length.to_le_bytes()[0]);
+    message.extend(service.as_bytes());
+    Ok([&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat().into())
+}
+
+async fn grpc_response(response: hyper::Response<h2::RecvStream>) -> Result<(), Cause> {
+    let (head, mut body) = response.into_parts();
+    if head.status != StatusCode::OK {
+        return Err(format!("status {}", head.status.as_u16()).into());
+    }
+    let mut answer = Vec::new();
+    while let Some(data) = body.data().await {
+        answer.extend(data?);
+        if answer.len() > ANSWER_BYTES_MAX {
+            return Err("the answer is too long".into());
+        }
+    }
+    // A failed call may have its status in the header and no trailers.
+    let trailers: HeaderMap = body.trailers().await?.unwrap_or(head.headers);
+    let code = trailers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse::<u8>().ok());
+    // After the 5 bytes of the frame, field 1 of `HealthCheckResponse` is 1 for `SERVING`.
+    match (code, answer.as_slice()) {
+        (Some(0), [0, _, _, _, _, 0x08, 1, ..]) => Ok(()),
+        (Some(0), _) => Err("the status is not SERVING".into()),
+        (Some(5), _) => Err("the server does not know the service".into()),
+        (Some(12), _) => Err("the server does not implement grpc.health.v1".into()),
+        (Some(code), _) => Err(format!("gRPC status {code}").into()),
+        (None, _) => Err("the answer has no gRPC status".into()),
+    }
+}
+
+fn connector() -> Result<TlsConnector, Cause> {
+    let provider = Arc::new(crypto::ring::default_provider());
+    let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(config).into())
+}
+
+/// Accepts every certificate. A check never leaves the host, and it reads only a status.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpListener;
+
+    async fn listen(probe: Probe) -> (TcpListener, Plan) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let check = Check { probe, port: None, interval_ms: 1_000, timeout_ms: 60_000, success: 1, failure: 1 };
+        let port = listener.local_addr().unwrap().port();
+        (listener, Plan { check, port, protocol: Protocol::Http, proxy_protocol: None })
+    }
+
+    /// Returns the cause of the failure, or an empty string if the check passes.
+    async fn cause(plan: &Plan) -> String {
+        let error = attempt(plan, [127, 0, 0, 1].into()).await.err().unwrap_or_default();
+        error.split_once("failed: ").unwrap_or_default().1.to_owned()
+    }
+
+    fn http() -> Probe {
+        let headers = vec![("Host".to_owned(), "shop".to_owned())];
+        Probe::Http { method: "GET".to_owned(), path: "/ready".to_owned(), headers, status: (200, 299) }
+    }
+
+    /// Answers one HTTP/1.1 request with `status`, and returns the request.
+    async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, status: u16) -> String {
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            request.push(stream.read_u8().await.unwrap());
+        }
+        stream.write_all(format!("HTTP/1.1 {status} X\r\n\r\n").as_bytes()).await.unwrap();
+        stream.shutdown().await.unwrap();
+        String::from_utf8(request).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_tcp_check_needs_a_listener() {
+        let (_listener, plan) = listen(Probe::Tcp).await;
+        assert_eq!(cause(&plan).await, "");
+        assert!(attempt(&plan, [127, 0, 0, 2].into()).await.unwrap_err().contains("refused"));
+    }
+
+    #[tokio::test]
+    async fn an_http_check_needs_a_status_in_the_range_in_time() {
+        let (listener, mut plan) = listen(http()).await;
+        plan.proxy_protocol = Some(ProxyProtocol::V1);
+        for (status, expected) in [(204, ""), (302, "status 302"), (503, "status 503")] {
+            let server = async { answer(listener.accept().await.unwrap().0, status).await };
+            let (cause, request) = tokio::join!(cause(&plan), server);
+            assert_eq!(cause, expected);
+            assert!(request.starts_with("PROXY UNKNOWN\r\nGET /ready HTTP/1.1\r\nhost: shop\r\n"), "{request}");
+        }
+        plan.check.timeout_ms = 20;
+        assert_eq!(cause(&plan).await, "no answer within 20 ms");
+    }
+
+    #[tokio::test]
+    async fn an_https_check_accepts_a_self_signed_certificate() {
+        let (listener, mut plan) = listen(http()).await;
+        plan.protocol = Protocol::Https;
+        let own = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
+        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+        let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let config = builder.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap();
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+        let server = async { answer(acceptor.accept(listener.accept().await.unwrap().0).await.unwrap(), 200).await };
+        assert_eq!(tokio::join!(cause(&plan), server).0, "");
+    }
+
+    #[tokio::test]
+    async fn a_grpc_check_needs_the_status_serving() {
+        let (listener, plan) = listen(Probe::Grpc { service: "db".to_owned() }).await;
+        for (status, code, expected) in
+            [(1, 0, ""), (2, 0, "the status is not SERVING"), (1, 5, "the server does not know the service")]
+        {
+            let server = async {
+                let mut connection = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+                let (mut request, mut respond) = connection.accept().await.unwrap().unwrap();
+                assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
+                let message = drive(connection.accept(), request.body_mut().data()).await.unwrap().unwrap();
+                assert_eq!(message, &b"\0\0\0\0\x04\x0a\x02db"[..]);
+                let mut body = respond.send_response(hyper::Response::new(()), false).unwrap();
+                body.send_data(vec![0, 0, 0, 0, 2, 8, status].into(), false).unwrap();
+                body.send_trailers(HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.into())])).unwrap();
+                connection.accept().await;
+            };
+            assert_eq!(tokio::join!(cause(&plan), server).0, expected);
+        }
+    }
+}
