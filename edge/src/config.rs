@@ -4,6 +4,7 @@ use crate::balance::Balancer;
 use crate::middleware::Chain;
 use crate::stats::RouteStats;
 use crate::tls::Tls;
+use http::HeaderValue;
 use ingress::table::Table;
 use ingress::{Route, Snapshot};
 use std::collections::HashMap;
@@ -17,6 +18,8 @@ pub(crate) struct Config {
     pub(crate) table: Table,
     pub(crate) routes: Vec<Arc<ActiveRoute>>,
     pub(crate) tls: Tls,
+    /// The `Alt-Svc` header (RFC 7838) of each port that serves HTTP/3.
+    alt_svc: Vec<(u16, HeaderValue)>,
 }
 
 /// A route with its state. A long request holds only this, and not the whole [`Config`].
@@ -44,7 +47,15 @@ impl Config {
             })
         };
         let routes = snapshot.routes.iter().map(activate).collect();
-        Self { table: Table::new(&snapshot.routes, &snapshot.entry_points), routes, tls, snapshot }
+        let announce = |port| Some((port, HeaderValue::try_from(format!("h3=\":{port}\"; ma=86400")).ok()?));
+        let with_http3 = snapshot.entry_points.iter().filter(|entry_point| entry_point.http3);
+        let alt_svc = with_http3.filter_map(|entry_point| announce(entry_point.port)).collect();
+        Self { alt_svc, table: Table::new(&snapshot.routes, &snapshot.entry_points), routes, tls, snapshot }
+    }
+
+    /// Returns the header that tells a client of `port` about HTTP/3, if the port serves it.
+    pub(crate) fn alt_svc(&self, port: u16) -> Option<&HeaderValue> {
+        self.alt_svc.iter().find(|(found, _)| *found == port).map(|(_, value)| value)
     }
 
     /// Returns true if the snapshot has a certificate for `host`, which is in lower case.

@@ -116,7 +116,7 @@ impl Process {
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(WORKERS_DEFAULT_MAX));
         let log = AccessLog::open(dir);
         let workers = Rc::new(Workers::start(options.workers.map_or(cpus, NonZeroUsize::get), &config, &log)?);
-        let mut listeners = Listeners::new(workers.clone());
+        let mut listeners = Listeners::new(workers.clone(), dir.clone());
         let inherited = control::take_sockets(dir).map_err(Error::TakeOver)?;
         listeners.apply(&config.snapshot.entry_points, inherited).await;
         let phase = Phase::Serving(Control::open(dir).map_err(unusable)?);

@@ -92,6 +92,7 @@ impl Proxy {
 impl Handler for Proxy {
     async fn handle(&self, mut request: Request) -> Response {
         let (origin, mut record, verdict) = self.admit(&mut request);
+        let tls_port = request.client.tls.as_ref().map(|_| request.client.port);
         let mut response = match verdict {
             Verdict::Answer(_, response) => *response,
             Verdict::Pass(active) if active.chain.is_empty() => {
@@ -99,6 +100,9 @@ impl Handler for Proxy {
             }
             Verdict::Pass(active) => Box::pin(self.run_chain(&active, request, &origin, &mut record)).await,
         };
+        if let Some(alt_svc) = tls_port.and_then(|port| self.config.borrow().alt_svc(port).cloned()) {
+            response.head.headers.entry(http::header::ALT_SVC).or_insert(alt_svc);
+        }
         record.finish(&mut response);
         response
     }

@@ -16,7 +16,8 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 /// The ALPN protocol of the ACME challenge tls-alpn-01 (RFC 8737).
 pub(crate) const ACME_ALPN: &[u8] = b"acme-tls/1";
 
-static PROVIDER: LazyLock<Arc<rustls::crypto::CryptoProvider>> =
+/// The cryptography of every TLS connection of a client.
+pub(crate) static PROVIDER: LazyLock<Arc<rustls::crypto::CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
 
 /// Encrypts session tickets. It outlives snapshots, so sessions resume after a change of routes.
@@ -140,12 +141,22 @@ impl Tls {
         Some(config)
     }
 
-    fn build(&self, (purpose, authorities): &ConfigKey) -> Option<ServerConfig> {
+    /// Returns the verifier of client certificates that [`Self::config`] uses for `name`.
+    pub(crate) fn client_verifier(&self, name: &str) -> Arc<dyn ClientCertVerifier> {
+        let covering: Vec<usize> =
+            (0..self.authorities.len()).filter(|at| self.authorities[*at].covers(name)).collect();
+        self.verifier(&covering)
+    }
+
+    fn verifier(&self, authorities: &[usize]) -> Arc<dyn ClientCertVerifier> {
         let roots: RootCertStore =
             authorities.iter().flat_map(|at| self.authorities[*at].roots.roots.clone()).collect();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), PROVIDER.clone());
-        let verifier =
-            verifier.allow_unauthenticated().build().unwrap_or_else(|_| WebPkiClientVerifier::no_client_auth());
+        verifier.allow_unauthenticated().build().unwrap_or_else(|_| WebPkiClientVerifier::no_client_auth())
+    }
+
+    fn build(&self, (purpose, authorities): &ConfigKey) -> Option<ServerConfig> {
+        let verifier = self.verifier(authorities);
         let (certificates, protocols): (_, &[&[u8]]) = match purpose {
             Purpose::Http => (&self.certificates, &[b"h2", b"http/1.1", b"http/1.0"]),
             Purpose::Tcp => (&self.certificates, &[]),

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -40,6 +41,7 @@ struct Listener {
 /// The sockets of all entry points.
 pub(super) struct Listeners {
     workers: Rc<Workers>,
+    dir: PathBuf,
     open: BTreeMap<Address, Listener>,
     errors: BTreeMap<Address, String>,
     /// Each client needs a second descriptor for its backend.
@@ -48,13 +50,13 @@ pub(super) struct Listeners {
 
 impl Listeners {
     /// Raises the limit of open files as far as the process may. No socket is open yet.
-    pub(super) fn new(workers: Rc<Workers>) -> Self {
+    pub(super) fn new(workers: Rc<Workers>, dir: PathBuf) -> Self {
         use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
         let maximum = getrlimit(Resource::Nofile).maximum;
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let connections_max = (descriptors.saturating_sub(DESCRIPTORS_RESERVED) / 3 * 2).max(1);
-        Self { workers, open: BTreeMap::new(), errors: BTreeMap::new(), connections_max }
+        Self { workers, dir, open: BTreeMap::new(), errors: BTreeMap::new(), connections_max }
     }
 
     /// Opens and closes sockets to match `entry_points`. It uses a socket from `inherited`, if there
@@ -91,7 +93,7 @@ impl Listeners {
     fn serve(&self, address: Address, socket: OwnedFd) -> io::Result<Listener> {
         let task = if address.udp {
             let socket = std::net::UdpSocket::from(socket.try_clone()?);
-            tokio::task::spawn_local(crate::http3::serve(socket, address.port, self.workers.first.clone()))
+            tokio::task::spawn_local(crate::http3::serve(socket, address.port, &self.dir, self.workers.first.clone())?)
         } else {
             let listener = TcpListener::from_std(socket.try_clone()?.into())?;
             tokio::task::spawn_local(accept(listener, address.port, self.workers.clone(), self.connections_max))
