@@ -13,6 +13,14 @@ mod manual;
 mod middlewares;
 #[path = "edge/process.rs"]
 mod process;
+#[path = "edge/frames.rs"]
+mod frames;
+#[path = "edge/http2.rs"]
+mod http2;
+#[path = "edge/http3.rs"]
+mod http3;
+#[path = "edge/rfc9113.rs"]
+mod rfc9113;
 #[path = "edge/rig.rs"]
 mod rig;
 #[path = "edge/routing.rs"]

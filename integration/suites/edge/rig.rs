@@ -209,12 +209,25 @@ impl Proxy {
         Self::named(&std::env::var("SHOAL_PROXY").unwrap_or_else(|_| "shoal".to_owned()), backend)
     }
 
+    /// Starts HAProxy if `SHOAL_PROXY` is set, and otherwise `shoal-edge`. It sends [`HOST`] to
+    /// `backend`, which speaks HTTP/2 without TLS.
+    pub(crate) fn standard_h2c(backend: SocketAddr) -> Self {
+        if std::env::var_os("SHOAL_PROXY").is_some() {
+            return Self::peer("haproxy", &format!("{backend} proto h2"));
+        }
+        Self::start(&snapshot(&[route(json!({"upstream": {"protocol": "h2c"}}))], &[backend]))
+    }
+
     /// Starts `shoal`, `haproxy` or `nginx`. Ports 80 and 443 serve HTTP/1.1 and HTTP/2, except
     /// that nginx has no HTTP/2 on port 80.
     pub(crate) fn named(program: &str, backend: SocketAddr) -> Self {
         if program == "shoal" {
             return Self::start(&snapshot(&[route(json!({}))], &[backend]));
         }
+        Self::peer(program, &backend.to_string())
+    }
+
+    fn peer(program: &str, backend: &str) -> Self {
         let proxy = Self::empty();
         let (pem, config) = (proxy.dir().join("site.pem"), proxy.dir().join("config"));
         std::fs::write(&pem, format!("{}{}", CERTIFICATE.chain, CERTIFICATE.key)).expect("a file");
@@ -223,7 +236,7 @@ impl Proxy {
             "nginx" => (include_str!("nginx.conf"), "-c"),
             _ => panic!("SHOAL_PROXY must be shoal, haproxy or nginx"),
         };
-        let text = text.replace("@BACKEND@", &backend.to_string()).replace("@DIR@", &proxy.dir().to_string_lossy());
+        let text = text.replace("@BACKEND@", backend).replace("@DIR@", &proxy.dir().to_string_lossy());
         std::fs::write(&config, text).expect("a file");
         proxy.spawn(Command::new(binaries::tool(program, program)).arg(flag).arg(config));
         eventually("the proxy listens", PATIENCE, || TcpStream::connect("127.0.0.1:443").ok());
