@@ -2,10 +2,11 @@
 
 use crate::message::{Body, HEADER_BYTES_MAX};
 use bytes::Bytes;
-use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, DATE, Entry, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, request, response};
 use http_body::Body as _;
+use std::time::SystemTime;
 
 /// The largest field section that is decoded. It is above [`HEADER_BYTES_MAX`] because HPACK and
 /// QPACK count 32 more bytes for each field, and so that the proxy can log its 431.
@@ -23,7 +24,8 @@ pub(crate) enum Refusal {
 /// Checks a request and brings it into the form that [`crate::message::Request`] describes.
 pub(crate) fn normalise_request(head: &mut request::Parts) -> Result<(), Refusal> {
     if head.method == Method::CONNECT {
-        return Err(Refusal::Status(StatusCode::METHOD_NOT_ALLOWED));
+        let is_well_formed = head.uri.authority().is_some() && head.uri.scheme().is_none();
+        return Err(if is_well_formed { Refusal::Status(StatusCode::NOT_IMPLEMENTED) } else { Refusal::Malformed });
     }
     let target = head.uri.path_and_query().ok_or(Refusal::Malformed)?.clone();
     let is_asterisk = target == "*" && head.method == Method::OPTIONS;
@@ -65,9 +67,14 @@ pub(crate) fn content_length(headers: &mut HeaderMap) -> Result<Option<u64>, Ref
     Ok(Some(length))
 }
 
-/// Prepares a response for a client: removes the fields and the body that it must not have.
+/// Prepares a response for a client: adds `Date`, and removes what the response must not have.
 pub(crate) fn prepare_response(head: &mut response::Parts, body: &mut Body, is_head: bool) {
     remove_connection_specific(&mut head.headers);
+    if let Entry::Vacant(date) = head.headers.entry(DATE)
+        && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
+    {
+        date.insert(now);
+    }
     if matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) {
         head.headers.remove(CONTENT_LENGTH);
         *body = Body::Empty;
@@ -162,13 +169,14 @@ mod tests {
 
     #[test]
     fn ambiguous_requests_are_malformed() {
-        let cases: [(&str, &[(&str, &str)]); 10] = [
+        let cases: [(&str, &[(&str, &str)]); 11] = [
             ("/", &[]),
             ("*", &[("host", "a")]),
             ("/", &[("host", "a"), ("host", "a")]),
             ("http://a/", &[("host", "b")]),
             ("http://user@a/", &[]),
             ("http://a/", &[("x", " padded")]),
+            ("http://a/", &[("x", "padded\t")]),
             ("http://a/", &[("te", "gzip")]),
             ("http://a/", &[("transfer-encoding", "chunked")]),
             ("http://a/", &[("content-length", "+1")]),
