@@ -5,20 +5,20 @@
 
 #[path = "edge/balancing.rs"]
 mod balancing;
+#[path = "edge/frames.rs"]
+mod frames;
 #[path = "edge/http1.rs"]
 mod http1;
+#[path = "edge/http2.rs"]
+mod http2;
+#[path = "edge/http3.rs"]
+mod http3;
 #[path = "edge/manual.rs"]
 mod manual;
 #[path = "edge/middlewares.rs"]
 mod middlewares;
 #[path = "edge/process.rs"]
 mod process;
-#[path = "edge/frames.rs"]
-mod frames;
-#[path = "edge/http2.rs"]
-mod http2;
-#[path = "edge/http3.rs"]
-mod http3;
 #[path = "edge/rfc9113.rs"]
 mod rfc9113;
 #[path = "edge/rig.rs"]

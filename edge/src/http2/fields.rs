@@ -25,7 +25,7 @@ pub(crate) enum Refusal {
 pub(crate) fn normalise_request(head: &mut request::Parts) -> Result<(), Refusal> {
     if head.method == Method::CONNECT {
         let is_well_formed = head.uri.authority().is_some() && head.uri.scheme().is_none();
-        return Err(if is_well_formed { Refusal::Status(StatusCode::NOT_IMPLEMENTED) } else { Refusal::Malformed });
+        return Err(if is_well_formed { Refusal::Status(StatusCode::METHOD_NOT_ALLOWED) } else { Refusal::Malformed });
     }
     let target = head.uri.path_and_query().ok_or(Refusal::Malformed)?.clone();
     let is_asterisk = target == "*" && head.method == Method::OPTIONS;

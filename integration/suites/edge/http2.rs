@@ -299,8 +299,12 @@ fn a_request_is_sent_again_only_if_the_backend_has_not_processed_it() {
     let mut ends = Ends::new("h2c");
     ends.client.get(1, "/");
     let (mut first, _) = ends.accept_http2();
-    first.send(GOAWAY, 0, 0, &[0; 8]);
+    first.headers(1, WHOLE, &[(":status", "204")]);
+    assert_eq!(status(&mut ends.client, 1), "204");
+    ends.client.get(3, "/");
+    first.until(HEADERS);
+    first.send(GOAWAY, 0, 0, &[0, 0, 0, 1, 0, 0, 0, 0]);
     let (mut second, _) = ends.accept_http2();
     second.send(RST_STREAM, 0, 1, &2_u32.to_be_bytes());
-    assert_eq!(status(&mut ends.client, 1), "502");
+    assert_eq!(status(&mut ends.client, 3), "502");
 }

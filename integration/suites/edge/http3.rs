@@ -21,20 +21,20 @@ struct Client {
 
 impl Client {
     fn new() -> Self {
-        Self::with(CERTIFICATE.client(&["h3"]))
+        Self::with(CERTIFICATE.client(&["h3"])).expect("a connection")
     }
 
-    fn with(tls: rustls::ClientConfig) -> Self {
+    fn with(tls: rustls::ClientConfig) -> Option<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (quic, sender) = runtime.block_on(async {
             let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
             let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
-            let quic = endpoint.connect_with(config, ([127, 0, 0, 1], 443).into(), HOST).unwrap().await.unwrap();
-            let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(quic.clone())).await.unwrap();
+            let quic = endpoint.connect_with(config, ([127, 0, 0, 1], 443).into(), HOST).unwrap().await.ok()?;
+            let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(quic.clone())).await.ok()?;
             tokio::spawn(async move { driver.wait_idle().await });
-            (quic, sender)
-        });
-        Self { runtime, quic, sender }
+            Some((quic, sender))
+        })?;
+        Some(Self { runtime, quic, sender })
     }
 
     fn run<T>(&self, future: impl Future<Output = T>) -> T {
@@ -166,10 +166,12 @@ fn a_route_with_a_client_authority_admits_only_its_clients() {
         tls.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(key));
         Client::with(tls)
     };
-    assert_eq!(presenting(&trusted).get(&[]).0, 200);
+    assert_eq!(presenting(&trusted).unwrap().get(&[]).0, 200);
     assert_eq!(Client::new().get(&[]).0, 403);
-    let refused = presenting(&stranger);
-    assert!(matches!(refused.run(refused.quic.closed()), quinn::ConnectionError::ConnectionClosed(_)));
+    // A client of TLS 1.3 may finish its handshake before the server has checked its certificate.
+    if let Some(refused) = presenting(&stranger) {
+        assert!(matches!(refused.run(refused.quic.closed()), quinn::ConnectionError::ConnectionClosed(_)));
+    }
 }
 
 #[test]

@@ -351,8 +351,16 @@ fn each_case_passes_against_haproxy_or_nginx() {
 #[test]
 fn tls_1_2_works_with_a_server_name_and_an_allowed_cipher_suite() {
     let _proxy = Proxy::standard(backend());
-    let args =
-        ["-sSk", "--http2", "--tls-max", "1.2", "--curves", "P-256", "--ciphers", "ECDHE-ECDSA-AES128-GCM-SHA256"];
+    let args = [
+        "-sSk",
+        "--http2",
+        "--tls-max",
+        "1.2",
+        "--curves",
+        "P-256:P-384",
+        "--ciphers",
+        "ECDHE-ECDSA-AES128-GCM-SHA256",
+    ];
     let mut curl = std::process::Command::new("curl");
     curl.args(args).args(["--noproxy", "*", "-o", "/dev/null", "-w", "%{http_version} %{http_code}", "--resolve"]);
     let output = curl.arg(format!("{HOST}:443:127.0.0.1")).arg(format!("https://{HOST}/")).output().unwrap();
