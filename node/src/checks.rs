@@ -163,14 +163,14 @@ impl State {
         events
     }
 
-    /// Begins at most `room` attempts that are due. Also returns the time of the next one.
-    fn begin(&mut self, now: Instant, room: usize) -> (Vec<(u64, Plan, IpAddr)>, Option<Instant>) {
+    /// Begins at most `limit` attempts that are due. Also returns the time of the next one.
+    fn begin(&mut self, now: Instant, limit: usize) -> (Vec<(u64, Plan, IpAddr)>, Option<Instant>) {
         let runs = self.instances.values_mut().chain(self.containers.values_mut()).flatten();
         let mut waiting: Vec<(Instant, &mut Run)> =
             runs.filter_map(|run| if let Next::At(at) = run.next { Some((at, run)) } else { None }).collect();
         waiting.sort_by_key(|(at, _)| *at);
         let mut due = Vec::new();
-        for (at, run) in waiting.into_iter().take(room) {
+        for (at, run) in waiting.into_iter().take(limit) {
             if at > now {
                 return (due, Some(at));
             }
