@@ -7,6 +7,8 @@ services:
     environment:
       APP: app.shop.mesh
     ports: ["8080:80"]
+    x-mesh:
+      routes: [shop.localhost]
     hostname: "web{{.Task.Slot}}"
     stop_grace_period: 2s
     deploy:
