@@ -1,5 +1,6 @@
-//! Removes the values of environment variables and volume options from responses to read-only
-//! callers. All successful responses pass through here, so a new endpoint cannot leak them.
+//! Removes the values of environment variables and volume options, and the credentials in HTTP
+//! routes, from responses to read-only callers. All successful responses pass through here, so a
+//! new endpoint cannot leak them.
 
 use super::reply::Body;
 use http_body_util::BodyExt;
@@ -11,9 +12,9 @@ use serde_json::Value;
 /// Names of the JSON fields whose `KEY=VALUE` strings may hold passwords: a service's environment
 /// variables and the options of its volumes.
 const CONFIDENTIAL: [&str; 2] = ["env", "driver_options"];
-/// Replicated tables whose rows can contain service specs, and therefore environment variables. If
+/// Replicated tables whose rows can contain service specs or routes, and therefore credentials. If
 /// the body of such a row is a string instead of structured JSON, the whole body is redacted.
-const TABLES: [&str; 2] = ["service", "conflict"];
+const TABLES: [&str; 3] = ["service", "conflict", "route"];
 
 /// Returns the response with the values of all environment variables removed.
 pub(super) async fn answer(response: Response<Body>) -> Response<Body> {
@@ -60,6 +61,7 @@ fn strip(value: &mut Value) {
                 let _ = fields.insert("body".to_owned(), Value::Null);
             }
             for (name, value) in fields {
+                strip_route(name, value);
                 match value {
                     Value::Array(list) if CONFIDENTIAL.contains(&name.as_str()) => list.iter_mut().for_each(keep_name),
                     value => strip(value),
@@ -68,6 +70,31 @@ fn strip(value: &mut Value) {
         }
         _ => {}
     }
+}
+
+/// Removes password hashes, and the values of the headers that a route or a check sends to
+/// backends, if `value` is the field `name` of a route or the label `name`.
+fn strip_route(name: &str, value: &mut Value) {
+    let list = match name {
+        "basic_auth" => value.get_mut("users"),
+        "headers" => value.get_mut("request"),
+        "http" => value.get_mut("headers"),
+        label if value.is_string() && is_confidential_label(label) => return *value = Value::from(""),
+        _ => None,
+    };
+    for item in list.and_then(Value::as_array_mut).into_iter().flatten() {
+        match item {
+            Value::String(user) => user.truncate(user.find(':').unwrap_or(0)),
+            Value::Array(pair) => pair.iter_mut().skip(1).for_each(|value| *value = Value::from("(hidden)")),
+            _ => {}
+        }
+    }
+}
+
+fn is_confidential_label(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let parts = ["auth.users", ".customrequestheaders.", ".healthcheck.headers."];
+    name.starts_with("traefik.") && parts.iter().any(|part| name.contains(part))
 }
 
 fn keep_name(variable: &mut Value) {
@@ -85,6 +112,17 @@ mod tests {
     async fn text(response: Response<Body>) -> String {
         let bytes = answer(response).await.into_body().collect().await.unwrap().to_bytes();
         String::from_utf8(bytes.to_vec()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn readers_see_no_credentials_of_routes() {
+        let middlewares = json!([
+            {"basic_auth": {"users": ["ann:hunter2"]}},
+            {"headers": {"request": [["Authorization", "hunter2"]], "response": [["Server", "shop"]]}},
+        ]);
+        let labels = json!({"traefik.http.middlewares.a.basicAuth.users": "ann:hunter2"});
+        let said = text(reply::json(200, &json!({"middlewares": middlewares, "labels": labels}))).await;
+        assert!(said.contains(r#"["ann"]"#) && said.contains("shop") && !said.contains("hunter2"), "{said}");
     }
 
     #[tokio::test]

@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// The label with which a container chooses among its networks.
 const NETWORK_LABEL: &str = "traefik.docker.network";
+/// The prefixes of the labels that count only if the container itself has them, not its image.
+const RESERVED_LABELS: [&str; 2] = ["com.docker.compose.", "shoal."];
 /// The pause between two reads of the event log, so that a burst of events is read as one.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -88,9 +90,10 @@ impl Host {
         };
         let published = attachments.iter().flat_map(|attachment| &attachment.ports);
         let exposed = record.exposed().into_iter().filter(|(_, protocol)| *protocol == Protocol::Tcp);
+        // An image must not declare routes, or make its container a replica of another service.
         let mut labels = record.labels();
-        // An image must not define routes through the label that `compose up` sets.
-        labels.retain(|key, _| key != ingress::declared::LABEL || record.config.labels.contains_key(key));
+        let is_reserved = |key: &str| RESERVED_LABELS.iter().any(|prefix| key.starts_with(prefix));
+        labels.retain(|key, _| !is_reserved(key) || record.config.labels.contains_key(key));
         LocalContainer {
             id: record.id.clone(),
             name: record.name.clone(),
