@@ -12,6 +12,7 @@ pub(crate) mod image;
 pub(crate) mod mesh;
 pub(crate) mod migrate;
 pub(crate) mod network;
+mod proxy_settings;
 pub(crate) mod remote;
 pub(crate) mod service;
 
@@ -374,7 +375,10 @@ const STACK: &[Command] = &[
     command!("rm" | "remove" | "down", service::stack::rm(&service::stack::Rm)),
 ];
 
-const ROUTE: &[Command] = &[Command::group("cert", "Manage the TLS certificates of routes", CERTIFICATE)];
+const ROUTE: &[Command] = &[
+    command!("settings", proxy_settings::run(&proxy_settings::Settings)),
+    Command::group("cert", "Manage the TLS certificates of routes", CERTIFICATE),
+];
 
 const SECRET: &[Command] = &[
     command!("create", service::secrets::secret::create(&service::secrets::Create))
