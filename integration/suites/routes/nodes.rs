@@ -1,0 +1,157 @@
+//! The node's part of routes: backends on other nodes, the proxy's lifetime, labels and ports.
+
+use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, at};
+use integration::{Cmd, binaries, eventually};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, getsid};
+use serde_json::{Value, json};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+const HOST: &str = "shop.example.com";
+/// A name for the test image under which shoal takes it for Traefik.
+const TRAEFIK: &str = "localhost/traefik:3";
+
+fn api(node: &Node, method: &str, path: &str, body: &Value) -> Value {
+    let socket = node.host.root().join("run/node.sock");
+    let curl = Cmd::new("curl").args(["-sS", "--fail-with-body", "--noproxy", "*", "-X", method, "--unix-socket"]);
+    let curl = curl.arg(socket).args(["--data", &body.to_string(), &format!("http://node/v1/{path}")]);
+    serde_json::from_str(&curl.deadline(PATIENCE).ok()).unwrap()
+}
+
+fn list(node: &Node) -> Value {
+    api(node, "GET", "http-routes", &Value::Null)
+}
+
+/// Routes [`HOST`] to port 8000 of `service`, and returns the warnings.
+fn add_route(node: &Node, service: &str) -> String {
+    let targets = json!([{"endpoint": {"service": service, "port": 8000}, "weight": 1}]);
+    let route = json!({"name": "shop", "rule": format!("Host(`{HOST}`)"), "targets": targets});
+    api(node, "PUT", "http-routes/shop", &route)["warnings"].to_string()
+}
+
+fn proxy(node: &Node) -> Pid {
+    let pid = eventually("the proxy runs", PATIENCE, || list(node)["proxy"]["pid"].as_i64());
+    Pid::from_raw(pid.try_into().unwrap())
+}
+
+fn has_ended(pid: Pid) -> bool {
+    std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
+}
+
+/// Returns the whole response to a request for [`HOST`] on port 80 of `node`, or the error.
+fn get(mesh: &Mesh, node: &Node) -> String {
+    let address = node.address;
+    let exchange = move || {
+        let (mut stream, mut response) = (TcpStream::connect((address, 80))?, String::new());
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.write_all(format!("GET / HTTP/1.0\r\nHost: {HOST}\r\n\r\n").as_bytes())?;
+        stream.read_to_string(&mut response).map(|_| response)
+    };
+    at(&mesh.client.netns_path(), exchange).unwrap_or_else(|error| error.to_string())
+}
+
+fn await_response(mesh: &Mesh, node: &Node, text: &str) {
+    let what = format!("the response through {} contains {text:?}", node.name);
+    eventually(&what, PATIENCE, || get(mesh, node).contains(text).then_some(()));
+}
+
+#[test]
+fn a_route_survives_an_update_and_the_death_of_node_and_proxy() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
+    assert!(list(second)["proxy"]["pid"].is_null(), "no proxy runs without a route");
+    let create = ["service", "create", "--name", "web", "--constraint", "node.name==n1", "-e", "VERSION=one"];
+    let _ = first.shoal(create).args(["--stop-grace-period", "1s", IMAGE]).args(SERVE).ok();
+    add_route(first, "web");
+    // The service publishes no port, so only the route opens the firewall of the first node.
+    await_response(&mesh, second, " one ");
+    let stats = api(first, "GET", "proxy/stats", &Value::Null);
+    assert_eq!(stats[1]["stats"]["routes"][0]["name"], "shop", "{stats}");
+    eventually("the other node's access log has the request", PATIENCE, || {
+        api(first, "GET", "proxy/log?node=n2", &Value::Null)[0]["lines"].to_string().contains(HOST).then_some(())
+    });
+
+    let is_done = AtomicBool::new(false);
+    let failed = std::thread::scope(|scope| {
+        let responses = std::iter::repeat_with(|| get(&mesh, second)).take_while(|_| !is_done.load(Ordering::Relaxed));
+        let load = scope.spawn(|| responses.filter(|response| !response.contains(" 200 ")).collect::<Vec<_>>());
+        let update = ["service", "update", "web", "--env-add", "VERSION=two", "--update-order", "start-first"];
+        let outcome = first.shoal(update).args(["--update-monitor", "1s", "--wait"]).deadline(3 * PATIENCE).attempt();
+        is_done.store(true, Ordering::Relaxed);
+        let _ = outcome.unwrap().expect_success();
+        load.join().unwrap()
+    });
+    assert_eq!(failed.first(), None, "{} requests failed during the update", failed.len());
+    await_response(&mesh, second, " two ");
+
+    let killed = proxy(second);
+    assert_eq!(getsid(Some(killed)), Ok(killed));
+    kill(Pid::from_raw(second.agent()), Signal::SIGKILL).unwrap();
+    assert!(get(&mesh, second).contains(" two "), "the proxy outlives the node process");
+    second.up(None);
+    assert_eq!(proxy(second), killed, "the new node process adopts the proxy");
+    await_response(&mesh, second, " two ");
+
+    kill(killed, Signal::SIGKILL).unwrap();
+    eventually("the proxy has ended", PATIENCE, || has_ended(killed).then_some(()));
+    await_response(&mesh, second, " two ");
+
+    let proxies = [proxy(first), proxy(second)];
+    let _ = second.shoal(["mesh", "leave"]).ok();
+    api(first, "DELETE", "http-routes/shop", &Value::Null);
+    eventually("both proxies have ended", PATIENCE, || proxies.into_iter().all(has_ended).then_some(()));
+}
+
+#[test]
+fn labels_are_served_unless_traefik_runs_or_another_container_wants_the_port() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let labels = format!("{{traefik.http.routers.shop.rule: 'Host(`{HOST}`)'}}");
+    let web = format!("image: '{IMAGE}', command: {SERVE:?}, environment: [VERSION=labelled], expose: [8000]");
+    let file = first.host.root().join("compose.yaml");
+    std::fs::write(&file, format!("name: shop\nservices:\n  web: {{{web}, labels: {labels}}}\n")).unwrap();
+    let _ = first.shoal(["compose", "--file"]).arg(&file).args(["up", "--detach"]).ok();
+    await_response(&mesh, first, " labelled ");
+
+    let run = ["run", "--detach", "--name", "other", "--publish", "80:8000", "--env", "VERSION=published", IMAGE];
+    let _ = first.shoal(run).args(SERVE).ok();
+    await_response(&mesh, first, " published ");
+    assert!(list(first)["warnings"].to_string().contains("port 80 is held by the container other"));
+    let _ = first.shoal(["rm", "--force", "other"]).ok();
+    await_response(&mesh, first, " labelled ");
+
+    let _ = second.shoal(["load", "-i"]).arg(crate::rig::archive()).ok();
+    let _ = second.shoal(["tag", IMAGE, TRAEFIK]).ok();
+    let _ = second.shoal(["run", "--detach", "--name", "front", TRAEFIK]).args(SERVE).ok();
+    let listed = eventually("the first node knows of Traefik", PATIENCE, || {
+        Some(list(first)).filter(|listed| listed["traefik"] == "container front on n2")
+    });
+    assert_eq!(listed["routes"], json!([]));
+    let _ = second.shoal(["rm", "--force", "front"]).ok();
+    await_response(&mesh, first, " labelled ");
+}
+
+#[test]
+fn the_proxy_waits_for_a_port_that_a_program_holds_and_follows_its_binary() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let program = node.host.root().join("shoal-edge");
+    std::fs::copy(binaries::built("shoal-edge"), &program).unwrap();
+    let _ = node.shoal(["mesh", "down"]).ok();
+    let _ = node.shoal(["mesh", "up", "--detach"]).env("SHOAL_EDGE", &program).ok();
+    let _ = node.shoal(["run", "--detach", "--name", "web", "--env", "VERSION=plain", IMAGE]).args(SERVE).ok();
+
+    let listener = at(&node.host.netns_path(), || TcpListener::bind("0.0.0.0:80").unwrap());
+    let warnings = add_route(node, "web");
+    assert!(warnings.contains("port 80 is held by routes"), "{warnings}");
+    drop(listener);
+    await_response(&mesh, node, " plain ");
+
+    let old = proxy(node);
+    std::fs::copy(&program, program.with_extension("new")).unwrap();
+    std::fs::rename(program.with_extension("new"), &program).unwrap();
+    eventually("a new proxy has taken over", PATIENCE, || (proxy(node) != old && has_ended(old)).then_some(()));
+    assert!(get(&mesh, node).contains(" plain "));
+}
