@@ -99,7 +99,7 @@ fn a_route_survives_an_update_and_the_death_of_node_and_proxy() {
     await_response(&mesh, second, " two ");
 
     let proxies = [proxy(first), proxy(second)];
-    let _ = second.shoal(["mesh", "leave"]).ok();
+    let _ = second.shoal(["mesh", "leave", "--yes"]).ok();
     api(first, "DELETE", "http-routes/shop", &Value::Null);
     eventually("both proxies have ended", PATIENCE, || proxies.into_iter().all(has_ended).then_some(()));
 }
@@ -131,6 +131,10 @@ fn labels_are_served_unless_traefik_runs_or_another_container_wants_the_port() {
     assert_eq!(listed["routes"], json!([]));
     let _ = second.shoal(["rm", "--force", "front"]).ok();
     await_response(&mesh, first, " labelled ");
+
+    let create = ["service", "create", "--name", "late", "--publish", "80:8000", "--env", "VERSION=service", IMAGE];
+    let _ = first.shoal(create).args(SERVE).ok();
+    await_response(&mesh, first, " service ");
 }
 
 #[test]
@@ -138,7 +142,12 @@ fn the_proxy_waits_for_a_port_that_a_program_holds_and_follows_its_binary() {
     let mesh = Mesh::with(&[&[]]);
     let node = &mesh.nodes[0];
     let program = node.host.root().join("shoal-edge");
-    std::fs::copy(binaries::built("shoal-edge"), &program).unwrap();
+    let copy = Cmd::new("cp").arg(binaries::built("shoal-edge")).arg(program.with_extension("new"));
+    let install = || {
+        let _ = copy.ok();
+        std::fs::rename(program.with_extension("new"), &program).unwrap();
+    };
+    install();
     let _ = node.shoal(["mesh", "down"]).ok();
     let _ = node.shoal(["mesh", "up", "--detach"]).env("SHOAL_EDGE", &program).ok();
     let _ = node.shoal(["run", "--detach", "--name", "web", "--env", "VERSION=plain", IMAGE]).args(SERVE).ok();
@@ -150,8 +159,7 @@ fn the_proxy_waits_for_a_port_that_a_program_holds_and_follows_its_binary() {
     await_response(&mesh, node, " plain ");
 
     let old = proxy(node);
-    std::fs::copy(&program, program.with_extension("new")).unwrap();
-    std::fs::rename(program.with_extension("new"), &program).unwrap();
+    install();
     eventually("a new proxy has taken over", PATIENCE, || (proxy(node) != old && has_ended(old)).then_some(()));
     assert!(get(&mesh, node).contains(" plain "));
 }

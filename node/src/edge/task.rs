@@ -260,7 +260,7 @@ impl Task {
     async fn closed_listeners(&mut self, status: &Status) -> BTreeMap<u16, String> {
         let failed = status.listeners.iter().filter_map(|listener| Some((listener.port, listener.error.as_ref()?)));
         self.open = status.listeners.iter().filter(|each| each.error.is_none()).map(|each| each.port).collect();
-        // A listener on any one address, also on loopback, keeps the proxy from binding all of them.
+        // A listener on one address, even loopback, keeps the proxy from binding all addresses.
         let any = Some(std::net::Ipv4Addr::UNSPECIFIED.into());
         let asked: Vec<_> =
             failed.clone().map(|(port, _)| HostPort { port, protocol: Protocol::Tcp, address: any }).collect();
