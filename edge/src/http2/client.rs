@@ -105,7 +105,7 @@ impl Connection {
     }
 
     /// Returns true if another request can start without waiting for a stream.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_free_stream(&self) -> bool {
         self.activity.count() < self.sender.current_max_send_streams().min(STREAMS_MAX.into())
     }
 

@@ -1,8 +1,8 @@
 //! Connects `h3` to `quinn`, and keeps the request streams for the proxy.
 //!
-//! `h3` gets a [`Pipe`] in place of each request stream, and only decodes and encodes HEADERS frames
-//! through it. The proxy reads and writes the real stream. It can therefore bound its buffers, pass
-//! data on without a copy, and notice at once that a client has cancelled a request.
+//! `h3` gets a [`Pipe`] in place of each request stream, and only decodes and encodes HEADERS
+//! frames through it. The proxy reads and writes the real stream. It can therefore bound its
+//! buffers, pass data on without a copy, and notice at once that a client has cancelled a request.
 
 use super::frames;
 use bytes::{BufMut, Bytes};

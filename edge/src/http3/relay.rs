@@ -1,8 +1,9 @@
 //! Lets QUIC connections survive an upgrade, during which two processes hold one UDP socket.
 //!
 //! Each listener has a random tag. Its connection ids start with the tag, and it owns the datagram
-//! socket `quic-TAG` in the proxy's directory. A process that reads a packet with another tag passes
-//! it to that socket. A replaced process stops reading the UDP socket, and still writes to it.
+//! socket `quic-TAG` in the proxy's directory. A process that reads a packet with another tag
+//! passes it to that socket. A replaced process stops reading the UDP socket, and still writes to
+//! it.
 
 use bytes::{Buf, BufMut};
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};

@@ -70,11 +70,11 @@ impl Pool {
         std::iter::from_fn(|| idle.pop()).map(|(connection, _)| connection).find(|connection| connection.is_usable())
     }
 
-    /// Returns the oldest HTTP/2 connection that has room for a request.
+    /// Returns the oldest HTTP/2 connection that has a free stream.
     pub(super) fn share(&self, destination: &Destination) -> Option<http2::Connection> {
         let lists = self.lists.borrow();
         let shared = lists.get(destination)?.http2.borrow();
-        shared.iter().find(|connection| connection.has_room() && !connection.is_closed()).cloned()
+        shared.iter().find(|connection| connection.has_free_stream() && !connection.is_closed()).cloned()
     }
 
     /// Returns the place to which a new connection returns after each request.
