@@ -14,6 +14,7 @@ pub(crate) mod migrate;
 pub(crate) mod network;
 mod proxy_settings;
 pub(crate) mod remote;
+pub(crate) mod route;
 pub(crate) mod service;
 
 use crate::error::Error;
@@ -376,6 +377,19 @@ const STACK: &[Command] = &[
 ];
 
 const ROUTE: &[Command] = &[
+    command!("add", route::change::add(route::change::Add))
+        .about("Add a route that leads requests to a service, or replace one"),
+    command!("ls" | "list", route::list::ls(&route::list::Ls))
+        .about("List routes, including those from compose files and Traefik's labels"),
+    command!("inspect", route::list::inspect(&route::list::Inspect))
+        .about("Show the settings, backends and problems of routes"),
+    command!("test", route::test::run(&route::test::Test))
+        .about("Show which route and backend a request would get, and why"),
+    command!("rm" | "remove", route::change::rm(&route::change::Rm)),
+    command!("stats", route::stats::show(&route::stats::Show))
+        .about("Show requests, errors and latency for each route and backend"),
+    command!("logs", route::logs::run(&route::logs::Logs)),
+    command!("metrics", route::stats::metrics(&route::stats::Metrics)),
     command!("settings", proxy_settings::run(&proxy_settings::Settings)),
     Command::group("cert", "Manage the TLS certificates of routes", CERTIFICATE),
 ];

@@ -18,7 +18,17 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 /// Arguments that name a file of the client, in every command that has them.
-const FILES: [&str; 6] = ["chain_file", "env_file", "env_from_file", "key_file", "label_file", "passphrase_file"];
+const FILES: [&str; 9] = [
+    "basic_auth_file",
+    "chain_file",
+    "client_ca",
+    "env_file",
+    "env_from_file",
+    "error_html",
+    "key_file",
+    "label_file",
+    "passphrase_file",
+];
 /// Commands whose argument `file` is a file of the client.
 const WITH_FILE: [&str; 5] = ["secret create", "secret update", "config create", "config update", "mesh restore"];
 /// Arguments that stand for stdin if their value is `-`.

@@ -289,7 +289,8 @@ mod tests {
     use clap::FromArgMatches;
 
     fn route(line: &str) -> Result<Route, String> {
-        let matches = Flags::augment_args(clap::Command::new("add").no_binary_name(true)).get_matches_from(line.split(' '));
+        let matches =
+            Flags::augment_args(clap::Command::new("add").no_binary_name(true)).get_matches_from(line.split(' '));
         Flags::from_arg_matches(&matches).unwrap().into_route().map_err(|error| error.message().to_owned())
     }
 

@@ -6,8 +6,24 @@ use oci::quantity::show_size;
 use std::time::Duration;
 
 const HEADINGS: [&str; 18] = [
-    "ROUTE/BACKEND", "NODE", "STATUS", "QUEUED", "ACTIVE", "REQUESTS", "REQ/S", "2XX", "3XX", "4XX", "5XX", "ERRORS",
-    "RETRIES", "ABORTED", "IN", "OUT", "AVERAGE", "P99",
+    "ROUTE/BACKEND",
+    "NODE",
+    "STATUS",
+    "QUEUED",
+    "ACTIVE",
+    "REQUESTS",
+    "REQ/S",
+    "2XX",
+    "3XX",
+    "4XX",
+    "5XX",
+    "ERRORS",
+    "RETRIES",
+    "ABORTED",
+    "IN",
+    "OUT",
+    "AVERAGE",
+    "P99",
 ];
 /// The position of `REQ/S`, which needs two samples.
 const RATE_COLUMN: usize = 6;
@@ -27,7 +43,8 @@ pub(super) fn table(sum: &Stats, proxies: usize, earlier: Option<(&Stats, Durati
         rows.push(row(start, &route.counts, rate(&route.counts, before.map(|old| &old.counts))));
         for backend in &route.backends {
             let before = before.and_then(|old| old.backends.iter().find(|old| old.address == backend.address));
-            let start = [format!("  {}", backend.name), backend.node.clone(), backend_status(backend, proxies), String::new()];
+            let start =
+                [format!("  {}", backend.name), backend.node.clone(), backend_status(backend, proxies), String::new()];
             rows.push(row(start, &backend.counts, rate(&backend.counts, before.map(|old| &old.counts))));
         }
     }
@@ -42,9 +59,12 @@ pub(super) fn table(sum: &Stats, proxies: usize, earlier: Option<(&Stats, Durati
 }
 
 fn summary(sum: &Stats, proxies: usize) -> String {
-    let Stats { connections_open: open, connections_accepted: accepted, handshakes_failed, log_lines_dropped, .. } = sum;
+    let Stats { connections_open: open, connections_accepted: accepted, handshakes_failed, log_lines_dropped, .. } =
+        sum;
     let lost = if *log_lines_dropped > 0 { format!("   Lost log lines: {log_lines_dropped}") } else { String::new() };
-    format!("Nodes: {proxies}   Connections: {open} open, {accepted} in total   Failed TLS handshakes: {handshakes_failed}{lost}")
+    format!(
+        "Nodes: {proxies}   Connections: {open} open, {accepted} in total   Failed TLS handshakes: {handshakes_failed}{lost}"
+    )
 }
 
 fn route_status(route: &RouteCounts, proxies: usize) -> String {
@@ -61,7 +81,8 @@ fn backend_status(backend: &BackendCounts, proxies: usize) -> String {
 }
 
 fn row(start: [String; 4], counts: &Counts, rate: String) -> Vec<String> {
-    let Counts { active, statuses, received_bytes, sent_bytes, errors, aborted, retries, latency: _, latency_sum_us } = counts;
+    let Counts { active, statuses, received_bytes, sent_bytes, errors, aborted, retries, latency: _, latency_sum_us } =
+        counts;
     let mut row = start.to_vec();
     row.extend([active.to_string(), counts.requests().to_string(), rate]);
     row.extend(statuses[1..].iter().chain([errors, retries, aborted]).map(u64::to_string));
@@ -78,7 +99,8 @@ fn bound(bucket: usize) -> String {
 }
 
 fn time(microseconds: u64) -> String {
-    let (tenths, unit) = if microseconds < 1_000_000 { (microseconds / 100, "ms") } else { (microseconds / 100_000, "s") };
+    let (tenths, unit) =
+        if microseconds < 1_000_000 { (microseconds / 100, "ms") } else { (microseconds / 100_000, "s") };
     format!("{}{unit}", tenths as f64 / 10.0)
 }
 
@@ -87,17 +109,28 @@ mod tests {
     use super::*;
 
     fn stats(requests: u64) -> Stats {
-        let mut counts = Counts { statuses: [0, requests, 0, 0, 0], latency_sum_us: requests * 1_250, ..Counts::default() };
+        let mut counts =
+            Counts { statuses: [0, requests, 0, 0, 0], latency_sum_us: requests * 1_250, ..Counts::default() };
         (counts.latency[2], counts.sent_bytes) = (requests, requests * 100);
-        let backend = |name: &str, ejected, counts| BackendCounts { name: name.into(), address: name.into(), node: "n1".into(), ejected, counts };
+        let backend = |name: &str, ejected, counts| BackendCounts {
+            name: name.into(),
+            address: name.into(),
+            node: "n1".into(),
+            ejected,
+            counts,
+        };
         let backends = vec![backend("web.1", 0, counts.clone()), backend("web.2", 2, Counts::default())];
-        Stats { routes: vec![RouteCounts { name: "shop".into(), counts, backends, ..RouteCounts::default() }], ..Stats::default() }
+        Stats {
+            routes: vec![RouteCounts { name: "shop".into(), counts, backends, ..RouteCounts::default() }],
+            ..Stats::default()
+        }
     }
 
     #[test]
     fn a_route_is_followed_by_its_backends() {
         let text = table(&stats(30), 2, Some((&stats(10), Duration::from_secs(2))));
-        let rows: Vec<String> = text.lines().skip(3).map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        let rows: Vec<String> =
+            text.lines().skip(3).map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         let expected = [
             "shop 1/2 up 0 0 30 10 30 0 0 0 0 0 0 0B 3kB 1.2ms <2.5ms",
             "web.1 n1 up 0 30 10 30 0 0 0 0 0 0 0B 3kB 1.2ms <2.5ms",

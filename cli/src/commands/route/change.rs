@@ -1,0 +1,72 @@
+//! `shoal route add` and `shoal route rm`.
+
+use super::flags::Flags;
+use super::output::{path, warn};
+use crate::commands::Global;
+use crate::commands::mesh::client::{Client, HostFlag};
+use crate::commands::service::each;
+use crate::error::Error;
+use clap::Args;
+use ingress::route::Source;
+use node::api::routes::{RouteChange, RouteDetails};
+use node::api::view::Done;
+use std::process::ExitCode;
+
+/// Arguments of `route add`.
+#[derive(Debug, Args)]
+pub(crate) struct Add {
+    /// Check the route and print it as JSON without storing it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+    #[command(flatten)]
+    flags: Flags,
+}
+
+/// Remove routes that `shoal route add` made
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    /// Names or addresses of routes
+    #[arg(required = true, value_name = "ROUTE")]
+    routes: Vec<String>,
+    /// Show what would be removed without removing it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+pub(crate) fn add(global: &Global, Add { dry_run, at, flags }: Add) -> Result<ExitCode, Error> {
+    let route = flags.into_route()?;
+    let path = format!("{}?dry_run={dry_run}", path(&route.name));
+    let RouteChange { route, created, durability: _, warnings } =
+        Client::new(global, &at)?.send("PUT", &path, &serde_json::to_vec(&route)?)?.json()?;
+    if dry_run {
+        eprintln!("would {} route {}", if created { "add" } else { "replace" }, route.name);
+        println!("{}", serde_json::to_string_pretty(&route)?);
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !created {
+        eprintln!("replaced route {}; a second route for the same address needs --name", route.name);
+    }
+    println!("{}", route.name);
+    warnings.iter().for_each(warn);
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &rm.at)?;
+    each(&rm.routes, |name| {
+        if !rm.dry_run {
+            return Ok(client.send("DELETE", &path(name), &[])?.json::<Done>()?.subject);
+        }
+        let RouteDetails { route, .. } = client.get(&path(name))?;
+        match route.source {
+            Source::Command => Ok(format!("would remove route {}", route.name)),
+            Source::Compose(owner) | Source::Traefik(owner) => {
+                Err(Error::new(format!("route {} comes from {owner}; change it there", route.name)).code(5))
+            }
+        }
+    })
+}

@@ -1,0 +1,144 @@
+//! `shoal route ls` and `shoal route inspect`.
+
+use super::output::{Document, path, printable, section, warn};
+use crate::commands::Global;
+use crate::commands::mesh::client::{Client, HostFlag};
+use crate::commands::mesh::show::{Entry, Output};
+use crate::error::Error;
+use clap::Args;
+use ingress::Route;
+use ingress::middleware::Middleware;
+use ingress::route::Source;
+use ingress::upstream::Target;
+use node::api::routes::{RouteDetails, RouteList};
+use std::process::ExitCode;
+
+const HEADINGS: [&str; 6] = ["NAME", "RULE", "TARGET", "TLS", "SOURCE", "STATUS"];
+/// The most characters of a rule in the table, so that one long rule does not widen all rows.
+const RULE_WIDTH: usize = 60;
+
+/// Arguments of `route ls`.
+#[derive(Debug, Args)]
+pub(crate) struct Ls {
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Arguments of `route inspect`.
+#[derive(Debug, Args)]
+pub(crate) struct Inspect {
+    /// Names or addresses of routes
+    #[arg(required = true, value_name = "ROUTE")]
+    routes: Vec<String>,
+    /// Print a human-readable summary instead of JSON
+    #[arg(long, conflicts_with_all = ["format", "output"])]
+    pretty: bool,
+    #[command(flatten)]
+    document: Document,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
+    let RouteList { routes, warnings, .. } = Client::new(global, &ls.at)?.get("/v1/http-routes")?;
+    let whole = ls.output.no_trunc || ls.output.format.is_some();
+    let entries: Vec<Entry> = routes.iter().map(|details| entry(details, whole)).collect();
+    ls.output.print(&HEADINGS, &entries, &routes)?;
+    warnings.iter().for_each(warn);
+    routes.iter().for_each(warn_of_problems);
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &inspect.at)?;
+    let all: Vec<RouteDetails> = inspect.routes.iter().map(|name| client.get(&path(name))).collect::<Result<_, _>>()?;
+    if inspect.pretty {
+        all.iter().for_each(summarize);
+        return Ok(ExitCode::SUCCESS);
+    }
+    if inspect.document.has_template() {
+        all.iter().try_for_each(|details| inspect.document.print(details))?;
+    } else {
+        inspect.document.print(&all)?;
+    }
+    all.iter().for_each(warn_of_problems);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn entry(details: &RouteDetails, whole: bool) -> Entry {
+    let route = &details.route;
+    let rule = match route.rule.as_str() {
+        rule if whole || rule.chars().count() <= RULE_WIDTH => rule.to_owned(),
+        rule => rule.chars().take(RULE_WIDTH - 1).chain(['…']).collect(),
+    };
+    let cells = [route.name.clone(), rule, targets(route), word(&route.tls.mode), source(route), status(details)];
+    Entry { id: route.name.clone(), name: route.name.clone(), cells: cells.map(|cell| printable(&cell)).to_vec() }
+}
+
+fn summarize(details: &RouteDetails) {
+    let route = &details.route;
+    section("Name", [route.name.clone()]);
+    section("Source", [source(route)]);
+    section("Status", [status(details)]);
+    section("Problems", problems(details));
+    section("Rule", [route.rule.to_string()]);
+    section("Priority", [route.effective_priority().to_string()]);
+    section("Entry points", route.entry_points.iter().cloned());
+    section("TLS", [word(&route.tls.mode)]);
+    section("Middlewares", route.middlewares.iter().map(|middleware| middleware.name().to_owned()));
+    section("Target", [targets(route)]);
+    section("Balancing", [word(&route.upstream.balancing.algorithm)]);
+    let backends = details.pools.iter().flat_map(|pool| &pool.backends);
+    section("Backends", backends.map(|backend| format!("{} at {} on {}", backend.name, backend.address, backend.node)));
+    println!();
+}
+
+fn warn_of_problems(details: &RouteDetails) {
+    problems(details).for_each(|problem| warn(format!("route {}: {problem}", details.route.name)));
+}
+
+fn problems(details: &RouteDetails) -> impl Iterator<Item = String> {
+    details.route.fault.iter().chain(&details.warnings).cloned()
+}
+
+fn status(RouteDetails { route, pools, warnings: _ }: &RouteDetails) -> String {
+    let of_targets = pools.iter().filter(|pool| route.targets.iter().any(|target| target.endpoint == pool.endpoint));
+    match of_targets.map(|pool| pool.backends.len()).sum::<usize>() {
+        _ if route.fault.is_some() => "faulty (503)".to_owned(),
+        0 if is_redirect(route) => "ready".to_owned(),
+        0 => "no backend (503)".to_owned(),
+        1 => "1 backend".to_owned(),
+        count => format!("{count} backends"),
+    }
+}
+
+fn targets(route: &Route) -> String {
+    let weighted = |Target { endpoint, weight }: &Target| format!("{endpoint}={weight}");
+    match &route.targets[..] {
+        [] if is_redirect(route) => "redirect".to_owned(),
+        [] => "-".to_owned(),
+        [target] => target.endpoint.to_string(),
+        targets => targets.iter().map(weighted).collect::<Vec<_>>().join(","),
+    }
+}
+
+fn is_redirect(route: &Route) -> bool {
+    let redirects =
+        |step: &Middleware| matches!(step, Middleware::RedirectScheme { .. } | Middleware::RedirectRegex { .. });
+    route.targets.is_empty() && route.middlewares.iter().any(redirects)
+}
+
+fn source(route: &Route) -> String {
+    match &route.source {
+        Source::Command => "route add".to_owned(),
+        Source::Compose(owner) => format!("x-mesh of {owner}"),
+        Source::Traefik(owner) => format!("labels of {owner}"),
+    }
+}
+
+/// Spells the value of an enum as the flags do: `auto`, or `hash:cookie:id`.
+fn word(value: &impl serde::Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default().replace(['"', '{', '}'], "")
+}

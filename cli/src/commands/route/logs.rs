@@ -1,0 +1,81 @@
+//! `shoal route logs`: prints the access logs of all nodes.
+
+use super::output::{existing, node_query, printable, warn};
+use crate::commands::Global;
+use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::error::Error;
+use api::mesh::logs::POLL_INTERVAL;
+use clap::Args;
+use node::api::routes::NodeLog;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+
+/// The number of lines of each node that are searched for a route's requests.
+const SEARCHED_LINES: usize = 10_000;
+
+/// Show the access logs of all nodes
+#[derive(Debug, Args)]
+pub(crate) struct Logs {
+    /// Show only the requests of these routes; needs the log format json
+    #[arg(value_name = "ROUTE")]
+    routes: Vec<String>,
+    /// Stream new lines
+    #[arg(short, long)]
+    follow: bool,
+    /// Number of lines to show from the end of each node's log
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
+    tail: usize,
+    /// Show only the requests that this node received
+    #[arg(long)]
+    node: Option<String>,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// The fields of a JSON line that select and order it. A combined line has neither.
+#[derive(Debug, Default, serde::Deserialize)]
+#[serde(default)]
+struct Fields {
+    time: String,
+    route: String,
+}
+
+pub(crate) fn run(global: &Global, logs: &Logs) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &logs.at)?;
+    let routes = existing(&client, &logs.routes)?;
+    let tail = if routes.is_empty() { logs.tail } else { SEARCHED_LINES };
+    let (mut positions, mut warned) = (BTreeMap::<String, String>::new(), BTreeSet::new());
+    loop {
+        let after: Vec<String> = positions.iter().map(|(id, position)| format!("{id}={position}")).collect();
+        let query = format!("tail={tail}&after={}&{}", encode(&after.join(",")), node_query(logs.node.as_deref()));
+        let mut batch = Vec::new();
+        for NodeLog { id, node, lines, next, error } in client.get::<Vec<_>>(&format!("/v1/proxy/log?{query}"))? {
+            let mut warnings = Vec::from_iter(error.map(|error| format!("failed to read the log of {node}: {error}")));
+            if !routes.is_empty() && lines.iter().any(|line| !line.starts_with('{')) {
+                warnings.push("lines in the combined format name no route and are left out".to_owned());
+            }
+            warnings.iter().filter(|warning| warned.insert((*warning).clone())).for_each(warn);
+            let lines = select(lines, &routes, &node);
+            let surplus = if positions.contains_key(&id) { 0 } else { lines.len().saturating_sub(logs.tail) };
+            batch.extend(lines.into_iter().skip(surplus));
+            positions.extend(next.map(|next| (id, next)));
+        }
+        batch.sort_by(|(one, _), (other, _)| one.cmp(other));
+        batch.iter().for_each(|(_, line)| println!("{}", printable(line)));
+        if !logs.follow || crate::output::closed() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the lines of `routes` with their times. JSON lines gain the field `node`.
+fn select(lines: Vec<String>, routes: &[String], node: &str) -> Vec<(String, String)> {
+    let node = serde_json::Value::from(node);
+    let selected = |line: String| {
+        let Fields { time, route } = serde_json::from_str(&line).unwrap_or_default();
+        let line = line.strip_suffix('}').map_or_else(|| line.clone(), |fields| format!("{fields},\"node\":{node}}}"));
+        (routes.is_empty() || routes.contains(&route)).then_some((time, line))
+    };
+    lines.into_iter().filter_map(selected).collect()
+}
