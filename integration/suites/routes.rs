@@ -1,5 +1,7 @@
 //! End-to-end tests of HTTP routes, with real nodes, containers and proxies.
 
+#[path = "routes/declared.rs"]
+mod declared;
 #[path = "routes/nodes.rs"]
 mod nodes;
 #[expect(dead_code, reason = "the mesh suite uses the rest of its rig")]

@@ -14,6 +14,8 @@ mod project;
 mod stand_in;
 #[path = "corpus/swarm.rs"]
 mod swarm;
+#[path = "corpus/traefik.rs"]
+mod traefik;
 
 use integration::{Cmd, Outcome};
 use serde_json::Value;

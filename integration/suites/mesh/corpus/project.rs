@@ -18,7 +18,7 @@ pub(super) const PLACEHOLDER: &str = "placeholder";
 pub(super) struct Project {
     pub(super) file: PathBuf,
     /// The variables that the file requires, as `NAME=VALUE`.
-    variables: Vec<String>,
+    pub(super) variables: Vec<String>,
     /// The output of `compose config`.
     pub(super) model: Value,
 }

@@ -2,7 +2,7 @@
 //!
 //! A stand-in has a shell, an entry point that ignores its arguments and waits, and a substitute
 //! for each program that the project's entry points and health checks call. While it waits, it
-//! answers HTTP requests on [`PORT`] with its host name.
+//! answers HTTP requests with its host name, on [`PORT`] and on the ports in Traefik's labels.
 
 use super::project::Project;
 use super::{Checked, entries, items, output, text};
@@ -36,6 +36,7 @@ if [ "$pid" = 0 ]; then
 fi
 if [ -e /stand-in/job ]; then exec /bin/busybox sleep 1; fi
 trap 'exit 0' TERM INT QUIT
+for port in $(< /stand-in/ports); do /bin/probe serve "$port" & done
 # The port is taken if the container shares the network of another one.
 { /bin/probe serve PORT || /bin/busybox sleep 100000; } &
 wait
@@ -67,6 +68,7 @@ pub(super) fn load(host: &Host, project: &Project) -> Checked<()> {
             let folder = if program.contains('/') { "" } else { "usr/local/sbin/" };
             write_program(&layer.join(&format!("{folder}{}", program.trim_start_matches('/'))), SUBSTITUTE);
         }
+        write_program(&layer.join("stand-in/ports"), &routed_ports(project));
         if kind.job {
             write_program(&layer.join("stand-in/job"), "");
         }
@@ -81,6 +83,14 @@ pub(super) fn load(host: &Host, project: &Project) -> Checked<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the ports that Traefik's labels name in `project`, separated by spaces.
+fn routed_ports(project: &Project) -> String {
+    let services = project.services().map(|(_, service)| service);
+    let labels = services.flat_map(|service| entries(&service["labels"]).chain(entries(&service["deploy"]["labels"])));
+    let ports = labels.filter(|(key, _)| key.ends_with(".loadbalancer.server.port")).map(|(_, port)| text(port));
+    Vec::from_iter(ports.collect::<BTreeSet<_>>()).join(" ")
 }
 
 /// Returns the layers that all stand-ins share. The shell is bash, because the shell of busybox

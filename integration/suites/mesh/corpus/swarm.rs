@@ -65,7 +65,7 @@ fn deploy(corpus: &Path, file: &str) -> Checked<Deployed> {
 
 /// Creates the files, volumes, node labels, secrets and configs that the stack expects. External
 /// networks need no command, because a network of a mesh exists as soon as a service names it.
-fn prepare(mesh: &Mesh, project: &Project) -> Checked<()> {
+pub(super) fn prepare(mesh: &Mesh, project: &Project) -> Checked<()> {
     // shoal has no volume plugins, and uses an existing volume of the same name instead.
     let volumes = entries(&project.model["volumes"]).map(|(_, volume)| volume);
     let of_plugins = volumes.filter(|volume| !["", "local"].contains(&text(&volume["driver"])));
