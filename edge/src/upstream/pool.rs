@@ -115,3 +115,30 @@ async fn sweep(lists: Weak<Lists>, sweeping: Rc<Cell<bool>>) {
         sweeping.set(!lists.borrow().is_empty());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncReadExt;
+    use tokio::net::{TcpListener, TcpStream};
+
+    #[tokio::test]
+    async fn connections_close_when_their_backend_leaves_and_stay_otherwise() {
+        let test = async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let (pool, destination) = (Pool::default(), Destination::new(listener.local_addr().unwrap(), None));
+            let stream = TcpStream::connect(destination.address).await.unwrap();
+            let (mut backend, _) = listener.accept().await.unwrap();
+            let list = pool.list(&destination).unwrap();
+            list.upgrade().unwrap().keep(Connection::new(Box::new(stream), None));
+
+            pool.retain(&HashSet::from([destination.address]));
+            list.upgrade().unwrap().keep(pool.take(&destination).unwrap());
+            pool.retain(&HashSet::new());
+            // A connection that is in use has no list to return to.
+            assert!(list.upgrade().is_none());
+            assert_eq!(backend.read(&mut [0]).await.unwrap(), 0);
+        };
+        tokio::task::LocalSet::new().run_until(test).await;
+    }
+}
