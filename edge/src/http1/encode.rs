@@ -178,7 +178,7 @@ impl Sender {
     ///
     /// `wire` is not borrowed while the body is polled, since the body may read from it.
     pub(super) fn gather<S>(&mut self, wire: &RefCell<Wire<S>>, cx: &mut Context<'_>) -> bool {
-        while let Some(body) = self.body.as_mut().filter(|_| wire.borrow().output.has_room()) {
+        while let Some(body) = self.body.as_mut().filter(|_| wire.borrow().output.has_capacity()) {
             let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else { return true };
             let last = body.is_end_stream();
             let result = {

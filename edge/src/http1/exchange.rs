@@ -133,7 +133,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Interim for Exchange<S> {
         match (self.interims.get(), status) {
             (Interims::None, _) | (Interims::Others, StatusCode::CONTINUE) => return,
             (_, StatusCode::CONTINUE) => self.interims.set(Interims::Others),
-            _ if !self.wire.borrow().output.has_room() => return,
+            _ if !self.wire.borrow().output.has_capacity() => return,
             _ => {}
         }
         encode::response_head(&mut self.wire.borrow_mut().output.buffer, status, &headers, Framing::None, None);

@@ -9,7 +9,7 @@ use std::mem::MaybeUninit;
 
 /// The most fields in one head. HAProxy allows 101, and each takes 32 bytes of stack.
 pub(super) const FIELDS_MAX: usize = 256;
-/// Room for the fields that the proxy adds, so that the map need not grow.
+/// Capacity for the fields that the proxy adds, so that the map need not grow.
 const FIELDS_ADDED: usize = 8;
 
 const BAD: StatusCode = StatusCode::BAD_REQUEST;

@@ -30,7 +30,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     H: Handler,
 {
-    // The stream moves to the heap first, so that the future does not keep room for it.
+    // The stream moves to the heap first, so that the future does not reserve space for it.
     let wire = Rc::new(RefCell::new(Wire::new(stream)));
     let mut server = Server { wire, client, handler, alarm: Alarm::default() };
     async move {

@@ -40,11 +40,11 @@ pub(super) struct Output {
 
 impl Output {
     /// Returns true if more may be queued before the next write.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.large.is_empty() && self.buffer.len() < GATHER_BYTES_MAX
     }
 
-    /// Queues `data`. The caller has checked [`Self::has_room`].
+    /// Queues `data`. The caller has checked [`Self::has_capacity`].
     pub(super) fn push(&mut self, data: Bytes) {
         if data.len() <= COPY_BYTES_MAX {
             self.buffer.extend_from_slice(&data);

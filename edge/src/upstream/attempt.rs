@@ -62,7 +62,7 @@ impl Attempt<'_> {
     }
 
     async fn connect_and_send(&mut self) -> Result<Answer, Error> {
-        // This reference is taken first, so that it ends if the backend leaves during the handshake.
+        // Taken first, so that the reference ends if the backend leaves during the handshake.
         let list = self.pool.list(&self.destination);
         let limit = Duration::from_millis(self.limits.connect_ms);
         let (stream, is_http2) = connect::within(limit, self.destination.connect()).await?;

@@ -80,7 +80,7 @@ impl Pool {
     /// Returns the place to which a new connection returns after each request.
     pub(super) fn list(&self, destination: &Destination) -> Option<Weak<Idle>> {
         let mut lists = self.lists.borrow_mut();
-        // Destinations that clients choose may fill only half, so that others always find room.
+        // Destinations that clients choose may fill only half, so that others always fit.
         let chosen = destination.preamble.is_some() || destination.tls.is_some();
         let limit = if chosen { DESTINATIONS_MAX / 2 } else { DESTINATIONS_MAX };
         if lists.len() >= limit && !lists.contains_key(destination) {

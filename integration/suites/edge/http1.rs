@@ -2,7 +2,8 @@
 //! `SHOAL_PROXY=haproxy`.
 
 use crate::manual::{Backend, End, OK, post, shoal, standard};
-use crate::rig::{self, HOST, Message, Proxy, echo, get};
+use crate::rig::{self, HOST, Message, PATIENCE, Proxy, echo, get};
+use integration::eventually;
 use serde_json::json;
 use std::io::Write;
 
@@ -56,12 +57,12 @@ fn a_header_that_drips_gets_408() {
     snapshot["settings"] = json!({"header_timeout_ms": 1000});
     let proxy = Proxy::start(&snapshot);
     let mut client = End::client(&proxy, "GET / HTTP/1.1\r\nSlow: ");
-    let mut writer = client.0.get_ref().try_clone().unwrap();
-    std::thread::spawn(move || {
-        while writer.write_all(b"a").is_ok() {
-            std::thread::sleep(std::time::Duration::from_millis(50));
-        }
+    client.0.get_ref().set_nonblocking(true).unwrap();
+    eventually("the proxy answers although bytes keep coming", PATIENCE, || {
+        _ = client.0.get_mut().write(b"a");
+        client.0.get_ref().peek(&mut [0]).ok()
     });
+    client.0.get_ref().set_nonblocking(false).unwrap();
     assert_eq!(client.message().status(), 408);
     assert_eq!(client.rest(), "");
 }

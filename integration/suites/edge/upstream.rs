@@ -7,7 +7,6 @@ use serde_json::json;
 use std::io::{BufReader, Write};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 /// Returns an address on which nothing listens.
 fn refusing(port: u16) -> SocketAddr {
@@ -97,8 +96,8 @@ fn a_steady_upload_may_take_longer_than_the_limit_for_the_response() {
     let mut server = backend.accept();
     server.head();
     for _ in 0..4 {
-        // The pause is the input of this test.
-        std::thread::sleep(Duration::from_millis(150));
+        // The 504 of another request shows that the limit has passed.
+        assert_eq!(proxy.get("/", &[]).status(), 504);
         client.write("a");
         server.expect("a");
     }

@@ -16,7 +16,7 @@ const UNMASKED: &[u8] = b"\x81\x05Hello";
 fn handshake(header: &str) -> String {
     let key = format!("Sec-WebSocket-Key: {KEY}");
     get(
-        "/chat?room=1",
+        "/chat?topic=1",
         &["Upgrade: websocket", "Connection: keep-alive, Upgrade", &key, "Sec-WebSocket-Version: 13", header],
     )
 }
@@ -69,7 +69,7 @@ fn names_upgrade(message: &Message) -> bool {
 #[test]
 fn section_4_1_the_handshake_keeps_its_method_target_and_required_headers() {
     let request = Socket::with("Origin: http://app.test", "A: 1").request;
-    assert!(request.head.starts_with("GET /chat?room=1 HTTP/1.1\r\n") && names_upgrade(&request));
+    assert!(request.head.starts_with("GET /chat?topic=1 HTTP/1.1\r\n") && names_upgrade(&request));
     let found =
         ["host", "upgrade", "sec-websocket-key", "sec-websocket-version", "origin"].map(|name| request.header(name));
     assert_eq!(found, [HOST, "websocket", KEY, "13", "http://app.test"].map(Some));
