@@ -4,6 +4,8 @@
 mod declared;
 #[path = "routes/nodes.rs"]
 mod nodes;
+#[path = "routes/commands.rs"]
+mod commands;
 #[expect(dead_code, reason = "the mesh suite uses the rest of its rig")]
 #[path = "mesh/rig.rs"]
 mod rig;
