@@ -1,7 +1,7 @@
 //! Writes one line for each request.
 //!
 //! Each worker appends lines to a [`Buffer`] of its own, and one thread writes the buffers to the
-//! file. A worker therefore never waits for the disk. Lines that do not fit are dropped and counted.
+//! file. A worker therefore never waits for the disk. Surplus lines are dropped and counted.
 
 mod file;
 pub(crate) mod line;

@@ -53,7 +53,7 @@ pub(crate) struct Line {
     status_at: usize,
 }
 
-/// The wall clock as text. It is read and formatted once in each second.
+/// The system time as text. It is read and formatted once in each second.
 #[derive(Debug)]
 pub(crate) struct Clock {
     second_began: Instant,
@@ -153,7 +153,7 @@ impl Line {
 }
 
 impl Clock {
-    /// Creates the clock for the moment `now`, at which the wall clock shows `time`.
+    /// Creates the clock for the moment `now`, whose system time is `time`.
     pub(crate) fn new(now: Instant, time: SystemTime) -> Self {
         let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
         // The date has the fixed form `Sun, 06 Nov 1994 08:49:37 GMT`.

@@ -28,7 +28,7 @@ const HEADINGS: [&str; 18] = [
 /// The position of `REQ/S`, which needs two samples.
 const RATE_COLUMN: usize = 6;
 
-/// Formats the sum of the statistics of `proxies` proxies. `earlier` holds a previous sum and its age.
+/// Formats the summed statistics of all proxies. `earlier` holds a previous sum and its age.
 pub(super) fn table(sum: &Stats, proxies: usize, earlier: Option<(&Stats, Duration)>) -> String {
     let rate = |now: &Counts, before: Option<&Counts>| {
         let rate = |(before, (_, age)): (&Counts, (_, Duration))| {
