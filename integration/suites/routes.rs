@@ -1,5 +1,7 @@
 //! End-to-end tests of HTTP routes, with real nodes, containers and proxies.
 
+#[path = "routes/certificates.rs"]
+mod certificates;
 #[path = "routes/commands.rs"]
 mod commands;
 #[path = "routes/declared.rs"]

@@ -1,0 +1,232 @@
+//! Certificates of routes: ACME against pebble, own files and the internal authority.
+
+use crate::rig::{Mesh, Node, PATIENCE};
+use integration::{Cmd, eventually};
+use serde_json::{Value, json};
+use std::fs::File;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::time::Duration;
+
+/// Timeout for an order, including a node's wait for its turn or for the death of another node.
+const ORDER_WITHIN: Duration = Duration::from_secs(120);
+/// The HMAC key for external account binding, in base64url.
+const BINDING_KEY: &str = "c2hvYWwtdGVzdC1iaW5kaW5nLWtleS0wMTIzNDU2Nzg5";
+/// The dns-01 hook. It logs each call, and waits while the file `pause` exists.
+const HOOK: &str = r#"#!/bin/sh
+cd "$(dirname "$0")"
+echo "$1 $2 $SHOAL_ROOT" >> hook.log
+while [ -e pause ]; do sleep 0.1; done
+case $1 in present) call=set-txt ;; cleanup) call=clear-txt ;; esac
+exec curl -fsS --noproxy '*' -d "{\"host\":\"$2\",\"value\":\"$3\"}" "http://SERVER:8055/$call"
+"#;
+
+/// An ACME server and its DNS server, on the client host of a mesh.
+struct Pebble<'a> {
+    mesh: &'a Mesh,
+    processes: Vec<Child>,
+}
+
+impl<'a> Pebble<'a> {
+    fn start(mesh: &'a Mesh) -> Self {
+        let (mut pebble, address) = (Self { mesh, processes: Vec::new() }, mesh.client_address.to_string());
+        let (certificate, key) = self_signed(mesh, "pebble", &address);
+        let config = json!({"pebble": {
+            "listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80, "tlsPort": 443,
+            "certificate": certificate, "privateKey": key,
+            "externalAccountBindingRequired": true, "externalAccountMACKeys": {"shop": BINDING_KEY},
+        }});
+        let config = write(mesh, "pebble.json", &config.to_string());
+        write(mesh, "binding", &format!("shop:{BINDING_KEY}\n"));
+        let hook = write(mesh, "hook", &HOOK.replace("SERVER", &address));
+        std::fs::set_permissions(hook, std::fs::Permissions::from_mode(0o755)).unwrap();
+        // A name without a record of its own leads to the client host, where nothing answers.
+        let dns = ["-defaultIPv6", "", "-http01", "", "-https01", "", "-tlsalpn01", ""];
+        pebble.spawn("dns.log", mesh.client.cmd("pebble-challtestsrv").args(dns));
+        let server = mesh.client.cmd("pebble").args(["-dnsserver", "127.0.0.1:8053", "-config"]).arg(config);
+        pebble.spawn("pebble.log", server.env("PEBBLE_VA_NOSLEEP", "1").env("PEBBLE_WFE_NONCEREJECT", "0"));
+        let answer = |url: &str| Some(curl(mesh).args(["-k", url]).run()).filter(|run| run.status.success());
+        let root = eventually("pebble answers", PATIENCE, || {
+            answer("http://127.0.0.1:8055/")?;
+            answer("https://127.0.0.1:14000/dir")?;
+            answer("https://127.0.0.1:15000/roots/0")
+        });
+        write(mesh, "root.pem", &root.stdout);
+        pebble
+    }
+
+    fn spawn(&mut self, log: &str, command: Cmd) {
+        let log = File::create(file(self.mesh, log)).unwrap();
+        self.processes.push(command.command().stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+    }
+
+    /// Restarts all nodes with this server as their authority.
+    fn configure(&self, challenge: &str) {
+        let directory = format!("https://{}:14000/dir", self.mesh.client_address);
+        for node in &self.mesh.nodes {
+            let _ = node.shoal(["mesh", "down"]).ok();
+            let up = node.shoal(["mesh", "up", "--detach", "--acme-email", "ops@shop.test"]);
+            let mut up = up.args(["--acme-directory", &directory, "--acme-challenge", challenge]);
+            for (flag, name) in [("--acme-ca", "pebble.pem"), ("--acme-dns-hook", "hook"), ("--acme-eab", "binding")] {
+                up = up.arg(flag).arg(file(self.mesh, name));
+            }
+            let _ = up.ok();
+        }
+        self.mesh.all_alive();
+    }
+
+    /// Adds a route for `name`, which the DNS server resolves to `node` only.
+    fn route(&self, name: &str, node: &Node) {
+        let record = json!({"host": name, "addresses": [node.address]}).to_string();
+        let _ = curl(self.mesh).args(["-f", "-d", &record, "http://127.0.0.1:8055/add-a"]).ok();
+        add_route(node, name);
+    }
+
+    fn log(&self, name: &str) -> String {
+        std::fs::read_to_string(file(self.mesh, name)).unwrap_or_default()
+    }
+
+    /// Returns the numbers of accounts and orders that were created.
+    fn accounts_and_orders(&self) -> (usize, usize) {
+        let log = self.log("pebble.log");
+        (log.matches("accounts in memory").count(), log.matches("Added order").count())
+    }
+}
+
+impl Drop for Pebble<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.log("pebble.log"));
+            for node in &self.mesh.nodes {
+                eprintln!(
+                    "{}",
+                    std::fs::read_to_string(node.host.root().join("data/mesh/node.log")).unwrap_or_default()
+                );
+            }
+        }
+        for process in &mut self.processes {
+            let _ = (process.kill(), process.wait());
+        }
+    }
+}
+
+fn file(mesh: &Mesh, name: &str) -> PathBuf {
+    mesh.client.root().join(name)
+}
+
+fn write(mesh: &Mesh, name: &str, text: &str) -> PathBuf {
+    std::fs::write(file(mesh, name), text).unwrap();
+    file(mesh, name)
+}
+
+/// Writes a self-signed certificate for `host` to `STEM.pem` and its key to `STEM.key`.
+fn self_signed(mesh: &Mesh, stem: &str, host: &str) -> (PathBuf, PathBuf) {
+    let made = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
+    let key = write(mesh, &format!("{stem}.key"), &made.signing_key.serialize_pem());
+    (write(mesh, &format!("{stem}.pem"), &made.cert.pem()), key)
+}
+
+fn curl(mesh: &Mesh) -> Cmd {
+    mesh.client.cmd("curl").args(["-sS", "--noproxy", "*", "--max-time", "10"]).deadline(PATIENCE)
+}
+
+/// Adds a route to a service that does not exist. It answers 503, which needs no container.
+fn add_route(node: &Node, host: &str) {
+    let (name, target) = (host.replace("*.", "").replace('.', "-"), json!({"service": "none", "port": 80}));
+    let route =
+        json!({"name": name, "rule": format!("Host(`{host}`)"), "targets": [{"endpoint": target, "weight": 1}]});
+    let _ = api(node, &format!("http-routes/{name}")).args(["-X", "PUT", "-d", &route.to_string()]).ok();
+}
+
+/// Waits until `node` serves a certificate for `name` that curl verifies with `root`.
+fn serves(mesh: &Mesh, node: &Node, name: &str, root: &Path) {
+    let request = curl(mesh).args(["--connect-to", &format!("::{}:", node.address), &format!("https://{name}/")]);
+    let request = request.arg("--cacert").arg(root);
+    eventually(&format!("{} serves {name}", node.name), ORDER_WITHIN, || request.run().status.success().then_some(()));
+}
+
+fn listed(node: &Node, name: &str) -> Option<Value> {
+    node.json(&["route", "cert", "ls"]).as_array()?.iter().find(|view| view["name"] == name).cloned()
+}
+
+#[test]
+fn two_nodes_order_each_certificate_once_with_every_challenge_and_do_not_repeat_a_failure() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let (pebble, root) = (Pebble::start(&mesh), file(&mesh, "root.pem"));
+    let [first, second] = &mesh.nodes[..] else { unreachable!() };
+    let all_serve = |name| mesh.nodes.iter().for_each(|node| serves(&mesh, node, name, &root));
+    pebble.configure("http-01");
+    // Whichever node orders, the other one must answer one of these two challenges.
+    pebble.route("one.test", first);
+    pebble.route("two.test", second);
+    add_route(first, "*.wild.test");
+    add_route(first, "absent.test");
+    ["one.test", "two.test", "any.wild.test"].into_iter().for_each(all_serve);
+    let has_failed = |node| listed(node, "absent.test").filter(|view| view["state"] == "failed");
+    eventually("the order fails", ORDER_WITHIN, || has_failed(first));
+    let failure = eventually("the failure is replicated", PATIENCE, || has_failed(second));
+    assert!(failure["error"].as_str().unwrap().contains("absent.test"), "{failure}");
+    let hook = pebble.log("hook.log");
+    let calls: Vec<&str> = hook.lines().filter_map(|line| Some(line.rsplit_once(' ')?.0)).collect();
+    assert_eq!(calls, ["present _acme-challenge.wild.test.", "cleanup _acme-challenge.wild.test."]);
+
+    // Orders run alphabetically, so a repetition of `absent.test` would come before this one.
+    pebble.configure("tls-alpn-01");
+    pebble.route("three.test", second);
+    all_serve("three.test");
+    let used_http = |name| pebble.log("pebble.log").contains(&format!("http://{name}:80/"));
+    assert!(used_http("two.test") && !used_http("three.test") && pebble.log("hook.log") == hook);
+    assert_eq!(has_failed(first), Some(failure));
+    assert_eq!(pebble.accounts_and_orders(), (1, 5));
+}
+
+#[test]
+fn the_next_node_completes_the_order_of_a_node_that_died() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let (pebble, pause) = (Pebble::start(&mesh), write(&mesh, "pause", ""));
+    pebble.configure("dns-01");
+    add_route(&mesh.nodes[0], "shop.test");
+    let is_ordering = |node: &Node| pebble.log("hook.log").contains(&format!("{}\n", node.host.root().display()));
+    let at = eventually("a node runs the hook", ORDER_WITHIN, || mesh.nodes.iter().position(is_ordering));
+    let survivor = &mesh.nodes[1 - at];
+    let has_order = || api(survivor, "rows/secret").ok().contains("/my-order/").then_some(());
+    eventually("the order is replicated", PATIENCE, has_order);
+    mesh.nodes[at].kill();
+    std::fs::remove_file(pause).unwrap();
+    serves(&mesh, survivor, "shop.test", &file(&mesh, "root.pem"));
+    assert_eq!(pebble.accounts_and_orders(), (1, 1));
+}
+
+#[test]
+fn own_and_internal_certificates_are_served_by_every_node_and_their_keys_stay_hidden() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let first = &mesh.nodes[0];
+    let root = write(&mesh, "root.pem", &first.shoal(["route", "cert", "ca"]).ok());
+    let ((chain, key), (_, other_key)) =
+        (self_signed(&mesh, "own", "own.test"), self_signed(&mesh, "other", "own.test"));
+    let add = |key| first.shoal(["route", "cert", "add"]).arg(&chain).arg(key);
+    assert!(add(&other_key).run().expect_failure().stderr.contains("does not belong"));
+    assert_eq!(add(&key).ok().trim(), "own.test");
+    for (name, root) in [("shop.localhost", &root), ("a.b.shop.mesh", &root), ("own.test", &chain)] {
+        add_route(first, name);
+        mesh.nodes.iter().for_each(|node| serves(&mesh, node, name, root));
+    }
+    assert_eq!(first.json(&["secret", "ls"]), json!([]));
+    for path in ["certificates", "certificate-authority", "rows/secret"] {
+        let answer = api(first, path).ok();
+        assert!(answer.len() > 100 && !answer.contains("PRIVATE KEY"), "{path}: {answer}");
+    }
+    let _ = first.shoal(["route", "cert", "rm", "own.test"]).ok();
+    assert_eq!(listed(first, "own.test").unwrap()["state"], "unavailable");
+}
+
+/// Returns a request for `/v1/PATH` of the node's API.
+fn api(node: &Node, path: &str) -> Cmd {
+    let curl = node
+        .host
+        .cmd("curl")
+        .args(["-sS", "--fail-with-body", "--unix-socket"])
+        .arg(node.host.root().join("run/node.sock"));
+    curl.arg(format!("http://node/v1/{path}")).deadline(PATIENCE)
+}
