@@ -50,6 +50,8 @@ pub(super) enum Action {
         before: Option<Order>,
         order: Order,
     },
+    /// Record the success of an order whose certificate this node stored just before it stopped.
+    CloseOrder(Order),
     /// Record an event that the named certificate ends soon, or has ended.
     Warn {
         name: String,
@@ -84,6 +86,10 @@ impl Planner {
         if has_waited(&mut self.authority_due, lacks_authority, now, rank, AUTHORITY_PATIENCE_MS) {
             actions.push(Action::CreateAuthority);
         }
+        // An open order of a live node keeps the other nodes from ordering.
+        let own =
+            facts.orders.iter().filter(|order| !facts.is_ordering && order.node == facts.me && order.is_open(now));
+        actions.extend(own.filter(|order| !index.needs_new(&order.name)).cloned().map(Action::CloseOrder));
         let order = next_order(now, facts, &index);
         if has_waited(&mut self.order_due, order.is_some(), now, order_rank(now, facts, rank), ORDER_PATIENCE_MS) {
             actions.extend(order);

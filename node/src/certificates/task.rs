@@ -2,7 +2,7 @@
 
 use super::acme::Run;
 use super::error::CertificateError;
-use super::model::Origin;
+use super::model::{Order, OrderState, Origin};
 use super::plan::{Action, Facts, Planner};
 use super::{Certificates, store};
 use crate::Handle;
@@ -100,6 +100,10 @@ impl Task {
                 let acme = shared.acme.clone().expect("only a node with ACME settings plans an order");
                 let run = Run { store: shared.store.clone(), acme, confirmed: shared.confirmed.clone(), order };
                 self.order = Some(self.handle.tasks.spawn("ACME order", run.run(before)));
+            }
+            Action::CloseOrder(order) => {
+                let done = Order { state: OrderState::Done, ..order.clone() };
+                shared.store.put_order(Some(order), &done).await?;
             }
             Action::Warn { name, not_after_ms } => {
                 let time = show_age(Duration::from_millis(not_after_ms.abs_diff(now)));

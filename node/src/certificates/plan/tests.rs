@@ -66,6 +66,14 @@ fn the_next_node_continues_the_order_of_a_dead_node_a_bounded_number_of_times() 
 }
 
 #[test]
+fn a_restarted_node_closes_its_order_if_the_certificate_is_stored() {
+    let mut facts = facts(0, &[NAME]);
+    let order = first_order(START, &facts).unwrap();
+    (facts.orders, facts.held) = (vec![order.clone()], vec![held(Origin::Acme, NAME, 90)]);
+    assert_eq!(Planner::default().plan(START, &facts), [Action::CloseOrder(order)]);
+}
+
+#[test]
 fn failed_orders_are_repeated_after_doubling_hours_across_restarts_and_takeovers() {
     let (mut now, mut last) = (START, first_order(START, &facts(0, &[NAME])).unwrap());
     for (turn, hours) in [1, 2, 4, 8, 16, 32, 32].into_iter().enumerate() {
