@@ -3,7 +3,7 @@
 mod preamble;
 mod tcp;
 
-use crate::config::{ActiveRoute, Config};
+use crate::config::Config;
 use crate::message::{Client, Handler};
 use crate::proxy::Proxy;
 use crate::tls::{self, Purpose};
@@ -13,7 +13,6 @@ use preamble::Stream;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tcp::Destination;
 use tokio::io::AsyncWriteExt;
@@ -145,7 +144,7 @@ async fn handshake(
     let accepted = stream.tls_hello().await?;
     let name = tls::server_name(&accepted.client_hello());
     let is_challenge = accepted.client_hello().alpn().is_some_and(|protocols| protocols.eq([tls::ACME_ALPN]));
-    let route = tcp_route(config, client, &name);
+    let route = config.table.find_tcp(client.port, Some(&name), client.peer.ip()).map(|at| config.routes[at].clone());
     let purpose = match &route {
         _ if is_challenge && config.tls.has_challenge(&name) => Purpose::AcmeChallenge,
         Some(route) if route.route.tls.mode == TlsMode::Passthrough => {
@@ -167,15 +166,6 @@ async fn handshake(
         None => Protocol::Http1,
     };
     Ok(Some((Transport::Tls(stream), protocol)))
-}
-
-/// Returns the TCP route for a TLS name. An HTTP route that names the host wins over a TCP route
-/// that names none.
-fn tcp_route(config: &Config, client: &Client, name: &str) -> Option<Arc<ActiveRoute>> {
-    let route = &config.routes[config.table.find_tcp(client.port, Some(name), client.peer.ip())?];
-    let is_web_port = matches!(client.port, 80 | 443);
-    let yields = is_web_port && route.route.rule.hosts().is_empty() && config.tls.is_http_host(name);
-    (!yields).then(|| route.clone())
 }
 
 /// Turns an IPv4-mapped address, as a dual-stack socket reports it, into an IPv4 address.

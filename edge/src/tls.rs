@@ -2,7 +2,6 @@
 
 use crate::message::{ClientTls, Identity};
 use ingress::Snapshot;
-use ingress::route::Kind;
 use ingress::snapshot::Certificate;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -10,7 +9,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ProducesTickets, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, ServerConfig};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 /// The ALPN protocol of the ACME challenge tls-alpn-01 (RFC 8737).
@@ -48,8 +47,6 @@ pub(crate) struct Tls {
     certificates: Arc<Certificates>,
     challenges: Arc<Certificates>,
     authorities: Vec<Authority>,
-    /// The hosts that HTTP routes name.
-    http_hosts: HashSet<String>,
     /// Built on first use. The key holds positions in `authorities`, so the snapshot bounds the map.
     configs: Mutex<HashMap<ConfigKey, Arc<ServerConfig>>>,
 }
@@ -89,18 +86,13 @@ fn wildcard(name: &str) -> Option<String> {
 impl Tls {
     /// Compiles the settings. Keys that `previous` has parsed already are not parsed again.
     pub(crate) fn new(snapshot: &Snapshot, previous: Option<&Self>) -> Self {
-        let routes = || snapshot.routes.iter();
         let authority =
             |route: &ingress::Route| Some(Authority::new(route.tls.client_ca.as_ref()?, route.rule.hosts()));
         let previous = previous.map(|tls| &*tls.certificates);
         Self {
             certificates: Arc::new(Certificates::new(&snapshot.certificates, previous)),
             challenges: Arc::new(Certificates::new(&snapshot.challenges.tls_alpn, None)),
-            authorities: routes().filter_map(authority).collect(),
-            http_hosts: routes()
-                .filter(|route| route.kind == Kind::Http)
-                .flat_map(|route| route.rule.hosts())
-                .collect(),
+            authorities: snapshot.routes.iter().filter_map(authority).collect(),
             configs: Mutex::default(),
         }
     }
@@ -113,11 +105,6 @@ impl Tls {
     /// Returns true if an ACME challenge is open for `name`.
     pub(crate) fn has_challenge(&self, name: &str) -> bool {
         self.challenges.find(name).is_some()
-    }
-
-    /// Returns true if the rule of an HTTP route names this host.
-    pub(crate) fn is_http_host(&self, name: &str) -> bool {
-        self.http_hosts.contains(name) || wildcard(name).is_some_and(|name| self.http_hosts.contains(&name))
     }
 
     /// Returns the selector of certificates, for a handshake that [`Self::config`] cannot serve.
