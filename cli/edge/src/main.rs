@@ -6,6 +6,10 @@ use std::process::ExitCode;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
+/// glibc's allocator took 5 % of the CPU time of a request.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const USAGE: &str = "\
 The HTTP proxy of a shoal node. `shoal mesh up` starts it once a route exists.
 
