@@ -11,6 +11,7 @@ pub mod mount;
 pub mod netlink;
 pub mod nftables;
 pub mod process;
+pub mod socket;
 pub mod terminal;
 pub mod time;
 pub mod user;

@@ -17,7 +17,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("yaml", &[]),
     ("container", &["oci"]),
     ("ingress", &["oci"]),
-    ("edge", &["oci", "ingress"]),
+    ("edge", &["oci", "ingress", "kernel"]),
     ("compose", &["oci", "yaml", "container", "ingress"]),
     ("runtime", &["kernel", "oci"]),
     ("image", &["kernel", "oci"]),

@@ -25,6 +25,11 @@ use tokio::time::Instant;
 pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin {
     /// Returns the socket below the stream.
     fn socket(&self) -> &TcpStream;
+
+    /// Returns the number of written bytes that the backend has not acknowledged, if it is known.
+    fn unacknowledged(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// Keeps connections between their requests.
@@ -221,16 +226,21 @@ impl<'a> Pending<'a> {
             }
             let result = ready!(wire.poll_fill(cx));
             if !matches!(result, Ok(true)) {
-                return Poll::Ready(Err(self.explain_end(&wire)));
+                return Poll::Ready(Err(self.explain_end(&wire, result.is_ok())));
             }
         }
     }
 
-    /// Classifies a connection that ended before the response.
-    fn explain_end(&self, wire: &Wire<Box<dyn Transport>>) -> Failure {
+    /// Classifies a connection that ended before the response, with a FIN or with a reset.
+    ///
+    /// A FIN acknowledges all bytes that its sender has received. If it leaves the whole request
+    /// unacknowledged, the backend closed before the request arrived. A reset proves nothing.
+    fn explain_end(&self, wire: &Wire<Box<dyn Transport>>, by_fin: bool) -> Failure {
+        let written = wire.written - self.written_before;
+        let lost = || by_fin && wire.stream.unacknowledged().is_some_and(|count| count >= written);
         if self.state == Sending::HalfClosed {
             Failure::ClientClosed
-        } else if wire.read == self.read_before && wire.written == self.written_before {
+        } else if wire.read == self.read_before && (written == 0 || lost()) {
             Failure::NotReceived
         } else {
             Failure::Closed
@@ -381,5 +391,33 @@ impl<G: Unpin> http_body::Body for Download<G> {
 
     fn size_hint(&self) -> SizeHint {
         self.decoder.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    /// Sends a request to a backend that closes the connection, and returns the failure.
+    async fn failure(reads_request: bool) -> Failure {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let backend = Some(listener.accept().await.unwrap().0).filter(|_| reads_request);
+        let (head, ()) = http::Request::new(()).into_parts();
+        let call = Call { head: &head, upgrade: None, interim: None, limits: &Limits::default() };
+        let read = async move {
+            if let Some(mut backend) = backend {
+                assert_ne!(backend.read(&mut [0; 1024]).await.unwrap(), 0);
+            }
+        };
+        tokio::join!(Connection::new(Box::new(stream), None).send(call, Body::Empty), read).0.err().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_close_before_the_request_is_told_from_a_close_after_it() {
+        assert!(matches!(failure(false).await, Failure::NotReceived));
+        assert!(matches!(failure(true).await, Failure::Closed));
     }
 }

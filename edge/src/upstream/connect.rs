@@ -8,6 +8,7 @@ use ingress::upstream::{Protocol, ProxyProtocol};
 use rustix::io::Errno;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -93,6 +94,10 @@ impl Destination {
 impl Transport for TcpStream {
     fn socket(&self) -> &TcpStream {
         self
+    }
+
+    fn unacknowledged(&self) -> Option<u64> {
+        kernel::socket::unacknowledged(self.as_fd()).ok()
     }
 }
 
