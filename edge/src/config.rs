@@ -18,6 +18,8 @@ pub(crate) struct Config {
     pub(crate) table: Table,
     pub(crate) routes: Vec<Arc<ActiveRoute>>,
     pub(crate) tls: Tls,
+    /// True if a rule needs the forwarding headers to be in place before routing.
+    pub(crate) rules_test_forwarding: bool,
     /// The `Alt-Svc` header (RFC 7838) of each port that serves HTTP/3.
     alt_svc: Vec<(u16, HeaderValue)>,
 }
@@ -46,11 +48,19 @@ impl Config {
                 stats: RouteStats::new(route, &snapshot, old.map(|old| &old.stats)),
             })
         };
+        let rules_test_forwarding = snapshot.routes.iter().any(|route| crate::forwarded::is_tested_by(&route.rule));
         let routes = snapshot.routes.iter().map(activate).collect();
         let announce = |port| Some((port, HeaderValue::try_from(format!("h3=\":{port}\"; ma=86400")).ok()?));
         let with_http3 = snapshot.entry_points.iter().filter(|entry_point| entry_point.http3);
         let alt_svc = with_http3.filter_map(|entry_point| announce(entry_point.port)).collect();
-        Self { alt_svc, table: Table::new(&snapshot.routes, &snapshot.entry_points), routes, tls, snapshot }
+        Self {
+            alt_svc,
+            table: Table::new(&snapshot.routes, &snapshot.entry_points),
+            routes,
+            tls,
+            rules_test_forwarding,
+            snapshot,
+        }
     }
 
     /// Returns the header that tells a client of `port` about HTTP/3, if the port serves it.

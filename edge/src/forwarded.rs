@@ -5,13 +5,14 @@
 //! that `Connection` names, so a client cannot use it to remove the ones that are added here.
 
 use crate::message::Client;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use http::header::{FORWARDED, HOST};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
-use std::fmt::Write;
+use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -24,6 +25,8 @@ pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-i
 const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Enough for the values of one request, apart from its host.
 const VALUES_BYTES: usize = 128;
+/// Enough for the lines of a request from an IPv4 address, apart from its host.
+const LINES_BYTES: usize = 240;
 
 /// The original client of a request.
 #[derive(Debug)]
@@ -70,12 +73,11 @@ pub(crate) fn apply(head: &mut Parts, client: &Client, trusted_proxies: &[IpNet]
     let headers = &mut head.headers;
     remove_if(headers, |name| is_forwarding_header(name) && (!trusted || name.contains('_')));
     let mut origin = Origin::direct(client);
-    let values = Values::new(client, headers.get(HOST));
     if !trusted {
-        headers.reserve(7);
-        values.insert(headers);
+        insert(headers, client);
         return origin;
     }
+    let values = Values::new(client, headers.get(HOST));
     origin.chain = join(headers, &X_FORWARDED_FOR, None).or_else(|| chain_of_forwarded(headers));
     let mut address = origin.address;
     for hop in origin.hops().map_while(|hop| hop) {
@@ -89,6 +91,66 @@ pub(crate) fn apply(head: &mut Parts, client: &Client, trusted_proxies: &[IpNet]
     values.extend(headers, &origin);
     head.extensions.insert(ClientAddress(address));
     origin
+}
+
+/// Removes the forwarding headers of a client that is no trusted proxy. The caller then adds those
+/// of this proxy, with [`insert`] or [`lines`].
+pub(crate) fn remove(headers: &mut HeaderMap) {
+    remove_if(headers, is_forwarding_header);
+}
+
+/// Adds the forwarding headers for a client that is no trusted proxy.
+pub(crate) fn insert(headers: &mut HeaderMap, client: &Client) {
+    headers.reserve(7);
+    Values::new(client, headers.get(HOST)).insert(headers);
+}
+
+/// Returns the headers of [`insert`] as lines of HTTP/1.1, and the position of the request id in
+/// them. This costs much less than seven insertions into a [`HeaderMap`].
+pub(crate) fn lines(client: &Client, host: &[u8]) -> (Vec<u8>, Range<usize>) {
+    let mut out = Vec::with_capacity(LINES_BYTES + 2 * host.len());
+    let (scheme, default_port) = scheme_and_port(client);
+    let (open, close) = for_parameter(client);
+    out.extend_from_slice(b"forwarded: ");
+    out.extend_from_slice(open.as_bytes());
+    let start = out.len();
+    put_address(&mut out, client.peer.ip());
+    let address = start..out.len();
+    out.extend_from_slice(close.as_bytes());
+    out.extend_from_slice(scheme.as_bytes());
+    out.extend_from_slice(b";host=\"");
+    out.extend_from_slice(host);
+    out.extend_from_slice(b"\"\r\nx-forwarded-for: ");
+    out.extend_from_within(address.clone());
+    out.extend_from_slice(b"\r\nx-real-ip: ");
+    out.extend_from_within(address);
+    out.extend_from_slice(b"\r\nx-forwarded-host: ");
+    out.extend_from_slice(host);
+    out.extend_from_slice(b"\r\nx-forwarded-port: ");
+    out.extend_from_slice(port_of(host).unwrap_or(default_port));
+    out.extend_from_slice(b"\r\nx-forwarded-proto: ");
+    out.extend_from_slice(scheme.as_bytes());
+    out.extend_from_slice(b"\r\nx-request-id: ");
+    let start = out.len();
+    out.extend_from_slice(&new_request_id());
+    let id = start..out.len();
+    out.extend_from_slice(b"\r\n");
+    (out, id)
+}
+
+/// Returns true if `rule` may test one of the headers that this module adds.
+pub(crate) fn is_tested_by(rule: &ingress::rule::Rule) -> bool {
+    let text = rule.to_string().to_ascii_lowercase();
+    ["forwarded", X_REAL_IP.as_str(), X_REQUEST_ID.as_str()].iter().any(|name| text.contains(name))
+}
+
+fn scheme_and_port(client: &Client) -> (&'static str, &'static [u8]) {
+    if client.tls.is_some() { ("https", b"443") } else { ("http", b"80") }
+}
+
+/// Returns the text before and after the client's address in `Forwarded`.
+fn for_parameter(client: &Client) -> (&'static str, &'static str) {
+    if client.peer.is_ipv6() { ("for=\"[", "]\";proto=") } else { ("for=", ";proto=") }
 }
 
 /// Removes the headers whose lower-case name satisfies `condition`.
@@ -132,9 +194,9 @@ struct Values {
 
 impl Values {
     fn new(client: &Client, host: Option<&HeaderValue>) -> Self {
-        let scheme = if client.tls.is_some() { "https" } else { "http" };
-        let mut text = BytesMut::with_capacity(VALUES_BYTES + host.map_or(0, HeaderValue::len));
-        let (open, close) = if client.peer.is_ipv6() { ("for=\"[", "]\";proto=") } else { ("for=", ";proto=") };
+        let (scheme, default_port) = scheme_and_port(client);
+        let mut text = Vec::with_capacity(VALUES_BYTES + host.map_or(0, HeaderValue::len));
+        let (open, close) = for_parameter(client);
         text.put_slice(open.as_bytes());
         put_address(&mut text, client.peer.ip());
         let address = open.len()..text.len();
@@ -146,11 +208,10 @@ impl Values {
             text.put_u8(b'"');
         }
         let port_start = text.len();
-        let default_port: &[u8] = if client.tls.is_some() { b"443" } else { b"80" };
         text.put_slice(host.and_then(|host| port_of(host.as_bytes())).unwrap_or(default_port));
         let id_start = text.len();
         text.put_slice(&new_request_id());
-        let text = text.freeze();
+        let text = Bytes::from(text);
         Self {
             forwarded: value(text.slice(..port_start)),
             address: value(text.slice(address)),
@@ -207,15 +268,21 @@ fn value(text: Bytes) -> HeaderValue {
     HeaderValue::from_maybe_shared(text).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
-fn put_address(text: &mut BytesMut, address: IpAddr) {
+/// Appends an address as text. For IPv4 this is much faster than `write!`.
+pub(crate) fn put_address(text: &mut Vec<u8>, address: IpAddr) {
     let IpAddr::V4(address) = address else {
         // Writing to memory cannot fail.
         let _ = write!(text, "{address}");
         return;
     };
     for octet in address.octets() {
-        text.put_slice(itoa::Buffer::new().format(octet).as_bytes());
-        text.put_u8(b'.');
+        if octet >= 100 {
+            text.push(b'0' + octet / 100);
+        }
+        if octet >= 10 {
+            text.push(b'0' + octet / 10 % 10);
+        }
+        text.extend_from_slice(&[b'0' + octet % 10, b'.']);
     }
     text.truncate(text.len() - 1);
 }
@@ -349,5 +416,23 @@ mod tests {
             "x-real-ip: 192.0.2.1",
         ];
         assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn lines_hold_the_headers_that_apply_inserts() {
+        for (peer, host) in [("192.0.2.7:4000", "shop.test"), ("[2001:db8::7]:4000", "shop.test:8080")] {
+            let peer = peer.parse().unwrap();
+            let client = Client { peer, local: peer, port: 80, tls: None };
+            let (mut head, ()) = http::Request::builder().header(HOST, host).body(()).unwrap().into_parts();
+            apply(&mut head, &client, &[]);
+            let (mut lines, id) = lines(&client, host.as_bytes());
+            lines[id].copy_from_slice(head.headers[X_REQUEST_ID].as_bytes());
+            let inserted = head
+                .headers
+                .iter()
+                .skip(1)
+                .map(|(name, value)| [name.as_ref(), &b": "[..], value.as_bytes(), b"\r\n"].concat());
+            assert_eq!(str::from_utf8(&lines), str::from_utf8(&inserted.collect::<Vec<_>>().concat()));
+        }
     }
 }

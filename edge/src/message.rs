@@ -109,6 +109,9 @@ pub(crate) struct Request {
     /// The protocol that the client wants to switch to, such as `websocket`.
     pub(crate) upgrade: Option<HeaderValue>,
     pub(crate) interim: Option<Rc<dyn Interim>>,
+    /// More headers, as lines of HTTP/1.1. Only a request that goes straight to an HTTP/1.1 backend
+    /// has any.
+    pub(crate) lines: Vec<u8>,
 }
 
 /// A response for a client. It has no hop-by-hop headers, except for `Upgrade` with status 101.

@@ -11,6 +11,8 @@ use crate::record::{Record, Recorder};
 use crate::stats::Totals;
 use crate::upstream::Connections;
 use http::StatusCode;
+use http::header::HOST;
+use ingress::upstream::Protocol;
 use routing::Verdict;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -47,12 +49,33 @@ impl Proxy {
     fn admit(&self, request: &mut Request) -> (Origin, Record, Verdict) {
         let config = self.config.borrow();
         let settings = &config.snapshot.settings;
-        let origin = forwarded::apply(&mut request.head, &request.client, &settings.trusted_proxies);
+        let peer = request.client.peer.ip();
+        let is_early =
+            config.rules_test_forwarding || settings.trusted_proxies.iter().any(|network| network.contains(&peer));
+        let origin = if is_early {
+            forwarded::apply(&mut request.head, &request.client, &settings.trusted_proxies)
+        } else {
+            forwarded::remove(&mut request.head.headers);
+            Origin::direct(&request.client)
+        };
         let mut record = self.recorder.begin(settings.access_log, request, origin.address);
-        if let Some(id) = request.head.headers.get(X_REQUEST_ID) {
-            record.request_id(id);
-        }
         let verdict = routing::decide(&config, request, &origin);
+        if !is_early
+            && let Verdict::Pass(active) = &verdict
+            && is_direct(active)
+            && let Some(host) = request.head.headers.get(HOST)
+        {
+            let (lines, id) = forwarded::lines(&request.client, host.as_bytes());
+            record.request_id(&lines[id]);
+            request.lines = lines;
+        } else {
+            if !is_early {
+                forwarded::insert(&mut request.head.headers, &request.client);
+            }
+            if let Some(id) = request.head.headers.get(X_REQUEST_ID) {
+                record.request_id(id.as_bytes());
+            }
+        }
         if let Verdict::Pass(active) | Verdict::Answer(Some(active), _) = &verdict {
             record.route(&active.stats);
         }
@@ -87,6 +110,11 @@ impl Proxy {
         pending.leave(&mut response, &context).await;
         response
     }
+}
+
+/// Returns true if only the HTTP/1.1 encoder reads the headers of the route's requests.
+fn is_direct(active: &ActiveRoute) -> bool {
+    active.chain.is_empty() && active.route.upstream.protocol == Protocol::Http
 }
 
 impl Handler for Proxy {

@@ -112,8 +112,8 @@ impl Record {
     }
 
     /// Logs the request's ID.
-    pub(crate) fn request_id(&mut self, id: &HeaderValue) {
-        self.line.request_id(id.as_bytes());
+    pub(crate) fn request_id(&mut self, id: &[u8]) {
+        self.line.request_id(id);
     }
 
     /// Logs the name of a user whose password was right.

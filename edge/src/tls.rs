@@ -26,7 +26,7 @@ static TICKETER: LazyLock<Option<Arc<dyn ProducesTickets>>> =
 /// A self-signed certificate for names without their own. With it, a client reports an untrusted
 /// certificate and not a broken handshake, and `curl --insecure` reaches the route.
 static FALLBACK: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
-    let key = rcgen::KeyPair::generate().ok()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).ok()?;
     let mut params = rcgen::CertificateParams::new(["shoal.invalid".to_owned()]).ok()?;
     params.distinguished_name.push(rcgen::DnType::CommonName, "shoal has no certificate for this name");
     let chain = vec![params.self_signed(&key).ok()?.der().clone()];
@@ -47,7 +47,7 @@ pub(crate) struct Tls {
     certificates: Arc<Certificates>,
     challenges: Arc<Certificates>,
     authorities: Vec<Authority>,
-    /// Built on first use. The key holds positions in `authorities`, so the snapshot bounds the map.
+    /// Built on first use. The key holds positions in `authorities`, which bound the map.
     configs: Mutex<HashMap<ConfigKey, Arc<ServerConfig>>>,
 }
 

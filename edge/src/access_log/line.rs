@@ -2,10 +2,10 @@
 //!
 //! The request's part is formatted when the request arrives, before middlewares change it.
 
+use crate::forwarded::put_address;
 use crate::message::Transfer;
 use http::Version;
 use ingress::snapshot::{AccessLog as Format, Backend};
-use std::io::Write;
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -194,7 +194,7 @@ fn begin_json(out: &mut Vec<u8>, clock: &mut Clock, now: Instant, arrival: &Arri
     put(out, &clock.json);
     thousandths(out, milliseconds.into());
     put(out, "Z\",\"client\":\"");
-    address(out, client);
+    put_address(out, client);
     put(out, if tls { "\",\"tls\":true" } else { "\",\"tls\":false" });
     field(out, ",\"protocol\":\"", protocol.as_bytes());
     field(out, ",\"method\":\"", method.as_bytes());
@@ -213,7 +213,7 @@ fn begin_json(out: &mut Vec<u8>, clock: &mut Clock, now: Instant, arrival: &Arri
 fn begin_combined(out: &mut Vec<u8>, clock: &mut Clock, now: Instant, arrival: &Arrival<'_>) -> usize {
     let Arrival { client, tls: _, method, host: _, target, protocol, referer, user_agent } = *arrival;
     clock.advance(now);
-    address(out, client);
+    put_address(out, client);
     put(out, &clock.combined);
     // A TCP connection has only a protocol, and a malformed request has not even that.
     value_or_dash(out, if method.is_empty() { protocol } else { method }.as_bytes());
@@ -284,15 +284,6 @@ fn escaped(out: &mut Vec<u8>, value: &[u8], escape: &str) {
             put(out, escape);
             out.extend([byte >> 4, byte & 15].map(|digit| b"0123456789ABCDEF"[usize::from(digit)]));
         }
-    }
-}
-
-fn address(out: &mut Vec<u8>, address: IpAddr) {
-    match address {
-        IpAddr::V4(address) => {
-            ["", ".", ".", "."].into_iter().zip(address.octets()).for_each(|(dot, part)| number(out, dot, part.into()));
-        }
-        IpAddr::V6(address) => drop(write!(out, "{address}")),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::decode::may_trail;
 use super::parse;
-use super::wire::{Output, Wire};
+use super::wire::{self, Output, Wire};
 use crate::message::{Body, BodyError};
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
@@ -14,9 +14,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 use tokio::io::{AsyncRead, AsyncWrite};
-
-/// Most heads fit into this many bytes, so the buffer seldom grows.
-const HEAD_BYTES_USUAL: usize = 1000;
 
 /// The way in which the recipient finds the end of a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,10 +38,11 @@ impl Framing {
 pub(super) fn request_head(
     out: &mut Vec<u8>,
     head: &http::request::Parts,
+    lines: &[u8],
     body: &Body,
     upgrade: Option<&HeaderValue>,
 ) -> Framing {
-    out.reserve(HEAD_BYTES_USUAL);
+    wire::reserve(out);
     out.extend_from_slice(head.method.as_str().as_bytes());
     out.push(b' ');
     out.extend_from_slice(head.uri.path().as_bytes());
@@ -54,6 +52,7 @@ pub(super) fn request_head(
     }
     out.extend_from_slice(b" HTTP/1.1\r\n");
     let seen = fields(out, &head.headers);
+    out.extend_from_slice(lines);
     let expects_body = seen.length.is_some() || matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
     let framing = match Framing::of(&head.headers, body) {
         Framing::Length(0) if !expects_body => Framing::None,
@@ -77,7 +76,7 @@ pub(super) fn response_head(
     framing: Framing,
     connection: Option<&str>,
 ) {
-    out.reserve(HEAD_BYTES_USUAL);
+    wire::reserve(out);
     out.extend_from_slice(b"HTTP/1.1 ");
     out.extend_from_slice(status.as_str().as_bytes());
     out.push(b' ');

@@ -9,8 +9,6 @@ use std::mem::MaybeUninit;
 
 /// The most fields in one head. HAProxy allows 101, and each takes 32 bytes of stack.
 pub(super) const FIELDS_MAX: usize = 256;
-/// Capacity for the fields that the proxy adds, so that the map need not grow.
-const FIELDS_ADDED: usize = 8;
 
 const BAD: StatusCode = StatusCode::BAD_REQUEST;
 const TOO_LARGE: StatusCode = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
@@ -264,7 +262,7 @@ impl Hop {
 /// Puts the end-to-end fields into `headers`. Their values share the memory of `head`.
 fn fields(head: &Bytes, raw: &[httparse::Header<'_>], headers: &mut HeaderMap) -> Option<Hop> {
     let (mut hop, mut named) = (Hop::default(), Vec::new());
-    *headers = HeaderMap::with_capacity(raw.len() + FIELDS_ADDED);
+    *headers = HeaderMap::with_capacity(raw.len());
     for field in raw {
         let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
         let value = || HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok();

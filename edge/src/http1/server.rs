@@ -37,8 +37,9 @@ where
         let mut first = true;
         while let Some(head) = server.read_head(first).await {
             first = false;
-            // The box keeps the future of an idle connection small.
-            match Box::pin(server.answer(head)).await {
+            // The box keeps the future of an idle connection small. Allocating it first lets the
+            // compiler build the future in place, where `Box::pin` copies 3 kB.
+            match Box::into_pin(Box::write(Box::new_uninit(), server.answer(head))).await {
                 Next::Request => {}
                 Next::Close => return server.close(false).await,
                 Next::Linger => return server.close(true).await,
@@ -130,7 +131,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
         let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         let exchange = Exchange::new(self.wire.clone(), decoder, interims, waker);
         let (body, client) = (exchange.body(asked.upgrade), self.client.clone());
-        let request = Request { head: parts, body, client, upgrade, interim: Some(exchange.clone()) };
+        let request =
+            Request { head: parts, body, client, upgrade, interim: Some(exchange.clone()), lines: Vec::new() };
         let response = {
             let mut handling = pin!(self.handler.handle(request));
             poll_fn(|cx| self.poll_handler(&exchange, cx, |cx| handling.as_mut().poll(cx))).await

@@ -233,7 +233,7 @@ impl Exchange {
             Body::stream(RequestBody { stream, exchange: self.clone() })
         };
         let upgrade = is_tunnel.then(|| HeaderValue::from_static(websocket::PROTOCOL));
-        Request { head, body, client, upgrade, interim: Some(self.clone()) }
+        Request { head, body, client, upgrade, interim: Some(self.clone()), lines: Vec::new() }
     }
 
     /// Awaits `future`, or returns `None` as soon as the stream is reset.

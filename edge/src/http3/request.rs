@@ -131,7 +131,14 @@ async fn read_request(
         Err(Refusal::Malformed) => return Err(Abort::Malformed),
     }
     let body = request_body(&mut head, reader, &exchange).await?;
-    let request = Request { head, body, client: client.clone(), upgrade: None, interim: Some(exchange.clone()) };
+    let request = Request {
+        head,
+        body,
+        client: client.clone(),
+        upgrade: None,
+        interim: Some(exchange.clone()),
+        lines: Vec::new(),
+    };
     Ok((exchange, Ok(request)))
 }
 

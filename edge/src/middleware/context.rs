@@ -41,7 +41,14 @@ impl Context<'_> {
         }
         let (mut head, ()) = http::Request::new(()).into_parts();
         (head.method, head.uri, head.headers) = (method, uri, headers);
-        let request = Request { head, body: Body::Empty, client: self.client.clone(), upgrade: None, interim: None };
+        let request = Request {
+            head,
+            body: Body::Empty,
+            client: self.client.clone(),
+            upgrade: None,
+            interim: None,
+            lines: Vec::new(),
+        };
         let answer = tokio::time::timeout(FETCH_TIMEOUT, self.connections.fetch(&addresses, tls, request)).await;
         answer.unwrap_or(Err("no answer in time"))
     }

@@ -100,7 +100,7 @@ pub(super) async fn write(stream: &mut UnixStream, line: &[u8]) {
     let _ = tokio::time::timeout(PATIENCE, stream.write_all(line)).await;
 }
 
-/// Answers [`Request::TakeOver`]. The answer is small, so the new connection has room for it.
+/// Answers [`Request::TakeOver`]. The answer is small, so it fits into the socket's buffer.
 pub(super) fn send_sockets(stream: &UnixStream, addresses: &[Address], sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);

@@ -59,8 +59,8 @@ impl Listeners {
         Self { workers, dir, open: BTreeMap::new(), errors: BTreeMap::new(), connections_max }
     }
 
-    /// Opens and closes sockets to match `entry_points`. It uses a socket from `inherited`, if there
-    /// is one, in place of a new one.
+    /// Opens and closes sockets to match `entry_points`. A socket in `inherited` is used in place
+    /// of a new one.
     pub(super) async fn apply(&mut self, entry_points: &[EntryPoint], mut inherited: BTreeMap<Address, OwnedFd>) {
         let wanted: Vec<Address> = entry_points.iter().flat_map(addresses).collect();
         for (_, listener) in self.open.extract_if(.., |address, _| !wanted.contains(address)).collect::<Vec<_>>() {

@@ -6,11 +6,10 @@ use ingress::{Snapshot, snapshot};
 use rustix::fs::inotify;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::io::unix::AsyncFd;
+use tokio::net::unix::pipe::Receiver;
 
 /// The snapshot file, and the notifications about its directory.
 pub(super) struct Source {
@@ -18,7 +17,7 @@ pub(super) struct Source {
     /// The file that was read last. While it is open, no new file can get its inode number.
     current: Option<(File, u64)>,
     /// `None` if the user has no inotify instances left. The periodic check then finds changes.
-    notifications: Option<AsyncFd<OwnedFd>>,
+    notifications: Option<Receiver>,
 }
 
 impl Source {
@@ -29,10 +28,8 @@ impl Source {
     /// Returns once a file in the directory has been replaced or deleted.
     pub(super) async fn changed(&self) {
         let Some(notifications) = &self.notifications else { return std::future::pending().await };
-        if let Ok(mut ready) = notifications.readable().await {
-            while rustix::io::read(notifications, &mut [0; 4096]).is_ok() {}
-            ready.clear_ready();
-        }
+        let _ = notifications.readable().await;
+        while notifications.try_read(&mut [0; 4096]).is_ok() {}
     }
 
     /// Reads and compiles the snapshot. Returns `None` if the file is missing or has not changed.
@@ -58,10 +55,11 @@ impl Source {
     }
 }
 
-fn watch(dir: &Path) -> io::Result<AsyncFd<OwnedFd>> {
+fn watch(dir: &Path) -> io::Result<Receiver> {
     let notifications = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
     inotify::add_watch(&notifications, dir, inotify::WatchFlags::MOVED_TO | inotify::WatchFlags::DELETE)?;
-    AsyncFd::new(notifications)
+    // It is no pipe, but it is read like one, and tokio's general wrapper needs `unsafe`.
+    Receiver::from_owned_fd_unchecked(notifications)
 }
 
 fn parse(mut file: File) -> io::Result<Snapshot> {

@@ -59,7 +59,7 @@ fn request(question: &Question) -> Result<Request, Box<dyn std::error::Error>> {
     let port = url.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
     let peer = SocketAddr::new(client.to_canonical(), 0);
     let client = Rc::new(Client { peer, local: ([127, 0, 0, 1], port).into(), port, tls });
-    Ok(Request { head, body: Body::Empty, client, upgrade: None, interim: None })
+    Ok(Request { head, body: Body::Empty, client, upgrade: None, interim: None, lines: Vec::new() })
 }
 
 /// Lists the chosen route, the other routes that match, and those that name the same host.

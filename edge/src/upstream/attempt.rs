@@ -92,8 +92,8 @@ impl Attempt<'_> {
     }
 
     fn call(&self) -> Call<'_> {
-        let Request { head, body: _, client: _, upgrade, interim } = &*self.request;
-        Call { head, upgrade: upgrade.as_ref(), interim: interim.as_ref(), limits: self.limits }
+        let Request { head, body: _, client: _, upgrade, interim, lines } = &*self.request;
+        Call { head, lines, upgrade: upgrade.as_ref(), interim: interim.as_ref(), limits: self.limits }
     }
 }
 

@@ -70,7 +70,7 @@ impl Destination {
 
     /// Returns the destination of a request. A TLS backend must have a certificate for its `Host`.
     pub(super) fn of_route(route: &Route, address: SocketAddr, request: &Request) -> Self {
-        let Request { head, body: _, client, upgrade, interim: _ } = request;
+        let Request { head, body: _, client, upgrade, interim: _, lines: _ } = request;
         let upstream = &route.upstream;
         let tls = (upstream.protocol == Protocol::Https).then(|| {
             let host = head.headers.get(http::header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();

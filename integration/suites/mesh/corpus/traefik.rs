@@ -57,7 +57,7 @@ fn deploy(file: &str, variables: &[&str]) -> Option<Mesh> {
     Some(mesh)
 }
 
-/// Runs curl with `args` against the node, whatever the URL's host. Returns the status and the body.
+/// Runs curl with `args` against the node, whatever the URL's host. Returns status and body.
 fn request(mesh: &Mesh, args: &[&str]) -> (String, String) {
     let curl = mesh.client.cmd("curl").args(["--silent", "--insecure", "--noproxy", "*", "--max-time", "20"]);
     let curl = curl.arg("--connect-to").arg(format!("::{}:", mesh.nodes[0].address));
