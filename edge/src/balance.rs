@@ -258,7 +258,8 @@ fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
 /// Hashes the part of the request that `key` names. Returns `None` if the request lacks it.
 fn hash_key(key: &HashKey, client: &Client, head: Option<&Parts>) -> Option<u64> {
     Some(match key {
-        HashKey::Address => match head.map_or(client.peer.ip(), |head| forwarded::client_address(client, head)) {
+        HashKey::Address => match head.map_or_else(|| client.peer.ip(), |head| forwarded::client_address(client, head))
+        {
             IpAddr::V4(address) => hash::of(&address.octets()),
             IpAddr::V6(address) => hash::of(&address.octets()),
         },

@@ -62,7 +62,7 @@ impl Origin {
 
 /// Returns the address of the original client of a request that has passed [`apply`].
 pub(crate) fn client_address(client: &Client, head: &Parts) -> IpAddr {
-    head.extensions.get::<ClientAddress>().map_or(client.peer.ip(), |address| address.0)
+    head.extensions.get::<ClientAddress>().map_or_else(|| client.peer.ip(), |address| address.0)
 }
 
 /// Removes the forwarding headers that cannot be believed, and adds those of this proxy. The

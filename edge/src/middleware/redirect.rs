@@ -57,8 +57,9 @@ impl Redirect {
         match &self.change {
             Change::Scheme { scheme, port } => {
                 let host = forwarded::without_port(authority);
-                let old_port =
-                    authority[host.len()..].strip_suffix(default_port(old_scheme)).unwrap_or(&authority[host.len()..]);
+                let old_port = authority[host.len()..]
+                    .strip_suffix(default_port(old_scheme))
+                    .unwrap_or_else(|| &authority[host.len()..]);
                 (scheme != old_scheme || port != old_port).then(|| format!("{scheme}://{host}{port}{target}"))
             }
             Change::Regex { regex, replacement } => {

@@ -56,7 +56,7 @@ fn request(question: &Question) -> Result<Request, Box<dyn std::error::Error>> {
         headers.iter().fold(start, |head, (name, value)| head.header(name, value)).body(())?.into_parts();
     head.headers.try_entry(HOST)?.or_try_insert(authority.as_str().parse()?)?;
     let tls = (scheme == "https").then(|| ClientTls { name: authority.host().to_ascii_lowercase(), identity: None });
-    let port = url.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
+    let port = url.port_u16().unwrap_or_else(|| if tls.is_some() { 443 } else { 80 });
     let peer = SocketAddr::new(client.to_canonical(), 0);
     let client = Rc::new(Client { peer, local: ([127, 0, 0, 1], port).into(), port, tls });
     Ok(Request { head, body: Body::Empty, client, upgrade: None, interim: None, lines: Vec::new() })

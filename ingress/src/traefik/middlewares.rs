@@ -110,7 +110,11 @@ impl Resolver<'_> {
                 }
                 return self.add_all(&names, &label).map(|()| Vec::new());
             }
-            _ => return options.finish().and(Err(format!("shoal does not support the label {}", options.prefix))),
+            _ => {
+                return options
+                    .finish()
+                    .and_then(|_| Err(format!("shoal does not support the label {}", options.prefix)));
+            }
         };
         Ok(vec![step])
     }
