@@ -94,6 +94,7 @@ impl Translator<'_> {
         route.source = Source::Traefik(self.labels.workload.name.clone());
         // Traefik waits for a response without limit, and no label could raise a limit.
         route.limits.response_ms = None;
+        let may_protect = kind == Kind::Http && section.has("middlewares");
         // Each runs even if another fails, so that a route with a fault takes the right requests.
         let selection = [
             section.number("priority").map(|priority| route.priority = priority),
@@ -103,6 +104,11 @@ impl Translator<'_> {
         let result = selection.into_iter().collect::<Read<()>>().and_then(|()| self.handling(&mut route, &mut section));
         if let Err(fault) = result.and_then(|()| check(&route)) {
             refuse(&mut route, &fault);
+            // On no port at all, the route would leave its pages to a router without middlewares.
+            if may_protect && route.ports(self.entry_points).is_empty() {
+                route.entry_points.clear();
+                route.tls.mode = TlsMode::Optional;
+            }
             check(&route)?;
         }
         if route.tls.mode == TlsMode::Optional && self.yields_https(&route) {

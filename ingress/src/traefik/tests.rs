@@ -191,6 +191,14 @@ fn a_label_that_cannot_be_honoured_makes_the_route_answer_503_and_is_named() {
 }
 
 #[test]
+fn a_router_with_middlewares_and_no_known_entry_point_blocks_the_default_ports() {
+    let labels = [RULE, "http.routers.r.entrypoints=secure", "http.routers.r.middlewares=m"];
+    let route = one(&labels);
+    assert!(route.fault.is_some() && route.entry_points.is_empty() && route.tls.mode == TlsMode::Optional);
+    assert_eq!(one(&labels[..2]).entry_points, ["secure"]);
+}
+
+#[test]
 fn chains_of_chains_are_bounded() {
     let chain = |level| format!("http.middlewares.m{level}.chain.middlewares=m{0},m{0}", level + 1);
     let chains: Vec<String> = (0..40).map(chain).collect();
