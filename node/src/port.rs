@@ -179,7 +179,7 @@ pub struct LocalContainer {
     pub id: String,
     pub name: String,
     pub image: String,
-    /// Its own labels and those of its image.
+    /// Its own labels, and those of its image that cannot define a route.
     pub labels: BTreeMap<String, String>,
     /// True if it runs, is not paused, and passes its health check if it has one.
     pub is_ready: bool,

@@ -11,7 +11,7 @@ use ::engine::network::{Attachment, Driver, Mode};
 use ::engine::{Container, Engine, Filter};
 use container::{HealthStatus, HostPort, Protocol};
 use ingress::upstream::Endpoint;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// The label with which a container chooses among its networks.
 const NETWORK_LABEL: &str = "traefik.docker.network";
 /// The prefixes of the labels that count only if the container itself has them, not its image.
-const RESERVED_LABELS: [&str; 2] = ["com.docker.compose.", "shoal."];
+const RESERVED_LABELS: [&str; 3] = ["com.docker.compose.", "shoal.", "traefik."];
 /// The pause between two reads of the event log, so that a burst of events is read as one.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -80,7 +80,8 @@ impl Host {
         let (record, state) = (&container.record, &container.state);
         let attachments = self.engine.attachments(container);
         let health = state.health.as_ref().map_or(HealthStatus::None, |health| health.status);
-        let preferred = record.label(NETWORK_LABEL);
+        let labels = trusted_labels(&record.config.labels, &record.defaults.labels);
+        let preferred = labels.get(NETWORK_LABEL).map(String::as_str);
         let address = match Mode::parse(&record.config.networks) {
             Ok(Mode::Container(other)) => {
                 self.engine.find(&other).ok().and_then(|other| address(&self.engine.attachments(&other), preferred))
@@ -90,10 +91,6 @@ impl Host {
         };
         let published = attachments.iter().flat_map(|attachment| &attachment.ports);
         let exposed = record.exposed().into_iter().filter(|(_, protocol)| *protocol == Protocol::Tcp);
-        // An image must not declare routes, or make its container a replica of another service.
-        let mut labels = record.labels();
-        let is_reserved = |key: &str| RESERVED_LABELS.iter().any(|prefix| key.starts_with(prefix));
-        labels.retain(|key, _| !is_reserved(key) || record.config.labels.contains_key(key));
         LocalContainer {
             id: record.id.clone(),
             name: record.name.clone(),
@@ -110,6 +107,16 @@ impl Host {
     }
 }
 
+/// Returns a container's `own` labels and the harmless ones of its `image`. An image must not
+/// declare routes, or make its container a replica of another service. It may opt out of routes.
+fn trusted_labels(own: &BTreeMap<String, String>, image: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let is_harmless = |(key, value): &(&String, &String)| match key.to_ascii_lowercase().as_str() {
+        "traefik.enable" => !["true", "t", "1"].iter().any(|yes| value.trim().eq_ignore_ascii_case(yes)),
+        key => !RESERVED_LABELS.iter().any(|prefix| key.starts_with(prefix)),
+    };
+    image.iter().filter(is_harmless).chain(own).map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
 /// Returns a container's address on the `preferred` network, or else on its first bridge network.
 /// A host cannot reach its own containers on a macvlan network.
 fn address(attachments: &[Attachment], preferred: Option<&str>) -> Option<IpAddr> {
@@ -120,4 +127,20 @@ fn address(attachments: &[Attachment], preferred: Option<&str>) -> Option<IpAddr
 
 fn affects_routes(event: &Event) -> bool {
     matches!(event.kind.as_str(), "container" | "network") && !event.action.starts_with("exec_")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_can_only_switch_the_routes_of_traefik_labels_off() {
+        let label = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
+        let (on, off) = (label("traefik.enable", "true"), label("traefik.enable", "false"));
+        let (rule, none) = (label("Traefik.http.routers.r.rule", "Host(`a.test`)"), BTreeMap::new());
+        assert!(trusted_labels(&none, &rule).is_empty() && trusted_labels(&none, &on).is_empty());
+        assert_eq!(trusted_labels(&rule, &none), rule);
+        assert_eq!(trusted_labels(&none, &off), off);
+        assert_eq!(trusted_labels(&on, &off), on);
+    }
 }
