@@ -187,9 +187,28 @@ pub struct LocalContainer {
     pub address: Option<IpAddr>,
     /// Its DNS aliases on each of its networks.
     pub networks: BTreeMap<String, Vec<String>>,
+    /// The DNS names of the stopped containers of its compose project, each with its service. Only
+    /// filled if a route on this host may name a server by its DNS name.
+    pub stopped_siblings: BTreeMap<String, String>,
     /// The TCP ports that it or its image exposes.
     pub exposed: BTreeSet<u16>,
     pub published: Vec<HostPort>,
+}
+
+const PROJECT_LABEL: &str = "com.docker.compose.project";
+const SERVICE_LABEL: &str = "com.docker.compose.service";
+/// The label that is `True` on the containers of `compose run`.
+const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+
+/// Returns true if `compose run` created the container. Its labels then define no routes.
+pub(crate) fn is_one_off(container: &LocalContainer) -> bool {
+    container.labels.get(ONE_OFF_LABEL).is_some_and(|value| value == "True")
+}
+
+/// Returns the project and the service of a container of `compose up`.
+pub(crate) fn compose_service(container: &LocalContainer) -> Option<(&str, &str)> {
+    let label = |key| container.labels.get(key).map(String::as_str).filter(|_| !is_one_off(container));
+    label(PROJECT_LABEL).zip(label(SERVICE_LABEL))
 }
 
 /// A callback that downloads a byte range of a blob from a peer. It may return only the beginning

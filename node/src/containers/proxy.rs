@@ -2,7 +2,7 @@
 
 use super::engine::Host;
 use crate::error::HostError;
-use crate::port::{self, LocalContainer};
+use crate::port::{self, LocalContainer, compose_service};
 use ::engine::container::record::Status;
 use ::engine::event::Event;
 use ::engine::host::events::{self, Follower, Watcher};
@@ -34,7 +34,13 @@ impl port::Proxy for Host {
 
     fn running(&self) -> Result<Vec<LocalContainer>, HostError> {
         let listed = self.engine.list(false, None, &Filter::default()).map_err(HostError::of)?;
-        Ok(listed.containers.iter().map(|container| self.local(container)).collect())
+        let mut running: Vec<_> = listed.containers.iter().map(|container| self.local(container)).collect();
+        let may_name_server =
+            |key: &String| key == ingress::declared::LABEL || key.to_ascii_lowercase().contains(".middlewares");
+        if running.iter().any(|own| own.labels.keys().any(may_name_server)) {
+            self.add_stopped_siblings(&mut running)?;
+        }
+        Ok(running)
     }
 
     fn watch_running(&self, changed: Box<dyn Fn(bool) -> bool + Send>) -> Result<(), HostError> {
@@ -76,6 +82,21 @@ impl Host {
         routed.iter().filter(|endpoint| endpoint.service == service).map(|endpoint| endpoint.port).collect()
     }
 
+    fn add_stopped_siblings(&self, running: &mut [LocalContainer]) -> Result<(), HostError> {
+        let all = self.engine.list(true, None, &Filter::default()).map_err(HostError::of)?.containers;
+        let ids: BTreeSet<String> = running.iter().map(|own| own.id.clone()).collect();
+        for stopped in all.iter().filter(|other| !ids.contains(&other.record.id)).map(|other| self.local(other)) {
+            let Some((project, service)) = compose_service(&stopped) else { continue };
+            let aliases = stopped.networks.values().flatten().map(String::as_str);
+            let names =
+                aliases.chain([service, stopped.name.as_str()]).map(|name| (name.to_owned(), service.to_owned()));
+            for own in running.iter_mut().filter(|own| compose_service(own).is_some_and(|(own, _)| own == project)) {
+                own.stopped_siblings.extend(names.clone());
+            }
+        }
+        Ok(())
+    }
+
     fn local(&self, container: &Container) -> LocalContainer {
         let (record, state) = (&container.record, &container.state);
         let attachments = self.engine.attachments(container);
@@ -99,6 +120,7 @@ impl Host {
             is_ready: state.status == Status::Running && matches!(health, HealthStatus::None | HealthStatus::Healthy),
             address,
             networks: attachments.iter().map(|own| (own.network.clone(), own.aliases.clone())).collect(),
+            stopped_siblings: BTreeMap::new(),
             exposed: exposed.map(|(port, _)| port).collect(),
             published: published
                 .map(|port| HostPort { port: port.host_port, protocol: port.protocol, address: port.host_ip })

@@ -1,14 +1,10 @@
 //! Resolves the names in routes to services and local containers.
 
 use super::cluster::Cluster;
-use crate::port::LocalContainer;
+use crate::port::{LocalContainer, compose_service};
 use ingress::route::Source;
 use scheduler::service::DOMAIN;
 
-const PROJECT_LABEL: &str = "com.docker.compose.project";
-const SERVICE_LABEL: &str = "com.docker.compose.service";
-/// The label that is `True` on the containers of `compose run`.
-const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 /// Marks the name of local containers if a service of the mesh has the same name.
 const LOCAL: &str = ".local";
 
@@ -89,12 +85,15 @@ impl<'a> Names<'a> {
             (is_service && is_sibling(other))
                 || shared.any(|(_, aliases)| other.name == host || aliases.iter().any(|alias| alias == host))
         };
-        self.containers
-            .iter()
-            .copied()
-            .filter(answers)
-            .min_by_key(|other| !is_sibling(other))
-            .map(|other| self.of(other))
+        let found = self.containers.iter().copied().filter(answers).min_by_key(|other| !is_sibling(other));
+        match (project(own), own.stopped_siblings.get(host)) {
+            // Another project must not answer in place of a stopped container.
+            (Some(project), Some(service)) if !found.is_some_and(is_sibling) => {
+                let name = format!("{project}_{service}");
+                Some(if self.cluster.services.contains_key(&name) { format!("{name}{LOCAL}") } else { name })
+            }
+            _ => found.map(|other| self.of(other)),
+        }
     }
 
     /// Returns the only service with the alias `host` in `stack`, or in the whole mesh.
@@ -104,15 +103,4 @@ impl<'a> Names<'a> {
         });
         found.next().filter(|_| found.next().is_none()).map(|(name, _)| name.clone())
     }
-}
-
-/// Returns true if `compose run` created the container. Its labels then define no routes.
-pub(super) fn is_one_off(container: &LocalContainer) -> bool {
-    container.labels.get(ONE_OFF_LABEL).is_some_and(|value| value == "True")
-}
-
-/// Returns the project and the service of a container of `compose up`.
-fn compose_service(container: &LocalContainer) -> Option<(&str, &str)> {
-    let label = |key| container.labels.get(key).map(String::as_str).filter(|_| !is_one_off(container));
-    label(PROJECT_LABEL).zip(label(SERVICE_LABEL))
 }

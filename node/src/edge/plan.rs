@@ -1,10 +1,10 @@
 //! Derives a node's routes and their backends. This module does no I/O.
 
 use super::cluster::{Cluster, Instance};
-use super::names::{Names, is_one_off};
+use super::names::Names;
 use super::rows;
 use crate::checks::Subject;
-use crate::port::LocalContainer;
+use crate::port::{LocalContainer, is_one_off};
 use container::HostPort;
 use ingress::Route;
 use ingress::declared::{self, Declared};

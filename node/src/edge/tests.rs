@@ -82,6 +82,16 @@ fn forward_authentication_prefers_the_own_project() {
 }
 
 #[test]
+fn another_project_does_not_answer_for_a_stopped_container() {
+    let address = ("traefik.http.middlewares.login.forwardauth.address", "http://auth:9091/verify");
+    let mut web = container("shop", "web", 1, &[RULE, address, ("traefik.http.routers.shop.middlewares", "login")]);
+    let shared = LocalContainer { name: "auth".to_owned(), ..container("other", "sso", 3, &[]) };
+    assert_eq!(derive(&Cluster::default(), &[shared.clone(), web.clone()]).1[0], "auth:9091 auth");
+    web.stopped_siblings.insert("auth".to_owned(), "auth".to_owned());
+    assert_eq!(derive(&cluster("sso", "auth"), &[shared, web]).1, ["shop_auth:9091", "shop_web:80 shop-web-1"]);
+}
+
+#[test]
 fn an_unreadable_row_blocks_at_least_its_own_requests() {
     let route = Route::from_address("shop.test/admin").unwrap();
     let mut row: Value = rows::route_body(&route).parse().unwrap();
