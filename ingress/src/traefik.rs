@@ -48,6 +48,23 @@ pub fn translate(workloads: &[Workload], entry_points: &[EntryPoint]) -> Transla
     Translation { routes: by_name.into_values().flat_map(merge).collect(), notes }
 }
 
+/// Returns the routes that stand in for `routes` while Traefik serves their labels. They answer 503
+/// with `fault` for each page that may be protected, so that none of the `others` serves it openly.
+/// They listen only on the ports of the `others`.
+#[must_use]
+pub fn guards(routes: Vec<Route>, others: &[Route], entry_points: &[EntryPoint], fault: &str) -> Vec<Route> {
+    let used: BTreeSet<u16> = others.iter().flat_map(|other| other.ports(entry_points)).collect();
+    let guard = |mut route: Route| {
+        let ports = route.ports(entry_points);
+        let shared = entry_points.iter().filter(|entry| ports.contains(&entry.port) && used.contains(&entry.port));
+        route.entry_points = shared.filter_map(|entry| entry.names.first().cloned()).collect();
+        route.tls.own_certificate = true;
+        routers::refuse(&mut route, fault);
+        (!route.entry_points.is_empty()).then_some(route)
+    };
+    routes.into_iter().filter(routers::may_restrict).filter_map(guard).collect()
+}
+
 /// Returns true if `labels` ask for a route, so that [`translate`] has something to say about them.
 #[must_use]
 pub fn wants_routes(labels: &BTreeMap<String, String>) -> bool {

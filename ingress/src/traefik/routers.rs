@@ -70,6 +70,13 @@ pub(super) fn refuse(route: &mut Route, fault: &str) {
     route.upstream = Upstream::default();
 }
 
+/// Returns true if `route` restricts access, or has a fault and might be meant to.
+pub(super) fn may_restrict(route: &Route) -> bool {
+    use Middleware::{BasicAuth, ForwardAuth, IpAllowList};
+    route.fault.is_some()
+        || route.middlewares.iter().any(|step| matches!(step, BasicAuth(_) | ForwardAuth(_) | IpAllowList(_)))
+}
+
 struct Translator<'a> {
     labels: &'a Labels<'a>,
     catalog: &'a Catalog<'a>,
@@ -199,10 +206,10 @@ impl Translator<'_> {
     /// Returns true if `route`, which has no TLS labels, must leave HTTPS requests to another
     /// router. That router may be the one that asks for a password.
     fn yields_https(&self, route: &Route) -> bool {
-        use Middleware::{BasicAuth, ForwardAuth, IpAllowList, RedirectRegex, RedirectScheme};
+        use Middleware::{RedirectRegex, RedirectScheme};
         let has = |test: fn(&Middleware) -> bool| route.middlewares.iter().any(test);
         // A router that restricts access must do so over HTTPS too.
-        if route.fault.is_some() || has(|step| matches!(step, BasicAuth(_) | ForwardAuth(_) | IpAllowList(_))) {
+        if may_restrict(route) {
             return false;
         }
         let routers = &self.labels.of(Kind::Http).routers;

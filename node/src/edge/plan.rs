@@ -65,6 +65,10 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
         let translation = label_routes(cluster, &owners, entry_points);
         routes.extend(translation.routes);
         notes.extend(translation.notes);
+    } else if !routes.is_empty() {
+        let labelled = label_routes(cluster, &owners, entry_points).routes;
+        let fault = "Traefik runs, so shoal does not serve these labels, and they restrict access";
+        routes.extend(traefik::guards(labelled, &routes, entry_points, fault));
     }
     let endpoints = resolve(&mut routes, names);
     let used = || endpoints.values().flatten();

@@ -70,6 +70,19 @@ fn a_running_traefik_takes_the_labels() {
 }
 
 #[test]
+fn beside_traefik_other_routes_do_not_get_the_pages_that_labels_protect() {
+    let traefik = LocalContainer { image: "traefik:v3".to_owned(), ..container("front", "proxy", 9, &[]) };
+    let office = ("traefik.http.middlewares.office.ipallowlist.sourcerange", "10.0.0.0/8");
+    let admin = ("traefik.http.routers.admin.middlewares", "office");
+    let containers = [container("shop", "web", 1, &[RULE, office, admin]), traefik];
+    let (cluster, all) = (Cluster::default(), ProxySettings::default().entry_points());
+    assert_eq!(derive(&cluster, &containers).0.routes, []);
+    let plan = plan::derive(&[Route::from_address("shop.test").unwrap()], &Names::new(&cluster, &containers), &all);
+    let routes: Vec<_> = plan.routes.iter().map(|route| (route.name.as_str(), route.fault.is_some())).collect();
+    assert_eq!(routes, [("shop.test", false), ("admin@traefik", true)]);
+}
+
+#[test]
 fn forward_authentication_prefers_the_own_project() {
     let address = ("traefik.http.middlewares.login.forwardauth.address", "http://auth:9091/verify");
     let web = container("shop", "web", 1, &[RULE, address, ("traefik.http.routers.shop.middlewares", "login")]);
