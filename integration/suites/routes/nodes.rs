@@ -57,6 +57,11 @@ fn await_response(mesh: &Mesh, node: &Node, text: &str) {
     eventually(&what, PATIENCE, || get(mesh, node).contains(text).then_some(()));
 }
 
+fn await_warning(node: &Node, text: &str) {
+    let has_warning = || list(node)["warnings"].to_string().contains(text).then_some(());
+    eventually(&format!("{} warns {text:?}", node.name), PATIENCE, has_warning);
+}
+
 #[test]
 fn a_route_survives_an_update_and_the_death_of_node_and_proxy() {
     let mesh = Mesh::with(&[&[], &[]]);
@@ -115,13 +120,6 @@ fn labels_are_served_unless_traefik_runs_or_another_container_wants_the_port() {
     let _ = first.shoal(["compose", "--file"]).arg(&file).args(["up", "--detach"]).ok();
     await_response(&mesh, first, " labelled ");
 
-    let run = ["run", "--detach", "--name", "other", "--publish", "80:8000", "--env", "VERSION=published", IMAGE];
-    let _ = first.shoal(run).args(SERVE).ok();
-    await_response(&mesh, first, " published ");
-    assert!(list(first)["warnings"].to_string().contains("port 80 is held by the container other"));
-    let _ = first.shoal(["rm", "--force", "other"]).ok();
-    await_response(&mesh, first, " labelled ");
-
     let _ = second.shoal(["load", "-i"]).arg(crate::rig::archive()).ok();
     let _ = second.shoal(["tag", IMAGE, TRAEFIK]).ok();
     let _ = second.shoal(["run", "--detach", "--name", "front", TRAEFIK]).args(SERVE).ok();
@@ -131,6 +129,17 @@ fn labels_are_served_unless_traefik_runs_or_another_container_wants_the_port() {
     assert_eq!(listed["routes"], json!([]));
     let _ = second.shoal(["rm", "--force", "front"]).ok();
     await_response(&mesh, first, " labelled ");
+
+    let run = ["run", "--detach", "--name", "other", "--publish", "80:8000", "--env", "VERSION=published", IMAGE];
+    let _ = first.shoal(run).args(SERVE).ok();
+    await_response(&mesh, first, " published ");
+    await_warning(first, "port 80 is held by the container other");
+    let _ = first.shoal(["rm", "--force", "other"]).ok();
+    // On a slow machine, the reservation may end before the first request.
+    eventually("the port is reserved, or open again", PATIENCE, || {
+        let is_reserved = list(first)["warnings"].to_string().contains("in case the container other restarts");
+        (is_reserved || get(&mesh, first).contains(" labelled ")).then_some(())
+    });
 
     let create = ["service", "create", "--name", "late", "--publish", "80:8000", "--env", "VERSION=service", IMAGE];
     let _ = first.shoal(create).args(SERVE).ok();

@@ -9,12 +9,36 @@ use ingress::Route;
 use ingress::route::Source;
 use ingress::snapshot::EntryPoint;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// A port stays closed this long after its holder has gone, so that the holder can restart.
+const RESERVED_FOR: Duration = Duration::from_secs(15);
+
+/// The recent holders of the ports of entry points.
+#[derive(Debug, Default)]
+pub(super) struct Holders {
+    present: Vec<(HostPort, String)>,
+    /// Each with the time at which it was first missed.
+    gone: Vec<((HostPort, String), Instant)>,
+}
+
+impl Holders {
+    /// Records the `present` holders, and returns those whose ports are still reserved.
+    pub(super) fn update(&mut self, present: Vec<(HostPort, String)>, now: Instant) -> Vec<(HostPort, String)> {
+        self.gone.extend(std::mem::replace(&mut self.present, present).into_iter().map(|holder| (holder, now)));
+        let is_held = |port: &HostPort| self.present.iter().any(|(other, _)| other == port);
+        self.gone.retain(|((port, _), since)| !is_held(port) && now.duration_since(*since) < RESERVED_FOR);
+        self.gone.iter().map(|(holder, _)| holder.clone()).collect()
+    }
+}
 
 /// The users of the host's ports.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Users<'a> {
     /// The ports that containers and services publish, each with a description of its holder.
     pub(super) published: &'a [(HostPort, String)],
+    /// The ports whose holder has just gone, in the same form.
+    pub(super) reserved: &'a [(HostPort, String)],
     /// The ports that starting containers have asked for.
     pub(super) requested: &'a BTreeSet<u16>,
     /// The ports on which the proxy listens now.
@@ -50,6 +74,13 @@ pub(super) fn choose(all: &[EntryPoint], routes: &[Route], users: Users<'_>) -> 
         let is_kept = !is_releasable && users.open.contains(&port);
         if let Some(holder) = holder(Protocol::Tcp).or(starting).filter(|_| !is_kept) {
             choice.closed.insert(port, format!("port {port} is held by {holder}"));
+            continue;
+        }
+        let own = HostPort { port, protocol: Protocol::Tcp, address: entry_point.address };
+        let former = users.reserved.iter().find(|(other, _)| other.overlaps(&own));
+        if let Some((_, holder)) = former.filter(|_| !users.open.contains(&port)) {
+            let seconds = RESERVED_FOR.as_secs();
+            choice.closed.insert(port, format!("port {port} stays free for {seconds} s in case {holder} restarts"));
             continue;
         }
         choice.releasable.extend(is_releasable.then_some(port));

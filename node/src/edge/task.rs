@@ -1,7 +1,7 @@
 //! The task that keeps the proxy's snapshot current and the proxy running.
 
 use super::cluster::Cluster;
-use super::entry_points::{self, Choice, Users};
+use super::entry_points::{self, Choice, Holders, Users};
 use super::handle::{Edge, State};
 use super::names::Names;
 use super::plan::{self, Plan};
@@ -91,6 +91,7 @@ struct Task {
     offered: (BTreeSet<u16>, BTreeSet<u16>),
     /// The ports on which other programs listen.
     held: Vec<Held>,
+    holders: Holders,
     announced: Option<ProxyFacts>,
     /// The problems that the journal has, so that each is recorded once.
     reported: BTreeSet<String>,
@@ -109,6 +110,7 @@ impl Task {
             written,
             offered: Default::default(),
             held: Vec::new(),
+            holders: Holders::default(),
             announced: None,
             reported: BTreeSet::new(),
             context,
@@ -184,9 +186,11 @@ impl Task {
 
     fn choose(&mut self, all: &[EntryPoint], plan: &Plan, published: &[(HostPort, String)]) -> Choice {
         let all_ports: BTreeSet<u16> = ports(all).collect();
+        let present = published.iter().filter(|(own, _)| all_ports.contains(&own.port)).cloned().collect();
+        let reserved = self.holders.update(present, Instant::now());
         let choose = |task: &Self| {
             let requested = task.context.port.requested_ports(&all_ports);
-            let users = Users { published, requested: &requested, open: &task.open };
+            let users = Users { published, reserved: &reserved, requested: &requested, open: &task.open };
             entry_points::choose(all, &plan.routes, users)
         };
         // Offer a port before reading the requests for it. A container that asks later then waits.

@@ -1,7 +1,7 @@
 //! Tests of the pure parts: stored rows, names, backends and entry points.
 
 use super::cluster::{Cluster, Instance, Service};
-use super::entry_points::{Users, choose};
+use super::entry_points::{Holders, Users, choose};
 use super::names::Names;
 use super::plan::{self, Plan};
 use super::settings::{Listen, ProxySettings, SettingsError};
@@ -14,6 +14,7 @@ use p2p::table::Body;
 use scheduler::service::{STACK_LABEL, ServiceSpec};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 const RULE: (&str, &str) = ("traefik.http.routers.shop.rule", "Host(`shop.test`)");
 
@@ -123,12 +124,30 @@ fn only_routes_from_labels_give_up_an_open_port() {
     let published = [(HostPort::any(80, Protocol::Tcp), "the service web".to_owned())];
     let open = |source: Source, open: &[u16]| {
         let route = Route { source, ..Route::from_address("shop.test").unwrap() };
-        let users = Users { published: &published, requested: &BTreeSet::new(), open: &open.iter().copied().collect() };
+        let users = Users {
+            published: &published,
+            reserved: &[],
+            requested: &BTreeSet::new(),
+            open: &open.iter().copied().collect(),
+        };
         choose(&all, &[route], users).open.iter().map(|entry_point| entry_point.port).collect::<Vec<_>>()
     };
     assert_eq!(open(Source::Command, &[]), [443]);
     assert_eq!(open(Source::Command, &[80]), [80, 443]);
     assert_eq!(open(Source::Traefik("web".to_owned()), &[80]), [443]);
+}
+
+#[test]
+fn a_port_stays_closed_for_a_while_after_its_holder_has_gone() {
+    let (all, routes) = (ProxySettings::default().entry_points(), [Route::from_address("shop.test").unwrap()]);
+    let (mut holders, start, none) = (Holders::default(), Instant::now(), BTreeSet::new());
+    assert_eq!(holders.update(vec![(HostPort::any(80, Protocol::Tcp), "the container web".to_owned())], start), []);
+    let mut closed_at = |seconds| {
+        let reserved = holders.update(Vec::new(), start + Duration::from_secs(seconds));
+        choose(&all, &routes, Users { published: &[], reserved: &reserved, requested: &none, open: &none }).closed
+    };
+    assert_eq!(closed_at(100)[&80], "port 80 stays free for 15 s in case the container web restarts");
+    assert_eq!((closed_at(114).len(), closed_at(115).len()), (1, 0));
 }
 
 #[test]
