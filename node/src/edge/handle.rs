@@ -20,6 +20,8 @@ pub(crate) struct Edge(Arc<Shared>);
 struct Shared {
     folder: Option<PathBuf>,
     wake: Notify,
+    /// Ends the pause between two rounds, because a caller waits for the next one.
+    hurry: Notify,
     /// Counts the reasons to read the table and the containers again.
     invalidations: AtomicU64,
     state: watch::Sender<Option<Arc<State>>>,
@@ -47,6 +49,7 @@ impl Edge {
         Self(Arc::new(Shared {
             folder,
             wake: Notify::new(),
+            hurry: Notify::new(),
             invalidations: AtomicU64::new(0),
             state: watch::Sender::new(None),
         }))
@@ -71,6 +74,7 @@ impl Edge {
     /// all earlier changes, unless the state has an error. Returns `None` if no round ends in time.
     pub(crate) async fn refresh(&self) -> Option<Arc<State>> {
         let (wanted, mut states) = (self.invalidate(), self.0.state.subscribe());
+        self.0.hurry.notify_one();
         let fresh = states.wait_for(|state| state.as_ref().is_some_and(|state| state.invalidations >= wanted));
         tokio::time::timeout(REFRESH_WITHIN, fresh).await.ok()?.ok()?.clone()
     }
@@ -86,7 +90,11 @@ impl Edge {
         self.0.invalidations.load(Ordering::SeqCst)
     }
 
-    pub(super) async fn woken(&self) {
+    /// Waits for a reason to start a round. Only [`Self::refresh`] ends the wait within `pause`.
+    pub(super) async fn woken(&self, pause: Option<Duration>) {
+        if let Some(pause) = pause {
+            let _ = tokio::time::timeout(pause, self.0.hurry.notified()).await;
+        }
         self.0.wake.notified().await;
     }
 

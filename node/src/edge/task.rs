@@ -28,6 +28,9 @@ use tokio::sync::Notify;
 
 /// A burst of changes within this time causes one round.
 const SETTLE: Duration = Duration::from_millis(5);
+/// The pause after a round that found no routes. Without it, a busy node that has no routes would
+/// copy the scheduler's state and list the containers for every change.
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
 /// The interval of rounds without a cause. They notice a new binary and nodes that turned silent.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
 /// The containers are listed this often without an event, because a killed monitor writes none.
@@ -54,8 +57,9 @@ pub(crate) async fn follow(context: Context) {
     task.watch_containers();
     while task.round().await.is_some() {
         let Context { edge, mesh, .. } = &task.context;
+        let is_idle = edge.state().is_some_and(|state| state.plan.routes.is_empty());
         tokio::select! {
-            () = edge.woken() => tokio::time::sleep(SETTLE).await,
+            () = edge.woken(is_idle.then_some(IDLE_PAUSE)) => tokio::time::sleep(SETTLE).await,
             () = tokio::time::sleep(ROUND_EVERY) => {}
             Ok(()) = certificates.changed() => {}
             change = changes.recv() => {

@@ -150,6 +150,16 @@ fn a_port_stays_closed_for_a_while_after_its_holder_has_gone() {
     assert_eq!((closed_at(114).len(), closed_at(115).len()), (1, 0));
 }
 
+#[tokio::test]
+async fn only_a_waiting_caller_ends_the_pause_between_rounds() {
+    use futures::FutureExt as _;
+    let (edge, pause) = (super::Edge::new(None), Some(Duration::from_secs(3600)));
+    edge.invalidate();
+    assert!(edge.woken(pause).now_or_never().is_none());
+    assert!(edge.refresh().now_or_never().is_none());
+    assert!(edge.woken(pause).now_or_never().is_some());
+}
+
 #[test]
 fn settings_move_and_add_entry_points() {
     let listen = |name: &str, port| (name.to_owned(), Listen { address: None, port });
