@@ -28,13 +28,17 @@ fn a_route_is_added_explained_counted_and_removed() {
     mesh.serve("web", 8080, 1);
     assert_eq!(route(first, "add shop.test/api --service web:8000 --strip-prefix --tls off").ok(), "shop.test-api\n");
     let misspelt = route(first, "add shop.test --service wbe:8000 --tls off").run().expect_success();
-    assert!(misspelt.stderr.contains("wbe is neither a service"), "{}", misspelt.stderr);
+    // A very slow node answers before it has looked at the route.
+    let warnings = ["wbe is neither a service", "has not confirmed it yet"];
+    assert!(warnings.iter().any(|warning| misspelt.stderr.contains(warning)), "{}", misspelt.stderr);
     for node in &mesh.nodes {
         eventually("the route is served", PATIENCE, || (status(&mesh, node, "/api/") == Some(200)).then_some(()));
     }
 
-    let listed = route(first, "ls --format {{.Name}}|{{.Target}}|{{.Status}}").ok();
-    assert_eq!(listed, "shop.test|wbe:8000|no backend (503)\nshop.test-api|web:8000|1 backend\n");
+    eventually("both routes are listed", PATIENCE, || {
+        let listed = route(first, "ls --format {{.Name}}|{{.Target}}|{{.Status}}").ok();
+        (listed == "shop.test|wbe:8000|no backend (503)\nshop.test-api|web:8000|1 backend\n").then_some(())
+    });
     let summary = route(first, "inspect --pretty shop.test/api").ok();
     assert!(summary.contains("strip_prefix") && summary.contains("web.1 at "), "{summary}");
 

@@ -24,11 +24,11 @@ fn list(node: &Node) -> Value {
     api(node, "GET", "http-routes", &Value::Null)
 }
 
-/// Routes [`HOST`] to port 8000 of `service`, and returns the warnings.
-fn add_route(node: &Node, service: &str) -> String {
+/// Routes [`HOST`] to port 8000 of `service`.
+fn add_route(node: &Node, service: &str) {
     let targets = json!([{"endpoint": {"service": service, "port": 8000}, "weight": 1}]);
     let route = json!({"name": "shop", "rule": format!("Host(`{HOST}`)"), "targets": targets});
-    api(node, "PUT", "http-routes/shop", &route)["warnings"].to_string()
+    api(node, "PUT", "http-routes/shop", &route);
 }
 
 fn proxy(node: &Node) -> Pid {
@@ -68,12 +68,13 @@ fn a_route_survives_an_update_and_the_death_of_node_and_proxy() {
     let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
     assert!(list(second)["proxy"]["pid"].is_null(), "no proxy runs without a route");
     let create = ["service", "create", "--name", "web", "--constraint", "node.name==n1", "-e", "VERSION=one"];
-    let _ = first.shoal(create).args(["--stop-grace-period", "1s", IMAGE]).args(SERVE).ok();
+    let _ = first.shoal(create).args(["--stop-grace-period", "30s", IMAGE]).args(SERVE).ok();
     add_route(first, "web");
     // The service publishes no port, so only the route opens the firewall of the first node.
     await_response(&mesh, second, " one ");
-    let stats = api(first, "GET", "proxy/stats", &Value::Null);
-    assert_eq!(stats[1]["stats"]["routes"][0]["name"], "shop", "{stats}");
+    eventually("the other node's statistics have the route", PATIENCE, || {
+        (api(first, "GET", "proxy/stats", &Value::Null)[1]["stats"]["routes"][0]["name"] == "shop").then_some(())
+    });
     eventually("the other node's access log has the request", PATIENCE, || {
         api(first, "GET", "proxy/log?node=n2", &Value::Null)[0]["lines"].to_string().contains(HOST).then_some(())
     });
@@ -162,8 +163,8 @@ fn the_proxy_waits_for_a_port_that_a_program_holds_and_follows_its_binary() {
     let _ = node.shoal(["run", "--detach", "--name", "web", "--env", "VERSION=plain", IMAGE]).args(SERVE).ok();
 
     let listener = at(&node.host.netns_path(), || TcpListener::bind("0.0.0.0:80").unwrap());
-    let warnings = add_route(node, "web");
-    assert!(warnings.contains("port 80 is held by routes"), "{warnings}");
+    add_route(node, "web");
+    await_warning(node, "port 80 is held by routes");
     drop(listener);
     await_response(&mesh, node, " plain ");
 
