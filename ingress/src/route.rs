@@ -77,15 +77,28 @@ impl Route {
         Ok(Self::new(words.join("-"), rule))
     }
 
-    /// Returns the priority that decides between matching routes. As in Traefik, an unset priority
-    /// or 0 means the length of the rule, and -1 for ``HostSNI(`*`)``.
+    /// Returns the priority that decides between matching routes, for the route's first host.
     #[must_use]
     pub fn effective_priority(&self) -> i64 {
-        match self.priority {
-            None | Some(0) if self.kind == Kind::Tcp && self.rule.takes_every_connection() => -1,
-            None | Some(0) => i64::try_from(self.rule.as_str().len()).unwrap_or(i64::MAX),
-            Some(priority) => priority,
-        }
+        self.priority_at(self.rule.required_hosts().and_then(|hosts| hosts.first().copied()))
+    }
+
+    /// Returns the priority for `host`, which is one of the rule's required hosts. As in Traefik, an
+    /// unset priority or 0 means the length of the rule, and -1 for ``HostSNI(`*`)``.
+    pub(crate) fn priority_at(&self, host: Option<&str>) -> i64 {
+        let length = match self.priority {
+            Some(priority) if priority != 0 => return priority,
+            _ if self.kind == Kind::Tcp && self.rule.takes_every_connection() => return -1,
+            _ if self.ranks_by_address() => self.rule.address_length(host),
+            _ => self.rule.as_str().len(),
+        };
+        i64::try_from(length).unwrap_or(i64::MAX)
+    }
+
+    /// Returns true if only host and path count for the priority. Aliases and other conditions then
+    /// cannot lift the route for `/api` above the one for `/api/admin`.
+    pub(crate) fn ranks_by_address(&self) -> bool {
+        matches!(self.priority, None | Some(0)) && !matches!(self.source, Source::Traefik(_))
     }
 }
 

@@ -102,6 +102,25 @@ impl Rule {
         found
     }
 
+    /// Returns the length that the rule would have with only its matchers of hosts and paths. `host`
+    /// takes the place of all hosts. A rule without such matchers has its own length.
+    pub(crate) fn address_length(&self, host: Option<&str>) -> usize {
+        let matchers = self.matchers();
+        let named = |kind: &'static str| matchers.iter().filter(move |(name, _)| name.starts_with(kind));
+        let mut terms: Vec<String> = match host {
+            Some(host) if named("hostsni").next().is_some() => vec![call("HostSNI", host)],
+            Some(host) => vec![call("Host", host)],
+            None => named("host").map(|(_, text)| (*text).to_owned()).collect(),
+        };
+        terms.extend(named("path").map(|(_, text)| (*text).to_owned()));
+        if terms.is_empty() { self.text.len() } else { terms.join(" && ").len() }
+    }
+
+    /// Returns the number of matchers that test neither host nor path.
+    pub(crate) fn other_conditions(&self) -> usize {
+        self.matchers().iter().filter(|(name, _)| !name.starts_with("host") && !name.starts_with("path")).count()
+    }
+
     /// Returns true if the rule is just ``HostSNI(`*`)``.
     pub(crate) fn takes_every_connection(&self) -> bool {
         matches!(*self.condition, Condition::Test { matcher: Matcher::AnyHost, .. })

@@ -5,7 +5,7 @@ use crate::route::{Kind, Route, TlsMode};
 use crate::rule::{Rule, Subject};
 use crate::snapshot::EntryPoint;
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 /// The properties of a request that rules can test.
@@ -44,19 +44,30 @@ impl Table {
     /// Indexes `routes`. `entry_points` translates their entry point names to ports.
     #[must_use]
     pub fn new(routes: &[Route], entry_points: &[EntryPoint]) -> Self {
-        let mut sorted: Vec<(usize, &Route)> = routes.iter().enumerate().collect();
+        let mut sorted = Vec::new();
+        for (position, route) in routes.iter().enumerate() {
+            // An IPv6 address may arrive with or without brackets, so it is no usable key.
+            match route.rule.required_hosts().filter(|hosts| !hosts.iter().any(|host| host.contains(':'))) {
+                // Such a route has another priority at each of its hosts.
+                Some(hosts) if route.ranks_by_address() => {
+                    sorted.extend(hosts.into_iter().map(|host| (position, route, Some(vec![host]))));
+                }
+                hosts => sorted.push((position, route, hosts)),
+            }
+        }
         // Ties are broken by content, so that every node chooses the same route.
-        sorted.sort_by_cached_key(|&(_, route)| {
-            let hosts = route.rule.required_hosts();
-            let exact = hosts.is_some_and(|hosts| !hosts.iter().any(|host| host.starts_with("*.")));
+        sorted.sort_by_cached_key(|(_, route, hosts)| {
+            let priority = route.priority_at(hosts.as_ref().and_then(|hosts| hosts.first().copied()));
+            let exact = hosts.as_ref().is_some_and(|hosts| !hosts.iter().any(|host| host.starts_with("*.")));
+            let conditions = if route.ranks_by_address() { route.rule.other_conditions() } else { 0 };
             let one_protocol = !matches!(route.tls.mode, TlsMode::Auto | TlsMode::Optional);
-            (Reverse((route.effective_priority(), exact, one_protocol)), &route.name)
+            (Reverse((priority, conditions, exact, one_protocol)), route.name.clone())
         });
         let mut table = Self::default();
-        for (rank, (position, route)) in sorted.into_iter().enumerate() {
+        for (rank, (position, route, hosts)) in sorted.into_iter().enumerate() {
             match route.kind {
-                Kind::Http => table.http.insert(rank, &route.rule),
-                Kind::Tcp => table.tcp.insert(rank, &route.rule),
+                Kind::Http => table.http.insert(rank, hosts),
+                Kind::Tcp => table.tcp.insert(rank, hosts),
             }
             let (rule, ports) = (route.rule.clone(), route.ports(entry_points));
             table.entries.push(Entry { position, kind: route.kind, rule, ports, mode: route.tls.mode });
@@ -120,7 +131,8 @@ impl Table {
             Ok(_) if chosen.is_some() => Verdict::Outranked,
             Ok(_) => Verdict::AmbiguousPath,
         };
-        let entries = self.entries.iter().filter(|entry| entry.kind == Kind::Http);
+        let mut seen = HashSet::new();
+        let entries = self.entries.iter().filter(|entry| entry.kind == Kind::Http && seen.insert(entry.position));
         entries.map(|entry| (entry.position, verdict(entry))).collect()
     }
 
@@ -204,9 +216,7 @@ struct Index {
 }
 
 impl Index {
-    fn insert(&mut self, rank: usize, rule: &Rule) {
-        // An IPv6 address may arrive with or without brackets, so it is no usable key.
-        let hosts = rule.required_hosts().filter(|hosts| !hosts.iter().any(|host| host.contains(':')));
+    fn insert(&mut self, rank: usize, hosts: Option<Vec<&str>>) {
         let Some(hosts) = hosts else { return self.unnamed.push(rank) };
         for host in hosts {
             let ranks = match host.strip_prefix("*.") {

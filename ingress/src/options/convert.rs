@@ -98,7 +98,7 @@ impl RouteOptions {
         };
         Ok(Route {
             rule: self.rule(kind)?,
-            priority: self.priority(kind)?,
+            priority: self.priority,
             name: self.name(own_service)?,
             source,
             kind,
@@ -142,20 +142,6 @@ impl RouteOptions {
         let service = || self.service.first().and_then(|text| text.split([':', '=']).next()).or(own_service);
         let name = self.name.clone().or(derived);
         name.or_else(|| service().map(str::to_owned)).map_or_else(|| refuse("name", "is required for this route"), Ok)
-    }
-
-    /// The default priority is the length of the rule. With several hosts, only one of them counts.
-    /// Otherwise a route for a site and its aliases would outrank the route for the site's
-    /// `/admin`.
-    fn priority(&self, kind: Kind) -> Converted<Option<i64>> {
-        if self.priority.is_some() || self.host.len() < 2 {
-            return Ok(self.priority);
-        }
-        let hosts = self.host.iter().cloned();
-        let has_path = self.path.as_deref().is_some_and(|path| path != "/");
-        let host = if has_path { hosts.max_by_key(String::len) } else { hosts.min_by_key(String::len) };
-        let rule = Self { host: host.into_iter().collect(), ..self.clone() }.rule(kind)?;
-        Ok(i64::try_from(rule.as_str().len()).ok())
     }
 
     fn rule(&self, kind: Kind) -> Converted<Rule> {

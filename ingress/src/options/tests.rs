@@ -2,6 +2,8 @@
 
 use super::RouteOptions;
 use crate::route::{Kind, Route, Source, TlsMode};
+use crate::snapshot::EntryPoint;
+use crate::table::{Facts, Table};
 use serde_json::{Value, json};
 
 fn convert(options: Value) -> Result<Route, String> {
@@ -24,13 +26,24 @@ fn a_host_and_a_port_are_enough() {
 }
 
 #[test]
-fn aliases_do_not_lift_a_site_above_the_route_for_one_of_its_paths() {
-    let priority = |hosts: &[&str], path: &str| {
-        convert(json!({"host": hosts, "path": path, "port": 80})).unwrap().effective_priority()
-    };
+fn the_longer_path_wins_whatever_the_aliases_and_conditions() {
     let (short, long) = ("a.test", "a-very-long-alias-for-the-same-site.test");
-    assert!(priority(&[long, short], "/") < priority(&[short], "/admin"));
-    assert!(priority(&[long], "/") < priority(&[long, short], "/admin"));
+    let entry_points = [EntryPoint { names: vec!["web".into()], port: 80, ..EntryPoint::default() }];
+    let (uri, headers) = ("/api/admin".parse().unwrap(), http::HeaderMap::new());
+    for (host, outer, inner) in [
+        (short, json!({"host": [long, short]}), json!([short])),
+        (short, json!({"host": [short, long], "path": "/api"}), json!([short])),
+        (long, json!({"host": [long], "path": "/api"}), json!([short, long])),
+        (short, json!({"host": [short], "path": "/api", "method": "GET"}), json!([short])),
+    ] {
+        let routes = [outer, json!({"host": inner, "path": "/api/admin"})].map(|mut options| {
+            options["port"] = json!(80);
+            convert(options).unwrap()
+        });
+        let (method, client) = (&http::Method::GET, [127, 0, 0, 1].into());
+        let facts = Facts { port: 80, tls: false, host, method, uri: &uri, headers: &headers, client };
+        assert_eq!(Table::new(&routes, &entry_points).find(&facts), Some(1), "{}", routes[0].rule);
+    }
 }
 
 #[test]

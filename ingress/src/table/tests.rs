@@ -1,6 +1,7 @@
 //! Tests of matching, among them a comparison with recorded answers of Traefik.
 
 use super::*;
+use crate::route::Source;
 
 const ANSWERS: &str = include_str!("traefik-answers.txt");
 
@@ -44,7 +45,11 @@ fn recorded(kind: &str) -> Vec<&'static str> {
 fn recorded_rules() -> Vec<(&'static str, &'static str, Option<Route>)> {
     let parse = |line: &'static str| {
         let (answers, text) = line["123 v3 ".len()..].split_once(' ').unwrap();
-        let route = text.trim().parse().ok().map(|rule| Route::new("test", rule));
+        let route = text
+            .trim()
+            .parse()
+            .ok()
+            .map(|rule| Route { source: Source::Traefik("test".into()), ..Route::new("test", rule) });
         (line, answers, route.filter(|route| route.check_rule().is_ok()))
     };
     recorded("rule ").into_iter().map(parse).collect()
@@ -90,6 +95,12 @@ fn a_wildcard_stands_for_one_label_and_yields_to_an_exact_name() {
     let table = addresses(&["*.a.test", "x.a.test"]);
     let found = ["x.a.test", "y.a.test", "a.test", "x.y.a.test"].map(|host| get(&table, host, "/"));
     assert_eq!(found, [Some(1), Some(0), None, None]);
+}
+
+#[test]
+fn a_further_condition_wins_at_the_same_address() {
+    let routes = [route("Host(`a.test`)"), route("Host(`a.test`) && Method(`GET`)")];
+    assert_eq!(get(&table(&routes), "a.test", "/"), Some(1));
 }
 
 #[test]
