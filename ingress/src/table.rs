@@ -1,9 +1,9 @@
 //! Finds the route for a request.
 
 use crate::path::{self, PathError};
-use crate::route::{Kind, Route, TlsMode};
+use crate::route::{Kind, Route, Source, TlsMode};
 use crate::rule::{Rule, Subject};
-use crate::snapshot::EntryPoint;
+use crate::snapshot::{EntryPoint, is_named};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -61,7 +61,9 @@ impl Table {
             let exact = hosts.as_ref().is_some_and(|hosts| !hosts.iter().any(|host| host.starts_with("*.")));
             let conditions = if route.ranks_by_address() { route.rule.other_conditions() } else { 0 };
             let one_protocol = !matches!(route.tls.mode, TlsMode::Auto | TlsMode::Optional);
-            (Reverse((priority, conditions, exact, one_protocol)), route.name.clone())
+            // Of two routes for one address, the one without TLS keeps the plain requests.
+            let plain = route.tls.mode == TlsMode::Off;
+            (Reverse((priority, conditions, exact, one_protocol, plain)), route.name.clone())
         });
         let mut table = Self::default();
         for (rank, (position, route, hosts)) in sorted.into_iter().enumerate() {
@@ -70,7 +72,8 @@ impl Table {
                 Kind::Tcp => table.tcp.insert(rank, hosts),
             }
             let (rule, ports) = (route.rule.clone(), route.ports(entry_points));
-            table.entries.push(Entry { position, kind: route.kind, rule, ports, mode: route.tls.mode });
+            let guarded = guarded_ports(route, &ports, entry_points);
+            table.entries.push(Entry { position, kind: route.kind, rule, ports, guarded, mode: route.tls.mode });
         }
         table
     }
@@ -78,7 +81,8 @@ impl Table {
     /// Returns the matching HTTP route with the highest priority.
     ///
     /// Rules see the normalised path, so the caller must forward the result of [`path::normalize`].
-    /// No route matches if a backend might take the path for one that belongs to another route.
+    /// No route matches if a backend might take the path for one that belongs to another route,
+    /// or if a plain request belongs to a route that requires TLS.
     #[must_use]
     pub fn find(&self, facts: &Facts<'_>) -> Option<usize> {
         if path::is_plain(facts.uri.path()) {
@@ -119,6 +123,9 @@ impl Table {
     pub fn explain(&self, facts: &Facts<'_>) -> Vec<(usize, Verdict)> {
         let chosen = self.find(facts);
         let path = path::decoded(facts.uri.path());
+        let best =
+            path.as_ref().ok().and_then(|path| self.best(&self.http, facts.port, facts.tls, &facts.subject(path)));
+        let needs_tls = best.is_some_and(|entry| !entry.listens(facts.port, facts.tls));
         let verdict = |entry: &Entry| match &path {
             _ if chosen == Some(entry.position) => Verdict::Chosen,
             Err(error) => Verdict::BadPath(*error),
@@ -128,7 +135,7 @@ impl Table {
             Ok(_) if !entry.ports.contains(&facts.port) => Verdict::OtherPort,
             Ok(_) if !entry.listens(facts.port, facts.tls) && facts.tls => Verdict::RefusesTls,
             Ok(_) if !entry.listens(facts.port, facts.tls) => Verdict::NeedsTls,
-            Ok(_) if chosen.is_some() => Verdict::Outranked,
+            Ok(_) if chosen.is_some() || needs_tls => Verdict::Outranked,
             Ok(_) => Verdict::AmbiguousPath,
         };
         let mut seen = HashSet::new();
@@ -137,11 +144,14 @@ impl Table {
     }
 
     fn find_path(&self, facts: &Facts<'_>, path: &str) -> Option<usize> {
-        self.best(&self.http, facts.port, facts.tls, &facts.subject(path)).map(|entry| entry.position)
+        let entry = self.best(&self.http, facts.port, facts.tls, &facts.subject(path))?;
+        (facts.tls || entry.mode != TlsMode::Required).then_some(entry.position)
     }
 
     fn best(&self, index: &Index, port: u16, tls: bool, subject: &Subject<'_>) -> Option<&Entry> {
-        let takes = |entry: &Entry| entry.listens(port, tls) && entry.rule.matches(subject);
+        let takes = |entry: &Entry| {
+            (entry.listens(port, tls) || !tls && entry.guarded.contains(&port)) && entry.rule.matches(subject)
+        };
         let [exact, wildcard] = index.named(subject.host);
         let mut best = usize::MAX;
         for ranks in [exact, wildcard, &index.unnamed] {
@@ -191,6 +201,8 @@ struct Entry {
     kind: Kind,
     rule: Rule,
     ports: Vec<u16>,
+    /// The ports on which the route keeps matching plain requests from lower routes.
+    guarded: Vec<u16>,
     mode: TlsMode,
 }
 
@@ -203,6 +215,17 @@ impl Entry {
                 TlsMode::Off => !tls,
             }
     }
+}
+
+/// Returns the ports on which a lower route must not serve the pages of `route` without TLS. Routes
+/// from Traefik's labels have none, because Traefik matches the two protocols separately.
+fn guarded_ports(route: &Route, ports: &[u16], entry_points: &[EntryPoint]) -> Vec<u16> {
+    if route.kind != Kind::Http || route.tls.mode != TlsMode::Required || matches!(route.source, Source::Traefik(_)) {
+        return Vec::new();
+    }
+    let named = |name| entry_points.iter().filter(move |entry| is_named(entry, name)).map(|entry| entry.port);
+    let is_on_https = named("websecure").any(|port| ports.contains(&port));
+    named("web").filter(|_| is_on_https).chain(ports.iter().copied()).collect()
 }
 
 /// The ranks of the routes that can match a host, in ascending order.

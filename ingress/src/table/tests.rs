@@ -1,7 +1,6 @@
 //! Tests of matching, among them a comparison with recorded answers of Traefik.
 
 use super::*;
-use crate::route::Source;
 
 const ANSWERS: &str = include_str!("traefik-answers.txt");
 
@@ -135,6 +134,22 @@ fn entry_points_and_tls_modes_select_routes() {
     assert_eq!(on(&[], TlsMode::Off), [true, false, false]);
     assert_eq!(on(&["https", "db"], TlsMode::Optional), [false, true, true]);
     assert_eq!(on(&["unknown"], TlsMode::Auto), [false; 3]);
+}
+
+#[test]
+fn a_plain_request_for_an_https_route_reaches_no_lower_route() {
+    let find = |address: &str, entry_points: &[&str], source| {
+        let mut routes = ["a.test", address].map(|address| Route::from_address(address).unwrap());
+        (routes[0].tls.mode, routes[0].name) = (TlsMode::Off, "z".into());
+        (routes[1].tls.mode, routes[1].source) = (TlsMode::Required, source);
+        routes[1].entry_points = entry_points.iter().map(|&name| name.into()).collect();
+        ["/", "/admin", "/admin;x"].map(|path| get(&table(&routes), "a.test", path))
+    };
+    assert_eq!(find("a.test/admin", &[], Source::Command), [Some(0), None, None]);
+    assert_eq!(find("a.test/admin", &["websecure"], Source::Command), [Some(0), None, None]);
+    assert_eq!(find("a.test/admin", &["db"], Source::Command), [Some(0); 3]);
+    assert_eq!(find("a.test/admin", &[], Source::Traefik("a".into())), [Some(0); 3]);
+    assert_eq!(find("a.test", &[], Source::Command), [Some(0); 3]);
 }
 
 #[test]
