@@ -117,15 +117,15 @@ impl ForwardAuth {
         let copied =
             head.headers.iter().filter(|(name, _)| is_wanted(name) && !context::is_framing(name) && *name != EXPECT);
         let mut headers: HeaderMap = copied.map(|(name, value)| (name.clone(), value.clone())).collect();
-        let tls = context.client.tls.is_some();
+        let origin = context.origin;
         let host = context::text(&head.headers, HOST);
         let port = host[forwarded::without_port(host).len()..].strip_prefix(':');
         for (name, own) in [
-            (X_FORWARDED_FOR, context.client.peer.ip().to_string().as_str()),
+            (X_FORWARDED_FOR, origin.address.to_string().as_str()),
             (X_FORWARDED_METHOD, head.method.as_str()),
-            (X_FORWARDED_PROTO, if tls { "https" } else { "http" }),
+            (X_FORWARDED_PROTO, origin.scheme()),
             (X_FORWARDED_HOST, host),
-            (X_FORWARDED_PORT, port.unwrap_or(if tls { "443" } else { "80" })),
+            (X_FORWARDED_PORT, port.unwrap_or(if origin.secure { "443" } else { "80" })),
             (X_FORWARDED_URI, head.uri.path_and_query().map_or("/", |target| target.as_str())),
         ] {
             let reported = head.headers.get(&name).filter(|_| self.trust_forward_header).cloned();

@@ -92,6 +92,12 @@ fn forward_auth_passes_only_what_its_server_approves() {
     let identity = ["x-user", "x-role", "x_role", "remote_user", "x-other"];
     assert_eq!(values(&passed.echoed(), identity), ["ann", "-", "-", "-", "-"]);
 
+    config["settings"]["trusted_proxies"] = json!(["127.0.0.0/8"]);
+    proxy.apply(&config);
+    let asked = post("X-Forwarded-For: 10.0.0.1, 192.0.2.1\r\nX-Forwarded-Proto: https").echoed();
+    let origin = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-port"];
+    assert_eq!(values(&asked, origin), ["192.0.2.1", "https", "443"]);
+
     config["routes"][0]["middlewares"][0]["forward_auth"]["endpoint"] = json!({"service": "auth", "port": 80});
     proxy.apply(&config);
     assert_eq!(post("Cookie: ok").status(), 500);
