@@ -22,6 +22,21 @@ pub(crate) const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
     Err(_) => StatusCode::BAD_REQUEST,
 };
 
+/// Returns true for a name or an address in brackets, with an optional port.
+pub(crate) fn is_host(value: &[u8]) -> bool {
+    let in_name = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'~');
+    let in_address = |byte: &&u8| byte.is_ascii_hexdigit() || matches!(byte, b'.' | b':');
+    let rest = match value.strip_prefix(b"[") {
+        Some(inner) => inner[inner.iter().take_while(in_address).count()..].strip_prefix(b"]"),
+        None => Some(&value[value.iter().take_while(in_name).count()..]),
+    };
+    match rest {
+        Some([]) => true,
+        Some([b':', port @ ..]) => port.iter().all(u8::is_ascii_digit),
+        _ => false,
+    }
+}
+
 /// Answers the requests that the servers have parsed.
 pub(crate) trait Handler: 'static {
     /// Answers one request. The server drops the future if the client disappears.

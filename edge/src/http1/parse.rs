@@ -1,7 +1,7 @@
 //! Parses the heads of requests and responses, and decides how their bodies are framed.
 
 use super::decode::Decoder;
-use crate::message::HEADER_BYTES_MAX;
+use crate::message::{HEADER_BYTES_MAX, is_host};
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode, Uri, Version};
@@ -183,21 +183,6 @@ fn set_target(parts: &mut http::request::Parts, target: Bytes) -> Option<()> {
         parts.uri = [parts.uri.path(), &query].concat().parse().ok()?;
     }
     parts.headers.get(header::HOST).is_none_or(|host| is_host(host.as_bytes())).then_some(())
-}
-
-/// Returns true for a name or an address in brackets, with an optional port.
-fn is_host(value: &[u8]) -> bool {
-    let in_name = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'~');
-    let in_address = |byte: &&u8| byte.is_ascii_hexdigit() || matches!(byte, b'.' | b':');
-    let rest = match value.strip_prefix(b"[") {
-        Some(inner) => inner[inner.iter().take_while(in_address).count()..].strip_prefix(b"]"),
-        None => Some(&value[value.iter().take_while(in_name).count()..]),
-    };
-    match rest {
-        Some([]) => true,
-        Some([b':', port @ ..]) => port.iter().all(u8::is_ascii_digit),
-        _ => false,
-    }
 }
 
 /// The meaning of a message's `Transfer-Encoding` fields.

@@ -2,7 +2,7 @@
 
 use crate::config::{ActiveRoute, Config};
 use crate::forwarded::Origin;
-use crate::message::{Body, Client, Request, Response};
+use crate::message::{Body, Client, Request, Response, is_host};
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, LOCATION};
 use http::request::Parts;
@@ -76,11 +76,9 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) ->
     Verdict::Pass(active.clone())
 }
 
-/// Returns false if `Host` has a character that no host or port has (RFC 3986, section 3.2.2).
+/// Returns false if `Host` is not a host with an optional port (RFC 3986, section 3.2.2).
 fn has_valid_host(head: &Parts) -> bool {
-    let is_valid =
-        |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b':' | b'_' | b'[' | b']' | b'~');
-    head.headers.get(HOST).is_none_or(|host| host.as_bytes().iter().all(is_valid))
+    head.headers.get(HOST).is_none_or(|host| is_host(host.as_bytes()))
 }
 
 /// Returns the host in lower case, without port and final dot.

@@ -83,6 +83,17 @@ fn a_header_passes_up_to_64_kb_and_gets_431_above() {
 }
 
 #[test]
+fn a_host_with_a_malformed_port_is_refused() {
+    let proxy = echo_with(json!({}));
+    let mut client = client(&proxy);
+    for (stream, host) in [(1, "app.test:x"), (3, "app.test:[1]")] {
+        client.headers(stream, WHOLE, &[(":method", "GET"), (":scheme", "http"), (":authority", host), (":path", "/")]);
+        let answer = client.find(|frame| frame.stream == stream && matches!(frame.kind, HEADERS | RST_STREAM)).unwrap();
+        assert!(answer.kind == RST_STREAM || answer.field(":status") == Some("400"), "{host}: {answer:?}");
+    }
+}
+
+#[test]
 fn a_client_that_expects_100_gets_it_once() {
     let mut ends = Ends::new("http");
     ends.client.post(1, &[("expect", "100-continue"), ("content-length", "1")]);
