@@ -30,7 +30,7 @@ impl Rewrite {
         let value = |text: &str| HeaderValue::try_from(text).map_err(|_| StatusCode::BAD_REQUEST);
         let new = match self {
             Self::Strip(prefixes) => {
-                let Some(prefix) = prefixes.iter().find(|prefix| old.starts_with(*prefix)) else { return Ok(()) };
+                let Some(prefix) = prefixes.iter().find(|prefix| is_under(old, prefix)) else { return Ok(()) };
                 head.headers.append(X_FORWARDED_PREFIX, value(prefix)?);
                 old[prefix.len()..].to_owned()
             }
@@ -47,8 +47,14 @@ impl Rewrite {
     }
 }
 
+/// Returns true if `path` starts with `prefix`, and that ends at the boundary of a segment. Removing
+/// `/api` from `/apiadmin` would form a path that another route may protect.
+fn is_under(path: &str, prefix: &str) -> bool {
+    path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/'))
+}
+
 /// Returns `uri` with another path and its old query, unless the path leads to a parent directory.
-/// Removing `/api` from `/api../x` forms a `..` segment that routing has not seen.
+/// A replacement can form a `..` segment that routing has not seen.
 fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
     let mut target = String::from(if path.starts_with('/') { "" } else { "/" });
     target.extend(utf8_percent_encode(path, FORBIDDEN));

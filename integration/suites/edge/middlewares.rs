@@ -174,8 +174,8 @@ fn redirects_keep_the_method_and_do_not_repeat() {
 #[test]
 fn path_changes_apply_in_order_and_keep_the_query() {
     let middlewares = json!([
-        {"strip_prefix": {"prefixes": ["/api", "/v1"]}},
-        {"replace_path_regex": {"regex": "^/old/(.*)", "replacement": "/new/$1"}},
+        {"strip_prefix": {"prefixes": ["/api", "/v1", "/v2/"]}},
+        {"replace_path_regex": {"regex": "^/old/?(.*)", "replacement": "/new/$1"}},
         {"add_prefix": {"prefix": "/app"}},
     ]);
     let proxy = Proxy::start(&with(middlewares, echo("a")));
@@ -184,11 +184,14 @@ fn path_changes_apply_in_order_and_keep_the_query() {
         ("/api/v1/a%2Fb?c", "/app/v1/a%2Fb?c", ["/api", "-"]),
         ("/v1/old/a?b", "/app/new/a?b", ["/v1", "/old/a"]),
         ("/other", "/app/other", ["-", "-"]),
+        ("/apiadmin", "/app/apiadmin", ["-", "-"]),
+        ("/api./admin", "/app/api./admin", ["-", "-"]),
+        ("/v2/a", "/app/a", ["/v2/", "-"]),
     ] {
         let seen = proxy.get(path, &[]).echoed();
         assert_eq!((target(&seen), values(&seen, ["x-forwarded-prefix", "x-replaced-path"])), (expected, headers));
     }
-    assert_eq!(proxy.get("/api..", &[]).status(), 400);
+    assert_eq!(proxy.get("/old..", &[]).status(), 400);
 }
 
 #[test]
