@@ -9,6 +9,7 @@ use http_body::Frame;
 use ingress::middleware::Buffering;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::fs::File;
@@ -18,8 +19,13 @@ use tokio::io::{AsyncRead, AsyncSeekExt, AsyncWriteExt, ReadBuf};
 const MEMORY_BYTES: u64 = 1 << 20;
 /// The largest body if the route sets no limit. An endless body must not fill the disk.
 const BODY_BYTES_MAX: u64 = 4 << 30;
+/// The most bytes in all files of this process. Many bodies at once must not fill the disk either.
+const FILES_BYTES_MAX: u64 = 8 << 30;
 /// The size of one read from the file.
 const READ_BYTES: usize = 64 << 10;
+
+/// The bytes in all files of this process.
+static FILES_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Reads the request's body.
 pub(super) async fn request(settings: &Buffering, request: &mut Request, context: &Context<'_>) -> Result<(), Refusal> {
@@ -33,6 +39,7 @@ pub(super) async fn request(settings: &Buffering, request: &mut Request, context
         Failure::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,
         Failure::Body(_) => StatusCode::BAD_REQUEST,
         Failure::File => StatusCode::INTERNAL_SERVER_ERROR,
+        Failure::Full => StatusCode::SERVICE_UNAVAILABLE,
     })?;
     request.head.headers.remove(EXPECT);
     Ok(())
@@ -50,6 +57,7 @@ pub(super) async fn response(settings: &Buffering, response: &mut Response, cont
         Failure::Body(BodyError::TooLarge) | Failure::File => StatusCode::INTERNAL_SERVER_ERROR,
         Failure::Body(BodyError::TimedOut) => StatusCode::GATEWAY_TIMEOUT,
         Failure::Body(_) => StatusCode::BAD_GATEWAY,
+        Failure::Full => StatusCode::SERVICE_UNAVAILABLE,
     });
     (response.head, response.body) = (error.head, error.body);
 }
@@ -74,6 +82,8 @@ impl Bounds {
 enum Failure {
     Body(BodyError),
     File,
+    /// The files have reached [`FILES_BYTES_MAX`].
+    Full,
 }
 
 impl From<io::Error> for Failure {
@@ -113,25 +123,46 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
     Ok(())
 }
 
+/// One file's part of [`FILES_BYTES`]. It is given back on drop.
+#[derive(Default)]
+struct Share(u64);
+
+impl Share {
+    fn grow(&mut self, bytes: u64) -> Result<(), Failure> {
+        // Bytes beyond the limit count too, until the caller drops the failed body.
+        self.0 += bytes;
+        let total = FILES_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if total > FILES_BYTES_MAX { Err(Failure::Full) } else { Ok(()) }
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        FILES_BYTES.fetch_sub(self.0, Ordering::Relaxed);
+    }
+}
+
 /// A body whose start is in memory and whose rest is in a file without a name.
 #[derive(Default)]
 struct Stored {
     memory: Vec<u8>,
     file: Option<File>,
+    share: Share,
     trailers: Option<HeaderMap>,
 }
 
 impl Stored {
-    async fn append(&mut self, data: &[u8], fits_in_memory: bool) -> io::Result<()> {
+    async fn append(&mut self, data: &[u8], fits_in_memory: bool) -> Result<(), Failure> {
         if fits_in_memory {
             self.memory.extend_from_slice(data);
             return Ok(());
         }
+        self.share.grow(data.len() as u64)?;
         let file = match self.file.take() {
             Some(file) => file,
             None => temporary_file().await?,
         };
-        self.file.insert(file).write_all(data).await
+        Ok(self.file.insert(file).write_all(data).await?)
     }
 
     async fn into_body(mut self) -> io::Result<Body> {
@@ -167,7 +198,7 @@ impl http_body::Body for Stored {
             if !read.filled().is_empty() {
                 return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(read.filled())))));
             }
-            stored.file = None;
+            (stored.file, stored.share) = (None, Share::default());
         }
         Poll::Ready(stored.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
     }
@@ -182,4 +213,18 @@ async fn temporary_file() -> io::Result<File> {
         std::fs::remove_file(&path).map(|()| File::from_std(file))
     };
     tokio::task::spawn_blocking(create).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn all_files_share_one_budget() {
+        let (mut others, mut first) = (Share::default(), Stored::default());
+        assert!(others.grow(FILES_BYTES_MAX - 1).is_ok() && first.append(b"a", false).await.is_ok());
+        assert!(matches!(Stored::default().append(b"a", false).await, Err(Failure::Full)));
+        drop(first);
+        assert!(Stored::default().append(b"a", false).await.is_ok());
+    }
 }
