@@ -170,6 +170,8 @@ impl Error {
     pub(super) fn outcome(&self) -> Option<Outcome> {
         match self {
             Self::Unreachable(Unreachable::Local) | Self::Unsupported => None,
+            // The server name of the handshake is the client's `Host`.
+            Self::Unreachable(Unreachable::Certificate | Unreachable::Alert) => None,
             Self::Failed(Failure::Upload(_) | Failure::ClientClosed) => None,
             Self::Unreachable(_) | Self::Failed(Failure::NotReceived) => Some(Outcome::Unreachable),
             Self::Failed(Failure::Closed | Failure::Malformed | Failure::Silent) => Some(Outcome::Failed),

@@ -30,6 +30,8 @@ pub(super) enum Unreachable {
     Refused,
     TimedOut,
     Certificate,
+    /// The backend sent a TLS alert, as many do for a server name that they do not know.
+    Alert,
     Handshake,
     NoHttp2,
     /// This process has no file descriptors or memory left, which is not the backend's fault.
@@ -42,6 +44,7 @@ impl Unreachable {
             Self::Refused => "the backend refused the connection",
             Self::TimedOut => "the backend did not accept the connection in time",
             Self::Certificate => "the backend's certificate is not trusted",
+            Self::Alert => "the backend refused the TLS handshake",
             Self::Handshake => "the TLS handshake with the backend failed",
             Self::NoHttp2 => "the backend does not speak HTTP/2",
             Self::Local => "the proxy has no resources for another connection",
@@ -52,8 +55,11 @@ impl Unreachable {
 impl From<io::Error> for Unreachable {
     fn from(error: io::Error) -> Self {
         if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-            let untrusted = matches!(error, rustls::Error::InvalidCertificate(_));
-            return if untrusted { Self::Certificate } else { Self::Handshake };
+            return match error {
+                rustls::Error::InvalidCertificate(_) => Self::Certificate,
+                rustls::Error::AlertReceived(_) => Self::Alert,
+                _ => Self::Handshake,
+            };
         }
         match Errno::from_io_error(&error) {
             Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::NOBUFS) => Self::Local,

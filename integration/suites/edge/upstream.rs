@@ -191,6 +191,9 @@ fn a_tls_backend_needs_a_trusted_certificate_unless_the_route_is_insecure() {
     });
     let proxy = shoal(json!({"upstream": {"protocol": "https", "insecure": true}}), &[address]);
     assert_eq!(proxy.get("/", &[]).header("name"), Some(HOST));
-    proxy.apply(&rig::snapshot(&[rig::route(json!({"upstream": {"protocol": "https"}}))], &[address]));
-    assert_eq!(proxy.get("/", &[]).status(), 502);
+    // The client chooses the name that is verified, so these failures must not open the circuit.
+    let balancing = json!({"circuit_breaker": {"failure_percent": 50, "open_ms": 600_000}});
+    let route = rig::route(json!({"upstream": {"protocol": "https", "balancing": balancing}}));
+    proxy.apply(&rig::snapshot(&[route], &[address]));
+    assert_eq!([(); 25].map(|()| proxy.get("/", &[]).status()), [502; 25]);
 }
