@@ -39,6 +39,10 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// The time after which a connection without requests closes.
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
 
+/// The longest silence of a backend towards a half-closed client, on a route without a limit for
+/// the response. Such a client has usually gone, and HTTP/2 cannot tell the backend.
+const HALF_CLOSED_SILENCE_MS: u64 = 30_000;
+
 /// A handle on a connection to a backend. The connection closes when all handles are dropped and
 /// all requests have ended, or after [`IDLE_LIMIT`].
 #[derive(Debug, Clone)]
@@ -57,6 +61,8 @@ pub(crate) enum Failure {
     Failed,
     /// The backend was silent for too long.
     TimedOut,
+    /// The client has closed its direction, and the backend stayed silent.
+    ClientClosed,
     /// The request's body failed.
     Body(BodyError),
     /// The request needs something that this connection cannot do, such as an upgrade.
@@ -217,6 +223,12 @@ impl Call {
         let waits_for_client = !is_tunnel && self.upload.as_ref().is_some_and(|upload| !upload.is_blocked());
         let (limit_ms, failure) = match waits_for_client {
             true => (limits.idle_ms, Failure::Body(BodyError::TimedOut)),
+            false
+                if limits.response_ms.is_none()
+                    && request.interim.as_ref().is_some_and(|client| client.is_half_closed()) =>
+            {
+                (Some(HALF_CLOSED_SILENCE_MS), Failure::ClientClosed)
+            }
             false => (limits.response_ms, Failure::TimedOut),
         };
         self.progress.poll_stalled(&mut self.timer, cx, limit_ms).map(|()| Err(failure))
@@ -320,5 +332,40 @@ impl Drop for ResponseBody {
         if let Some(upload) = self.upload.as_ref().filter(|_| !is_half_closed) {
             upload.abort();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::Client;
+
+    struct HalfClosed;
+
+    impl Interim for HalfClosed {
+        fn send(&self, _: StatusCode, _: http::HeaderMap) {}
+
+        fn is_half_closed(&self) -> bool {
+            true
+        }
+    }
+
+    #[tokio::test]
+    async fn a_half_closed_client_does_not_wait_for_a_silent_backend_without_end() {
+        let (near, _far) = tokio::io::duplex(1024);
+        let (mut sender, _connection) = h2::client::handshake(near).await.unwrap();
+        let head = http::Request::get("http://a/").body(()).unwrap();
+        let (response, _stream) = sender.send_request(head.clone(), true).unwrap();
+        let last = Cell::new(Instant::now() - Duration::from_secs(30));
+        let progress = Rc::new(Progress { last, _open: Activity::new().open() });
+        let mut call = Call { response, upload: None, progress, timer: Timer::default(), interim_left: 0 };
+        let peer = ([127, 0, 0, 1], 1).into();
+        let client = Rc::new(Client { peer, local: peer, port: 80, tls: None });
+        let (head, interim) = (head.into_parts().0, Rc::new(HalfClosed));
+        let request =
+            Request { head, body: Body::Empty, client, upgrade: None, interim: Some(interim), lines: Vec::new() };
+        let limits = Limits { response_ms: None, ..Limits::default() };
+        let waiting = poll_fn(|cx| call.poll(cx, &request, &limits));
+        assert!(tokio::time::timeout(Duration::from_secs(5), waiting).await.unwrap().is_err());
     }
 }

@@ -86,6 +86,7 @@ impl Attempt<'_> {
             http2::Failure::Unsent => Error::Failed(Failure::NotReceived),
             http2::Failure::Failed => Error::Failed(Failure::Closed),
             http2::Failure::TimedOut => Error::Failed(Failure::Silent),
+            http2::Failure::ClientClosed => Error::Failed(Failure::ClientClosed),
             http2::Failure::Body(error) => Error::Failed(Failure::Upload(error)),
             http2::Failure::Unsupported => Error::Unsupported,
         })
