@@ -13,4 +13,5 @@ mod parse;
 mod server;
 mod wire;
 
+pub(crate) use decode::may_trail;
 pub(crate) use server::serve;

@@ -120,7 +120,7 @@ impl Decoder {
 
 /// Returns false for the fields that must not come after a body, because a recipient that merges
 /// trailers into the head would be misled (RFC 9110, section 6.5.1).
-pub(super) fn may_trail(name: &HeaderName) -> bool {
+pub(crate) fn may_trail(name: &HeaderName) -> bool {
     let name = name.as_str();
     let checked = matches!(name, "content-length" | "host" | "authorization" | "forwarded" | "x-real-ip");
     !(checked || name.starts_with("x-forwarded-") || parse::is_hop_by_hop(name))

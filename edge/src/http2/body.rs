@@ -1,6 +1,7 @@
 //! Moves bodies between HTTP/2 streams and [`Body`], with flow control in both directions.
 
 use super::fields;
+use crate::http1::may_trail;
 use crate::message::{Body, BodyError};
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
@@ -95,6 +96,10 @@ impl Outgoing {
             Some(Err(frame)) => {
                 let mut trailers = frame.into_trailers().unwrap_or_default();
                 fields::remove_connection_specific(&mut trailers);
+                let misleading: Vec<_> = trailers.keys().filter(|name| !may_trail(name)).cloned().collect();
+                for name in misleading {
+                    trailers.remove(name);
+                }
                 self.stream.send_trailers(trailers)?;
             }
             None => self.stream.send_data(Bytes::new(), true)?,

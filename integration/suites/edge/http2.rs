@@ -227,6 +227,19 @@ fn a_grpc_call_streams_in_both_directions_and_ends_with_trailers() {
     assert_eq!(ends.client.message(1).heads[0].field("grpc-status"), Some("0"));
 }
 
+#[test]
+fn trailers_that_could_pass_for_checked_headers_do_not_reach_an_http2_backend() {
+    rig::isolate();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let proxy = crate::manual::shoal(json!({"upstream": {"protocol": "h2c"}}), &[listener.local_addr().unwrap()]);
+    let mut ends = Ends { client: client(&proxy), proxy, listener };
+    ends.client.post(1, &[]);
+    let (mut backend, call) = ends.accept_http2();
+    ends.client.headers(1, WHOLE, &[("x-sum", "1"), ("x-forwarded-for", "192.0.2.1")]);
+    assert_eq!(backend.message(call.stream).heads[0].fields, [("x-sum".to_owned(), "1".to_owned())]);
+}
+
 /// Sections 3.4, 5.1.1, 6.5.2 and 8.4.
 #[test]
 fn requests_share_a_backend_connection_on_rising_odd_streams_without_push() {
