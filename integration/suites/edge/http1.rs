@@ -54,9 +54,13 @@ fn headers_pass_up_to_64_kb_and_get_431_above() {
 #[test]
 fn a_header_that_drips_gets_408() {
     let mut snapshot = rig::snapshot(&[rig::route(json!({}))], &[echo("a")]);
-    snapshot["settings"] = json!({"header_timeout_ms": 1000});
     let proxy = Proxy::start(&snapshot);
-    let mut client = End::client(&proxy, "GET / HTTP/1.1\r\nSlow: ");
+    // The short limit begins after a first request, so it cannot pass before the first byte.
+    let mut client = End::client(&proxy, get("/", &[]));
+    client.message();
+    snapshot["settings"] = json!({"header_timeout_ms": 1000});
+    proxy.apply(&snapshot);
+    client.write("GET / HTTP/1.1\r\nSlow: ");
     client.0.get_ref().set_nonblocking(true).unwrap();
     eventually("the proxy answers although bytes keep coming", PATIENCE, || {
         _ = client.0.get_mut().write(b"a");

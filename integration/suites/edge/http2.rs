@@ -163,18 +163,21 @@ fn a_backend_that_ignores_the_websocket_handshake_opens_no_tunnel() {
 fn an_idle_connection_ends_with_goaway() {
     let proxy = echo_with(json!({"keep_alive_ms": 200}));
     let mut client = Peer::new(proxy.connect(80));
-    assert_eq!(client.write(MAGIC).send(SETTINGS, 0, 0, &[]).until(GOAWAY).error(), Some(0));
+    // The whole preface is one write, so the limit cannot pass in the middle of it.
+    let preface = [MAGIC, &[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0]].concat();
+    assert_eq!(client.write(&preface).until(GOAWAY).error(), Some(0));
     client.closes();
 }
 
 #[test]
 fn an_unfinished_header_ends_the_connection() {
-    let proxy = echo_with(json!({"header_timeout_ms": 500}));
-    Peer::new(proxy.connect(80))
-        .write(MAGIC)
-        .send(SETTINGS, 0, 0, &[])
-        .headers(1, 0, &request("GET", "/", &[]))
-        .closes();
+    let mut snapshot = rig::snapshot(&[rig::route(json!({}))], &[]);
+    let proxy = Proxy::start(&snapshot);
+    let mut client = client(&proxy);
+    // The short limit begins after the preface, which must not run into it.
+    snapshot["settings"] = json!({"header_timeout_ms": 200});
+    proxy.apply(&snapshot);
+    client.headers(1, 0, &request("GET", "/", &[])).closes();
 }
 
 #[test]

@@ -82,9 +82,10 @@ fn a_route_with_retries_sends_a_small_request_again_but_not_a_large_one() {
 #[test]
 fn a_silent_backend_gets_504_and_a_stalled_upload_408() {
     let backend = Backend::new();
-    let proxy = shoal(json!({"limits": {"response_ms": 100, "idle_ms": 100}}), &[backend.address]);
+    let proxy = shoal(json!({"limits": {"response_ms": 100}}), &[backend.address]);
     assert_eq!(proxy.get("/", &[]).status(), 504);
     assert!(backend.accept().rest().starts_with("GET / "));
+    proxy.apply(&rig::snapshot(&[rig::route(json!({"limits": {"idle_ms": 100}}))], &[backend.address]));
     assert_eq!(proxy.send(post("Content-Length: 2") + "a").status(), 408);
 }
 
