@@ -83,7 +83,7 @@ impl Route {
         self.priority_at(self.rule.required_hosts().and_then(|hosts| hosts.first().copied()))
     }
 
-    /// Returns the priority for `host`, which is one of the rule's required hosts. As in Traefik, an
+    /// Returns the priority for `host`, one of the rule's required hosts. As in Traefik, an
     /// unset priority or 0 means the length of the rule, and -1 for ``HostSNI(`*`)``.
     pub(crate) fn priority_at(&self, host: Option<&str>) -> i64 {
         let length = match self.priority {

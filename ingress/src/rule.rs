@@ -102,7 +102,7 @@ impl Rule {
         found
     }
 
-    /// Returns the length that the rule would have with only its matchers of hosts and paths. `host`
+    /// Returns the length that the rule would have with only its host and path matchers. `host`
     /// takes the place of all hosts. A rule without such matchers has its own length.
     pub(crate) fn address_length(&self, host: Option<&str>) -> usize {
         let matchers = self.matchers();

@@ -47,7 +47,7 @@ impl Rewrite {
     }
 }
 
-/// Returns true if `path` starts with `prefix`, and that ends at the boundary of a segment. Removing
+/// Returns true if `path` starts with `prefix`, and that ends at a segment boundary. Removing
 /// `/api` from `/apiadmin` would form a path that another route may protect.
 fn is_under(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/'))
