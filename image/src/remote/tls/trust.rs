@@ -161,7 +161,7 @@ mod tests {
         params.is_ca = IsCa::ExplicitNoCa;
         let own = params.self_signed(&key).unwrap();
         let child = CertificateParams::new(vec!["victim.test".to_owned()]).unwrap();
-        let child = child.signed_by(&KeyPair::generate().unwrap(), &rcgen::Issuer::new(params, key)).unwrap();
+        let child = child.signed_by(&KeyPair::generate().unwrap(), &rcgen::Issuer::new(params, &key)).unwrap();
         assert!(!judge(own.der(), child.der(), "victim.test", WITHIN));
         // Repeat the test with the CA flag set on the trusted certificate. A certificate signed by
         // it must now be accepted.
