@@ -42,7 +42,7 @@ pub(super) struct Flags {
     /// Take only requests that match this rule, in Traefik's syntax
     #[arg(long, help_heading = "Matching")]
     rule: Option<String>,
-    /// Precedence among matching routes; the highest wins [default: the length of the rule]
+    /// Precedence among matching routes; the highest wins [default: the longer path wins]
     #[arg(long, value_name = "N", allow_negative_numbers = true, help_heading = "Matching")]
     priority: Option<i64>,
     /// Listen on this entry point [default: web and websecure]
