@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-/// The time for which lines are collected before they are written.
-const BATCH_TIME: Duration = Duration::from_millis(50);
+/// The time for which lines are collected before they are written. On a single CPU, a write delays
+/// requests, so batches are small.
+const BATCH_TIME: Duration = Duration::from_millis(10);
 /// The size at which a buffer drops lines. It holds about 15,000, many batches at the highest rate.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 /// The memory that an empty buffer keeps, enough for a batch of a busy worker.
