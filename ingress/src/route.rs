@@ -66,15 +66,26 @@ impl Route {
     }
 
     /// Creates the route for `HOST`, `HOST/PATH` or `/PATH`, as [`Rule::from_address`] reads them.
-    /// The route for `shop.example.com/api` gets the name `shop.example.com-api`.
+    /// The route for `shop.example.com/api` gets the name `shop.example.com-api`. If another address
+    /// could give the same name, a hash is added, so that one route never replaces the other.
     pub fn from_address(address: &str) -> Result<Self, RuleError> {
         let rule = Rule::from_address(address)?;
         let (host, path) = address.split_once('/').unwrap_or((address, ""));
         let host = if host.is_empty() { "*" } else { host.trim_end_matches('.') };
-        let host = host.to_ascii_lowercase().replace('*', "any");
+        let host = host.to_ascii_lowercase();
+        let is_plain = host.split('.').next() != Some("any")
+            && !host.rsplit('.').next().is_some_and(|last| last.contains('-'))
+            && path.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'/' | b'_'));
+        let host = host.replace('*', "any");
         let words = path.split(|next: char| !next.is_ascii_alphanumeric() && !matches!(next, '.' | '_'));
         let words: Vec<&str> = [host.as_str()].into_iter().chain(words.filter(|word| !word.is_empty())).collect();
-        Ok(Self::new(words.join("-"), rule))
+        // FNV-1a, because a name must be equal in every build.
+        let hash = rule
+            .as_str()
+            .bytes()
+            .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+        let name = if is_plain { words.join("-") } else { format!("{}-{hash:08x}", words.join("-")) };
+        Ok(Self::new(name, rule))
     }
 
     /// Returns the priority that decides between matching routes, for the route's first host.

@@ -372,6 +372,17 @@ mod tests {
     }
 
     #[test]
+    fn different_addresses_get_different_names() {
+        let paths = ["", "/cgi/bin", "/cgi-bin", "/cgi+bin", "/ü", "/ö", "-cgi/bin", "-cgi-bin", "/b.test"];
+        let hosts = ["a.test", "*.a.test", "any.a.test", "a.test-b.test"];
+        let addresses = hosts.iter().flat_map(|host| paths.map(|path| format!("{host}{path}")));
+        let name = |address: &str| Route::from_address(address).unwrap().name;
+        let names: std::collections::BTreeSet<_> = addresses.map(|address| name(&address)).collect();
+        assert_eq!(names.len(), hosts.len() * paths.len());
+        assert_eq!(name("a.test/cgi-bin"), name("A.test/cgi-bin/"));
+    }
+
+    #[test]
     fn each_bad_setting_is_named() {
         let step = |step: Value| json!({"middlewares": [step]});
         for (fields, expected) in [
