@@ -221,6 +221,9 @@ impl RouteOptions {
     }
 
     fn rate_limit(&self) -> Converted<Option<RateLimit>> {
+        if self.rate_burst == Some(0) {
+            return refuse("rate_burst", "must be at least 1");
+        }
         let key = value!(self.rate_key, values::rate_key).unwrap_or_else(|| RateKey::Address(IpStrategy::default()));
         let limit =
             |(average, period_ms)| RateLimit { average, period_ms, burst: self.rate_burst.unwrap_or(average), key };
@@ -228,8 +231,9 @@ impl RouteOptions {
     }
 
     fn response_headers(&self) -> Converted<Option<Middleware>> {
-        let cors = (!self.cors_origin.is_empty()).then(|| Cors {
-            origins: self.cors_origin.clone(),
+        let origins = values!(self.cors_origin, values::origin);
+        let cors = (!origins.is_empty()).then(|| Cors {
+            origins,
             methods: CORS_METHODS.map(str::to_owned).to_vec(),
             headers: CORS_HEADERS.map(str::to_owned).to_vec(),
             vary: true,

@@ -30,6 +30,14 @@ pub(super) fn host(text: &str) -> Parsed<String> {
     }
 }
 
+/// Parses an origin as browsers send it (RFC 6454, section 6.2), or `*`.
+pub(super) fn origin(text: &str) -> Parsed<String> {
+    let is_origin = text.split_once("://").is_some_and(|(_, host)| !host.is_empty() && !host.contains(['/', '*']));
+    (is_origin || text == "*")
+        .then(|| text.to_ascii_lowercase())
+        .ok_or("an origin without a path, such as https://shop.example.com, or *")
+}
+
 pub(super) fn path(text: &str) -> Parsed<String> {
     let valid = text.starts_with('/') && !text.contains(['`', '?', '#', '*']) && !text.contains(char::is_whitespace);
     valid.then(|| text.to_owned()).ok_or("the start of a path, such as /api, without wildcards or a query")
@@ -114,7 +122,8 @@ pub fn statuses(text: &str) -> Result<(u16, u16), &'static str> {
 /// Parses `100/s` into a count and a period in milliseconds.
 pub(super) fn rate(text: &str) -> Parsed<(u64, u64)> {
     let (count, period) = text.split_once('/').unwrap_or((text, "s"));
-    let period = duration(period).or_else(|_| duration(&format!("1{period}")));
+    let period =
+        if period.starts_with(char::is_alphabetic) { duration(&format!("1{period}")) } else { duration(period) };
     count.parse().ok().filter(|count| *count > 0).zip(period.ok()).ok_or("COUNT/PERIOD, such as 100/s or 5/10m")
 }
 
