@@ -52,6 +52,11 @@ pub(crate) fn add(global: &Global, Add { dry_run, at, flags }: Add) -> Result<Ex
     }
     println!("{}", route.name);
     warnings.iter().for_each(warn);
+    if route.upstream.check.is_some() {
+        eprintln!(
+            "an instance that fails the check gets no traffic from any route; `shoal service ps` shows the cause"
+        );
+    }
     Ok(ExitCode::SUCCESS)
 }
 
