@@ -135,12 +135,12 @@ mod tests {
     #[test]
     fn a_trusted_self_signed_certificate_is_accepted_with_or_without_ca_flag() {
         for ca in [IsCa::Ca(BasicConstraints::Unconstrained), IsCa::ExplicitNoCa, IsCa::NoCa] {
-            let own = make(|params| params.is_ca = ca.clone());
+            let own = make(|params| params.is_ca = ca);
             assert!(judge(&own, &own, NAME, WITHIN), "{ca:?}");
             assert!(!judge(&own, &own, "other.test", WITHIN), "{ca:?}: another name");
             assert!(!judge(&own, &own, NAME, AFTER), "{ca:?}: expired");
             assert!(!judge(&own, &own, NAME, 0), "{ca:?}: not valid yet");
-            let stranger = make(|params| params.is_ca = ca.clone());
+            let stranger = make(|params| params.is_ca = ca);
             assert!(!judge(&own, &stranger, NAME, WITHIN), "{ca:?}: another certificate of that name");
         }
     }
