@@ -66,8 +66,8 @@ impl Route {
     }
 
     /// Creates the route for `HOST`, `HOST/PATH` or `/PATH`, as [`Rule::from_address`] reads them.
-    /// The route for `shop.example.com/api` gets the name `shop.example.com-api`. If another address
-    /// could give the same name, a hash is added, so that one route never replaces the other.
+    /// The route for `shop.example.com/api` gets the name `shop.example.com-api`. If another
+    /// address could give the same name, a hash is added, so that neither replaces the other.
     pub fn from_address(address: &str) -> Result<Self, RuleError> {
         let rule = Rule::from_address(address)?;
         let (host, path) = address.split_once('/').unwrap_or((address, ""));
