@@ -96,7 +96,7 @@ enum Phase {
 struct Process {
     phase: Phase,
     source: Source,
-    /// Why the snapshot on disk is not in use.
+    /// The reason why the snapshot on disk is not in use.
     error: Option<String>,
     workers: Rc<Workers>,
     listeners: Listeners,

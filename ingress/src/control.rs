@@ -47,7 +47,7 @@ pub struct Status {
     pub pid: u32,
     /// The generation of the snapshot in use.
     pub generation: u64,
-    /// Why the snapshot on disk is not in use.
+    /// The reason why the snapshot on disk is not in use.
     pub error: Option<String>,
     pub listeners: Vec<Listener>,
 }
@@ -56,6 +56,6 @@ pub struct Status {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
     pub port: u16,
-    /// Why the port is not open. The proxy tries again every second.
+    /// The reason why the port is not open. The proxy tries again every second.
     pub error: Option<String>,
 }

@@ -40,7 +40,7 @@ pub struct Route {
     pub upstream: Upstream,
     #[serde(default)]
     pub limits: Limits,
-    /// Why the route cannot be served as written. A route with a fault answers 503.
+    /// The reason why the route cannot be served as written. A route with a fault answers 503.
     #[serde(default)]
     pub fault: Option<String>,
 }

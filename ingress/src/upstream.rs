@@ -37,7 +37,7 @@ pub struct Upstream {
     pub rewrite_host: bool,
     /// Start each backend connection with a PROXY protocol header.
     pub proxy_protocol: Option<ProxyProtocol>,
-    /// How often a request that reached a backend may be sent again.
+    /// The number of times that a request which reached a backend may be sent again.
     pub retries: u8,
     pub balancing: Balancing,
     /// An active check, run by the node of each instance.

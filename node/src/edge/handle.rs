@@ -35,7 +35,7 @@ pub(crate) struct State {
     pub(crate) snapshot: Arc<Snapshot>,
     /// The process id of the proxy, if it runs.
     pub(crate) pid: Option<u32>,
-    /// Why the proxy does not serve the snapshot.
+    /// The reason why the proxy does not serve the snapshot.
     pub(crate) error: Option<String>,
     /// The ports that routes need and that are not open, each with the reason.
     pub(crate) closed: BTreeMap<u16, String>,

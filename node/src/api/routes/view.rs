@@ -44,7 +44,7 @@ pub struct ProxyState {
 #[schemars(rename = "ProxyPort")]
 pub struct PortState {
     pub port: u16,
-    /// Why the port is not open, such as `port 80 is held by nginx (812)`.
+    /// The reason why the port is not open, such as `port 80 is held by nginx (812)`.
     pub error: Option<String>,
 }
 
