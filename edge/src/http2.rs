@@ -8,7 +8,6 @@ mod body;
 pub(crate) mod client;
 pub(crate) mod fields;
 mod server;
-pub(crate) mod timer;
 mod websocket;
 mod wire;
 

@@ -20,6 +20,7 @@ mod proxy;
 mod record;
 mod report;
 mod stats;
+mod timer;
 mod tls;
 mod upstream;
 

@@ -2,10 +2,10 @@
 
 use super::activity::{Activity, INTERIM_MAX, Open};
 use super::body::{self, Outgoing, Polled, SendError};
-use super::timer::Timer;
 use super::wire::Wire;
 use super::{fields, websocket};
 use crate::message::{Body, BodyError, Interim, Request, Response};
+use crate::timer::Timer;
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, RecvStream};

@@ -3,10 +3,10 @@
 use super::activity::{Activity, INTERIM_MAX, Open, STREAMS_MAX};
 use super::body::{self, Outgoing, Polled, SendError};
 use super::fields::{self, Refusal};
-use super::timer::Timer;
 use super::websocket;
 use super::wire::{CLIENT_MAGIC_BYTES, Wire};
 use crate::message::{Body, BodyError, Client, Handler, Interim, Request, Response, Transfer};
+use crate::timer::Timer;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
