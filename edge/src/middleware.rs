@@ -173,7 +173,7 @@ impl Link {
         match &*self.step {
             Step::BasicAuth(step) => context.user.set(Some(step.enter(&mut head.headers).await?)),
             Step::ForwardAuth(step) => {
-                let cookies = Box::pin(step.enter(head, &self.backends, context)).await?;
+                let cookies = Box::pin(step.enter(request, &self.backends, context)).await?;
                 return Ok((!cookies.is_empty()).then_some(Task::AuthCookies(cookies)));
             }
             Step::Headers(step) => return Ok(Some(Task::Headers(step, step.enter(head)?))),

@@ -66,8 +66,7 @@ struct Authority {
 
 impl Authority {
     fn new(pem: &str, hosts: Vec<String>) -> Self {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+        let roots = roots(pem);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), PROVIDER.clone()).build();
         Self { pem: pem.into(), hosts, roots, verifier: verifier.ok() }
     }
@@ -76,6 +75,13 @@ impl Authority {
         let wildcard = wildcard(name);
         self.hosts.is_empty() || self.hosts.iter().any(|host| host == name || Some(host) == wildcard.as_ref())
     }
+}
+
+/// Returns the usable authorities in `pem`.
+pub(crate) fn roots(pem: &str) -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+    roots
 }
 
 /// Returns the wildcard name that covers `name`: `*.example.com` for `shop.example.com`.

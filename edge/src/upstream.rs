@@ -10,6 +10,8 @@ mod pool;
 mod source;
 mod tls;
 
+pub(crate) use tls::Trust;
+
 use self::attempt::{Attempt, Error, Refusal, upload_refusal};
 use self::budget::Budgets;
 use self::connect::{Destination, Unreachable};
@@ -127,11 +129,11 @@ impl Connections {
     }
 
     /// Sends a request of the proxy itself, for forward authentication or an error page, to the
-    /// first of `addresses` that accepts. `tls` holds the server name and the `insecure` flag.
+    /// first of `addresses` that accepts. `tls` holds the server name and the trusted certificates.
     pub(crate) async fn fetch(
         &self,
         addresses: &[SocketAddr],
-        tls: Option<(&str, bool)>,
+        tls: Option<(&str, &Trust)>,
         mut request: Request,
     ) -> Result<Response, &'static str> {
         let source = Source::take(&mut request, None).map_err(|error| upload_refusal(&error).1)?;
@@ -139,7 +141,7 @@ impl Connections {
         let limits = Limits { idle_ms: defaults.response_ms, ..defaults };
         let mut reason = "no backend";
         for &address in addresses {
-            let tls = tls.map(|(name, insecure)| tls::Peer::new(name, address, insecure, false));
+            let tls = tls.map(|(name, trust)| tls::Peer::new(name, address, trust.clone(), false));
             let (pool, destination) = (&self.pool, Destination::new(address, tls));
             let mut attempt = Attempt { pool, destination, request: &mut request, source: &source, limits: &limits };
             match attempt.run().await {

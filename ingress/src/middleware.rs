@@ -101,6 +101,18 @@ pub struct ForwardAuth {
     pub preserve_method: bool,
     /// The header of the server's answer that names the user for the access log.
     pub user_header: Option<String>,
+    /// The authorities of the server's certificate, in PEM. The default is those of the system.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+    /// Send the request's body to the server too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub forward_body: bool,
+    /// The largest body with `forward_body`, which keeps it in memory. The default is 16 MiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_body_bytes: Option<u64>,
+    /// The client is redirected to this URL if the server answers 401.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sign_in_url: Option<String>,
 }
 
 /// Changes headers. An empty value removes the header.

@@ -3,7 +3,7 @@
 pub(crate) mod check;
 
 pub use check::RouteError;
-pub(crate) use check::{MIDDLEWARES_MAX, middleware as check_middleware};
+pub(crate) use check::{MIDDLEWARES_MAX, PEM_CERTIFICATE, middleware as check_middleware};
 
 use crate::middleware::Middleware;
 use crate::rule::{Rule, RuleError};

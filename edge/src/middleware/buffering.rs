@@ -29,20 +29,37 @@ static FILES_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Reads the request's body.
 pub(super) async fn request(settings: &Buffering, request: &mut Request, context: &Context<'_>) -> Result<(), Refusal> {
+    read_request(settings.max_request_bytes, settings.memory_request_bytes, request, context).await.map(drop)
+}
+
+/// Reads a request's body of at most `max` bytes into memory, and returns a copy without trailers.
+pub(super) async fn copy_request(max: u64, request: &mut Request, context: &Context<'_>) -> Result<Body, Refusal> {
+    let copy = read_request(Some(max), Some(u64::MAX), request, context).await?;
+    Ok(if copy.is_empty() { Body::Empty } else { Body::Full(copy) })
+}
+
+/// Returns the part of the body that is in memory.
+async fn read_request(
+    max: Option<u64>,
+    memory: Option<u64>,
+    request: &mut Request,
+    context: &Context<'_>,
+) -> Result<Bytes, Refusal> {
     if request.upgrade.is_some() {
-        return Ok(());
+        return Ok(Bytes::new());
     }
-    let max = settings.max_request_bytes.filter(|&max| max > 0).into_iter().chain(context.limits.body_bytes).min();
-    let bounds = Bounds::new(max, settings.memory_request_bytes, context);
-    buffer(&mut request.head.headers, &mut request.body, bounds).await.map_err(|failure| match failure {
-        Failure::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
-        Failure::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,
-        Failure::Body(_) => StatusCode::BAD_REQUEST,
-        Failure::File => StatusCode::INTERNAL_SERVER_ERROR,
-        Failure::Full => StatusCode::SERVICE_UNAVAILABLE,
-    })?;
+    let max = max.filter(|&max| max > 0).into_iter().chain(context.limits.body_bytes).min();
+    let bounds = Bounds::new(max, memory, context);
+    let start =
+        buffer(&mut request.head.headers, &mut request.body, bounds).await.map_err(|failure| match failure {
+            Failure::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            Failure::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,
+            Failure::Body(_) => StatusCode::BAD_REQUEST,
+            Failure::File => StatusCode::INTERNAL_SERVER_ERROR,
+            Failure::Full => StatusCode::SERVICE_UNAVAILABLE,
+        })?;
     request.head.headers.remove(EXPECT);
-    Ok(())
+    Ok(start)
 }
 
 /// Reads the response's body. If that fails, an error takes the place of the response.
@@ -93,15 +110,17 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Replaces `body` with a stored copy.
-async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Result<(), Failure> {
+/// Replaces `body` with a stored copy. Returns the part of it that is in memory.
+async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Result<Bytes, Failure> {
     if context::known_length(headers, body).is_some_and(|length| length > bounds.max) {
         return Err(Failure::Body(BodyError::TooLarge));
     }
-    if !matches!(body, Body::Stream(_)) {
-        return Ok(());
+    match body {
+        Body::Empty => return Ok(Bytes::new()),
+        Body::Full(bytes) => return Ok(bytes.clone()),
+        Body::Stream(_) => {}
     }
-    let (mut stored, mut length) = (Stored::default(), 0);
+    let (mut stored, mut memory, mut length) = (Stored::default(), Vec::new(), 0);
     let stalled = |_| Failure::Body(BodyError::TimedOut);
     while let Some(frame) = tokio::time::timeout(bounds.idle, body.frame()).await.map_err(stalled)? {
         match frame.map_err(Failure::Body)?.into_data() {
@@ -110,7 +129,11 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
                 if length > bounds.max {
                     return Err(Failure::Body(BodyError::TooLarge));
                 }
-                stored.append(&data, length <= bounds.memory).await?;
+                if length <= bounds.memory {
+                    memory.extend_from_slice(&data);
+                } else {
+                    stored.append(&data).await?;
+                }
             }
             Err(frame) => stored.trailers = frame.into_trailers().ok(),
         }
@@ -119,8 +142,10 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
     if stored.trailers.is_none() {
         headers.insert(CONTENT_LENGTH, length.into());
     }
+    let memory = Bytes::from(memory);
+    stored.memory = memory.clone();
     *body = stored.into_body().await?;
-    Ok(())
+    Ok(memory)
 }
 
 /// One file's part of [`FILES_BYTES`]. It is given back on drop.
@@ -145,18 +170,14 @@ impl Drop for Share {
 /// A body whose start is in memory and whose rest is in a file without a name.
 #[derive(Default)]
 struct Stored {
-    memory: Vec<u8>,
+    memory: Bytes,
     file: Option<File>,
     share: Share,
     trailers: Option<HeaderMap>,
 }
 
 impl Stored {
-    async fn append(&mut self, data: &[u8], fits_in_memory: bool) -> Result<(), Failure> {
-        if fits_in_memory {
-            self.memory.extend_from_slice(data);
-            return Ok(());
-        }
+    async fn append(&mut self, data: &[u8]) -> Result<(), Failure> {
         self.share.grow(data.len() as u64)?;
         let file = match self.file.take() {
             Some(file) => file,
@@ -168,7 +189,7 @@ impl Stored {
     async fn into_body(mut self) -> io::Result<Body> {
         match &mut self.file {
             None if self.trailers.is_none() && self.memory.is_empty() => return Ok(Body::Empty),
-            None if self.trailers.is_none() => return Ok(Body::Full(self.memory.into())),
+            None if self.trailers.is_none() => return Ok(Body::Full(self.memory)),
             None => {}
             Some(file) => {
                 file.flush().await?;
@@ -189,7 +210,7 @@ impl http_body::Body for Stored {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let stored = self.get_mut();
         if !stored.memory.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut stored.memory).into()))));
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut stored.memory)))));
         }
         if let Some(file) = &mut stored.file {
             let mut space = Vec::with_capacity(READ_BYTES);
@@ -222,9 +243,9 @@ mod tests {
     #[tokio::test]
     async fn all_files_share_one_budget() {
         let (mut others, mut first) = (Share::default(), Stored::default());
-        assert!(others.grow(FILES_BYTES_MAX - 1).is_ok() && first.append(b"a", false).await.is_ok());
-        assert!(matches!(Stored::default().append(b"a", false).await, Err(Failure::Full)));
+        assert!(others.grow(FILES_BYTES_MAX - 1).is_ok() && first.append(b"a").await.is_ok());
+        assert!(matches!(Stored::default().append(b"a").await, Err(Failure::Full)));
         drop(first);
-        assert!(Stored::default().append(b"a", false).await.is_ok());
+        assert!(Stored::default().append(b"a").await.is_ok());
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::forwarded::{self, Origin};
 use crate::message::{Body, Client, Request, Response};
-use crate::upstream::Connections;
+use crate::upstream::{Connections, Trust};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use ingress::route::Limits;
@@ -26,14 +26,15 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Sends a request without a body to one of `addresses`, starting with a random one.
+    /// Sends a request to one of `addresses`, starting with a random one.
     pub(super) async fn fetch(
         &self,
         mut addresses: Vec<SocketAddr>,
-        tls: Option<(&str, bool)>,
+        tls: Option<(&str, &Trust)>,
         method: http::Method,
         uri: Uri,
         headers: HeaderMap,
+        body: Body,
     ) -> Result<Response, &'static str> {
         if !addresses.is_empty() {
             let first = rand::random_range(0..addresses.len());
@@ -41,14 +42,8 @@ impl Context<'_> {
         }
         let (mut head, ()) = http::Request::new(()).into_parts();
         (head.method, head.uri, head.headers) = (method, uri, headers);
-        let request = Request {
-            head,
-            body: Body::Empty,
-            client: self.client.clone(),
-            upgrade: None,
-            interim: None,
-            lines: Vec::new(),
-        };
+        let request =
+            Request { head, body, client: self.client.clone(), upgrade: None, interim: None, lines: Vec::new() };
         let answer = tokio::time::timeout(FETCH_TIMEOUT, self.connections.fetch(&addresses, tls, request)).await;
         answer.unwrap_or(Err("no answer in time"))
     }

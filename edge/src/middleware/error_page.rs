@@ -56,7 +56,7 @@ pub(super) async fn replace(
         Page::Service { endpoint, path } => {
             let path = format!("/{}", path.trim_start_matches('/').replace("{status}", response.head.status.as_str()));
             let Ok(uri) = Uri::try_from(path) else { return };
-            match context.fetch(backends.to_vec(), None, http::Method::GET, uri, request).await {
+            match context.fetch(backends.to_vec(), None, http::Method::GET, uri, request, Body::Empty).await {
                 Ok(page) => page,
                 Err(cause) => return tracing::debug!("failed to fetch an error page from {endpoint}: {cause}"),
             }

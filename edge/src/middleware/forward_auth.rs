@@ -1,8 +1,10 @@
 //! Lets another server decide whether a request may pass.
 
+use super::buffering;
 use super::context::{self, Context, Invalid, Refusal};
 use crate::forwarded::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PROTO};
-use crate::message::{Body, Response};
+use crate::message::{Body, Request, Response};
+use crate::upstream::Trust;
 use http::header::{EXPECT, HOST, LOCATION, SET_COOKIE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
@@ -19,6 +21,8 @@ const X_FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 const DNS_LIFETIME: Duration = Duration::from_secs(10);
 /// The longest wait for the body of an approval. Reading it lets the connection be used again.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
+/// The default limit for a body that the server sees. The whole body is in memory meanwhile.
+const BODY_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
 pub(super) struct ForwardAuth {
@@ -31,12 +35,15 @@ pub(super) struct ForwardAuth {
     preserve_location: bool,
     preserve_method: bool,
     user_header: Option<HeaderName>,
+    /// The limit for the request's body, if the server sees it.
+    body_bytes_max: Option<u64>,
+    sign_in_url: Option<HeaderValue>,
 }
 
 #[derive(Debug)]
 struct Server {
     https: bool,
-    insecure: bool,
+    trust: Trust,
     authority: HeaderValue,
     host: String,
     port: u16,
@@ -59,11 +66,21 @@ impl ForwardAuth {
             preserve_location,
             preserve_method,
             user_header,
+            ca,
+            forward_body,
+            max_body_bytes,
+            sign_in_url,
         } = settings;
+        let trust = match ca.as_deref() {
+            _ if *insecure => Trust::Any,
+            None => Trust::System,
+            Some(pem) if crate::tls::roots(pem).is_empty() => return Err(Invalid::new("certificate", pem)),
+            Some(pem) => Trust::Authorities(pem.into()),
+        };
         let names = |names: &[String]| names.iter().map(|name| context::header_name(name)).collect::<Result<_, _>>();
         let regex = response_headers_regex.as_ref().filter(|regex| !regex.is_empty());
         Ok(Self {
-            server: Server::new(address, endpoint.is_none(), *insecure).ok_or_else(|| Invalid::new("URL", address))?,
+            server: Server::new(address, endpoint.is_none(), trust).ok_or_else(|| Invalid::new("URL", address))?,
             trust_forward_header: *trust_forward_header,
             request_headers: names(request_headers)?,
             response_headers: names(response_headers)?,
@@ -72,28 +89,37 @@ impl ForwardAuth {
             preserve_location: *preserve_location,
             preserve_method: *preserve_method,
             user_header: user_header.as_deref().map(context::header_name).transpose()?,
+            body_bytes_max: forward_body.then(|| max_body_bytes.unwrap_or(BODY_BYTES_MAX)),
+            sign_in_url: sign_in_url.as_deref().map(context::header_value).transpose()?,
         })
     }
 
     /// Asks the server. Returns its `Set-Cookie` values that the client is to receive.
     pub(super) async fn enter(
         &self,
-        head: &mut Parts,
+        request: &mut Request,
         backends: &[SocketAddr],
         context: &Context<'_>,
     ) -> Result<Vec<HeaderValue>, Refusal> {
-        let server = &self.server;
-        let tls = server.https.then_some((server.host.as_str(), server.insecure));
+        let body = match self.body_bytes_max {
+            Some(max) => buffering::copy_request(max, request, context).await?,
+            None => Body::Empty,
+        };
+        let (server, head) = (&self.server, &mut request.head);
+        let tls = server.https.then_some((server.host.as_str(), &server.trust));
         let question = self.question(head, context);
         let method = if self.preserve_method { head.method.clone() } else { Method::GET };
         let answer =
-            context.fetch(server.addresses(backends).await, tls, method, server.target.clone(), question).await;
+            context.fetch(server.addresses(backends).await, tls, method, server.target.clone(), question, body).await;
         let mut answer = answer.map_err(|cause| {
             tracing::debug!("failed to ask the authentication server {}: {cause}", server.host);
             StatusCode::INTERNAL_SERVER_ERROR
         })?;
         if answer.head.status.is_informational() {
             return Err(StatusCode::INTERNAL_SERVER_ERROR.into());
+        }
+        if let Some(url) = self.sign_in_url.as_ref().filter(|_| answer.head.status == StatusCode::UNAUTHORIZED) {
+            return Err(Refusal::from(StatusCode::FOUND).with(LOCATION, url.clone()));
         }
         if !answer.head.status.is_success() {
             if !self.preserve_location {
@@ -157,12 +183,12 @@ impl ForwardAuth {
 }
 
 impl Server {
-    fn new(address: &str, uses_dns: bool, insecure: bool) -> Option<Self> {
+    fn new(address: &str, uses_dns: bool, trust: Trust) -> Option<Self> {
         let url: Uri = address.parse().ok()?;
         let https = url.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))? == "https";
         Some(Self {
             https,
-            insecure,
+            trust,
             authority: url.authority().filter(|authority| !authority.as_str().contains('@'))?.as_str().parse().ok()?,
             host: url.host()?.trim_matches(['[', ']']).to_owned(),
             port: url.port_u16().unwrap_or(if https { 443 } else { 80 }),

@@ -80,8 +80,9 @@ impl Destination {
         let upstream = &route.upstream;
         let tls = (upstream.protocol == Protocol::Https).then(|| {
             let host = head.headers.get(http::header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+            let trust = if upstream.insecure { tls::Trust::Any } else { tls::Trust::System };
             // Few backends take an upgrade over HTTP/2.
-            tls::Peer::new(host.split(':').next().unwrap_or_default(), address, upstream.insecure, upgrade.is_none())
+            tls::Peer::new(host.split(':').next().unwrap_or_default(), address, trust, upgrade.is_none())
         });
         let preamble = upstream.proxy_protocol.map(|version| proxy_header(version, client));
         Self { address, tls, h2c: upstream.protocol == Protocol::H2c, preamble }

@@ -1,5 +1,6 @@
 //! TLS towards backends.
 
+use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -18,32 +19,50 @@ type LazyConfig = OnceLock<Result<Arc<ClientConfig>, rustls::Error>>;
 pub(super) struct Peer {
     /// The name or address that the certificate must have.
     name: String,
-    insecure: bool,
+    trust: Trust,
     offers_http2: bool,
+}
+
+/// The certificates that a backend may show.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Trust {
+    System,
+    Any,
+    /// Those of these authorities, in PEM.
+    Authorities(Arc<str>),
 }
 
 impl Peer {
     /// Returns the settings. `address` stands in for a `name` that is no DNS name or address.
-    pub(super) fn new(name: &str, address: SocketAddr, insecure: bool, offers_http2: bool) -> Self {
+    pub(super) fn new(name: &str, address: SocketAddr, trust: Trust, offers_http2: bool) -> Self {
         let name =
             if ServerName::try_from(name).is_ok() { name.to_ascii_lowercase() } else { address.ip().to_string() };
-        Self { name, insecure, offers_http2 }
+        Self { name, trust, offers_http2 }
     }
 
     pub(super) async fn handshake(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         // Each kind is built on first use, since most proxies never need the system's authorities.
         static CONFIGS: [[LazyConfig; 2]; 2] = [const { [const { OnceLock::new() }; 2] }; 2];
-        let config = CONFIGS[usize::from(self.insecure)][usize::from(self.offers_http2)].get_or_init(|| self.config());
+        let shared = |kind: usize| CONFIGS[kind][usize::from(self.offers_http2)].get_or_init(|| self.config()).clone();
+        let config = match self.trust {
+            Trust::System => shared(0),
+            Trust::Any => shared(1),
+            Trust::Authorities(_) => self.config(),
+        };
         let name = ServerName::try_from(self.name.clone()).map_err(io::Error::other)?;
-        TlsConnector::from(config.clone().map_err(io::Error::other)?).connect(name, stream).await
+        TlsConnector::from(config.map_err(io::Error::other)?).connect(name, stream).await
     }
 
     fn config(&self) -> Result<Arc<ClientConfig>, rustls::Error> {
         let provider = Arc::new(crypto::ring::default_provider());
-        let verifier: Arc<dyn ServerCertVerifier> = if self.insecure {
-            Arc::new(AnyCertificate(provider.signature_verification_algorithms))
-        } else {
-            Arc::new(rustls_platform_verifier::Verifier::new(provider.clone())?)
+        let verifier: Arc<dyn ServerCertVerifier> = match &self.trust {
+            Trust::System => Arc::new(rustls_platform_verifier::Verifier::new(provider.clone())?),
+            Trust::Any => Arc::new(AnyCertificate(provider.signature_verification_algorithms)),
+            Trust::Authorities(pem) => {
+                let builder =
+                    WebPkiServerVerifier::builder_with_provider(crate::tls::roots(pem).into(), provider.clone());
+                builder.build().map_err(|error| rustls::Error::General(error.to_string()))?
+            }
         };
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();

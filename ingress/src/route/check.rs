@@ -13,6 +13,8 @@ use http::{HeaderName, HeaderValue, Method, Uri};
 const NAME_BYTES_MAX: usize = 400;
 /// The most middlewares of a route. Each request runs through all of them.
 pub(crate) const MIDDLEWARES_MAX: usize = 64;
+/// The first line of a certificate in PEM.
+pub(crate) const PEM_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 /// The most targets of a route. Each container of a scaled compose service can be one.
 const TARGETS_MAX: usize = 256;
 /// The highest weight of a target. The sum of all weights then fits into 32 bits.
@@ -166,10 +168,14 @@ fn all(texts: &[String], check: fn(&str) -> Checked) -> Checked {
 
 fn tls(Tls { mode, own_certificate: _, domains, client_ca }: &Tls) -> Checked {
     all(domains, |domain| valid(is_host_name(domain), domain, "DNS name"))?;
-    let Some(authorities) = client_ca else { return Ok(()) };
-    at_most(authorities.len(), TEXT_BYTES_MAX, "the size of the client authorities")?;
-    require(authorities.contains("-----BEGIN CERTIFICATE-----"), "the client authorities are no certificates in PEM")?;
+    let Some(pem) = client_ca else { return Ok(()) };
+    authorities(pem)?;
     require(!matches!(mode, TlsMode::Off | TlsMode::Passthrough), "client certificates need TLS that shoal decrypts")
+}
+
+fn authorities(pem: &str) -> Checked {
+    at_most(pem.len(), TEXT_BYTES_MAX, "the size of the authorities")?;
+    require(pem.contains(PEM_CERTIFICATE), "the authorities are no certificates in PEM")
 }
 
 fn limits(&Limits { body_bytes: _, connect_ms, response_ms, idle_ms }: &Limits) -> Checked {
@@ -245,6 +251,8 @@ fn forward_auth(auth: &ForwardAuth) -> Checked {
     let is_url = |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some();
     valid(auth.address.parse().is_ok_and(is_url), &auth.address, "http or https URL")?;
     auth.endpoint.as_ref().map_or(Ok(()), endpoint)?;
+    auth.ca.as_deref().map_or(Ok(()), authorities)?;
+    auth.sign_in_url.as_deref().map_or(Ok(()), header_value)?;
     all(&auth.request_headers, header_name)?;
     all(&auth.response_headers, header_name)?;
     auth.user_header.as_deref().map_or(Ok(()), header_name)?;

@@ -7,7 +7,7 @@ use crate::middleware::{
     BasicAuth, Buffering, Compress, Encoding, ErrorPage, ForwardAuth, IpList, IpStrategy, Middleware, Page, RateKey,
     RateLimit,
 };
-use crate::route::{Kind, MIDDLEWARES_MAX, Route, check_middleware};
+use crate::route::{Kind, MIDDLEWARES_MAX, PEM_CERTIFICATE, Route, check_middleware};
 
 /// Appends the middlewares `names`, which the label `referrer` lists, to `route`. Returns how often
 /// they allow a request to be sent again.
@@ -160,10 +160,14 @@ fn basic_auth(options: &mut Section<'_>) -> Read<BasicAuth> {
 }
 
 fn forward_auth(options: &mut Section<'_>) -> Read<ForwardAuth> {
-    options.off("forwardbody")?;
-    // These limits protect Traefik's memory. The proxy keeps neither of the two bodies in memory.
-    options.number::<i64>("maxbodysize")?;
+    // This limit protects Traefik's memory. The proxy does not keep the answer in memory.
     options.number::<i64>("maxresponsebodysize")?;
+    // Traefik ignores this option too.
+    options.flag("tls.caoptional")?;
+    let pem = |text: &str| {
+        let expected = "the certificates themselves, in PEM: shoal cannot read Traefik's files";
+        text.contains(PEM_CERTIFICATE).then(|| text.to_owned()).ok_or(expected)
+    };
     Ok(ForwardAuth {
         address: options.required("address")?,
         endpoint: None,
@@ -176,6 +180,10 @@ fn forward_auth(options: &mut Section<'_>) -> Read<ForwardAuth> {
         preserve_location: options.flag("preservelocationheader")?,
         preserve_method: options.flag("preserverequestmethod")?,
         user_header: options.text("headerfield"),
+        ca: options.parsed("tls.ca", pem)?,
+        forward_body: options.flag("forwardbody")?,
+        max_body_bytes: options.number::<i64>("maxbodysize")?.filter(|bytes| *bytes > 0).map(i64::unsigned_abs),
+        sign_in_url: options.text("authsigninurl"),
     })
 }
 

@@ -1,7 +1,9 @@
 //! Tests each middleware. The expected statuses and headers are those of Traefik 3.7, apart from
 //! the differences that docs/routes.md lists.
 
-use crate::rig::{CERTIFICATE, HOST, Message, Proxy, backend, echo, exchange, get, pool, route, snapshot};
+use crate::rig::{
+    CERTIFICATE, Certificate, HOST, Message, Proxy, backend, echo, exchange, get, pool, route, snapshot, tls_backend,
+};
 use integration::{Cmd, binaries};
 use serde_json::{Value, json};
 use std::io::{BufReader, Write};
@@ -104,6 +106,43 @@ fn forward_auth_passes_only_what_its_server_approves() {
     config["pools"].as_array_mut().unwrap().push(pool("auth", &[server]));
     proxy.apply(&config);
     assert_eq!(post("Cookie: ok").status(), 200);
+}
+
+#[test]
+fn forward_auth_can_show_the_body_to_its_server_and_redirect_to_a_sign_in_page() {
+    let server = answering(|request| match &request.body[..] {
+        b"good" => ("200 OK", String::new()),
+        b"" => ("401 Unauthorized", String::new()),
+        _ => ("403 Forbidden", String::new()),
+    });
+    let auth = json!({
+        "address": format!("http://{server}/"),
+        "forward_body": true,
+        "max_body_bytes": 4,
+        "sign_in_url": "https://login.test/",
+    });
+    let proxy = Proxy::start(&with(json!([{"forward_auth": auth}]), echo("a")));
+    let post = |body: &str, trailers: &str| {
+        let head = crate::manual::post("Transfer-Encoding: chunked");
+        proxy.send(format!("{head}{:x}\r\n{body}\r\n0\r\n{trailers}\r\n", body.len()))
+    };
+    assert!(post("good", "").body.ends_with(b"good") && post("good", "X-Sum: 1\r\n").body.ends_with(b"good"));
+    assert_eq!([post("evil", "").status(), post("good!", "").status()], [403, 413]);
+    let anonymous = proxy.get("/", &[]);
+    assert_eq!((anonymous.status(), anonymous.header("location")), (302, Some("https://login.test/")));
+}
+
+#[test]
+fn forward_auth_trusts_only_the_authority_that_it_names() {
+    let [own, other] = ["127.0.0.1"; 2].map(Certificate::new);
+    let (address, app) = (format!("https://{}/", tls_backend(&own)), echo("a"));
+    let trusting = |ca: Option<&str>| with(json!([{"forward_auth": {"address": address, "ca": ca}}]), app);
+    let proxy = Proxy::start(&trusting(Some(&own.chain)));
+    assert_eq!(proxy.get("/", &[]).status(), 200);
+    for (ca, status) in [(Some(&*other.chain), 500), (None, 500), (Some("no PEM"), 503)] {
+        proxy.apply(&trusting(ca));
+        assert_eq!(proxy.get("/", &[]).status(), status);
+    }
 }
 
 #[test]

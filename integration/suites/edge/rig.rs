@@ -2,6 +2,7 @@
 
 use integration::{Scratch, binaries, eventually};
 use nix::sched::{CloneFlags, unshare};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -52,6 +53,19 @@ pub(crate) fn echo(name: &'static str) -> SocketAddr {
             let head = format!("HTTP/1.1 200 OK\r\nX-Backend: {name}\r\nContent-Length: {}\r\n\r\n", body.len());
             let body = if request.head.starts_with("HEAD ") { &[][..] } else { &body };
             let _ = stream.get_mut().write_all(&[head.as_bytes(), body].concat());
+        }
+    })
+}
+
+/// Starts an HTTPS backend. It answers 204, with the TLS server name in the header `Name`.
+pub(crate) fn tls_backend(certificate: &Certificate) -> SocketAddr {
+    let config = certificate.server();
+    backend(move |stream| {
+        let session = rustls::ServerConnection::new(config.clone()).expect("a TLS server");
+        let mut stream = BufReader::new(rustls::StreamOwned::new(session, stream));
+        while Message::read(&mut stream).is_some() {
+            let name = stream.get_ref().conn.server_name().unwrap_or_default().to_owned();
+            _ = write!(stream.get_mut(), "HTTP/1.1 204 No Content\r\nName: {name}\r\n\r\n");
         }
     })
 }
@@ -129,7 +143,7 @@ pub(crate) struct Certificate {
     pub(crate) key: String,
 }
 
-/// The certificate for [`HOST`] in every [`snapshot`].
+/// The certificate for [`HOST`] in every [`snapshot`]. `shoal-edge` trusts it at backends too.
 pub(crate) static CERTIFICATE: LazyLock<Certificate> = LazyLock::new(|| Certificate::new(HOST));
 
 impl Certificate {
@@ -138,9 +152,17 @@ impl Certificate {
         Self { chain: made.cert.pem(), key: made.signing_key.serialize_pem() }
     }
 
+    /// Returns the settings of a server that shows this certificate.
+    pub(crate) fn server(&self) -> Arc<rustls::ServerConfig> {
+        let chain = vec![CertificateDer::from_pem_slice(self.chain.as_bytes()).expect("PEM")];
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).expect("PEM");
+        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = builder.with_safe_default_protocol_versions().expect("TLS versions").with_no_client_auth();
+        Arc::new(builder.with_single_cert(chain, key).expect("a certificate"))
+    }
+
     /// Returns the settings of a client that trusts this certificate and offers `protocols`.
     pub(crate) fn client(&self, protocols: &[&str]) -> rustls::ClientConfig {
-        use rustls::pki_types::{CertificateDer, pem::PemObject};
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.chain.as_bytes()).expect("PEM")).expect("a root");
         let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
@@ -212,19 +234,28 @@ impl Proxy {
     /// Starts HAProxy if `SHOAL_PROXY` is set, and otherwise `shoal-edge`. It sends [`HOST`] to
     /// `backend`, which speaks HTTP/2 without TLS.
     pub(crate) fn standard_h2c(backend: SocketAddr) -> Self {
-        if std::env::var_os("SHOAL_PROXY").is_some() {
-            return Self::peer("haproxy", &format!("{backend} proto h2"));
-        }
-        Self::start(&snapshot(&[route(json!({"upstream": {"protocol": "h2c"}}))], &[backend]))
+        Self::named_h2c(if std::env::var_os("SHOAL_PROXY").is_some() { "haproxy" } else { "shoal" }, backend)
     }
 
-    /// Starts `shoal`, `haproxy` or `nginx`. Ports 80 and 443 serve HTTP/1.1 and HTTP/2, except
-    /// that nginx has no HTTP/2 on port 80.
-    pub(crate) fn named(program: &str, backend: SocketAddr) -> Self {
-        if program == "shoal" {
-            return Self::start(&snapshot(&[route(json!({}))], &[backend]));
+    /// Starts a program, as [`Self::named`] does, for a backend that speaks HTTP/2 without TLS.
+    pub(crate) fn named_h2c(program: &str, backend: SocketAddr) -> Self {
+        match program {
+            "shoal" => Self::start(&snapshot(&[route(json!({"upstream": {"protocol": "h2c"}}))], &[backend])),
+            "nginx" => Self::peer(program, &format!("grpc_pass grpc://{backend}")),
+            "nghttpx" => Self::peer(program, &format!("127.0.0.1,{};;proto=h2", backend.port())),
+            _ => Self::peer(program, &format!("{backend} proto h2")),
         }
-        Self::peer(program, &backend.to_string())
+    }
+
+    /// Starts `shoal`, `haproxy`, `nginx` or `nghttpx`. Ports 80 and 443 serve HTTP/1.1 and HTTP/2,
+    /// except that nginx has no HTTP/2 on port 80.
+    pub(crate) fn named(program: &str, backend: SocketAddr) -> Self {
+        match program {
+            "shoal" => Self::start(&snapshot(&[route(json!({}))], &[backend])),
+            "nginx" => Self::peer(program, &format!("proxy_pass http://{backend}")),
+            "nghttpx" => Self::peer(program, &format!("127.0.0.1,{}", backend.port())),
+            _ => Self::peer(program, &backend.to_string()),
+        }
     }
 
     fn peer(program: &str, backend: &str) -> Self {
@@ -234,11 +265,14 @@ impl Proxy {
         let (text, flag) = match program {
             "haproxy" => (include_str!("haproxy.cfg"), "-f"),
             "nginx" => (include_str!("nginx.conf"), "-c"),
+            "nghttpx" => (include_str!("nghttpx.conf"), "--conf"),
             _ => panic!("SHOAL_PROXY must be shoal, haproxy or nginx"),
         };
         let text = text.replace("@BACKEND@", backend).replace("@DIR@", &proxy.dir().to_string_lossy());
         std::fs::write(&config, text).expect("a file");
-        proxy.spawn(Command::new(binaries::tool(program, program)).arg(flag).arg(config));
+        proxy.spawn(
+            Command::new(binaries::tool(program, &program.replace("nghttpx", "nghttp2-proxy"))).arg(flag).arg(config),
+        );
         eventually("the proxy listens", PATIENCE, || TcpStream::connect("127.0.0.1:443").ok());
         proxy
     }
@@ -258,6 +292,10 @@ impl Proxy {
     /// Starts one more `shoal-edge`, waits until it owns the control socket, and returns its pid.
     pub(crate) fn start_process(&self) -> u32 {
         let mut command = Command::new(binaries::built("shoal-edge"));
+        // Stands in for the authorities of the system.
+        let trusted = self.dir().join("trusted.pem");
+        std::fs::write(&trusted, &CERTIFICATE.chain).expect("a file");
+        command.env("SSL_CERT_FILE", trusted);
         let pid = self.spawn(command.args(["--workers", "2", "--dir"]).arg(self.dir()));
         eventually("the proxy answers", PATIENCE, || {
             self.try_control(&json!("status")).filter(|status| status["Ok"]["pid"] == pid)

@@ -2,12 +2,9 @@
 
 use crate::rig::{self, CERTIFICATE, Certificate, HOST, Proxy, echo, exchange, get, route, snapshot};
 use integration::{Cmd, binaries};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr};
-use std::sync::Arc;
 
 const POSTGRES_TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
@@ -70,11 +67,7 @@ fn a_route_accepts_only_the_clients_of_its_own_authority() {
 
 /// Starts a TLS server that answers four bytes with `pong`. It accepts PostgreSQL's request too.
 fn tls_backend(certificate: &Certificate) -> SocketAddr {
-    let chain = vec![CertificateDer::from_pem_slice(certificate.chain.as_bytes()).expect("PEM")];
-    let key = PrivateKeyDer::from_pem_slice(certificate.key.as_bytes()).expect("PEM");
-    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().expect("TLS versions").with_no_client_auth();
-    let config = Arc::new(builder.with_single_cert(chain, key).expect("a certificate"));
+    let config = certificate.server();
     rig::backend(move |mut stream| {
         let mut first = [1];
         let postgres = stream.peek(&mut first).is_ok() && first == [0];

@@ -1,10 +1,10 @@
 //! Faults of backends, retries, time limits, and the ways to connect to a backend.
 
 use crate::manual::{Backend, End, OK, post, shoal, standard};
-use crate::rig::{self, CERTIFICATE, HOST, Message, PATIENCE, echo, get};
+use crate::rig::{self, CERTIFICATE, HOST, Message, PATIENCE, echo, get, tls_backend};
 use integration::eventually;
 use serde_json::json;
-use std::io::{BufReader, Write};
+use std::io::BufReader;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
@@ -175,21 +175,16 @@ fn a_backend_learns_the_client_from_a_proxy_header() {
 }
 
 #[test]
+fn a_tls_backend_passes_with_a_trusted_certificate_for_the_host() {
+    let proxy =
+        shoal(json!({"rule": "PathPrefix(`/`)", "upstream": {"protocol": "https"}}), &[tls_backend(&CERTIFICATE)]);
+    assert_eq!(proxy.get("/", &[]).header("name"), Some(HOST));
+    assert_eq!(proxy.send("GET / HTTP/1.1\r\nHost: other.test\r\n\r\n").status(), 502);
+}
+
+#[test]
 fn a_tls_backend_needs_a_trusted_certificate_unless_the_route_is_insecure() {
-    use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
-    let chain = vec![CertificateDer::from_pem_slice(CERTIFICATE.chain.as_bytes()).unwrap()];
-    let key = PrivateKeyDer::from_pem_slice(CERTIFICATE.key.as_bytes()).unwrap();
-    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    let config = Arc::new(builder.with_single_cert(chain, key).unwrap());
-    let address = rig::backend(move |stream| {
-        let session = rustls::ServerConnection::new(config.clone()).unwrap();
-        let mut stream = BufReader::new(rustls::StreamOwned::new(session, stream));
-        while Message::read(&mut stream).is_some() {
-            let name = stream.get_ref().conn.server_name().unwrap_or_default().to_owned();
-            _ = write!(stream.get_mut(), "HTTP/1.1 204 No Content\r\nName: {name}\r\n\r\n");
-        }
-    });
+    let address = tls_backend(&rig::Certificate::new(HOST));
     let proxy = shoal(json!({"upstream": {"protocol": "https", "insecure": true}}), &[address]);
     assert_eq!(proxy.get("/", &[]).header("name"), Some(HOST));
     // The client chooses the name that is verified, so these failures must not open the circuit.
