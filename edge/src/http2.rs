@@ -1,12 +1,14 @@
 //! HTTP/2 (RFC 9113), towards clients and towards backends.
 //!
 //! The `h2` crate handles frames, HPACK and stream states. HTTP/3 has the same rules for fields
-//! and streams, and so shares `activity`, `fields` and `timer`.
+//! and streams, and so shares `activity`, `fields` and `interim`.
 
 pub(crate) mod activity;
 mod body;
 pub(crate) mod client;
+mod counts;
 pub(crate) mod fields;
+pub(crate) mod interim;
 mod server;
 mod websocket;
 mod wire;

@@ -7,8 +7,6 @@ use tokio::time::Instant;
 
 /// The most requests that a client may have open on one connection. Browsers use 100.
 pub(crate) const STREAMS_MAX: u16 = 256;
-/// The most informational responses for one request. They are not subject to flow control.
-pub(crate) const INTERIM_MAX: u8 = 16;
 /// The most requests that a client may cancel before their answer within [`CANCEL_PERIOD`]. A
 /// cancelled request frees its stream at once, so [`STREAMS_MAX`] does not bound this work. A
 /// browser that leaves a page cancels each open request once.

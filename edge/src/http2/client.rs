@@ -1,8 +1,10 @@
 //! Sends requests to a backend over HTTP/2. Many requests share one connection.
 
-use super::activity::{Activity, INTERIM_MAX, Open};
-use super::body::{self, Outgoing, Polled, SendError};
-use super::wire::Wire;
+use super::activity::{Activity, Open};
+use super::body::{self, Outgoing, Polled, SendError, Sending};
+use super::counts::FieldCounts;
+use super::interim::INTERIM_MAX;
+use super::wire::{Role, Wire};
 use super::{fields, websocket};
 use crate::message::{Body, BodyError, Interim, Request, Response};
 use crate::timer::Timer;
@@ -49,6 +51,7 @@ const HALF_CLOSED_SILENCE_MS: u64 = 30_000;
 pub(crate) struct Connection {
     sender: SendRequest<Bytes>,
     activity: Rc<Activity>,
+    counts: FieldCounts,
     scheme: Scheme,
 }
 
@@ -75,7 +78,8 @@ impl Connection {
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let wire = Wire::new(stream, 0);
+        let wire = Wire::new(stream, Role::Client);
+        let counts = wire.counts();
         let mut builder = h2::client::Builder::new();
         builder
             .enable_push(false)
@@ -102,7 +106,7 @@ impl Connection {
         spawn_local(poll_fn(move |cx| {
             if drive(cx) { Poll::Ready(()) } else { timer.poll_until(cx, watched.idle_deadline(IDLE_LIMIT)) }
         }));
-        Ok(Self { sender, activity, scheme: if is_tls { Scheme::HTTPS } else { Scheme::HTTP } })
+        Ok(Self { sender, activity, counts, scheme: if is_tls { Scheme::HTTPS } else { Scheme::HTTP } })
     }
 
     /// Returns true if the connection has ended or the backend has sent GOAWAY.
@@ -121,14 +125,21 @@ impl Connection {
         let head = self.translate(request).ok_or(Failure::Unsupported)?;
         let is_empty = request.body.is_end_stream();
         let (response, stream) = self.sender.clone().send_request(head, is_empty).map_err(|_| Failure::Unsent)?;
+        let stream = Sending::new(stream.into());
+        let (last, counts) = (Cell::new(Instant::now()), self.counts.clone());
+        let progress = Rc::new(Progress { last, stream: stream.clone(), counts, _open: self.activity.open() });
         let upload = (!is_empty).then(|| match &mut request.body {
             Body::Full(bytes) => Outgoing::new(stream, Body::Full(bytes.clone())),
             body => Outgoing::new(stream, std::mem::take(body)),
         });
-        let progress = Rc::new(Progress { last: Cell::new(Instant::now()), _open: self.activity.open() });
-        let mut call = Call { response, upload, progress, timer: Timer::default(), interim_left: INTERIM_MAX };
-        let response = poll_fn(|cx| call.poll(cx, request, limits)).await?;
-        call.finish(response, request, limits)
+        let timer = Timer::default();
+        let mut call = Call { response, upload, progress: progress.clone(), timer, interim_left: INTERIM_MAX };
+        let response = poll_fn(|cx| call.poll(cx, request, limits)).await;
+        let result = response.and_then(|response| call.finish(response, request, limits));
+        if matches!(result, Err(Failure::Failed)) {
+            progress.refuse();
+        }
+        result
     }
 
     /// Builds the head for the backend. A WebSocket handshake becomes an extended CONNECT.
@@ -166,10 +177,22 @@ impl Connection {
 struct Progress {
     /// The time at which data last moved in either direction.
     last: Cell<Instant>,
+    stream: Sending,
+    counts: FieldCounts,
     _open: Open,
 }
 
 impl Progress {
+    /// Returns true if the next head of the stream, with these fields beside `:status`, is valid.
+    fn accepts(&self, headers: &http::HeaderMap) -> bool {
+        self.counts.confirm(self.stream.borrow().stream_id(), headers.len() + 1) && fields::are_valid(headers)
+    }
+
+    /// Resets the stream for a malformed response, unless it has ended already.
+    fn refuse(&self) {
+        self.stream.borrow_mut().send_reset(Reason::PROTOCOL_ERROR);
+    }
+
     fn poll_upload(&self, upload: &mut Outgoing, cx: &mut Context<'_>) -> Poll<Result<(), SendError>> {
         let before = upload.sent;
         let polled = upload.poll(cx);
@@ -239,7 +262,7 @@ impl Call {
         while let Some(response) = ready!(self.response.poll_informational(cx)) {
             let (head, ()) = response.map_err(|error| failure(&error))?.into_parts();
             self.interim_left = self.interim_left.checked_sub(1).ok_or(Failure::Failed)?;
-            if head.status == StatusCode::SWITCHING_PROTOCOLS || !fields::are_valid(&head.headers) {
+            if head.status == StatusCode::SWITCHING_PROTOCOLS || !self.progress.accepts(&head.headers) {
                 return Poll::Ready(Err(Failure::Failed));
             }
             if let Some(client) = client {
@@ -258,7 +281,7 @@ impl Call {
     ) -> Result<Response, Failure> {
         let Self { upload, progress, timer, .. } = self;
         let (mut head, stream) = response.into_parts();
-        if !fields::are_valid(&head.headers) || fields::content_length(&mut head.headers).is_err() {
+        if !progress.accepts(&head.headers) || fields::content_length(&mut head.headers).is_err() {
             return Err(Failure::Failed);
         }
         head.headers.remove(TE);
@@ -313,7 +336,10 @@ impl http_body::Body for ResponseBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
         let Self { stream, progress, timer, idle_ms, .. } = self.get_mut();
-        let polled = body::poll_receive(stream, cx);
+        let polled = body::poll_receive(stream, &progress.counts, cx);
+        if matches!(polled, Poll::Ready(Some(Err(BodyError::Malformed)))) {
+            progress.refuse();
+        }
         if polled.is_pending() {
             return progress.poll_stalled(timer, cx, *idle_ms).map(|()| Some(Err(BodyError::TimedOut)));
         }
@@ -355,9 +381,10 @@ mod tests {
         let (near, _far) = tokio::io::duplex(1024);
         let (mut sender, _connection) = h2::client::handshake(near).await.unwrap();
         let head = http::Request::get("http://a/").body(()).unwrap();
-        let (response, _stream) = sender.send_request(head.clone(), true).unwrap();
+        let (response, stream) = sender.send_request(head.clone(), true).unwrap();
         let last = Cell::new(Instant::now() - Duration::from_secs(30));
-        let progress = Rc::new(Progress { last, _open: Activity::new().open() });
+        let (stream, counts) = (Sending::new(stream.into()), FieldCounts::default());
+        let progress = Rc::new(Progress { last, stream, counts, _open: Activity::new().open() });
         let mut call = Call { response, upload: None, progress, timer: Timer::default(), interim_left: 0 };
         let peer = ([127, 0, 0, 1], 1).into();
         let client = Rc::new(Client { peer, local: peer, port: 80, tls: None });

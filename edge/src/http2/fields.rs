@@ -93,24 +93,6 @@ pub(crate) fn remove_connection_specific(fields: &mut HeaderMap) {
     }
 }
 
-/// Returns true if the client waits for `100 Continue` before it sends the body.
-pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
-    headers.get(http::header::EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
-}
-
-/// Returns the head of an informational response, or `None` if `status` cannot be one.
-pub(crate) fn interim_response(status: StatusCode, mut headers: HeaderMap) -> Option<http::Response<()>> {
-    if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
-        return None;
-    }
-    remove_connection_specific(&mut headers);
-    headers.remove(CONTENT_LENGTH);
-    let mut response = http::Response::new(());
-    *response.status_mut() = status;
-    *response.headers_mut() = headers;
-    Some(response)
-}
-
 fn is_connection_specific(name: &HeaderName) -> bool {
     matches!(*name, CONNECTION | TE | TRANSFER_ENCODING | UPGRADE)
         || matches!(name.as_str(), "keep-alive" | "proxy-connection")

@@ -1,10 +1,12 @@
 //! Serves HTTP/2 to clients: one task for the connection, and one for each request.
 
-use super::activity::{Activity, INTERIM_MAX, Open, STREAMS_MAX};
+use super::activity::{Activity, Open, STREAMS_MAX};
 use super::body::{self, Outgoing, Polled, SendError};
+use super::counts::FieldCounts;
 use super::fields::{self, Refusal};
+use super::interim::Interims;
 use super::websocket;
-use super::wire::{CLIENT_MAGIC_BYTES, Wire};
+use super::wire::{Role, Wire};
 use crate::message::{Body, BodyError, Client, Handler, Interim, Request, Response, Transfer};
 use crate::timer::Timer;
 use bytes::Bytes;
@@ -36,7 +38,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     H: Handler,
 {
-    let wire = Wire::new(stream, CLIENT_MAGIC_BYTES);
+    let wire = Wire::new(stream, Role::Server);
     let mut handshake = h2::server::Builder::new()
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
@@ -108,8 +110,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<S, H> {
         let exchange = Rc::new(Exchange {
             respond: RefCell::new(respond),
             open: self.activity.open(),
-            interim_left: Cell::new(INTERIM_MAX),
-            owes_continue: Cell::new(false),
+            interims: Interims::new(),
+            counts: self.wire.counts(),
             received: Cell::new(0),
         });
         tokio::task::spawn_local(answer(exchange, request, self.client.clone(), self.handler.clone()));
@@ -142,9 +144,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<S, H> {
 struct Exchange {
     respond: RefCell<SendResponse<Bytes>>,
     open: Open,
-    interim_left: Cell<u8>,
-    /// The client waits for `100 Continue`.
-    owes_continue: Cell<bool>,
+    interims: Interims,
+    counts: FieldCounts,
     received: Cell<u64>,
 }
 
@@ -229,7 +230,7 @@ impl Exchange {
         let body = if stream.is_end_stream() {
             Body::Empty
         } else {
-            self.owes_continue.set(fields::expects_continue(&head.headers));
+            self.interims.note_expectation(&head.headers);
             Body::stream(RequestBody { stream, exchange: self.clone() })
         };
         let upgrade = is_tunnel.then(|| HeaderValue::from_static(websocket::PROTOCOL));
@@ -250,11 +251,11 @@ impl Exchange {
     /// Sends the response, and gives up if the client takes no data for `stall_limit`. Returns the
     /// number of body bytes sent, and whether that was all.
     async fn send_response(&self, head: http::response::Parts, body: Body, stall_limit: Duration) -> (u64, bool) {
-        self.interim_left.set(0);
+        self.interims.close();
         let is_empty = http_body::Body::is_end_stream(&body);
         let sent = self.respond.borrow_mut().send_response(http::Response::from_parts(head, ()), is_empty);
         let mut outgoing = match sent {
-            Ok(stream) if !is_empty => Outgoing::new(stream, body),
+            Ok(stream) if !is_empty => Outgoing::new(Rc::new(stream.into()), body),
             sent => return (0, sent.is_ok()),
         };
         let (mut timer, mut stall) = (Timer::default(), None);
@@ -278,12 +279,7 @@ impl Exchange {
 
 impl Interim for Exchange {
     fn send(&self, status: StatusCode, headers: HeaderMap) {
-        if status == StatusCode::CONTINUE && !self.owes_continue.take() {
-            return;
-        }
-        let Some(left) = self.interim_left.get().checked_sub(1) else { return };
-        self.interim_left.set(left);
-        if let Some(response) = fields::interim_response(status, headers) {
+        if let Some(response) = self.interims.admit(status, headers) {
             // The request's task notices a stream that is reset.
             let _ = self.respond.borrow_mut().send_informational(response);
         }
@@ -301,10 +297,8 @@ impl http_body::Body for RequestBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
         let Self { stream, exchange } = self.get_mut();
-        if exchange.owes_continue.get() {
-            exchange.send(StatusCode::CONTINUE, HeaderMap::new());
-        }
-        let frame = ready!(body::poll_receive(stream, cx));
+        exchange.send(StatusCode::CONTINUE, HeaderMap::new());
+        let frame = ready!(body::poll_receive(stream, &exchange.counts, cx));
         match &frame {
             Some(Ok(frame)) => exchange.received.update(|sum| sum + frame.data_ref().map_or(0, Bytes::len) as u64),
             Some(Err(BodyError::Malformed)) => exchange.respond.borrow_mut().send_reset(Reason::PROTOCOL_ERROR),

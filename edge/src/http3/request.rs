@@ -2,8 +2,9 @@
 
 use super::adapter::{Connection, Pipe, Stream};
 use super::frames::{self, Part, Reader};
-use crate::http2::activity::{INTERIM_MAX, Open};
+use crate::http2::activity::Open;
 use crate::http2::fields::{self, Refusal};
+use crate::http2::interim::Interims;
 use crate::message::{Body, BodyError, Client, Handler, Interim, Request, Response, Transfer};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -33,9 +34,7 @@ struct Exchange {
     pipe: Pipe,
     /// Signals that `pipe` holds an informational response.
     has_interim: Notify,
-    interim_left: Cell<u8>,
-    /// The client waits for `100 Continue`.
-    owes_continue: Cell<bool>,
+    interims: Interims,
     received: Cell<u64>,
 }
 
@@ -121,8 +120,7 @@ async fn read_request(
         codec: RefCell::new(codec),
         pipe,
         has_interim: Notify::new(),
-        interim_left: Cell::new(INTERIM_MAX),
-        owes_continue: Cell::new(false),
+        interims: Interims::new(),
         received: Cell::new(0),
     });
     match fields::normalise_request(&mut head) {
@@ -158,7 +156,7 @@ async fn request_body(head: &mut request::Parts, reader: Reader, exchange: &Rc<E
         Some(Some(Ok(frame))) => Some(frame),
         None => None,
     };
-    exchange.owes_continue.set(fields::expects_continue(&head.headers));
+    exchange.interims.note_expectation(&head.headers);
     Ok(Body::stream(RequestBody { first, frames, exchange: exchange.clone() }))
 }
 
@@ -176,7 +174,7 @@ impl Exchange {
                 biased;
                 _ = &mut stopped => return Err(Abort::Cancelled),
                 response = &mut response => {
-                    self.interim_left.set(0);
+                    self.interims.close();
                     self.pipe.put_back(unsent);
                     return Ok(response);
                 }
@@ -233,12 +231,7 @@ async fn write(send: &mut quinn::SendStream, chunks: &mut [Bytes], limit: Durati
 
 impl Interim for Exchange {
     fn send(&self, status: StatusCode, headers: HeaderMap) {
-        if status == StatusCode::CONTINUE && !self.owes_continue.take() {
-            return;
-        }
-        let Some(left) = self.interim_left.get().checked_sub(1) else { return };
-        self.interim_left.set(left);
-        if let Some(response) = fields::interim_response(status, headers) {
+        if let Some(response) = self.interims.admit(status, headers) {
             // A response that is too large for the client is dropped.
             let _ = self.codec.borrow_mut().send_response(response).now_or_never();
             self.has_interim.notify_one();
@@ -288,9 +281,7 @@ impl http_body::Body for RequestBody {
     type Error = BodyError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        if self.exchange.owes_continue.get() {
-            self.exchange.send(StatusCode::CONTINUE, HeaderMap::new());
-        }
+        self.exchange.send(StatusCode::CONTINUE, HeaderMap::new());
         match self.first.take() {
             Some(frame) => Poll::Ready(Some(Ok(frame))),
             None => self.frames.poll_next_unpin(cx),

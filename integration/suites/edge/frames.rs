@@ -80,6 +80,11 @@ pub(crate) struct Peer {
     pub(crate) decoder: loona_hpack::Decoder<'static>,
     /// The first frame of the other end.
     pub(crate) settings: Frame,
+    /// Set if this end plays a backend: the client whose requests it gets through the proxy.
+    pub(crate) client: Option<Box<Self>>,
+    /// Such a backend sends its frames together, once it waits for something. Otherwise the proxy
+    /// could cancel a request between two frames, and then rightly ignore the second.
+    held: Vec<u8>,
 }
 
 /// Encodes fields as HPACK literals, which leave the dynamic table alone.
@@ -107,7 +112,8 @@ pub(crate) fn setting(id: u16, value: u32) -> Vec<u8> {
 
 impl Peer {
     pub(crate) fn new(stream: impl Transport + 'static) -> Self {
-        Self { stream: Box::new(stream), decoder: loona_hpack::Decoder::new(), settings: Frame::default() }
+        let (stream, decoder) = (Box::new(stream), loona_hpack::Decoder::new());
+        Self { stream, decoder, settings: Frame::default(), client: None, held: Vec::new() }
     }
 
     /// Exchanges the prefaces as a client.
@@ -143,8 +149,15 @@ impl Peer {
 
     /// Writes bytes. A failure is ignored, because the other end may have closed with good reason.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> &mut Self {
-        let _ = self.stream.write_all(bytes).and_then(|()| self.stream.flush());
+        self.held.extend(bytes);
+        if self.client.is_none() {
+            self.flush();
+        }
         self
+    }
+
+    fn flush(&mut self) {
+        let _ = self.stream.write_all(&std::mem::take(&mut self.held)).and_then(|()| self.stream.flush());
     }
 
     pub(crate) fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) -> &mut Self {
@@ -162,13 +175,19 @@ impl Peer {
         self
     }
 
-    pub(crate) fn get(&mut self, stream: u32, path: &str) -> &mut Self {
-        self.headers(stream, WHOLE, &request("GET", path, &[]))
+    /// Returns the fields of a request, or those of a response if this end has a [`Self::client`].
+    pub(crate) fn head<'a>(&self, method: &'a str, path: &'a str, more: &Fields<'a>) -> Vec<(&'a str, &'a str)> {
+        if self.client.is_some() { [&[(":status", "200")], more].concat() } else { request(method, path, more) }
     }
 
-    /// Starts a POST request and leaves its stream open.
+    /// Sends a message without a body.
+    pub(crate) fn get(&mut self, stream: u32, path: &str) -> &mut Self {
+        self.headers(stream, WHOLE, &self.head("GET", path, &[]))
+    }
+
+    /// Starts a message and leaves its stream open.
     pub(crate) fn post(&mut self, stream: u32, more: &Fields<'_>) -> &mut Self {
-        self.headers(stream, END_HEADERS, &request("POST", "/", more))
+        self.headers(stream, END_HEADERS, &self.head("POST", "/", more))
     }
 
     /// Returns the next frame, or `None` if the connection has ended. It answers a PING.
@@ -192,6 +211,7 @@ impl Peer {
 
     /// Reads a frame, and checks the rules of sections 4.1 and 4.2 that apply to every sender.
     fn read_frame(&mut self) -> Option<Frame> {
+        self.flush();
         let mut header = [0; 9];
         if let Err(error) = self.stream.read_exact(&mut header) {
             assert!(!matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "no frame arrived");
@@ -243,16 +263,33 @@ impl Peer {
         }
     }
 
-    /// Expects the answer 200 on `stream`, and returns its body in lower case.
+    /// Expects that the client gets 200 on `stream`, and returns the body in lower case.
     pub(crate) fn answered(&mut self, stream: u32) -> String {
-        let response = self.message(stream);
+        self.flush();
+        let response = match &mut self.client {
+            Some(client) => client.message(stream),
+            None => self.message(stream),
+        };
         assert_eq!(response.heads[0].field(":status"), Some("200"));
         response.body.to_lowercase()
     }
 
+    /// Sends a new request through the proxy, and returns the next head on this connection.
+    pub(crate) fn next_head(&mut self) -> Frame {
+        if self.client.is_some() {
+            self.sync();
+        }
+        match &mut self.client {
+            Some(client) => client.get(1001, "/"),
+            None => self.get(1001, "/"),
+        };
+        self.find(|frame| matches!(frame.kind, HEADERS | GOAWAY)).filter(|frame| frame.kind == HEADERS).expect("a head")
+    }
+
     /// Expects that the connection still serves requests.
     pub(crate) fn works(&mut self) {
-        self.get(1001, "/").answered(1001);
+        let stream = if self.client.is_some() { self.next_head().stream } else { 1001 };
+        self.get(stream, "/").answered(1001);
     }
 
     /// Expects GOAWAY and the end of the connection. Section 5.4 allows PROTOCOL_ERROR in place of
@@ -269,10 +306,20 @@ impl Peer {
         assert!([Some(code), Some(PROTOCOL_ERROR)].contains(&frame.error()), "{frame:?}");
     }
 
-    /// Expects the treatment of a malformed request: a stream error, or 400 (section 8.1.1).
+    /// Expects the treatment of a malformed message (section 8.1.1): a stream error, or 400. A
+    /// response must not reach the client as a whole.
     pub(crate) fn malformed(&mut self) {
-        let frame = self.find(|frame| frame.kind == HEADERS || frame.error().is_some()).expect("a refusal");
-        assert!(frame.error() == Some(PROTOCOL_ERROR) || frame.field(":status") == Some("400"), "{frame:?}");
+        match self.find(|frame| frame.kind == HEADERS || frame.error().is_some()) {
+            Some(frame) => {
+                assert!(frame.error() == Some(PROTOCOL_ERROR) || frame.field(":status") == Some("400"), "{frame:?}");
+            }
+            // nginx ends the connection to its backend instead.
+            None => assert!(self.client.is_some(), "no refusal arrived"),
+        }
+        let Some(client) = &mut self.client else { return };
+        let is_refusal = |frame: &Frame| frame.error().is_some() || frame.field(":status") == Some("502");
+        let end = client.find(|frame| is_refusal(frame) || frame.stream == 1 && frame.flags & END_STREAM != 0);
+        assert!(end.as_ref().is_some_and(is_refusal), "{end:?}");
     }
 
     /// Expects the end of the connection, and no successful response before it.

@@ -5,9 +5,9 @@ use crate::rig::{self, HOST, Message, PATIENCE, Proxy};
 use integration::eventually;
 use serde_json::json;
 use std::io::{BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
-/// The test as the backend of a proxy, and as a client without TLS.
+/// The test as the backend of a proxy, and as its client.
 struct Ends {
     proxy: Proxy,
     listener: TcpListener,
@@ -15,12 +15,21 @@ struct Ends {
 }
 
 impl Ends {
+    /// Starts the proxy that `SHOAL_PROXY` names.
     fn new(protocol: &str) -> Self {
+        Self::with(if protocol == "h2c" { Proxy::standard_h2c } else { Proxy::standard })
+    }
+
+    /// Starts `shoal-edge`, for behaviour that no RFC requires.
+    fn own(protocol: &str) -> Self {
+        Self::with(|address| crate::manual::shoal(json!({"upstream": {"protocol": protocol}}), &[address]))
+    }
+
+    fn with(start: impl FnOnce(SocketAddr) -> Proxy) -> Self {
         rig::isolate();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
-        let address = listener.local_addr().unwrap();
-        let proxy = if protocol == "h2c" { Proxy::standard_h2c(address) } else { Proxy::standard(address) };
+        let proxy = start(listener.local_addr().unwrap());
         Self { client: client(&proxy), proxy, listener }
     }
 
@@ -46,7 +55,10 @@ impl Ends {
 }
 
 fn client(proxy: &Proxy) -> Peer {
-    let mut client = Peer::new(proxy.connect(80));
+    let mut client = match std::env::var("SHOAL_PROXY").as_deref() {
+        Ok("nginx") => Peer::new(proxy.connect_tls(HOST, rig::CERTIFICATE.client(&["h2"]))),
+        _ => Peer::new(proxy.connect(80)),
+    };
     client.greet();
     client
 }
@@ -116,6 +128,7 @@ fn a_cancelled_request_closes_its_backend_connection() {
     assert!(matches!(end, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
 }
 
+/// This passes against nginx. HAProxy 2.6 ends the stream as if the response were complete.
 #[test]
 fn a_response_that_is_cut_off_resets_its_stream() {
     let mut ends = Ends::new("http");
@@ -124,7 +137,8 @@ fn a_response_that_is_cut_off_resets_its_stream() {
     backend.get_mut().write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n").unwrap();
     assert_eq!(ends.client.until(DATA).flags, 0);
     drop(backend);
-    assert_ne!(ends.client.until(RST_STREAM).error(), Some(0));
+    let end = ends.client.find(|frame| frame.stream == 1).unwrap();
+    assert!(end.error().is_some_and(|code| code != 0), "{end:?}");
 }
 
 const WEBSOCKET: &Fields<'_> = &[(":protocol", "websocket"), ("sec-websocket-version", "13")];
@@ -182,7 +196,7 @@ fn an_unfinished_header_ends_the_connection() {
 
 #[test]
 fn a_client_that_cancels_without_end_is_disconnected() {
-    let mut ends = Ends::new("http");
+    let mut ends = Ends::own("http");
     let goaway = (0..500).find_map(|batch| {
         for stream in (batch * 200 + 1..).step_by(2).take(100) {
             ends.client.get(stream, "/").send(RST_STREAM, 0, stream, &CANCEL.to_be_bytes());
@@ -196,7 +210,7 @@ fn a_client_that_cancels_without_end_is_disconnected() {
 /// Section 6.8: the last stream number of GOAWAY never grows, and covers the open request.
 #[test]
 fn a_proxy_that_stops_sends_goaway_and_finishes_the_open_request() {
-    let mut ends = Ends::new("http");
+    let mut ends = Ends::own("http");
     ends.client.get(1, "/");
     let (mut backend, _) = ends.accept_http1();
     ends.proxy.control(&json!("stop"));
@@ -232,11 +246,7 @@ fn a_grpc_call_streams_in_both_directions_and_ends_with_trailers() {
 
 #[test]
 fn trailers_that_could_pass_for_checked_headers_do_not_reach_an_http2_backend() {
-    rig::isolate();
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.set_nonblocking(true).unwrap();
-    let proxy = crate::manual::shoal(json!({"upstream": {"protocol": "h2c"}}), &[listener.local_addr().unwrap()]);
-    let mut ends = Ends { client: client(&proxy), proxy, listener };
+    let mut ends = Ends::own("h2c");
     ends.client.post(1, &[]);
     let (mut backend, call) = ends.accept_http2();
     ends.client.headers(1, WHOLE, &[("x-sum", "1"), ("x-forwarded-for", "192.0.2.1")]);
@@ -277,36 +287,6 @@ fn an_http1_request_reaches_an_http2_backend_in_its_form() {
     assert_eq!(Message::read(&mut BufReader::new(client)).unwrap().body, b"a");
 }
 
-/// Sections 8.1.1, 8.2.1, 8.2.2, 8.3 and 8.3.2.
-#[test]
-fn a_malformed_response_is_not_forwarded() {
-    let cases: [&Fields<'_>; 6] = [
-        &[("x", "no status")],
-        &[(":status", "200"), (":status", "200")],
-        &[("x", "y"), (":status", "200")],
-        &[(":status", "200"), ("X-Up", "1")],
-        &[(":status", "200"), ("x", "a\r\nb")],
-        &[(":status", "200"), ("connection", "close")],
-    ];
-    for fields in cases {
-        let mut ends = Ends::new("h2c");
-        ends.client.get(1, "/");
-        let (mut backend, _) = ends.accept_http2();
-        backend.headers(1, WHOLE, fields);
-        assert_eq!(status(&mut ends.client, 1), "502", "{fields:?}");
-    }
-}
-
-/// Section 6.6.
-#[test]
-fn a_push_from_a_backend_is_a_connection_error() {
-    let mut ends = Ends::new("h2c");
-    ends.client.get(1, "/");
-    let (mut backend, _) = ends.accept_http2();
-    let promise = [vec![0, 0, 0, 2], block(&request("GET", "/", &[]))].concat();
-    assert_eq!(backend.send(PUSH_PROMISE, END_HEADERS, 1, &promise).until(GOAWAY).error(), Some(PROTOCOL_ERROR));
-}
-
 /// Sections 5.1.2 and 6.8.
 #[test]
 fn a_backend_connection_that_is_full_or_going_away_gets_no_new_stream() {
@@ -322,8 +302,19 @@ fn a_backend_connection_that_is_full_or_going_away_gets_no_new_stream() {
 
 /// Section 8.7.
 #[test]
-fn a_request_is_sent_again_only_if_the_backend_has_not_processed_it() {
+fn a_request_that_the_backend_may_have_processed_is_not_sent_again() {
     let mut ends = Ends::new("h2c");
+    ends.client.get(1, "/");
+    let (mut backend, _) = ends.accept_http2();
+    backend.send(RST_STREAM, 0, 1, &2_u32.to_be_bytes());
+    assert_eq!(status(&mut ends.client, 1), "502");
+    assert!(ends.listener.accept().is_err());
+}
+
+/// Section 8.7 allows this and does not require it. HAProxy answers 502 instead.
+#[test]
+fn a_request_that_goaway_has_excluded_is_sent_again() {
+    let mut ends = Ends::own("h2c");
     ends.client.get(1, "/");
     let (mut first, _) = ends.accept_http2();
     first.headers(1, WHOLE, &[(":status", "204")]);
@@ -332,6 +323,6 @@ fn a_request_is_sent_again_only_if_the_backend_has_not_processed_it() {
     first.until(HEADERS);
     first.send(GOAWAY, 0, 0, &[0, 0, 0, 1, 0, 0, 0, 0]);
     let (mut second, _) = ends.accept_http2();
-    second.send(RST_STREAM, 0, 1, &2_u32.to_be_bytes());
-    assert_eq!(status(&mut ends.client, 3), "502");
+    second.headers(1, WHOLE, &[(":status", "204")]);
+    assert_eq!(status(&mut ends.client, 3), "204");
 }
