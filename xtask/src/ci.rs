@@ -26,8 +26,12 @@ pub(crate) fn run() -> Result<()> {
     })?;
     // From here on a failure stops nothing, so that one run reports all failed tests.
     let mut results = vec![step("hermetic", || unit_tests(&suites))];
-    if let Some(folder) = shell::top().join(corpus::CI_FOLDER).to_str().filter(|path| Path::new(path).is_dir()) {
-        results.push(step("corpus", || corpus::run(&[folder.to_owned()])));
+    let folder = shell::top().join(std::env::var_os("SHOAL_CORPUS").unwrap_or_else(|| corpus::CI_FOLDER.into()));
+    if folder.is_dir() {
+        results.push(step("corpus", || corpus::run(&[folder.to_string_lossy().into_owned()])));
+        results.push(step("corpus on a mesh", || corpus_tests(&suites)));
+    } else {
+        println!("ci: corpus: NOT RUN, because {} is missing; set SHOAL_CORPUS", folder.display());
     }
     results.push(step("integration", || integration_tests(&suites)));
     results.push(step("soak", || soak::run(&["runtime".to_owned(), "--ci".to_owned()])));
@@ -122,6 +126,13 @@ fn integration_tests(suites: &[Suite]) -> Result<()> {
         let results = others.map(|suite| step(&format!("suite {}", suite.name), || failures::status(command(suite))));
         failures::both(results.fold(Ok(()), failures::both), joined(beside))
     })
+}
+
+/// Runs the tests of the mesh suite that need the corpus.
+fn corpus_tests(suites: &[Suite]) -> Result<()> {
+    let mut command = compiled::find(suites, "mesh")?.command();
+    command.args(["corpus::", "--ignored"]).env("RUST_TEST_THREADS", test_threads());
+    failures::status(command)
 }
 
 /// Runs the runtime suite again with cgroup v2 unmounted, to simulate a v1-only host.

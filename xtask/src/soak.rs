@@ -98,7 +98,7 @@ fn data(rounds: u32, args: &[String]) -> Result<()> {
 /// `--only TEXT` selects the files whose path contains the text.
 fn corpus(files: u32, args: &[String]) -> Result<()> {
     let mut command = Command::new(suite::binary("mesh")?);
-    command.args(["corpus::", "--nocapture", "--test-threads", "1"]);
+    command.args(["corpus::", "--ignored", "--nocapture", "--test-threads", "1"]);
     command.env("SHOAL_CORPUS_FILES", files.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
     if let Some(text) = crate::bench::value(args, "--only") {
         command.env("SHOAL_CORPUS_ONLY", text);

@@ -1,10 +1,10 @@
 //! Runs public compose files, unedited, with stand-in images.
 //!
 //! The files are not part of this repository. `SHOAL_CORPUS` names their folder, which has one
-//! subfolder `OWNER+REPOSITORY` for each project and an index `FILES.tsv`. The tests are skipped if
-//! the folder is missing. Each test runs only its first file, unless `SHOAL_CORPUS_FILES` gives a
-//! higher count, as `cargo xtask soak corpus` does. `SHOAL_CORPUS_ONLY` selects files by a part of
-//! their path.
+//! subfolder `OWNER+REPOSITORY` for each project and an index `FILES.tsv`. The tests run only with
+//! `--ignored`, and fail without the folder. Each runs only its first file, unless
+//! `SHOAL_CORPUS_FILES` gives a higher count, as `cargo xtask soak corpus` does.
+//! `SHOAL_CORPUS_ONLY` selects files by a part of their path.
 
 #[path = "corpus/applications.rs"]
 mod applications;
@@ -32,15 +32,13 @@ const WORKERS: usize = 3;
 /// The result of a step. The error is the reason that the table shows.
 type Checked<T> = Result<T, String>;
 
-/// Returns the folder of the corpus, or prints that the test is skipped.
-fn folder() -> Option<PathBuf> {
+/// Returns the folder of the corpus.
+fn folder() -> PathBuf {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let folder = workspace.join(std::env::var_os("SHOAL_CORPUS").unwrap_or_else(|| DEFAULT_FOLDER.into()));
-    if !folder.join("FILES.tsv").exists() {
-        println!("skipped: {} has no FILES.tsv; set SHOAL_CORPUS to the folder of the corpus", folder.display());
-        return None;
-    }
-    Some(folder)
+    let is_corpus = folder.join("FILES.tsv").exists();
+    assert!(is_corpus, "{} has no FILES.tsv; set SHOAL_CORPUS to the folder of the corpus", folder.display());
+    folder
 }
 
 /// Runs `check` on each of the `files` that the environment selects, and prints one row for each.

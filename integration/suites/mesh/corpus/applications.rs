@@ -56,8 +56,9 @@ struct Counts {
 }
 
 #[test]
+#[ignore = "needs the corpus"]
 fn applications_start_in_order_and_find_each_other() {
-    let Some(corpus) = folder() else { return };
+    let corpus = folder();
     let describe = |Counts { containers, dependencies, connections, removed_ulimits }: &Counts| {
         let counts = format!("{containers} containers, {dependencies} dependencies, {connections} connections");
         match removed_ulimits.is_empty() {

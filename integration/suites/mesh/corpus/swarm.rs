@@ -21,8 +21,9 @@ struct Deployed {
 }
 
 #[test]
+#[ignore = "needs the corpus"]
 fn swarm_stacks_run_all_their_replicas() {
-    let Some(corpus) = folder() else { return };
+    let corpus = folder();
     let index = std::fs::read_to_string(corpus.join("FILES.tsv")).expect("the index is readable");
     let rows = index.lines().filter_map(|row| row.strip_suffix("\tswarm"));
     let files: Vec<String> = rows.map(|row| row.replacen('/', "+", 1).replace('\t', "/")).collect();

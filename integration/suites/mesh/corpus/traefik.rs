@@ -11,8 +11,9 @@ const HASH: &str = "{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=";
 
 /// <https://github.com/BretFisher/dogvscat>: one router with two hosts, and three replicas.
 #[test]
+#[ignore = "needs the corpus"]
 fn the_menu_of_dogvscat_answers_on_both_hosts() {
-    let Some(mesh) = deploy("BretFisher+dogvscat/stack-menu.yml", &[]) else { return };
+    let mesh = deploy("BretFisher+dogvscat/stack-menu.yml", &[]);
     assert_answered_by(&mesh, "menu", &["https://www.dogvs.cat/"]);
     assert_answered_by(&mesh, "menu", &["https://dogvs.cat/"]);
     assert_eq!(request(&mesh, &["https://other.dogvs.cat/"]).0, "404");
@@ -20,18 +21,20 @@ fn the_menu_of_dogvscat_answers_on_both_hosts() {
 
 /// <https://github.com/sameersbn/docker-gitlab>: two services, with a certificate resolver.
 #[test]
+#[ignore = "needs the corpus"]
 fn gitlab_and_its_registry_answer_on_their_own_hosts() {
     let variables = ["GITLAB_HOST=git.localhost", "REGISTRY_HOST=registry.localhost"];
-    let Some(mesh) = deploy("sameersbn+docker-gitlab/docker-compose.swarm.yml", &variables) else { return };
+    let mesh = deploy("sameersbn+docker-gitlab/docker-compose.swarm.yml", &variables);
     assert_answered_by(&mesh, "gitlab", &["https://git.localhost/"]);
     assert_answered_by(&mesh, "registry", &["https://registry.localhost/v2/"]);
 }
 
 /// <https://github.com/stefanprodan/swarmprom>: four services, three of them behind a password.
 #[test]
+#[ignore = "needs the corpus"]
 fn swarmprom_answers_and_asks_for_its_password() {
     let variables = ["DOMAIN=localhost", "ADMIN_USER=admin", &format!("HASHED_PASSWORD={HASH}")];
-    let Some(mesh) = deploy("stefanprodan+swarmprom/docker-compose.traefik.yml", &variables) else { return };
+    let mesh = deploy("stefanprodan+swarmprom/docker-compose.traefik.yml", &variables);
     assert_answered_by(&mesh, "grafana", &["https://grafana.localhost/"]);
     for service in ["alertmanager", "unsee", "prometheus"] {
         let url = format!("https://{service}.localhost/");
@@ -42,9 +45,9 @@ fn swarmprom_answers_and_asks_for_its_password() {
     }
 }
 
-/// Deploys `file` on a mesh of one node. Returns `None` if the corpus is missing.
-fn deploy(file: &str, variables: &[&str]) -> Option<Mesh> {
-    let corpus = folder()?;
+/// Deploys `file` on a mesh of one node.
+fn deploy(file: &str, variables: &[&str]) -> Mesh {
+    let corpus = folder();
     let image_folder = rig::archive().parent().expect("a file is in a folder");
     let mesh = Mesh::of(vec![(Host::new("node").with_private_files(&[image_folder]), &[])]);
     let host = &mesh.nodes[0].host;
@@ -54,7 +57,7 @@ fn deploy(file: &str, variables: &[&str]) -> Option<Mesh> {
     stand_in::load(host, &project).unwrap();
     let args = ["stack", "deploy", "-c", project.file_name(), "--wait", "--wait-timeout", "120s", NAME];
     let _ = project.shoal(host, &args).deadline(5 * PATIENCE).ok();
-    Some(mesh)
+    mesh
 }
 
 /// Runs curl with `args` against the node, whatever the URL's host. Returns status and body.
