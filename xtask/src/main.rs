@@ -38,6 +38,7 @@ const HELP: &str = "cargo xtask COMMAND
                         --without-sha hashes without SHA instructions; SHOAL_BASELINE=DIR
                         adds an older build to runtime, engine and observe)
                         (observe cpu|memory|disk|search runs one part; --quick shrinks the load)
+                        (proxy cpu|latency|memory|restart runs one part)
   clients               install the programs that the `clients` and `page` suites run, into target/clients
   corpus FOLDER         compare `shoal compose config` with docker compose on every YAML file below FOLDER
   soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)

@@ -7,7 +7,7 @@ mod cpu;
 mod disk;
 mod memory;
 mod programs;
-mod rig;
+pub(super) mod rig;
 mod search;
 
 use super::figure::Figures;

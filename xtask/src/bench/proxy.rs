@@ -6,6 +6,7 @@
 
 mod load;
 mod programs;
+mod restart;
 
 use super::figure::Figures;
 use super::measured::least_and_median;
@@ -16,6 +17,7 @@ use programs::{BACKEND_PORTS, Program, Server, Setup};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+const PARTS: [&str; 4] = ["cpu", "latency", "memory", "restart"];
 const ROUNDS: usize = 7;
 /// The length of one turn.
 const TURN: Duration = Duration::from_secs(2);
@@ -26,22 +28,37 @@ const LATENCY_TURN: Duration = Duration::from_millis(250);
 const IDLE_CONNECTIONS: usize = 10_000;
 const ROUTE_CHANGES: usize = 1_000;
 
-/// Runs the benchmark. `SHOAL_BIN_DIR` selects a `shoal-edge` that is built already.
+/// Runs the benchmark, or the part that `args` names. `SHOAL_BIN_DIR` selects binaries that are
+/// built already.
 pub(super) fn run(args: &[String]) -> Result<()> {
+    let part = args.first().map(String::as_str).filter(|part| !part.starts_with('-'));
+    if part.is_some_and(|part| !PARTS.contains(&part)) {
+        return Err(format!("bench proxy takes one of: {}", PARTS.join(" ")));
+    }
+    let wants = |name| part.is_none_or(|part| part == name);
     if std::env::var_os("SHOAL_BIN_DIR").is_none() {
-        crate::build::edge()?;
+        if wants("restart") { crate::build::all() } else { crate::build::edge() }?;
     }
     let setup = Setup::new()?;
     isolate()?;
     let _backend = setup.backend()?;
-    let servers = Program::ALL.into_iter().map(|program| setup.start(program)).collect::<Result<Vec<_>>>()?;
     let mut figures = Figures::default();
-    let haproxy_rate = cpu(&servers, &mut figures)?;
-    latency(&servers, haproxy_rate / 2.0, &mut figures)?;
-    route_changes(&setup, &servers[0], haproxy_rate / 2.0, &mut figures)?;
-    drop(servers);
-    let [ours, theirs] = [Program::Shoal, Program::Caddy].map(|program| idle_memory(&setup.start(program)?));
-    figures.ratio("memory-10000-idle", "MB", ours?, "caddy", theirs?, Some(0.6));
+    if wants("cpu") {
+        cpu(&setup.start_each(&Program::ALL)?, &mut figures)?;
+    }
+    if wants("latency") {
+        let servers = setup.start_each(&[Program::Shoal, Program::Haproxy])?;
+        let rate = median(&saturate(&servers)?[1].rates) / 2.0;
+        latency(&servers, rate, &mut figures)?;
+        route_changes(&setup, &servers[0], rate, &mut figures)?;
+    }
+    if wants("memory") {
+        let [ours, theirs] = [Program::Shoal, Program::Caddy].map(|program| idle_memory(&setup.start(program)?));
+        figures.ratio("memory-10000-idle", "MB", ours?, "caddy", theirs?, Some(0.6));
+    }
+    if wants("restart") {
+        restart::run(&mut figures)?;
+    }
     match super::value(args, "--json") {
         Some(file) => std::fs::write(file, figures.json()?).map_err(|error| format!("failed to write {file}: {error}")),
         None => Ok(()),
@@ -66,30 +83,43 @@ fn median(values: &[f64]) -> f64 {
     least_and_median(values).1
 }
 
-/// Measures the CPU time of a request at each proxy's highest rate. Returns HAProxy's rate.
-fn cpu(servers: &[Server], figures: &mut Figures) -> Result<f64> {
-    let mut results = vec![(Vec::new(), Vec::new()); servers.len()];
+/// The turns of one proxy at its highest rate.
+#[derive(Clone, Default)]
+struct Turns {
+    /// The CPU time of a request in microseconds.
+    costs: Vec<f64>,
+    rates: Vec<f64>,
+}
+
+fn saturate(servers: &[Server]) -> Result<Vec<Turns>> {
+    let mut results = vec![Turns::default(); servers.len()];
     for round in 0..=ROUNDS {
-        for (server, (costs, rates)) in servers.iter().zip(&mut results) {
+        for (server, turns) in servers.iter().zip(&mut results) {
             let before = server.cpu_us()?;
             let requests = load::saturate(server.program.port(), TURN)?;
             let cost = (server.cpu_us()? - before) / requests;
             server.check_access_log()?;
             // The first round warms up.
             if round > 0 {
-                costs.push(cost);
-                rates.push(requests / TURN.as_secs_f64());
+                turns.costs.push(cost);
+                turns.rates.push(requests / TURN.as_secs_f64());
             }
         }
     }
-    let (our_costs, our_rates) = &results[0];
-    for (server, (costs, rates)) in servers.iter().zip(&results).skip(1) {
+    Ok(results)
+}
+
+/// Measures the CPU time of a request at each proxy's highest rate.
+fn cpu(servers: &[Server], figures: &mut Figures) -> Result<()> {
+    let results = saturate(servers)?;
+    let ours = &results[0];
+    for (server, theirs) in servers.iter().zip(&results).skip(1) {
         let goal = if matches!(server.program, Program::Haproxy | Program::Nginx) { 1.0 } else { 0.4 };
         let peer = server.program.name();
-        figures.ratio("cpu-per-request", "us", median(our_costs), peer, median(costs), Some(goal));
-        figures.ratio("requests-per-second", "", median(our_rates), peer, median(rates), None);
+        figures.ratio("cpu-per-request", "us", median(&ours.costs), peer, median(&theirs.costs), Some(goal));
+        figures.ratio("requests-per-second", "", median(&ours.rates), peer, median(&theirs.rates), None);
     }
-    Ok(median(&results[1].1))
+    Ok(())
 }
 
 /// Measures latency at a fixed rate, for shoal and HAProxy.

@@ -68,17 +68,16 @@ impl Rig {
         self.host_of(name, &shell::bin_dir().join("shoal"))
     }
 
-    /// Creates a host that runs `program`. Its run directory is a tmpfs, as `/run` is.
+    /// Creates a host that runs `program`, with the test image.
     pub(super) fn host_of(&self, name: &str, program: &Path) -> Result<Host> {
-        let host = Host { program: program.to_string_lossy().into_owned(), root: self.path(name) };
-        shell::output("mount", &["--mkdir", "-t", "tmpfs", "tmpfs", &host.path("run")])?;
+        let host = Host::new(program, self.path(name))?;
         host.shoal(&["import", "-c", "ENV PATH=/bin", &self.path("image.tar"), IMAGE])?;
         Ok(host)
     }
 }
 
 /// A root directory of shoal. Its node, containers and files are removed on drop.
-pub(super) struct Host {
+pub(crate) struct Host {
     program: String,
     root: String,
 }
@@ -97,7 +96,14 @@ impl Drop for Host {
 }
 
 impl Host {
-    pub(super) fn path(&self, name: &str) -> String {
+    /// Creates a host that runs `program`. Its run directory is a tmpfs, as `/run` is.
+    pub(crate) fn new(program: &Path, root: String) -> Result<Self> {
+        let host = Self { program: program.to_string_lossy().into_owned(), root };
+        shell::output("mount", &["--mkdir", "-t", "tmpfs", "tmpfs", &host.path("run")])?;
+        Ok(host)
+    }
+
+    pub(crate) fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.root)
     }
 
@@ -106,7 +112,7 @@ impl Host {
         [&[self.program.as_str(), "--root", &self.root], args].concat()
     }
 
-    pub(super) fn shoal(&self, args: &[&str]) -> Result<String> {
+    pub(crate) fn shoal(&self, args: &[&str]) -> Result<String> {
         shell::output(&self.program, &self.line(args)[1..]).map(|text| text.trim().to_owned())
     }
 
@@ -126,7 +132,7 @@ impl Host {
     }
 
     /// Starts a node, and returns its process.
-    pub(super) fn start_node(&self) -> Result<u32> {
+    pub(crate) fn start_node(&self) -> Result<u32> {
         self.shoal(&["mesh", "up", "--detach", "--name", "n1", "--listen", "127.0.0.1:4700"])?;
         let listener = shell::output("ss", &["-Hltnp", "sport = 4700"])?;
         let pid = listener.split("pid=").nth(1).and_then(|rest| rest.split(',').next()?.parse().ok());

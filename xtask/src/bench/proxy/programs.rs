@@ -5,7 +5,7 @@ use crate::shell::{self, Result};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{Read, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -130,6 +130,10 @@ impl Setup {
         spawn(Command::new(&self.paths[Program::Nginx as usize]).args(["-c", &config]), first)
     }
 
+    pub(super) fn start_each(&self, programs: &[Program]) -> Result<Vec<Server>> {
+        programs.iter().map(|program| self.start(*program)).collect()
+    }
+
     /// Starts a proxy on CPU 0, and waits until it passes a request on.
     pub(super) fn start(&self, program: Program) -> Result<Server> {
         let folder = self.folder.join(program.name());
@@ -172,15 +176,8 @@ impl Setup {
     /// Gives shoal `more` routes than usual and another backend, and waits until it serves them.
     pub(super) fn change_routes(&self, more: usize, backend: u16) -> Result<()> {
         self.write("shoal/snapshot.json", &snapshot(more, backend).to_string())?;
-        let ask = || {
-            let mut stream = std::os::unix::net::UnixStream::connect(self.folder.join("shoal/control.sock"))?;
-            stream.write_all(b"{\"version\":1,\"request\":\"status\"}\n")?;
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer)?;
-            std::io::Result::Ok(serde_json::from_slice::<Value>(&answer)?)
-        };
-        let status = ask().map_err(|error| format!("failed to ask shoal-edge for its status: {error}"))?;
-        (status["Ok"]["generation"] == more).then_some(()).ok_or_else(|| format!("the routes did not change: {status}"))
+        let status = status(&self.folder.join("shoal"))?;
+        (status["generation"] == more).then_some(()).ok_or_else(|| format!("the routes did not change: {status}"))
     }
 
     fn nginx(&self, name: &str, http: &str) -> String {
@@ -192,6 +189,18 @@ impl Setup {
              client_body_temp_path {folder}/body; proxy_temp_path {folder}/proxy; {http} }}"
         )
     }
+}
+
+/// Returns the status of the `shoal-edge` that serves `folder`.
+pub(super) fn status(folder: &Path) -> Result<Value> {
+    let ask = || {
+        let mut stream = std::os::unix::net::UnixStream::connect(folder.join("control.sock"))?;
+        stream.write_all(b"{\"version\":1,\"request\":\"status\"}\n")?;
+        let mut answer = Vec::new();
+        stream.read_to_end(&mut answer)?;
+        std::io::Result::Ok(serde_json::from_slice::<Value>(&answer)?["Ok"].take())
+    };
+    ask().map_err(|error| format!("failed to ask shoal-edge for its status: {error}"))
 }
 
 fn spawn(command: &mut Command, port: u16) -> Result<Process> {
@@ -209,7 +218,7 @@ fn spawn(command: &mut Command, port: u16) -> Result<Process> {
 }
 
 /// Returns the name and host of each route.
-fn hosts() -> impl Iterator<Item = (String, String)> {
+pub(super) fn hosts() -> impl Iterator<Item = (String, String)> {
     (0..ROUTES).map(|number| (format!("app{number}"), format!("app{number}.example.com")))
 }
 
