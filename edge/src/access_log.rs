@@ -12,13 +12,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-/// The time for which lines are collected before they are written. On a single CPU, a write delays
-/// requests, so batches are small.
-const BATCH_TIME: Duration = Duration::from_millis(10);
-/// The size at which a buffer drops lines. It holds about 15,000, many batches at the highest rate.
+/// The time for which lines are collected before they are written. Each batch costs two wake-ups
+/// and opens two files.
+const BATCH_TIME: Duration = Duration::from_millis(25);
+/// The size at which a buffer drops lines. It holds about 10,000, which is several batches.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 /// The memory that an empty buffer keeps, enough for a batch of a busy worker.
-const BUFFER_BYTES_KEPT: usize = 1 << 20;
+const BUFFER_BYTES_KEPT: usize = 2 << 20;
 
 /// The log file, shared by all workers.
 #[derive(Debug)]

@@ -169,7 +169,8 @@ pub(crate) fn is_alias(name: &str, other: &str) -> bool {
 
 /// Returns the host of `host:port`.
 pub(crate) fn without_port(authority: &str) -> &str {
-    authority.rsplit_once(':').filter(|(_, port)| !port.contains(']')).map_or(authority, |(host, _)| host)
+    let last = authority.bytes().rposition(|byte| matches!(byte, b':' | b']'));
+    last.filter(|at| authority.as_bytes()[*at] == b':').map_or(authority, |at| &authority[..at])
 }
 
 fn is_forwarding_header(name: &str) -> bool {
@@ -275,16 +276,17 @@ pub(crate) fn put_address(text: &mut Vec<u8>, address: IpAddr) {
         let _ = write!(text, "{address}");
         return;
     };
+    let (mut digits, mut length) = ([b'.'; 16], 0);
     for octet in address.octets() {
-        if octet >= 100 {
-            text.push(b'0' + octet / 100);
+        for (least, digit) in [(100, octet / 100), (10, octet / 10 % 10), (0, octet % 10)] {
+            if octet >= least {
+                digits[length] = b'0' + digit;
+                length += 1;
+            }
         }
-        if octet >= 10 {
-            text.push(b'0' + octet / 10 % 10);
-        }
-        text.extend_from_slice(&[b'0' + octet % 10, b'.']);
+        length += 1;
     }
-    text.truncate(text.len() - 1);
+    text.extend_from_slice(&digits[..length - 1]);
 }
 
 fn new_request_id() -> [u8; 32] {

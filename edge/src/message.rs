@@ -24,7 +24,15 @@ pub(crate) const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
 
 /// Returns true for a name or an address in brackets, with an optional port.
 pub(crate) fn is_host(value: &[u8]) -> bool {
-    let in_name = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'~');
+    const IN_NAME: [bool; 256] = {
+        let (mut table, mut byte) = ([false; 256], 0_u8);
+        while byte < 128 {
+            table[byte as usize] = byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'~');
+            byte += 1;
+        }
+        table
+    };
+    let in_name = |byte: &&u8| IN_NAME[usize::from(**byte)];
     let in_address = |byte: &&u8| byte.is_ascii_hexdigit() || matches!(byte, b'.' | b':');
     let rest = match value.strip_prefix(b"[") {
         Some(inner) => inner[inner.iter().take_while(in_address).count()..].strip_prefix(b"]"),
@@ -133,6 +141,9 @@ pub(crate) struct Request {
 pub(crate) struct Response {
     pub(crate) head: http::response::Parts,
     pub(crate) body: Body,
+    /// More headers, as lines of HTTP/1.1 that include `Date`. Only the response to a request of
+    /// HTTP/1 with [`Request::lines`] has any.
+    pub(crate) lines: Vec<u8>,
     /// The server calls this once, when the response has been sent or has failed.
     pub(crate) on_end: Option<Box<dyn FnOnce(Transfer)>>,
 }
@@ -153,7 +164,7 @@ impl Response {
     pub(crate) fn new(status: StatusCode, body: Body) -> Self {
         let (mut head, ()) = http::Response::new(()).into_parts();
         head.status = status;
-        Self { head, body, on_end: None }
+        Self { head, body, lines: Vec::new(), on_end: None }
     }
 
     /// Returns an answer of the proxy itself, with the status as plain text.

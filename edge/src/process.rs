@@ -74,15 +74,15 @@ pub fn run(options: &Options) -> Result<(), Error> {
     // if a shell started this process as a job, which then stays in the foreground.
     let _ = rustix::process::setsid();
     let runtime = runtime()?;
-    let tasks = tokio::task::LocalSet::new();
-    let result = tasks.block_on(&runtime, async { Process::start(options).await?.run().await });
+    let result = runtime.block_on(async { Process::start(options).await?.run().await });
     // A slow password hash or DNS lookup must not delay the exit.
     runtime.shutdown_background();
     result
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime, Error> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Thread)
+fn runtime() -> Result<tokio::runtime::LocalRuntime, Error> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().build_local(tokio::runtime::LocalOptions::default()).map_err(Error::Thread)
 }
 
 enum Phase {

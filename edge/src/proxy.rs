@@ -29,7 +29,7 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Creates the state. The caller is inside the worker's `LocalSet`.
+    /// Creates the state. The caller is inside the worker's runtime.
     pub(crate) fn new(config: Arc<Config>, totals: Arc<Totals>, log: Arc<AccessLog>) -> Rc<Self> {
         let (config, recorder) = (RefCell::new(config), Recorder::new(totals.clone(), &log));
         Rc::new(Self { config, connections: Connections::default(), totals, recorder, closing: Cell::new(false) })
@@ -86,7 +86,7 @@ impl Proxy {
     async fn run_chain(
         &self,
         active: &ActiveRoute,
-        mut request: Request,
+        request: &mut Request,
         origin: &Origin,
         record: &mut Record,
     ) -> Response {
@@ -99,7 +99,7 @@ impl Proxy {
             user: Cell::new(None),
         };
         let mut pending = Pending::default();
-        let answer = active.chain.enter(&mut request, &context, &mut pending).await;
+        let answer = active.chain.enter(request, &context, &mut pending).await;
         if let Some(user) = context.user.take() {
             record.user(&String::from_utf8_lossy(user.as_bytes()));
         }
@@ -124,9 +124,9 @@ impl Handler for Proxy {
         let mut response = match verdict {
             Verdict::Answer(_, response) => *response,
             Verdict::Pass(active) if active.chain.is_empty() => {
-                self.connections.forward(&active.route, &active.balancer, request, &mut record.attempts).await
+                self.connections.forward(&active.route, &active.balancer, &mut request, &mut record.attempts).await
             }
-            Verdict::Pass(active) => Box::pin(self.run_chain(&active, request, &origin, &mut record)).await,
+            Verdict::Pass(active) => Box::pin(self.run_chain(&active, &mut request, &origin, &mut record)).await,
         };
         if let Some(alt_svc) = tls_port.and_then(|port| self.config.borrow().alt_svc(port).cloned()) {
             response.head.headers.entry(http::header::ALT_SVC).or_insert(alt_svc);

@@ -84,11 +84,11 @@ impl Connections {
         &self,
         route: &Route,
         balancer: &Balancer,
-        mut request: Request,
+        request: &mut Request,
         attempts: &mut Attempts,
     ) -> Response {
         let limit = route.limits.body_bytes.filter(|_| request.upgrade.is_none());
-        let source = match Source::take(&mut request, limit) {
+        let source = match Source::take(request, limit) {
             Ok(source) => source,
             Err(error) => return attempts.give_up(upload_refusal(&error)),
         };
@@ -108,9 +108,9 @@ impl Connections {
             if own_host && let Ok(host) = HeaderValue::try_from(address.to_string()) {
                 request.head.headers.insert(HOST, host);
             }
-            let (pool, destination) = (&self.pool, Destination::of_route(route, address, &request));
+            let (pool, destination) = (&self.pool, Destination::of_route(route, address, request));
             let mut attempt =
-                Attempt { pool, destination, request: &mut request, source: &source, limits: &route.limits };
+                Attempt { pool, destination, request: &mut *request, source: &source, limits: &route.limits };
             let error = match attempt.run().await {
                 Ok(mut answer) => {
                     lease.report(Outcome::Answered(answer.head().status));

@@ -5,13 +5,23 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::thread::yield_now;
+use std::time::{Duration, Instant};
 
 /// The size at which the file replaces the older one. The directory is usually in memory.
 pub(super) const BYTES_MAX: u64 = 16 << 20;
+/// The size of one write. It takes about as long as one request.
+const PIECE_BYTES: usize = 16 << 10;
+/// After this time, the rest of a batch is one write. A worker that never sleeps would otherwise
+/// leave too little time for the log.
+const PATIENCE: Duration = Duration::from_millis(5);
 
 /// Appends all of `lines` or none. The file is opened anew, so it may be moved or removed at any
 /// time.
 pub(super) fn append(dir: &Path, lines: &[u8], bytes_max: u64) -> io::Result<()> {
+    let began = Instant::now();
+    // The scheduler does not interrupt this thread for a worker on the same CPU.
+    yield_now();
     let path = dir.join(ACCESS_LOG);
     let open = || File::options().append(true).create(true).mode(0o600).open(&path);
     // The lock is on a file of its own, because the log changes its name.
@@ -20,16 +30,37 @@ pub(super) fn append(dir: &Path, lines: &[u8], bytes_max: u64) -> io::Result<()>
     let mut file = open()?;
     let mut length = file.metadata()?.len();
     if length > 0 && length + lines.len() as u64 > bytes_max {
+        // ext4 writes a file to the disk at once if it is renamed over another.
+        let _ = fs::remove_file(dir.join(OLD_ACCESS_LOG));
         fs::rename(&path, dir.join(OLD_ACCESS_LOG))?;
         (file, length) = (open()?, 0);
     }
-    // A full disk must not leave half a line, which would spoil the next one.
-    file.write_all(lines).inspect_err(|_| drop(file.set_len(length)))
+    let mut rest = lines;
+    while !rest.is_empty() {
+        yield_now();
+        let (piece, later) = rest.split_at(if began.elapsed() < PATIENCE { piece_length(rest) } else { rest.len() });
+        // A full disk must not leave half a line, which would spoil the next one.
+        file.write_all(piece).inspect_err(|_| drop(file.set_len(length)))?;
+        rest = later;
+    }
+    Ok(())
+}
+
+/// A piece ends with a line, so that a process that is killed leaves whole lines.
+fn piece_length(lines: &[u8]) -> usize {
+    let feed = lines.get(PIECE_BYTES..).and_then(|rest| memchr::memchr(b'\n', rest));
+    feed.map_or(lines.len(), |feed| PIECE_BYTES + feed + 1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_batch_is_written_in_pieces_of_whole_lines() {
+        let lines = b"123456789\n".repeat(4_000);
+        assert_eq!([piece_length(&lines), piece_length(&lines[..20])], [16_390, 20]);
+    }
 
     #[test]
     fn two_writers_rotate_once_and_lose_no_line() {

@@ -267,14 +267,25 @@ fn url(out: &mut Vec<u8>, url: &[u8], escape: &str) {
 }
 
 fn is_secret(name: &[u8]) -> bool {
-    SECRET_WORDS.iter().any(|word| name.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word)))
+    /// One bit for each letter that starts a word.
+    const INITIALS: u32 = {
+        let (mut initials, mut at) = (0, 0);
+        while at < SECRET_WORDS.len() {
+            initials |= 1 << (SECRET_WORDS[at][0] % 32);
+            at += 1;
+        }
+        initials
+    };
+    let is_word_at = |at: usize| {
+        SECRET_WORDS.iter().any(|word| name[at..].get(..word.len()).is_some_and(|part| part.eq_ignore_ascii_case(word)))
+    };
+    name.iter().enumerate().any(|(at, byte)| INITIALS >> (byte % 32) & 1 == 1 && is_word_at(at))
 }
 
 fn escaped(out: &mut Vec<u8>, value: &[u8], escape: &str) {
-    let is_plain = |byte: u8| (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != b'\\');
     let value = &value[..value.len().min(VALUE_BYTES_MAX)];
-    // Without an early exit, the compiler tests many bytes at once.
-    if value.iter().fold(true, |all, byte| all & is_plain(*byte)) {
+    let plain = are_plain::<16>(value).or_else(|| are_plain::<8>(value));
+    if plain.unwrap_or_else(|| value.iter().all(|byte| is_plain(*byte))) {
         return out.extend_from_slice(value);
     }
     for &byte in value {
@@ -285,6 +296,17 @@ fn escaped(out: &mut Vec<u8>, value: &[u8], escape: &str) {
             out.extend([byte >> 4, byte & 15].map(|digit| b"0123456789ABCDEF"[usize::from(digit)]));
         }
     }
+}
+
+fn is_plain(byte: u8) -> bool {
+    (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != b'\\')
+}
+
+/// Tests `N` bytes at once. Returns `None` for a shorter value.
+fn are_plain<const N: usize>(value: &[u8]) -> Option<bool> {
+    // Without an early exit, the compiler uses vector instructions.
+    let test = |chunk: &[u8; N]| chunk.iter().fold(true, |all, byte| all & is_plain(*byte));
+    Some(test(value.last_chunk()?) && value.as_chunks().0.iter().all(test))
 }
 
 /// Appends a point and the last three digits of `value`.

@@ -7,7 +7,7 @@ use super::parse::{self, LineEnds, ResponseHead, Scanner};
 use super::wire::Wire;
 use crate::message::{Body, BodyError, Interim, Response};
 use bytes::Bytes;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderValue, StatusCode, Version, header};
 use http_body::{Frame, SizeHint};
 use ingress::route::Limits;
 use std::cell::{Cell, RefCell};
@@ -29,6 +29,11 @@ pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin {
     /// Returns the number of written bytes that the backend has not acknowledged, if it is known.
     fn unacknowledged(&self) -> Option<u64> {
         None
+    }
+
+    /// Returns true if a read would certainly have to wait. This is cheaper than polling.
+    fn is_quiet(&self) -> bool {
+        false
     }
 }
 
@@ -77,6 +82,7 @@ pub(crate) enum Failure {
 /// The head of a response, whose body is still on the connection.
 pub(crate) struct Answer {
     head: http::response::Parts,
+    lines: Vec<u8>,
     download: Download<()>,
     /// The part of the request that has not been sent yet.
     upload: Option<Sender>,
@@ -92,6 +98,9 @@ impl Connection {
     /// makes a system call only if epoll has reported the socket.
     pub(crate) fn is_usable(&self) -> bool {
         let mut wire = self.wire.borrow_mut();
+        if wire.stream.is_quiet() {
+            return true;
+        }
         let read = tokio::task::unconstrained(poll_fn(|cx| wire.poll_fill(cx)));
         std::pin::pin!(read).poll(&mut Context::from_waker(Waker::noop())).is_pending()
     }
@@ -103,7 +112,7 @@ impl Connection {
         let mut pending = Pending::new(&self, call, body);
         // A body that is malformed from its start stops the request before the backend sees it.
         poll_fn(|cx| Poll::Ready(pending.gather(cx))).await?;
-        let ResponseHead { mut parts, decoder, keep_alive, upgrade } = poll_fn(|cx| pending.poll(cx)).await?;
+        let ResponseHead { mut parts, lines, decoder, keep_alive, upgrade } = poll_fn(|cx| pending.poll(cx)).await?;
         let Pending { mut upload, state, .. } = pending;
         let switched = parts.status == StatusCode::SWITCHING_PROTOCOLS;
         if switched {
@@ -121,7 +130,7 @@ impl Connection {
             upload: None,
             guard: None,
         };
-        Ok(Answer { head: parts, download, upload })
+        Ok(Answer { head: parts, lines, download, upload })
     }
 
     /// Returns `Ready` once no byte has moved for `limit`.
@@ -216,7 +225,9 @@ impl<'a> Pending<'a> {
         let mut wire = self.connection.wire.borrow_mut();
         loop {
             while let Some(head) = self.scanner.take(&mut wire.input, LineEnds::Any).map_err(|_| Failure::Malformed)? {
-                let head = parse::response(&head, &self.call.head.method).ok_or(Failure::Malformed)?;
+                let Call { head: request, lines, .. } = self.call;
+                let as_lines = !lines.is_empty() && request.version <= Version::HTTP_11;
+                let head = parse::response(&head, &request.method, as_lines).ok_or(Failure::Malformed)?;
                 let status = head.parts.status;
                 if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
                     return Poll::Ready(Ok(head));
@@ -256,10 +267,10 @@ impl Answer {
 
     /// Returns the response. `guard` is dropped when the backend has finished with the request.
     pub(crate) fn into_response<G: Unpin + 'static>(self, guard: G) -> Response {
-        let Self { head, download, upload } = self;
+        let Self { head, lines, download, upload } = self;
         let mut download = download.guarded(guard, upload);
         let body = download.take_if_complete().unwrap_or_else(|| Body::stream(download));
-        Response { head, body, on_end: None }
+        Response { head, body, lines, on_end: None }
     }
 }
 

@@ -123,7 +123,7 @@ impl Decoder {
 pub(crate) fn may_trail(name: &HeaderName) -> bool {
     let name = name.as_str();
     let checked = matches!(name, "content-length" | "host" | "authorization" | "forwarded" | "x-real-ip");
-    !(checked || name.starts_with("x-forwarded-") || parse::is_hop_by_hop(name))
+    !(checked || name.starts_with("x-forwarded-") || parse::is_hop_by_hop(name.as_bytes()))
 }
 
 fn take(input: &mut BytesMut, left: &mut u64) -> Frame<Bytes> {

@@ -73,6 +73,7 @@ pub(super) fn response_head(
     out: &mut Vec<u8>,
     status: StatusCode,
     headers: &HeaderMap,
+    lines: &[u8],
     framing: Framing,
     connection: Option<&str>,
 ) {
@@ -82,6 +83,7 @@ pub(super) fn response_head(
     out.push(b' ');
     out.extend_from_slice(status.canonical_reason().unwrap_or_default().as_bytes());
     out.extend_from_slice(b"\r\n");
+    out.extend_from_slice(lines);
     let seen = fields(out, headers);
     framing_field(out, framing);
     if !status.is_informational() {
@@ -89,9 +91,8 @@ pub(super) fn response_head(
         if let (Some(length), Framing::None, false) = (seen.length, framing, status == StatusCode::NO_CONTENT) {
             field(out, "content-length", length.as_bytes());
         }
-        // RFC 9110, section 6.6.1.
-        if !seen.date {
-            _ = write!(out, "date: {}\r\n", httpdate::HttpDate::from(SystemTime::now()));
+        if !seen.date && lines.is_empty() {
+            date(out);
         }
     } else if let (StatusCode::SWITCHING_PROTOCOLS, Some(protocol)) = (status, headers.get(header::UPGRADE)) {
         upgrade_fields(out, protocol);
@@ -118,7 +119,7 @@ fn fields<'a>(out: &mut Vec<u8>, headers: &'a HeaderMap) -> Seen<'a> {
         match name.as_str() {
             "content-length" => seen.length = Some(value),
             "te" => seen.te = true,
-            name if parse::is_hop_by_hop(name) => {}
+            name if parse::is_hop_by_hop(name.as_bytes()) => {}
             name => {
                 seen.date |= name == "date";
                 field(out, name, value.as_bytes());
@@ -141,8 +142,18 @@ fn upgrade_fields(out: &mut Vec<u8>, protocol: &HeaderValue) {
     field(out, "connection", b"Upgrade");
 }
 
-fn field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
+/// Writes the field `Date`, which a proxy must add if it is missing (RFC 9110, section 6.6.1).
+pub(super) fn date(out: &mut Vec<u8>) {
+    _ = write!(out, "date: {}\r\n", httpdate::HttpDate::from(SystemTime::now()));
+}
+
+fn field(out: &mut Vec<u8>, name: &str, text: &[u8]) {
     out.extend_from_slice(name.as_bytes());
+    value(out, text);
+}
+
+/// Writes the rest of a field after its name.
+pub(super) fn value(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(b": ");
     out.extend_from_slice(value);
     out.extend_from_slice(b"\r\n");

@@ -136,7 +136,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Interim for Exchange<S> {
             _ if !self.wire.borrow().output.has_capacity() => return,
             _ => {}
         }
-        encode::response_head(&mut self.wire.borrow_mut().output.buffer, status, &headers, Framing::None, None);
+        encode::response_head(&mut self.wire.borrow_mut().output.buffer, status, &headers, &[], Framing::None, None);
         self.server.wake_by_ref();
     }
 

@@ -1,6 +1,7 @@
 //! Parses the heads of requests and responses, and decides how their bodies are framed.
 
 use super::decode::Decoder;
+use super::encode;
 use crate::message::{HEADER_BYTES_MAX, is_host};
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -66,6 +67,8 @@ pub(super) struct RequestHead {
 #[derive(Debug)]
 pub(super) struct ResponseHead {
     pub(super) parts: http::response::Parts,
+    /// The fields that are not in `parts`, as `message::Response` describes.
+    pub(super) lines: Vec<u8>,
     pub(super) decoder: Decoder,
     pub(super) keep_alive: bool,
     pub(super) upgrade: Option<HeaderValue>,
@@ -112,8 +115,9 @@ pub(super) fn request(head: &Bytes) -> Result<RequestHead, StatusCode> {
     Ok(RequestHead { parts, decoder, keep_alive, upgrade, expects_continue })
 }
 
-/// Parses a complete head of the response to a request with `method`.
-pub(super) fn response(head: &Bytes, method: &Method) -> Option<ResponseHead> {
+/// Parses a complete head of the response to a request with `method`. With `as_lines`, the fields
+/// of a usual response stay text, which costs a fifth of a [`HeaderMap`].
+pub(super) fn response(head: &Bytes, method: &Method, as_lines: bool) -> Option<ResponseHead> {
     let mut slots = [const { MaybeUninit::uninit() }; FIELDS_MAX];
     let mut raw = httparse::Response::new(&mut []);
     let mut config = httparse::ParserConfig::default();
@@ -123,10 +127,14 @@ pub(super) fn response(head: &Bytes, method: &Method) -> Option<ResponseHead> {
     let (mut parts, ()) = http::Response::new(()).into_parts();
     parts.status = StatusCode::from_u16(raw.code?).ok()?;
     parts.version = version(raw.version);
-    let hop = fields(head, raw.headers, &mut parts.headers)?;
+    let has_body = *method != Method::HEAD && !forbids_body(parts.status);
+    let (hop, lines) = match (as_lines && has_body).then(|| lines(raw.headers, head.len())).flatten() {
+        Some(usual) => usual,
+        None => (fields(head, raw.headers, &mut parts.headers)?, Vec::new()),
+    };
     let decoder = match (hop.coding, hop.length) {
         _ if parts.status == StatusCode::SWITCHING_PROTOCOLS => Decoder::UntilClose,
-        _ if *method == Method::HEAD || forbids_body(parts.status) => Decoder::Done,
+        _ if !has_body => Decoder::Done,
         (Coding::None, Some(length)) => Decoder::with_length(length),
         (Coding::None, None) => Decoder::UntilClose,
         (Coding::Chunked, None) if parts.version == Version::HTTP_11 => Decoder::chunked(),
@@ -134,7 +142,7 @@ pub(super) fn response(head: &Bytes, method: &Method) -> Option<ResponseHead> {
     };
     let keep_alive = hop.persists(parts.version) && !matches!(decoder, Decoder::UntilClose);
     let upgrade = hop.upgrade.filter(|_| hop.names_upgrade);
-    Some(ResponseHead { parts, decoder, keep_alive, upgrade })
+    Some(ResponseHead { parts, lines, decoder, keep_alive, upgrade })
 }
 
 /// Returns true if a response with `status` never has a body (RFC 9112, section 6.3).
@@ -154,8 +162,8 @@ pub(super) fn length(value: &[u8]) -> Option<u64> {
 }
 
 /// Returns true for the fields that concern only one connection (RFC 9110, section 7.6.1).
-pub(super) fn is_hop_by_hop(name: &str) -> bool {
-    matches!(name, "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade")
+pub(super) fn is_hop_by_hop(name: &[u8]) -> bool {
+    matches!(name, b"connection" | b"keep-alive" | b"proxy-connection" | b"te" | b"transfer-encoding" | b"upgrade")
 }
 
 fn version(minor: Option<u8>) -> Version {
@@ -227,6 +235,30 @@ impl Hop {
         !self.names_close && (version == Version::HTTP_11 || self.names_keep_alive)
     }
 
+    /// Reads a field whose name is in lower case. Returns true if the next recipient gets it, and
+    /// `None` if it is malformed.
+    fn read<'a>(&mut self, name: &[u8], value: &'a [u8], named: &mut Vec<&'a [u8]>) -> Option<bool> {
+        let lists = |wanted: &[u8]| tokens(value).any(|token| token.eq_ignore_ascii_case(wanted));
+        match name {
+            b"host" => self.hosts += 1,
+            b"expect" => self.expects_continue |= lists(b"100-continue"),
+            b"content-length" => {
+                let length = length(value)?;
+                self.lengths += 1;
+                return self.length.replace(length).map_or(Some(true), |earlier| (earlier == length).then_some(false));
+            }
+            b"connection" => self.read_connection(value, named),
+            b"transfer-encoding" if self.coding == Coding::None => self.coding = Coding::of(value),
+            b"transfer-encoding" => self.coding = Coding::Invalid,
+            b"te" => self.wants_trailers |= lists(b"trailers"),
+            b"upgrade" if self.upgrade.is_none() && !value.is_empty() => {
+                self.upgrade = Some(HeaderValue::from_bytes(value).ok()?);
+            }
+            _ => {}
+        }
+        Some(!is_hop_by_hop(name))
+    }
+
     /// Reads a `Connection` field, and adds the other fields that it names to `named`.
     fn read_connection<'a>(&mut self, value: &'a [u8], named: &mut Vec<&'a [u8]>) {
         for token in tokens(value) {
@@ -250,36 +282,40 @@ fn fields(head: &Bytes, raw: &[httparse::Header<'_>], headers: &mut HeaderMap) -
     *headers = HeaderMap::with_capacity(raw.len());
     for field in raw {
         let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
-        let value = || HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok();
-        let lists = |wanted: &[u8]| tokens(field.value).any(|token| token.eq_ignore_ascii_case(wanted));
-        let text = name.as_str();
-        match text {
-            "host" => hop.hosts += 1,
-            "expect" => hop.expects_continue |= lists(b"100-continue"),
-            "content-length" => {
-                let length = length(field.value)?;
-                hop.lengths += 1;
-                match hop.length.replace(length) {
-                    Some(earlier) if earlier == length => continue,
-                    Some(_) => return None,
-                    None => {}
-                }
-            }
-            "connection" => hop.read_connection(field.value, &mut named),
-            "transfer-encoding" if hop.coding == Coding::None => hop.coding = Coding::of(field.value),
-            "transfer-encoding" => hop.coding = Coding::Invalid,
-            "te" => hop.wants_trailers |= lists(b"trailers"),
-            "upgrade" if hop.upgrade.is_none() && !field.value.is_empty() => hop.upgrade = Some(value()?),
-            _ => {}
-        }
-        if !is_hop_by_hop(text) {
-            headers.try_append(name, value()?).ok()?;
+        if hop.read(name.as_ref(), field.value, &mut named)? {
+            headers.try_append(name, HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok()?).ok()?;
         }
     }
     for name in named.into_iter().filter_map(|name| str::from_utf8(name).ok()) {
         headers.remove(name);
     }
     Some(hop)
+}
+
+/// Writes the end-to-end fields of a response as lines, except for its length. Returns `None` if
+/// [`fields`] must decide: for a malformed field, for `Connection` with the names of other fields,
+/// and for `Alt-Svc`, which the handler reads.
+fn lines(raw: &[httparse::Header<'_>], head_bytes: usize) -> Option<(Hop, Vec<u8>)> {
+    let (mut hop, mut named, mut has_date) = (Hop::default(), Vec::new(), false);
+    let mut out = Vec::with_capacity(head_bytes);
+    for field in raw {
+        let start = out.len();
+        out.extend(field.name.bytes().map(|byte| byte.to_ascii_lowercase()));
+        let name = &out[start..];
+        has_date |= name == b"date";
+        if name == b"alt-svc" {
+            return None;
+        }
+        if hop.read(name, field.value, &mut named)? && name != b"content-length" {
+            encode::value(&mut out, field.value);
+        } else {
+            out.truncate(start);
+        }
+    }
+    if !has_date {
+        encode::date(&mut out);
+    }
+    named.is_empty().then_some((hop, out))
 }
 
 #[cfg(test)]

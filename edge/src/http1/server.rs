@@ -167,10 +167,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
     /// Queues the answer to a request that cannot be parsed. Closing the connection sends it.
     fn refuse(&self, status: StatusCode) -> Next {
         self.handler.refused(&self.client, status);
-        let Response { head, body, on_end: _ } = Response::status(status);
+        let Response { head, body, lines, on_end: _ } = Response::status(status);
         let framing = Framing::of(&head.headers, &body);
-        let headers = &head.headers;
-        encode::response_head(&mut self.wire.borrow_mut().output.buffer, status, headers, framing, Some("close"));
+        let (headers, wire) = (&head.headers, &self.wire);
+        encode::response_head(&mut wire.borrow_mut().output.buffer, status, headers, &lines, framing, Some("close"));
         Sender::new(body, framing).gather(&self.wire, &mut Context::from_waker(std::task::Waker::noop()));
         Next::Linger
     }
@@ -202,7 +202,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
     fn begin(&self, exchange: &Exchange<S>, asked: Asked, response: Response) -> (Sender, bool) {
         let switches = asked.upgrade && response.head.status == StatusCode::SWITCHING_PROTOCOLS;
         let misplaced = response.head.status.is_informational() && !switches;
-        let Response { head, body, on_end: _ } =
+        let Response { head, body, lines, on_end: _ } =
             if misplaced { Response::status(StatusCode::BAD_GATEWAY) } else { response };
         exchange.begin_response();
         let framing = match Framing::of(&head.headers, &body) {
@@ -219,7 +219,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
             _ => None,
         };
         let output = &mut self.wire.borrow_mut().output;
-        encode::response_head(&mut output.buffer, head.status, &head.headers, framing, connection);
+        encode::response_head(&mut output.buffer, head.status, &head.headers, &lines, framing, connection);
         if switches {
             exchange.switch();
         }

@@ -293,14 +293,14 @@ impl Call {
             let key = request.head.headers.get(SEC_WEBSOCKET_KEY).ok_or(Failure::Failed)?;
             head.headers.insert(SEC_WEBSOCKET_ACCEPT, websocket::accept(key));
         } else if stream.is_end_stream() {
-            return Ok(Response { head, body: Body::Empty, on_end: None });
+            return Ok(Response { head, body: Body::Empty, lines: Vec::new(), on_end: None });
         }
         progress.last.set(Instant::now());
         let idle_ms = limits.idle_ms;
         let upload = upload.filter(|_| is_tunnel || request.upgrade.is_none());
         let upload = upload.map(|upload| spawn_upload(upload, progress.clone(), idle_ms));
         let body = Body::stream(ResponseBody { stream, progress, timer, idle_ms, upload, is_tunnel });
-        Ok(Response { head, body, on_end: None })
+        Ok(Response { head, body, lines: Vec::new(), on_end: None })
     }
 }
 

@@ -177,7 +177,7 @@ async fn answer<H: Handler>(
             return exchange.respond.borrow_mut().send_reset(Reason::PROTOCOL_ERROR);
         }
     };
-    let Response { mut head, mut body, on_end } = response;
+    let Response { mut head, mut body, lines: _, on_end } = response;
     fields::prepare_response(&mut head, &mut body, is_head);
     if is_tunnel {
         head.headers.remove(CONTENT_LENGTH);

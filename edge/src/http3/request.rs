@@ -186,7 +186,7 @@ impl Exchange {
 
     /// Sends the response, and gives up if the client takes no data for `stall_limit`.
     async fn send_response(&self, send: &mut quinn::SendStream, response: Response, stall_limit: Duration) {
-        let Response { head, mut body, on_end } = response;
+        let Response { head, mut body, lines: _, on_end } = response;
         let (mut sent, stopped) = (0, send.stopped());
         let sending = async {
             self.codec.borrow_mut().send_response(http::Response::from_parts(head, ())).now_or_never()?.ok()?;

@@ -45,19 +45,24 @@ pub(super) struct Workers {
 }
 
 impl Workers {
-    /// Starts `count - 1` threads. The caller is inside the main thread's `LocalSet`.
+    /// Starts `count - 1` threads. The caller is inside the main thread's runtime.
     pub(super) fn start(count: usize, config: &Arc<Config>, log: &Arc<AccessLog>) -> Result<Self, Error> {
         let totals = Arc::new(Totals::default());
         let mut others = Vec::new();
         for number in 1..count {
             let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-            let runtime = super::runtime()?;
+            let (report, started) = std::sync::mpsc::channel();
             let (config, totals, log) = (config.clone(), totals.clone(), log.clone());
-            let body = move || {
-                let work = async { work(Proxy::new(config, totals, log), receiver).await };
-                tokio::task::LocalSet::new().block_on(&runtime, work);
+            // A local runtime cannot move to another thread, so each thread builds its own.
+            let body = move || match super::runtime() {
+                Ok(runtime) => {
+                    drop(report);
+                    runtime.block_on(async { work(Proxy::new(config, totals, log), receiver).await });
+                }
+                Err(error) => drop(report.send(error)),
             };
             std::thread::Builder::new().name(format!("worker-{number}")).spawn(body).map_err(Error::Thread)?;
+            started.recv().map_or(Ok(()), Err)?;
             others.push(sender);
         }
         let loads = (0..=others.len()).map(|_| Arc::default()).collect();

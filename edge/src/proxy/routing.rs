@@ -33,16 +33,17 @@ impl Verdict {
 
 /// Normalises the request's path and decides who answers it.
 pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) -> Verdict {
+    let authority = request.head.headers.get(HOST).map_or(&[][..], HeaderValue::as_bytes);
     match ingress::path::normalize(&request.head.uri) {
-        Ok(None) if has_valid_host(&request.head) => {}
-        Ok(Some(uri)) if has_valid_host(&request.head) => request.head.uri = uri,
+        Ok(None) if is_host(authority) => {}
+        Ok(Some(uri)) if is_host(authority) => request.head.uri = uri,
         Ok(_) | Err(_) => return Verdict::refuse(None, StatusCode::BAD_REQUEST),
     }
     let (head, client) = (&request.head, &*request.client);
     if let Some(answer) = acme_answer(config, head.uri.path()) {
         return Verdict::Answer(None, Box::new(answer));
     }
-    let host = host_name(head);
+    let host = name_in(authority);
     let facts = Facts {
         port: client.port,
         tls: client.tls.is_some(),
@@ -76,15 +77,13 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) ->
     Verdict::Pass(active.clone())
 }
 
-/// Returns false if `Host` is not a host with an optional port (RFC 3986, section 3.2.2).
-fn has_valid_host(head: &Parts) -> bool {
-    head.headers.get(HOST).is_none_or(|host| is_host(host.as_bytes()))
-}
-
 /// Returns the host in lower case, without port and final dot.
 pub(crate) fn host_name(head: &Parts) -> Cow<'_, str> {
-    let authority = head.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let host = crate::forwarded::without_port(authority);
+    name_in(head.headers.get(HOST).map_or(&[], HeaderValue::as_bytes))
+}
+
+fn name_in(authority: &[u8]) -> Cow<'_, str> {
+    let host = crate::forwarded::without_port(str::from_utf8(authority).unwrap_or_default());
     let host = host.strip_suffix('.').unwrap_or(host);
     if host.bytes().any(|byte| byte.is_ascii_uppercase()) { host.to_ascii_lowercase().into() } else { host.into() }
 }

@@ -110,8 +110,8 @@ impl Answer {
     pub(super) fn into_response<G: Unpin + 'static>(self, guard: G) -> Response {
         match self {
             Self::Http1(answer) => answer.into_response(guard),
-            Self::Http2(Response { head, body: body @ Body::Stream(_), on_end }) => {
-                Response { head, body: Body::stream(Guarded { body, _guard: guard }), on_end }
+            Self::Http2(Response { head, body: body @ Body::Stream(_), lines, on_end }) => {
+                Response { head, body: Body::stream(Guarded { body, _guard: guard }), lines, on_end }
             }
             Self::Http2(response) => response,
         }

@@ -106,6 +106,10 @@ impl Transport for TcpStream {
     fn unacknowledged(&self) -> Option<u64> {
         kernel::socket::unacknowledged(self.as_fd()).ok()
     }
+
+    fn is_quiet(&self) -> bool {
+        self.try_io(tokio::io::Interest::READABLE, || Ok(())).is_err()
+    }
 }
 
 impl Transport for tokio_rustls::client::TlsStream<TcpStream> {

@@ -13,7 +13,7 @@ fn post(fields: &str) -> Result<RequestHead, StatusCode> {
 }
 
 fn answer(text: &str, method: &Method) -> Option<ResponseHead> {
-    response(&Scanner::default().take(&mut text.into(), LineEnds::Any).ok()??, method)
+    response(&Scanner::default().take(&mut text.into(), LineEnds::Any).ok()??, method, false)
 }
 
 #[test]
@@ -121,6 +121,22 @@ proptest! {
             scanner.take(&mut input, LineEnds::CrLf).transpose()
         });
         prop_assert_eq!(whole, dripped.transpose());
+    }
+
+    #[test]
+    fn a_response_means_the_same_as_lines_and_as_a_map(
+        fields in "((Connection|Content-Length|Transfer-Encoding|Keep-Alive|Alt-Svc|X-A): (1|2|chunked|close|x-a)\r\n){0,4}",
+    ) {
+        let head = Bytes::from(format!("HTTP/1.1 200 OK\r\nDate: today\r\n{fields}\r\n"));
+        let [as_lines, as_map] = [true, false].map(|as_lines| {
+            let ResponseHead { parts, lines, decoder, keep_alive, .. } = response(&head, &Method::GET, as_lines)?;
+            let mut out = Vec::new();
+            encode::response_head(&mut out, parts.status, &parts.headers, &lines, encode::Framing::Close, None);
+            let mut sent: Vec<_> = String::from_utf8(out).unwrap().lines().map(str::to_owned).collect();
+            sent.sort();
+            Some((sent, format!("{decoder:?}"), keep_alive))
+        });
+        prop_assert_eq!(as_lines, as_map);
     }
 
     #[test]
