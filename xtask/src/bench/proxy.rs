@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const PARTS: [&str; 4] = ["cpu", "latency", "memory", "restart"];
-const ROUNDS: usize = 7;
-/// The length of one turn.
-const TURN: Duration = Duration::from_secs(2);
+const ROUNDS: usize = 15;
+/// The length of one turn, the shortest that `wrk` allows. The speed of a virtual machine drifts.
+const TURN: Duration = Duration::from_secs(1);
 /// A stall of the machine decides the 99th percentile of the turn that it hits. With many short
 /// turns, the median ignores such turns for both proxies alike.
 const LATENCY_ROUNDS: usize = 101;
@@ -174,6 +174,6 @@ fn idle_memory(server: &Server) -> Result<f64> {
     let clients = (0..IDLE_CONNECTIONS).map(open).collect::<std::io::Result<Vec<_>>>();
     let _clients =
         clients.map_err(|error| format!("failed to open connections to {}: {error}", server.program.name()))?;
-    std::thread::sleep(TURN);
+    std::thread::sleep(2 * TURN);
     server.resident_mb()
 }

@@ -11,6 +11,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 const KILLS: usize = 20;
+/// The life of each process. The node takes a death during the start for a broken program, and
+/// pauses before the next start.
+const LIFE: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) fn run(figures: &mut Figures) -> Result<()> {
@@ -23,6 +26,7 @@ pub(super) fn run(figures: &mut Figures) -> Result<()> {
     let mut times = Vec::new();
     for _ in 0..KILLS {
         await_answer()?;
+        std::thread::sleep(LIFE);
         let status = programs::status(host.path("run/edge").as_ref())?;
         let pid = status["pid"].as_i64().and_then(|pid| pid.try_into().ok()).ok_or("the proxy named no process")?;
         let began = Instant::now();
