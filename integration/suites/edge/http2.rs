@@ -55,8 +55,8 @@ impl Ends {
 }
 
 fn client(proxy: &Proxy) -> Peer {
-    let mut client = match std::env::var("SHOAL_PROXY").as_deref() {
-        Ok("nginx") => Peer::new(proxy.connect_tls(HOST, rig::CERTIFICATE.client(&["h2"]))),
+    let mut client = match rig::program().as_str() {
+        "nginx" => Peer::new(proxy.connect_tls(HOST, rig::CERTIFICATE.client(&["h2"]))),
         _ => Peer::new(proxy.connect(80)),
     };
     client.greet();
@@ -300,7 +300,7 @@ fn a_backend_connection_that_is_full_or_going_away_gets_no_new_stream() {
     }
 }
 
-/// Section 8.7.
+/// Section 8.7. This passes against nginx. HAProxy 2.6 sends its client REFUSED_STREAM.
 #[test]
 fn a_request_that_the_backend_may_have_processed_is_not_sent_again() {
     let mut ends = Ends::new("h2c");

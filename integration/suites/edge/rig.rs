@@ -210,6 +210,11 @@ pub(crate) fn snapshot(routes: &[Value], backends: &[SocketAddr]) -> Value {
     })
 }
 
+/// Returns the name of the proxy under test.
+pub(crate) fn program() -> String {
+    std::env::var("SHOAL_PROXY").unwrap_or_else(|_| "shoal".to_owned())
+}
+
 /// A proxy on ports 80 and 443 of the test's network namespace. It is killed on drop.
 pub(crate) struct Proxy {
     scratch: Scratch,
@@ -228,13 +233,12 @@ impl Proxy {
     /// Starts the program that `SHOAL_PROXY` names, by default `shoal-edge`. It sends [`HOST`] to
     /// the HTTP/1.1 server `backend`. See [`Self::named`] for the ports.
     pub(crate) fn standard(backend: SocketAddr) -> Self {
-        Self::named(&std::env::var("SHOAL_PROXY").unwrap_or_else(|_| "shoal".to_owned()), backend)
+        Self::named(&program(), backend)
     }
 
-    /// Starts HAProxy if `SHOAL_PROXY` is set, and otherwise `shoal-edge`. It sends [`HOST`] to
-    /// `backend`, which speaks HTTP/2 without TLS.
+    /// Starts the program of [`Self::standard`] for a backend that speaks HTTP/2 without TLS.
     pub(crate) fn standard_h2c(backend: SocketAddr) -> Self {
-        Self::named_h2c(if std::env::var_os("SHOAL_PROXY").is_some() { "haproxy" } else { "shoal" }, backend)
+        Self::named_h2c(&program(), backend)
     }
 
     /// Starts a program, as [`Self::named`] does, for a backend that speaks HTTP/2 without TLS.
