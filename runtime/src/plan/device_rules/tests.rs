@@ -26,13 +26,16 @@ fn run(program: &[u64], device: &Devices, access: Access) -> bool {
         let low = |value: u64| u32::try_from(value & 0xffff_ffff).unwrap();
         match bytes[0] {
             0x61 => registers[target] = context[usize::try_from(offset).unwrap() / 4],
-            0xbf => registers[target] = registers[source],
+            0x4c => registers[target] = u64::from(low(registers[target] | registers[source])),
+            0x64 => registers[target] = u64::from(low(registers[target] << immediate)),
             0xb7 => registers[target] = i64::from(immediate) as u64,
             0x57 => registers[target] &= i64::from(immediate) as u64,
             0x77 => registers[target] >>= immediate,
             0x56 if low(registers[target]) != immediate as u32 => at += usize::try_from(offset).unwrap(),
             0x16 if low(registers[target]) == immediate as u32 => at += usize::try_from(offset).unwrap(),
-            0x56 | 0x16 => {}
+            0x46 if low(registers[target]) & immediate as u32 != 0 => at += usize::try_from(offset).unwrap(),
+            0x05 => at += usize::try_from(offset).unwrap(),
+            0x56 | 0x16 | 0x46 => {}
             0x95 => return registers[0] == 1,
             other => panic!("operation {other:#x}"),
         }
@@ -239,10 +242,21 @@ fn ebpf_and_v1_agree_with_the_reference_implementation() {
 
 #[test]
 fn adjacent_rules_share_comparisons() {
-    let jumps = |program: &[u64]| program.iter().filter(|one| matches!(one.to_le_bytes()[0], 0x16 | 0x56)).count();
-    assert_eq!(
-        jumps(&program(&rules(&[]).unwrap())),
-        17,
-        "eleven rules: thirteen comparisons for nine of them, four for two"
-    );
+    let jumps = |program: &[u64]| program.iter().filter(|one| one.to_le_bytes()[0] & 7 == 6).count();
+    assert_eq!(jumps(&program(&rules(&[]).unwrap())), 11, "ten comparisons for nine rules, one for two");
+}
+
+#[test]
+fn numbers_that_overflow_a_dev_t_match_no_other_device() {
+    for (major, minor) in [(4096 + 8, 1), (0, 8 << 20 | 1)] {
+        let program = program(&rules(&[device(true, "b", Some(major), Some(minor), "rwm")]).unwrap());
+        assert!(!run(&program, &one(Kind::Block, 8, 1), Access::READ), "{major}:{minor}");
+    }
+}
+
+#[test]
+fn no_instruction_follows_rules_that_cover_everything() {
+    let all = |kind| device(true, kind, None, None, "rwm");
+    let covered = program(&rules(&[device(false, "c", Some(7), None, "r"), all("b"), all("c")]).unwrap());
+    assert_eq!(covered, program(&rules(&[all("a")]).unwrap()));
 }
