@@ -315,8 +315,7 @@ impl<'a> Rules<'a> {
         let (column, multiplexes) = (arch.column(), arch.multiplexes());
         // Build a list with one entry per system call per rule: (call number, rule index, sub-call
         // number). The sub-call number is set only for calls made through `socketcall` or `ipc`.
-        // The list is sorted by call number below, with a stable sort that keeps the rules in
-        // profile order.
+        // Sorting it keeps the rules of each call in profile order.
         let mut mentions: Vec<(u32, usize, Option<u32>)> = Vec::with_capacity(512);
         let mut newest = 0;
         for (index, rule) in self.rules.iter().enumerate() {
@@ -333,7 +332,7 @@ impl<'a> Rules<'a> {
                 mentions.extend(multiplexed.map(|(call, selector)| (call, index, Some(selector))));
             }
         }
-        mentions.sort_by_key(|(number, ..)| *number);
+        mentions.sort_unstable_by_key(|(number, index, _)| u64::from(*number) << 32 | *index as u64);
         let call = |same: &[(u32, usize, Option<u32>)]| (same[0].0, self.verdict(same));
         let calls = mentions.chunk_by(|one, next| one.0 == next.0).map(call).collect();
         let newest = Some(newest).filter(|newest| enosys_rule && *newest > 0);

@@ -54,9 +54,8 @@ pub(super) struct Section {
 pub(super) fn program(sections: &BTreeMap<u32, Vec<Section>>, default: u32, host: Arch) -> Vec<sock_filter> {
     let mut code = vec![load(ARCH_AT)];
     // Test the host's architecture first, since it is the common case.
-    let mut ordered: Vec<(&u32, &Vec<Section>)> = sections.iter().collect();
-    ordered.sort_by_key(|(audit, _)| **audit != host.audit());
-    for (audit, sections) in ordered {
+    let others = sections.iter().filter(|(audit, _)| **audit != host.audit());
+    for (audit, sections) in sections.get_key_value(&host.audit()).into_iter().chain(others) {
         let body = body(sections, default);
         // If the architecture matches, skip the next instruction and run this architecture's code.
         // Otherwise that instruction jumps over the code. It is a separate, unconditional jump
@@ -139,12 +138,44 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
 
 fn tree(intervals: &[(u32, Verdict)], arch: Arch, default: u32) -> Vec<sock_filter> {
     let mut code = ReverseEmitter { code: Vec::with_capacity(2 * intervals.len()), answers: Vec::new(), arch, default };
-    let entry = code.tree(intervals);
+    let entry = code.tree(&spans(intervals));
     if entry + 1 != code.code.len() {
         code.leap(entry);
     }
     code.code.reverse();
     code.code
+}
+
+/// An interval of call numbers, in which a few single numbers have another return value.
+///
+/// Such a hole costs one comparison, where an interval of its own would cost two. The kernel's time
+/// to compile a filter grows with its length.
+struct Span<'a> {
+    start: u32,
+    verdict: &'a Verdict,
+    /// Pairs of (call number, return value).
+    holes: Vec<(u32, u32)>,
+}
+
+/// Maximum number of holes in one span. They are tested one after the other.
+const HOLES_MAX: usize = 4;
+
+fn spans(mut intervals: &[(u32, Verdict)]) -> Vec<Span<'_>> {
+    let mut found = Vec::new();
+    while let [(start, verdict), rest @ ..] = intervals {
+        let mut holes = Vec::new();
+        intervals = rest;
+        while let [(number, Verdict::Always(value)), (end, after), rest @ ..] = intervals
+            && number.checked_add(1) == Some(*end)
+            && after == verdict
+            && holes.len() < HOLES_MAX
+        {
+            holes.push((*number, *value));
+            intervals = rest;
+        }
+        found.push(Span { start: *start, verdict, holes });
+    }
+    found
 }
 
 /// Maximum distance of a conditional jump, in instructions.
@@ -194,35 +225,52 @@ impl ReverseEmitter {
         }
     }
 
-    fn tree(&mut self, intervals: &[(u32, Verdict)]) -> usize {
-        match intervals {
+    fn tree(&mut self, spans: &[Span<'_>]) -> usize {
+        match spans {
             [] => self.answer(self.default),
-            [(_, Verdict::Always(value))] => self.answer(*value),
-            [(_, Verdict::Conditional(rules))] => {
+            [span] => {
+                let mut next = self.verdict(span.verdict);
+                for (number, value) in &span.holes {
+                    let answer = self.answer(*value);
+                    next = self.branch(JUMP_EQUAL, *number, answer, next);
+                }
+                next
+            }
+            _ => {
+                let (low, high) = spans.split_at(spans.len() / 2);
+                let (right, left) = (self.tree(high), self.tree(low));
+                self.branch(JUMP_NOT_LESS, high[0].start, right, left)
+            }
+        }
+    }
+
+    fn verdict(&mut self, verdict: &Verdict) -> usize {
+        match verdict {
+            Verdict::Always(value) => self.answer(*value),
+            Verdict::Conditional(rules) => {
                 self.push(ret(self.default));
                 for (conditions, value) in rules.iter().rev() {
                     self.code.extend(rule(conditions, *value, self.arch).into_iter().rev());
                 }
                 self.code.len() - 1
             }
-            _ => {
-                let (low, high) = intervals.split_at(intervals.len() / 2);
-                let (mut right, mut left) = (self.tree(high), self.tree(low));
-                // A conditional BPF jump can skip at most `REACH` instructions. For a more distant
-                // target, `leap` emits an unconditional jump to use as a trampoline. `right` is
-                // compared with `>=` instead of `>`, because a trampoline for `left` may be emitted
-                // next and would put `right` one instruction further away.
-                if self.distance(right) >= REACH {
-                    right = self.leap(right);
-                }
-                if self.distance(left) > REACH {
-                    left = self.leap(left);
-                }
-                let distance = |place| u8::try_from(self.distance(place)).expect("distant targets use a trampoline");
-                let (yes, no) = (distance(right), distance(left));
-                self.push(instruction(JUMP_NOT_LESS, yes, no, high[0].0))
-            }
         }
+    }
+
+    /// Emits a comparison with `number` that continues at `yes` or `no`.
+    fn branch(&mut self, comparison: u16, number: u32, mut yes: usize, mut no: usize) -> usize {
+        // A conditional BPF jump can skip at most `REACH` instructions. For a more distant target,
+        // `leap` emits an unconditional jump to use as a trampoline. `yes` is compared with `>=`,
+        // because a trampoline for `no` would put it one instruction further away.
+        if self.distance(yes) >= REACH {
+            yes = self.leap(yes);
+        }
+        if self.distance(no) > REACH {
+            no = self.leap(no);
+        }
+        let distance = |place| u8::try_from(self.distance(place)).expect("distant targets use a trampoline");
+        let (yes, no) = (distance(yes), distance(no));
+        self.push(instruction(comparison, yes, no, number))
     }
 }
 

@@ -235,7 +235,7 @@ fn nearby_comparisons_share_return_instructions() {
     let allowed: Vec<&str> =
         names.iter().copied().filter(|name| Arch::X86_64.number(name).is_some_and(|number| number % 2 == 0)).collect();
     let filter = native(&profile("SCMP_ACT_ERRNO", &[rule(&allowed, "SCMP_ACT_ALLOW", &[])]));
-    assert!(filter.program.len() < numbers.len() * 5 / 4, "{} for {} calls", filter.program.len(), numbers.len());
+    assert!(filter.program.len() < numbers.len() * 3 / 4, "{} for {} calls", filter.program.len(), numbers.len());
     for number in numbers {
         let wanted = if number % 2 == 0 { ALLOW } else { DENIED };
         let newest = number > numbers_end(&allowed);
