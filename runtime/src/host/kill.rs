@@ -1,6 +1,6 @@
 //! Sends signals to a container's init process or to all its processes.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 use oci::ContainerId;
 
@@ -12,8 +12,11 @@ use crate::error::{During, Error, Result};
 /// Sends `signal` to the init process of a container.
 pub fn kill(root: &Root, id: &ContainerId, signal: i32) -> Result<()> {
     let record = root.record(id)?;
-    if state::is_alive(&record) || signal != libc::SIGKILL {
-        return signal_first(&record, signal);
+    if let Some(pidfd) = open_init(&record) {
+        return send(&record, &pidfd, signal);
+    }
+    if signal != libc::SIGKILL {
+        return Err(gone());
     }
     match left_over(root, &record)? {
         Some(cgroup) => Ok(cgroup.signal_all(signal)?),
@@ -44,15 +47,16 @@ fn left_over(root: &Root, record: &Record) -> Result<Option<Cgroup>> {
 
 /// Sends `signal` to the init process. SIGKILL also kills the container's other processes.
 pub(super) fn signal_first(record: &Record, signal: i32) -> Result<()> {
-    if !state::is_alive(record) {
-        return Err(gone());
-    }
-    let pidfd = pidfd_open(record.pid).map_err(|_| gone())?;
-    // Check that init is still alive now that the pidfd is open. If init exited just before the
-    // open and its pid was reused, the pidfd refers to an unrelated process.
-    if !state::is_alive(record) {
-        return Err(gone());
-    }
+    send(record, &open_init(record).ok_or_else(gone)?, signal)
+}
+
+/// Opens a pidfd for the init process, if it is alive. The check comes second, because the pid may
+/// have been reused before the pidfd was opened.
+fn open_init(record: &Record) -> Option<OwnedFd> {
+    pidfd_open(record.pid).ok().filter(|_| state::is_alive(record))
+}
+
+fn send(record: &Record, pidfd: &OwnedFd, signal: i32) -> Result<()> {
     match pidfd_send_signal(pidfd.as_fd(), signal) {
         Err(nix::Error::ESRCH) => return Err(gone()),
         sent => sent.during(|| format!("send signal {signal} to process {}", record.pid))?,

@@ -115,10 +115,13 @@ fn say(stream: &UnixStream, mut text: &[u8]) {
 pub fn start(root: &Root, id: &ContainerId) -> Result<Vec<Error>> {
     let directory = root.open(id)?;
     let record = directory.record()?;
-    match state::status(root, &record) {
-        Status::Created => {}
-        Status::Stopped => return Err(Error::state("cannot start a container that has stopped")),
-        _ => return Err(Error::state("cannot start an already running container")),
+    if !state::is_alive(&record) {
+        return Err(Error::state("cannot start a container that has stopped"));
+    }
+    // `release` notices a container that has already started. Ask beforehand only if the relay
+    // would otherwise replace that container's notification socket.
+    if record.notify.is_some() && state::status(root, &record) != Status::Created {
+        return Err(Error::state("cannot start an already running container"));
     }
     let relay = Relay::listen(&directory, &record, record.pid.unsigned_abs())?;
     release(&directory)?;
@@ -149,7 +152,10 @@ pub fn until_ready(relay: Option<&Relay>, directory: &Directory, record: &Record
 /// Asks the init process to execute its program and waits until it has.
 pub fn release(directory: &Directory) -> Result<()> {
     let not_created = || Error::state("cannot start an already running container");
-    let Ok(mut stream) = UnixStream::connect(directory.socket_path(START_SOCKET)) else { return Err(not_created()) };
+    // The path through procfs always fits in a socket address, but is slower to look up.
+    let direct = UnixStream::connect(directory.path().join(START_SOCKET));
+    let mut stream =
+        direct.or_else(|_| UnixStream::connect(directory.socket_path(START_SOCKET))).map_err(|_| not_created())?;
     stream.write_all(&[GO]).during(|| "send the start request")?;
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
