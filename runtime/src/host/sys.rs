@@ -5,6 +5,8 @@
 
 pub mod bpf;
 pub mod clone;
+#[cfg(all(target_arch = "x86_64", any(test, feature = "musl")))]
+mod copy;
 pub mod exe;
 pub mod landlock;
 pub mod memory;
