@@ -3,9 +3,10 @@
 //! Turns a [`Spec`] into a [`Container`], or returns an error that names the invalid field.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use oci::ContainerId;
-use oci::spec::Spec;
+use oci::spec::{Linux, Spec};
 
 use crate::error::{Error, Result};
 use crate::namespaces::{Kind, Namespaces};
@@ -23,6 +24,13 @@ pub struct Container {
     pub namespaces: Namespaces,
 }
 
+/// Returns the `linux` section, or an empty one. It is borrowed because a seccomp profile makes a
+/// copy cost hundreds of allocations.
+pub(crate) fn linux_of(spec: &Spec) -> &Linux {
+    static EMPTY: LazyLock<Linux> = LazyLock::new(Linux::default);
+    spec.linux.as_ref().unwrap_or_else(|| &EMPTY)
+}
+
 impl Container {
     /// Validates `spec`. `bundle` must be the absolute path of the bundle directory.
     pub fn accept(id: ContainerId, bundle: &Path, spec: Spec) -> Result<Self> {
@@ -34,7 +42,7 @@ impl Container {
         if root.contains('\0') {
             return Err(Error::refusal("root.path", "contains a NUL character"));
         }
-        let linux = spec.linux.clone().unwrap_or_default();
+        let linux = linux_of(&spec);
         let namespaces = Namespaces::accept(&spec)?;
         let own_uts = namespaces.has(Kind::Uts);
         for (field, name) in [("hostname", &spec.hostname), ("domainname", &spec.domainname)] {

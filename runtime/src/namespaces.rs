@@ -108,7 +108,7 @@ impl Namespaces {
     /// host's namespace would outlive the container, and anyone who can write to the rootfs could
     /// redirect them.
     pub fn accept(spec: &Spec) -> Result<Self> {
-        let linux = &spec.linux.clone().unwrap_or_default();
+        let linux = crate::container::linux_of(spec);
         let mut namespaces = Self::default();
         for (index, namespace) in linux.namespaces.iter().enumerate() {
             let field = format!("linux.namespaces[{index}]");
@@ -126,7 +126,8 @@ impl Namespaces {
         if !namespaces.has(Kind::Mount) && needs_mounts(spec, linux) {
             namespaces.create.push(Kind::Mount);
         }
-        namespaces.join.sort_by_key(|(kind, _)| Kind::all().position(|other| other == *kind));
+        let in_order = |kind| namespaces.join.iter().find(|(joined, _)| *joined == kind).cloned();
+        namespaces.join = Kind::all().filter_map(in_order).collect();
         namespaces.uid_mappings = ranges("linux.uidMappings", &linux.uid_mappings)?;
         namespaces.gid_mappings = ranges("linux.gidMappings", &linux.gid_mappings)?;
         namespaces.check_mappings()?;

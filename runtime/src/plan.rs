@@ -16,11 +16,11 @@ pub mod schedule;
 pub mod seccomp;
 pub mod sysctl;
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use crate::container::Container;
+use crate::container::{Container, linux_of};
 use crate::error::{Error, Result};
 use crate::facts::HostFacts;
 use crate::namespaces;
@@ -149,10 +149,11 @@ pub struct Options {
 }
 
 /// Builds the plan for `container` on the host described by `facts`.
+#[inline(never)]
 pub fn plan(container: &Container, facts: &HostFacts, options: Options) -> Result<Plan> {
     let mut warnings = Vec::new();
     let spec = &container.spec;
-    let linux = spec.linux.clone().unwrap_or_default();
+    let linux = linux_of(spec);
     let namespaces = container.namespaces.clone();
     if namespaces.creates(namespaces::Kind::Mount) && !linux.namespaces.iter().any(|one| one.kind == "mount") {
         let text = "the configuration lists no mount namespace: creating one, so the container's mounts are not visible on the host";
@@ -162,7 +163,7 @@ pub fn plan(container: &Container, facts: &HostFacts, options: Options) -> Resul
         Some(process) => process::compile(process, &mut warnings)?,
         None => return Err(Error::refusal("process", "process property must not be empty")),
     };
-    let process = process.with_linux(&linux, !options.no_new_keyring)?.with_annotations(&spec.annotations)?;
+    let process = process.with_linux(linux, !options.no_new_keyring)?.with_annotations(&spec.annotations)?;
     let mut steps = Vec::new();
     tree(container, facts, options, &mut steps)?;
     Ok(Plan { namespaces, steps, process, warnings })
@@ -194,7 +195,7 @@ fn check_own(container: &Container) -> Result<()> {
 /// Appends the setup steps to `steps`, in the order they are applied.
 fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut Vec<Step>) -> Result<()> {
     let spec = &container.spec;
-    let linux = spec.linux.clone().unwrap_or_default();
+    let linux = linux_of(spec);
     let namespaces = &container.namespaces;
     let private = namespaces.has(namespaces::Kind::Mount);
     check_own(container)?;
@@ -284,9 +285,9 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     for path in &linux.readonly_paths {
         steps.push(Step::ReadonlyPath(path.clone()));
     }
-    let mut masked = HashSet::new();
+    let mut masked = BTreeSet::new();
     for path in &linux.masked_paths {
-        if masked.insert(path) {
+        if masked.insert(path.as_str()) {
             steps.push(Step::MaskedPath(path.clone()));
         }
     }

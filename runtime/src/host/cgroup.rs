@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use oci::spec::LinuxResources;
 
 pub use error::CgroupError;
-pub use layout::{Hierarchy, Layout, Mode, Version};
+pub use layout::{CgroupMount, Hierarchy, Layout, Mode, Version};
 pub use make::{Entry, TaskFiles};
 pub use place::Location;
 pub use systemd::{BusError, Unit};

@@ -15,6 +15,7 @@ use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::symlinkat;
 
+use super::cgroup::CgroupMount;
 use super::procfs::read_file;
 use super::stage::tree::{Tree, filesystem};
 use super::sys::mount::{self, Attr};
@@ -35,9 +36,9 @@ struct Hierarchy {
 /// is read when it is needed.
 #[derive(Debug, Default)]
 pub struct Known {
-    /// The parent process's `/proc/self/mountinfo`. It is also valid for the child, whose mount
-    /// namespace starts as a copy of the parent's.
-    pub mounts: Option<String>,
+    /// The parent process's cgroup mounts. They are also valid for the child, whose mount namespace
+    /// starts as a copy of the parent's.
+    pub mounts: Option<Vec<CgroupMount>>,
     /// `/proc/self/cgroup` from before the process got a cgroup namespace of its own.
     pub places: Option<String>,
     /// True if the process has the privileges to bind-mount the host's cgroup directories and to
@@ -61,9 +62,9 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
         Some(places) => places.clone(),
         None => hierarchies(&read_file("/proc/self/cgroup")?),
     };
-    let mounts = match &known.mounts {
-        Some(text) => text.clone(),
-        None => read_file("/proc/self/mountinfo")?,
+    let mounts = match known.mounts {
+        Some(mounts) => mounts,
+        None => CgroupMount::all(&read_file("/proc/self/mountinfo")?),
     };
     // Separate the v2 hierarchy from the v1 hierarchies. Keep only the v1 hierarchies that are
     // mounted on the host, because `/proc/self/cgroup` also lists unmounted ones.
@@ -116,7 +117,13 @@ const CGROUP_ROOT_FLAGS: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV 
 ///
 /// `namespace` is true if the container has a cgroup namespace. `outside` is true if
 /// `hierarchy.path` was read before entering that namespace, and is therefore a host path.
-fn view(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount, namespace: bool, outside: bool) -> Result<OwnedFd> {
+fn view(
+    hierarchy: &Hierarchy,
+    mounts: &[CgroupMount],
+    wanted: &Mount,
+    namespace: bool,
+    outside: bool,
+) -> Result<OwnedFd> {
     // Mount a new cgroup file system only if the container has a cgroup namespace. Without one, the
     // mount would expose all of the host's cgroups.
     if namespace {
@@ -141,8 +148,8 @@ fn view(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount, namespace: bool, ou
         what: format!("{what} of the cgroup hierarchy {:?}", hierarchy.controllers),
         hint: "mount it below /sys/fs/cgroup".into(),
     };
-    let MountPoint { root, point, .. } = mount_point(mounts, &hierarchy.controllers).ok_or_else(|| lack("a mount"))?;
-    let own = own_part(&root, &hierarchy.path, namespace && !outside)
+    let CgroupMount { root, point, .. } = mount_point(mounts, &hierarchy.controllers).ok_or_else(|| lack("a mount"))?;
+    let own = own_part(root, &hierarchy.path, namespace && !outside)
         .ok_or_else(|| lack("a mount limited to the container's part"))?;
     let source = if own.is_empty() { point.clone() } else { format!("{}/{own}", point.trim_end_matches('/')) };
     let view = mount::clone_tree(AT_FDCWD, source.as_bytes(), false).during(|| format!("bind mount {source}"))?;
@@ -168,7 +175,7 @@ const INHERITED: u64 = libc::MOUNT_ATTR_RDONLY
 /// Returns a detached bind mount of this process's cgroup directory. It has the attributes in
 /// `wanted` instead of those of the host's mount. Returns `None` if the host's mount is read-only
 /// or cannot be bind-mounted.
-fn bound(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount) -> Option<OwnedFd> {
+fn bound(hierarchy: &Hierarchy, mounts: &[CgroupMount], wanted: &Mount) -> Option<OwnedFd> {
     let found = mount_point(mounts, &hierarchy.controllers).filter(|found| found.writable)?;
     let own = Path::new(&hierarchy.path).strip_prefix(&found.root).ok()?;
     if own.components().any(|part| !matches!(part, Component::Normal(_))) {
@@ -211,36 +218,9 @@ fn hierarchies(text: &str) -> Vec<Hierarchy> {
     text.lines().filter_map(line).collect()
 }
 
-/// A mount of a cgroup hierarchy.
-#[derive(Debug, PartialEq, Eq)]
-struct MountPoint {
-    /// The cgroup at the root of the mount.
-    root: String,
-    /// The mount point on the host.
-    point: String,
-    /// True if both the mount and its file system are writable.
-    writable: bool,
-}
-
 /// Finds the mount of the hierarchy with the given controllers.
-fn mount_point(mountinfo: &str, controllers: &str) -> Option<MountPoint> {
-    mountinfo.lines().find_map(|line| {
-        let (before, after) = line.split_once(" - ")?;
-        let mut after = after.split(' ');
-        let (kind, options) = (after.next()?, after.nth(1)?);
-        let right = match kind {
-            "cgroup2" => controllers.is_empty(),
-            "cgroup" => {
-                !controllers.is_empty() && controllers.split(',').all(|word| options.split(',').any(|o| o == word))
-            }
-            _ => false,
-        };
-        let mut before = before.split(' ').skip(3);
-        right.then_some(())?;
-        let (root, point) = (before.next()?.to_owned(), before.next()?.to_owned());
-        let writable = [before.next()?, options].iter().all(|list| list.split(',').any(|word| word == "rw"));
-        Some(MountPoint { root, point, writable })
-    })
+fn mount_point<'a>(mounts: &'a [CgroupMount], controllers: &str) -> Option<&'a CgroupMount> {
+    mounts.iter().find(|mount| mount.serves(controllers))
 }
 
 #[cfg(test)]
@@ -263,10 +243,10 @@ mod tests {
         assert_eq!(found[0], Hierarchy { controllers: "cpu,cpuacct".into(), path: "/a".into() });
         assert_eq!((name("name=systemd"), name(""), name("pids")), ("systemd", "unified", "pids"));
         let info = "30 25 0:26 / /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n31 25 0:27 /x /u ro - cgroup2 c rw\n";
-        let at =
-            |root: &str, point: &str, writable| Some(MountPoint { root: root.into(), point: point.into(), writable });
-        assert_eq!(mount_point(info, "cpu,cpuacct"), at("/", "/sys/fs/cgroup/cpu,cpuacct", true));
-        assert_eq!(mount_point(info, ""), at("/x", "/u", false));
-        assert_eq!(mount_point(info, "memory"), None);
+        let mounts = CgroupMount::all(info);
+        let at = |names| mount_point(&mounts, names).map(|found| (&*found.root, &*found.point, found.writable));
+        assert_eq!(at("cpu,cpuacct"), Some(("/", "/sys/fs/cgroup/cpu,cpuacct", true)));
+        assert_eq!(at(""), Some(("/x", "/u", false)));
+        assert_eq!(at("memory"), None);
     }
 }

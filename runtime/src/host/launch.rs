@@ -7,10 +7,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use oci::ContainerId;
-use oci::spec::{OCI_VERSION, Spec, State, Status};
+use oci::spec::{LinuxResources, OCI_VERSION, Spec, State, Status};
 
 use super::cgroup::resctrl::{self, Group};
-use super::cgroup::{self, Cgroup, Layout, Manager};
+use super::cgroup::{self, Cgroup, CgroupMount, Layout, Manager};
 use super::probe::{self, Rootless};
 use super::procfs::{Procfs, real_path};
 use super::stage::become_process;
@@ -18,7 +18,7 @@ use super::stage::init::{self, Init};
 use super::stage::parent::{self, Service, Spawned};
 use super::state::{Directory, Record, Root, VERSION};
 use super::{clock, console, delete, hooks, net_device, notify};
-use crate::container::Container;
+use crate::container::{Container, linux_of};
 use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::host::handshake::{self, Channel, FromChild, ToChild};
@@ -54,15 +54,15 @@ pub struct Request {
 /// A validated bundle together with its computed setup steps, ready for [`launch()`].
 #[derive(Debug)]
 pub struct Prepared {
-    pub container: Container,
+    pub container: Box<Container>,
     /// The raw contents of `config.json`.
     pub config: Vec<u8>,
     pub facts: HostFacts,
     pub plan: Plan,
     /// The planned cgroup, not yet created.
     pub(super) cgroup: Cgroup,
-    /// The contents of this process's mountinfo.
-    mounts: String,
+    /// The cgroup mounts that this process sees.
+    mounts: Vec<CgroupMount>,
     procfs: Procfs,
 }
 
@@ -95,28 +95,7 @@ const CONFIG_LEN_MAX: u64 = 16 << 20;
 /// Reads and validates a bundle and computes its setup steps, without changing anything on the
 /// host.
 pub fn prepare(request: &Request) -> Result<Prepared> {
-    let path = request.bundle.join("config.json");
-    request.trace.say(|| format!("read {}", path.display()));
-    let config = match std::fs::File::open(&path) {
-        Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => {
-            return Err(Error::state(format!("JSON specification file {} not found", path.display())));
-        }
-        file => {
-            let operation = || format!("read {}", path.display());
-            let mut text = Vec::with_capacity(64 * 1024);
-            let mut file = std::io::Read::take(file.during(operation)?, CONFIG_LEN_MAX + 1);
-            std::io::Read::read_to_end(&mut file, &mut text).during(operation)?;
-            text
-        }
-    };
-    if config.len() as u64 > CONFIG_LEN_MAX {
-        return Err(Error::refusal("config.json", format!("is larger than {CONFIG_LEN_MAX} bytes")));
-    }
-    let spec = Spec::parse(&config).map_err(|error| Error::Refusal {
-        field: format!("config.json: {}", error.place),
-        reason: error.cause.to_string(),
-    })?;
-    let mut container = Container::accept(request.id.clone(), &request.bundle, spec)?;
+    let (mut container, config) = read_bundle(request)?;
     container.rootfs =
         real_path(&container.rootfs).during(|| format!("open the root file system {}", container.rootfs.display()))?;
     let procfs = Procfs::open()?;
@@ -132,7 +111,43 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
     Ok(Prepared { container, config, facts, plan, cgroup, mounts, procfs })
 }
 
-fn plan_cgroup(container: &Container, facts: &HostFacts, manager: Manager) -> Result<(Cgroup, String)> {
+/// Reads and validates `config.json`. Also returns its raw contents.
+///
+/// A `Spec` takes several KiB, and each move adds a copy to the stack frame. Separate frames and
+/// the box save page faults in this process and in its child.
+#[inline(never)]
+fn read_bundle(request: &Request) -> Result<(Box<Container>, Vec<u8>)> {
+    let path = request.bundle.join("config.json");
+    request.trace.say(|| format!("read {}", path.display()));
+    let config = match std::fs::File::open(&path) {
+        Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => {
+            return Err(Error::state(format!("JSON specification file {} not found", path.display())));
+        }
+        file => {
+            let operation = || format!("read {}", path.display());
+            let mut text = Vec::with_capacity(16 * 1024);
+            let mut file = std::io::Read::take(file.during(operation)?, CONFIG_LEN_MAX + 1);
+            std::io::Read::read_to_end(&mut file, &mut text).during(operation)?;
+            text
+        }
+    };
+    if config.len() as u64 > CONFIG_LEN_MAX {
+        return Err(Error::refusal("config.json", format!("is larger than {CONFIG_LEN_MAX} bytes")));
+    }
+    let spec = Spec::parse(&config).map_err(|error| Error::Refusal {
+        field: format!("config.json: {}", error.place),
+        reason: error.cause.to_string(),
+    })?;
+    Ok((accept(request, spec)?, config))
+}
+
+#[inline(never)]
+fn accept(request: &Request, spec: Spec) -> Result<Box<Container>> {
+    Container::accept(request.id.clone(), &request.bundle, spec).map(Box::new)
+}
+
+#[inline(never)]
+fn plan_cgroup(container: &Container, facts: &HostFacts, manager: Manager) -> Result<(Cgroup, Vec<CgroupMount>)> {
     let linux = container.spec.linux.as_ref();
     let annotations: Vec<(String, String)> = container.spec.annotations.clone().into_iter().collect();
     let namespaces = &container.namespaces;
@@ -258,10 +273,11 @@ fn build(
         return Err(refused.into());
     }
     record.cgroup = Some(cgroup.state());
-    let resources = container.spec.linux.as_ref().and_then(|linux| linux.resources.clone()).unwrap_or_default();
+    let unlimited = LinuxResources::default();
+    let resources = linux_of(&container.spec).resources.as_ref().unwrap_or(&unlimited);
     let early = request.cgroup_manager != Manager::Systemd;
     if early {
-        warnings.extend(cgroup.apply(&resources)?);
+        warnings.extend(cgroup.apply(resources)?);
     }
     let entry = cgroup.entry();
     let joins_itself = entry.as_ref().is_some_and(|entry| entry.unified.is_none());
@@ -354,7 +370,7 @@ fn build(
             record.cgroup = Some(cgroup.state());
             attached?;
         }
-        Ok(if early { Vec::new() } else { cgroup.apply(&resources)? })
+        Ok(if early { Vec::new() } else { cgroup.apply(resources)? })
     };
     let tell = start == Start::ByUs { at_once: true };
     let served =

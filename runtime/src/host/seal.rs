@@ -87,6 +87,8 @@ fn go_on(detached: OwnedFd) -> std::result::Result<(), OwnedFd> {
 }
 
 /// Copies the executable to a sealed memfd. Returns `None` if the runtime already runs from one.
+#[cold]
+#[inline(never)]
 fn sealed_copy() -> Result<Option<OwnedFd>> {
     let operation = || "copy the runtime's executable";
     let mut original = std::fs::File::open(SELF).during(operation)?;

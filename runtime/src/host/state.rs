@@ -169,7 +169,7 @@ impl Root {
             entry.file_name().to_str()?.parse().ok()
         };
         let mut ids: Vec<ContainerId> = entries.filter_map(name).collect();
-        ids.sort();
+        ids.sort_unstable();
         Ok(ids)
     }
 
@@ -237,9 +237,10 @@ impl Directory {
         self.replace(RECORD, &text)
     }
 
-    /// Stores a copy of the configuration.
+    /// Stores a copy of the configuration. Call this before the first [`Directory::save`]: the file
+    /// is written in place, and only the record shows that it is complete.
     pub fn save_config(&self, text: &[u8]) -> Result<()> {
-        self.replace(CONFIG, text)
+        self.write(CONFIG, text).during(|| format!("write {}/{CONFIG}", self.path.display()))
     }
 
     /// Reads the configuration stored at `create`.
@@ -266,10 +267,14 @@ impl Directory {
     fn replace(&self, name: &str, text: &[u8]) -> Result<()> {
         let operation = || format!("write {}/{name}", self.path.display());
         let fresh = format!("{name}.new");
-        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_NOFOLLOW;
-        let file = openat2(self.fd.as_fd(), fresh.as_bytes(), flags, 0o600, libc::RESOLVE_BENEATH).during(operation)?;
-        std::io::Write::write_all(&mut std::fs::File::from(file), text).during(operation)?;
+        self.write(&fresh, text).during(operation)?;
         nix::fcntl::renameat(&*self.fd, fresh.as_str(), &*self.fd, name).during(operation)
+    }
+
+    fn write(&self, name: &str, text: &[u8]) -> std::io::Result<()> {
+        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_NOFOLLOW;
+        let file = openat2(self.fd.as_fd(), name.as_bytes(), flags, 0o600, libc::RESOLVE_BENEATH)?;
+        std::io::Write::write_all(&mut std::fs::File::from(file), text)
     }
 
     /// Removes the directory and its known files. Fails if it contains anything else. Never follows

@@ -39,7 +39,7 @@ pub fn compile(sets: &LinuxCapabilities, warnings: &mut Vec<String>) -> Capabili
         permitted: read(&sets.permitted),
         ambient: read(&sets.ambient),
     };
-    unknown.sort();
+    unknown.sort_unstable();
     unknown.dedup();
     if !unknown.is_empty() {
         warnings.push(format!("ignoring unknown or unavailable capabilities: {}", unknown.join(" ")));

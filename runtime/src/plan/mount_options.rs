@@ -188,7 +188,7 @@ pub fn known() -> Vec<String> {
     let works = WORDS.iter().filter(|row| row.1 != OptionEffect::Obsolete);
     let plain = works.chain(&ATTRIBUTES).map(|row| row.0.to_owned());
     let mut words: Vec<String> = plain.chain(ATTRIBUTES.iter().map(|row| format!("r{}", row.0))).collect();
-    words.sort();
+    words.sort_unstable();
     words.dedup();
     words
 }

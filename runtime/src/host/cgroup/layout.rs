@@ -84,9 +84,9 @@ impl Layout {
         Self::read().map(|(layout, _)| layout)
     }
 
-    /// Detects the mounted cgroup hierarchies. Also returns the contents of `/proc/self/mountinfo`,
-    /// so that the caller does not have to read that file again.
-    pub fn read() -> Result<(Self, String), CgroupError> {
+    /// Detects the mounted cgroup hierarchies. Also returns all cgroup mounts, so that the caller
+    /// does not have to read `/proc/self/mountinfo` again.
+    pub fn read() -> Result<(Self, Vec<CgroupMount>), CgroupError> {
         Self::read_under(Path::new("/"))
     }
 
@@ -95,10 +95,10 @@ impl Layout {
         Self::read_under(root).map(|(layout, _)| layout)
     }
 
-    fn read_under(root: &Path) -> Result<(Self, String), CgroupError> {
-        let mountinfo = read(&root.join("proc/self/mountinfo"))?;
+    fn read_under(root: &Path) -> Result<(Self, Vec<CgroupMount>), CgroupError> {
+        let mounts = CgroupMount::all(&read(&root.join("proc/self/mountinfo"))?);
         let own = read(&root.join("proc/self/cgroup"))?;
-        let mut layout = Self::parse(&mountinfo, &own);
+        let mut layout = Self::parse(&mounts, &own);
         for hierarchy in &mut layout.hierarchies {
             if root != Path::new("/") {
                 hierarchy.mount = below(root, &hierarchy.mount);
@@ -109,32 +109,29 @@ impl Layout {
                 hierarchy.controllers = text.split_ascii_whitespace().map(str::to_owned).collect();
             }
         }
-        Ok((layout, mountinfo))
+        Ok((layout, mounts))
     }
 
-    /// Parses the contents of `/proc/self/mountinfo` and `/proc/self/cgroup`. The unified
-    /// hierarchy's controller list stays empty, because neither file contains it.
-    pub fn parse(mountinfo: &str, own: &str) -> Self {
-        let mounts: Vec<CgroupMount> = mountinfo.lines().filter_map(CgroupMount::parse).collect();
-        let mut v1: Vec<(usize, Hierarchy)> = Vec::new();
+    /// Matches the contents of `/proc/self/cgroup` with `mounts`. The unified hierarchy's
+    /// controller list stays empty, because neither source contains it.
+    fn parse(mounts: &[CgroupMount], own: &str) -> Self {
+        let mut v1: [Option<Hierarchy>; V1_CONTROLLERS.len()] = Default::default();
         let mut unified = None;
         for line in own.lines() {
             let mut parts = line.splitn(3, ':');
             let (Some(_), Some(names), Some(path)) = (parts.next(), parts.next(), parts.next()) else { continue };
             let controllers: Vec<&str> = names.split(',').filter(|name| !name.is_empty()).collect();
             if controllers.is_empty() {
-                unified = best(&mounts, |mount| mount.v2).map(|mount| mount.hierarchy(Vec::new(), path));
+                unified = best(mounts, names).map(|mount| mount.hierarchy(Vec::new(), path));
                 continue;
             }
             let rank = |name: &&str| V1_CONTROLLERS.iter().position(|known| known == name);
             let Some(rank) = controllers.iter().filter_map(rank).min() else { continue };
-            let found = best(&mounts, |mount| !mount.v2 && controllers.iter().all(|name| mount.options.contains(name)));
-            if let Some(mount) = found {
-                v1.push((rank, mount.hierarchy(controllers.iter().map(|name| (*name).to_owned()).collect(), path)));
+            if let Some(mount) = best(mounts, names) {
+                v1[rank] = Some(mount.hierarchy(controllers.iter().map(|name| (*name).to_owned()).collect(), path));
             }
         }
-        v1.sort_by_key(|(rank, _)| *rank);
-        Self { hierarchies: v1.into_iter().map(|(_, hierarchy)| hierarchy).chain(unified).collect() }
+        Self { hierarchies: v1.into_iter().flatten().chain(unified).collect() }
     }
 
     /// Returns the combination of cgroup versions that is mounted.
@@ -154,27 +151,47 @@ impl Layout {
     }
 }
 
-struct CgroupMount<'a> {
-    root: &'a str,
-    point: String,
-    options: Vec<&'a str>,
+/// A mount of a cgroup hierarchy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CgroupMount {
+    /// The cgroup at the root of the mount.
+    pub root: String,
+    /// The mount point.
+    pub point: String,
+    /// True if both the mount and its file system are writable.
+    pub writable: bool,
+    /// The file system's options, which name the controllers of a v1 hierarchy.
+    options: Vec<String>,
     v2: bool,
 }
 
-impl<'a> CgroupMount<'a> {
+impl CgroupMount {
+    /// Returns the cgroup mounts in the contents of a mountinfo file.
+    pub fn all(mountinfo: &str) -> Vec<Self> {
+        mountinfo.lines().filter(|line| line.contains(" - cgroup")).filter_map(Self::parse).collect()
+    }
+
+    /// Returns `true` if this is a mount of the hierarchy with the comma-separated `controllers`.
+    /// An empty list stands for the unified hierarchy, as in `/proc/self/cgroup`.
+    pub fn serves(&self, controllers: &str) -> bool {
+        if self.v2 || controllers.is_empty() {
+            return self.v2 && controllers.is_empty();
+        }
+        let mut names = controllers.as_bytes().split(|byte| *byte == b',');
+        names.all(|name| self.options.iter().any(|option| option.as_bytes() == name))
+    }
+
     /// Parses a mountinfo line if it describes a cgroup mount. The format, from
     /// proc_pid_mountinfo(5):
     /// `36 31 0:33 ROOT POINT rw,relatime [optional…] - TYPE SOURCE SUPER_OPTIONS`
-    fn parse(line: &'a str) -> Option<Self> {
-        let (left, right) = line.split_once(" - ")?;
-        let mut right = right.split(' ');
-        let kind = right.next()?;
-        if kind != "cgroup" && kind != "cgroup2" {
-            return None;
-        }
-        let options = right.nth(1).unwrap_or_default().split(',').collect();
-        let mut left = left.split(' ').skip(3);
-        Some(Self { root: left.next()?, point: unescape(left.next()?), options, v2: kind == "cgroup2" })
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.split(' ');
+        let (root, point, flags) = (fields.nth(3)?, fields.next()?, fields.next()?);
+        fields.find(|field| *field == "-")?;
+        let kind = fields.next().filter(|kind| matches!(*kind, "cgroup" | "cgroup2"))?;
+        let options: Vec<String> = fields.nth(1).unwrap_or_default().split(',').map(str::to_owned).collect();
+        let writable = flags.split(',').any(|flag| flag == "rw") && options.iter().any(|option| option == "rw");
+        Some(Self { root: root.to_owned(), point: unescape(point), writable, options, v2: kind == "cgroup2" })
     }
 
     fn hierarchy(&self, controllers: Vec<String>, own: &str) -> Hierarchy {
@@ -182,16 +199,17 @@ impl<'a> CgroupMount<'a> {
         Hierarchy {
             version: if self.v2 { Version::V2 } else { Version::V1 },
             controllers,
-            own: below(&mount, inside(self.root, own)),
+            own: below(&mount, inside(&self.root, own)),
             mount,
         }
     }
 }
 
-/// Returns the first cgroup mount for which `fits` is true, preferring one under `/sys/fs/cgroup`.
-fn best<'m, 'a>(mounts: &'m [CgroupMount<'a>], fits: impl Fn(&CgroupMount<'a>) -> bool) -> Option<&'m CgroupMount<'a>> {
-    let usual = mounts.iter().find(|mount| fits(mount) && mount.point.starts_with("/sys/fs/cgroup"));
-    usual.or_else(|| mounts.iter().find(|mount| fits(mount)))
+/// Returns the first mount of the hierarchy with `controllers`, preferring one under
+/// `/sys/fs/cgroup`.
+fn best<'a>(mounts: &'a [CgroupMount], controllers: &str) -> Option<&'a CgroupMount> {
+    let mut fitting = mounts.iter().filter(|mount| mount.serves(controllers));
+    fitting.clone().find(|mount| mount.point.starts_with("/sys/fs/cgroup")).or_else(|| fitting.next())
 }
 
 /// Returns this process's cgroup path (`own`) relative to the cgroup at the top of the mount
@@ -250,6 +268,10 @@ fn whole(file: impl io::Read) -> io::Result<String> {
 mod tests {
     use super::*;
 
+    fn parse(mountinfo: &str, own: &str) -> Layout {
+        Layout::parse(&CgroupMount::all(mountinfo), own)
+    }
+
     fn mountinfo(lines: &[&str]) -> String {
         lines.join("\n")
     }
@@ -291,7 +313,7 @@ mod tests {
             "41 31 0:38 / /sys/fs/cgroup/unified rw,relatime shared:3 - cgroup2 cgroup2 rw",
         ]);
         let own = "9:name=systemd:/\n4:memory:/process/47a0\n2:cpuacct:/\n1:cpu:/\n0::/\n";
-        let layout = Layout::parse(&mounts, own);
+        let layout = parse(&mounts, own);
         assert_eq!(layout.mode(), Mode::Hybrid);
         let names: Vec<String> = layout.hierarchies.iter().map(|found| found.controllers.join(",")).collect();
         assert_eq!(names, ["memory", "cpu", "cpuacct", "name=systemd", ""]);
@@ -302,7 +324,7 @@ mod tests {
     fn a_co_mount_is_one_hierarchy() {
         let mounts = "33 24 0:29 / /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
                       34 24 0:30 / /sys/fs/cgroup/net_cls,net_prio rw - cgroup cgroup rw,net_cls,net_prio\n";
-        let layout = Layout::parse(mounts, "4:net_cls,net_prio:/\n3:cpu,cpuacct:/user\n");
+        let layout = parse(mounts, "4:net_cls,net_prio:/\n3:cpu,cpuacct:/user\n");
         assert_eq!(layout.mode(), Mode::V1);
         assert_eq!(layout.hierarchies[0].controllers, ["cpu", "cpuacct"]);
         assert_eq!(layout.hierarchies[0].own, Path::new("/sys/fs/cgroup/cpu,cpuacct/user"));
@@ -310,10 +332,8 @@ mod tests {
 
     #[test]
     fn a_pure_v2_host_has_one_hierarchy() {
-        let layout = Layout::parse(
-            "30 23 0:26 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n",
-            "0::/user.slice\n",
-        );
+        let layout =
+            parse("30 23 0:26 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n", "0::/user.slice\n");
         assert_eq!(layout.mode(), Mode::V2);
         assert_eq!(layout.hierarchies[0].own, Path::new("/sys/fs/cgroup/user.slice"));
     }
@@ -321,22 +341,22 @@ mod tests {
     #[test]
     fn a_mount_that_starts_deeper_hides_the_hosts_part_of_the_path() {
         let mounts = "33 24 0:29 /docker/abc /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n";
-        let layout = Layout::parse(mounts, "3:memory:/docker/abc/sub\n");
+        let layout = parse(mounts, "3:memory:/docker/abc/sub\n");
         assert_eq!(layout.hierarchies[0].own, Path::new("/sys/fs/cgroup/memory/sub"));
-        let outside = Layout::parse(mounts, "3:memory:/elsewhere\n");
+        let outside = parse(mounts, "3:memory:/elsewhere\n");
         assert_eq!(outside.hierarchies[0].own, Path::new("/sys/fs/cgroup/memory"));
     }
 
     #[test]
     fn a_process_above_its_cgroup_namespace_stays_inside_the_mount() {
         let mounts = "33 24 0:29 / /sys/fs/cgroup rw - cgroup2 cgroup rw\n";
-        let layout = Layout::parse(mounts, "0::/../outside\n");
+        let layout = parse(mounts, "0::/../outside\n");
         assert_eq!(layout.hierarchies[0].own, Path::new("/sys/fs/cgroup"));
     }
 
     #[test]
     fn an_unmounted_controller_and_garbage_lines_are_skipped() {
-        let layout = Layout::parse("garbage\n1 2 3 - cgroup\n", "x\n5:pids:/\n:::\n");
+        let layout = parse("garbage\n1 2 3 - cgroup\n", "x\n5:pids:/\n:::\n");
         assert_eq!(layout.mode(), Mode::Absent);
     }
 

@@ -4,7 +4,7 @@
 //! The order of the steps matters, because many of them need a privilege that a later step drops.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::CString;
 use std::io::Read;
@@ -373,7 +373,7 @@ pub fn environment(process: &Process, extra: &[String]) -> Vec<String> {
 /// Removes duplicate environment variables and keeps the last value of each, like runc. If the
 /// duplicates stayed, `getenv(3)` would return the first value instead.
 fn last_of_each<'a>(pairs: impl DoubleEndedIterator<Item = &'a String>) -> Vec<String> {
-    let mut seen = HashSet::new();
+    let mut seen = BTreeSet::new();
     let name = |pair: &'a String| pair.split_once('=').map_or(pair.as_str(), |(name, _)| name);
     let mut last: Vec<String> = pairs.rev().filter(|pair| seen.insert(name(pair))).cloned().collect();
     last.reverse();

@@ -10,7 +10,7 @@ use std::os::unix::net::UnixStream;
 
 use oci::spec::{Hooks, State, Status};
 
-use super::super::cgroup::TaskFiles;
+use super::super::cgroup::{CgroupMount, TaskFiles};
 use super::super::cgroup_mount::Known;
 use super::super::procfs::Procfs;
 use super::super::sys::clone::{setns, unshare};
@@ -42,9 +42,9 @@ pub struct Init<'a> {
     /// container is created but not started. A non-root `exec` cannot open them through procfs,
     /// because init is non-dumpable.
     pub lends: bool,
-    /// The contents of the parent's `/proc/self/mountinfo`. Set only if init's mount namespace is a
-    /// copy of the parent's, so that the contents apply to init too.
-    pub mounts: Option<&'a String>,
+    /// The parent's cgroup mounts. Set only if init's mount namespace is a copy of the parent's, so
+    /// that they apply to init too.
+    pub mounts: Option<&'a Vec<CgroupMount>>,
     /// The socket that receives the terminal master.
     pub console: Option<OwnedFd>,
     /// The listening socket on which init waits for the `start` command. `None` for `run`.

@@ -61,6 +61,7 @@ unsafe impl Sync for OneThread {}
 
 /// Returns the size class index and the rounded-up block size for an allocation of `size` bytes.
 /// Returns `None` for a large allocation, which gets its own mmap region.
+#[inline(always)]
 fn class(size: usize) -> Option<(usize, usize)> {
     if size <= FINE_MAX {
         let grains = size.div_ceil(GRAIN).max(1);

@@ -1,7 +1,5 @@
 //! Reads statistics from cgroup v1 and v2 files.
 
-use std::collections::BTreeMap;
-
 use super::super::dir::{Dir, number};
 use super::super::error::CgroupError;
 use super::super::layout::Version;
@@ -140,7 +138,7 @@ fn list(dir: Dir<'_>, name: &str) -> Result<Vec<u16>, CgroupError> {
 
 fn memory_v1(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     let memory = &mut stats.memory;
-    memory.raw = pairs_if(dir, "memory.stat")?.into_iter().collect();
+    memory.raw.extend(pairs_if(dir, "memory.stat")?);
     memory.cache = memory.raw.get("cache").copied().unwrap_or(0);
     memory.usage = entry_v1(dir, "memory")?;
     memory.swap = entry_v1(dir, "memory.memsw")?;
@@ -160,7 +158,7 @@ fn entry_v1(dir: Dir<'_>, name: &str) -> Result<MemoryEntry, CgroupError> {
 
 fn memory_v2(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     let memory = &mut stats.memory;
-    memory.raw = pairs_if(dir, "memory.stat")?.into_iter().collect();
+    memory.raw.extend(pairs_if(dir, "memory.stat")?);
     memory.cache = memory.raw.get("file").copied().unwrap_or(0);
     memory.usage = entry_v2(dir, "memory")?;
     let swap = entry_v2(dir, "memory.swap")?;
@@ -308,11 +306,8 @@ fn rdma(dir: Dir<'_>, stats: &mut Stats) -> Answer {
         for line in dir.read_if(name)?.unwrap_or_default().lines() {
             let mut words = line.split_ascii_whitespace();
             let Some(device) = words.next() else { continue };
-            let values: BTreeMap<&str, u64> = words
-                .filter_map(|word| word.split_once('='))
-                .filter_map(|(key, value)| Some((key, number(value)?)))
-                .collect();
-            let value = |key: &str| values.get(key).copied().unwrap_or(0);
+            let pairs = words.filter_map(|word| word.split_once('='));
+            let value = |key| pairs.clone().find(|pair| pair.0 == key).and_then(|pair| number(pair.1)).unwrap_or(0);
             let (hca_handles, hca_objects) = (value("hca_handle"), value("hca_object"));
             to.push(RdmaEntry { device: device.to_owned(), hca_handles, hca_objects });
         }
