@@ -1,6 +1,7 @@
 //! Benchmarks `shoal-runtime` against runc, crun, youki and a minimal baseline (`probe floor`), on
 //! cgroup v1, on cgroup v2 and in a VM.
 
+mod bound;
 mod calls;
 mod limits;
 mod profile;
@@ -104,6 +105,7 @@ fn inside_view(view: &str) -> Result<()> {
     let bench = Bench { tools, bundle, view: view.to_owned() };
     no_op(&mut figures, &bench)?;
     verbs::take(&mut figures, &bench)?;
+    bound::take(&mut figures, &bench)?;
     profile::take(&mut figures, &bench)?;
     calls::take(&mut figures, &bench)?;
     limits::take(&mut figures, &bench)?;
