@@ -518,7 +518,7 @@ impl Download<'_> {
             }
             failures += 1;
             let mirror = self.source(source).is_some_and(|endpoint| endpoint.mirror);
-            last_resort = !mirror && error.is_transient();
+            last_resort = !mirror && error.is_outage();
             source += 1;
             let others = self.sources_max() > 1;
             let hopeless = !(error.is_transient() || others) || failures >= fetch::ATTEMPTS_MAX;

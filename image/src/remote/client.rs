@@ -96,7 +96,7 @@ impl Repository {
                 }
             }
         }
-        if last.as_ref().is_none_or(Error::is_transient) {
+        if last.as_ref().is_none_or(Error::is_outage) {
             for endpoint in failed {
                 match ask(endpoint).await {
                     Ok(answer) => return Ok(answer),

@@ -125,6 +125,12 @@ pub enum Error {
 impl Error {
     /// Returns `true` if retrying the request may succeed.
     pub fn is_transient(&self) -> bool {
+        self.is_outage()
+            && !matches!(self, Self::Connect { reason, .. } if is_plain(reason) || is_about_certificate(reason))
+    }
+
+    /// Returns `true` if the server cannot be reached or is busy, so that another one may help.
+    pub(crate) fn is_outage(&self) -> bool {
         match self {
             Self::Connect { .. } | Self::Broken { .. } | Self::Silent { .. } | Self::TooSlow { .. } => true,
             Self::Status { status, .. } => super::transport::is_busy(*status),
@@ -152,11 +158,9 @@ impl Error {
             Self::Connect { reason, host } | Self::Broken { reason, host } if is_plain(reason) => {
                 Some(format!("{host} seems to speak plain HTTP: --tls-verify=false allows that"))
             }
-            Self::Connect { reason, host } if reason.contains("certificate") || reason.contains("UnknownIssuer") => {
-                Some(format!(
-                    "put the registry's CA certificate in /etc/containers/certs.d/{host}/ca.crt, or use --tls-verify=false"
-                ))
-            }
+            Self::Connect { reason, host } if is_about_certificate(reason) => Some(format!(
+                "put the registry's CA certificate in /etc/containers/certs.d/{host}/ca.crt, or use --tls-verify=false"
+            )),
             Self::WebPage { .. } => {
                 Some("check the registry's name, and HTTPS_PROXY and NO_PROXY in the environment".to_owned())
             }
@@ -229,6 +233,11 @@ impl Error {
 /// Returns `true` if a TLS error suggests that the server speaks plain HTTP.
 fn is_plain(reason: &str) -> bool {
     ["InvalidContentType", "corrupt message", "wrong version number"].iter().any(|sign| reason.contains(sign))
+}
+
+/// Returns `true` if a TLS error says that a certificate was not accepted.
+fn is_about_certificate(reason: &str) -> bool {
+    reason.contains("certificate") || reason.contains("UnknownIssuer")
 }
 
 /// Formats the host and port of a URL for messages.

@@ -200,7 +200,7 @@ impl Transport {
                     self.mirror_failed(endpoint, &format!("{} answered {}", endpoint.registry, busy.status()));
                 }
                 Ok(_) => self.mirrors.answers(&endpoint.base),
-                Err(error) if error.is_transient() => self.mirror_failed(endpoint, &error.to_string()),
+                Err(error) if error.is_outage() => self.mirror_failed(endpoint, &error.to_string()),
                 Err(_) => {}
             }
         }
