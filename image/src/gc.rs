@@ -9,7 +9,7 @@
 use crate::compress;
 use crate::registry::leftovers::{self, Leftover};
 use crate::store::record::{layer_name, names};
-use crate::store::{Store, StoreError, built, layers, layout, lease, rootfs, usage};
+use crate::store::{ImageRecord, Store, StoreError, built, layers, layout, lease, rootfs, usage};
 use oci::config::ImageConfig;
 use oci::digest::Algorithm;
 use oci::manifest::media;
@@ -148,14 +148,7 @@ impl Store {
     /// Measures pinned layers as if their pins were removed in this order, each followed by a
     /// collection. Everything that only pins protect counts as free.
     pub fn pinned_usage(&self, layers: &[built::Layer]) -> Result<Vec<PinnedUsage>, StoreError> {
-        let mut others = mark(self, &mut Known::default())?;
-        add_derived(self, Options::default(), &mut others)?;
-        let mut paths: HashMap<Digest, Vec<PathBuf>> = HashMap::new();
-        for (path, item) in everything(self)? {
-            if let Item::Blob(digest) | Item::Layer(digest, _) = item {
-                paths.entry(digest).or_default().push(path);
-            }
-        }
+        let (others, mut paths) = (self.reachable()?, content_paths(self)?);
         let mut usages = vec![PinnedUsage::default(); layers.len()];
         let mut owned = vec![Vec::new(); layers.len()];
         // A layer with several pins is freed with the last one.
@@ -175,6 +168,45 @@ impl Store {
         }
         Ok(usages)
     }
+
+    /// Returns the digests that images and containers keep. A built layer that they have is there
+    /// with its [`built::Layer::id`].
+    pub fn reachable(&self) -> Result<HashSet<Digest>, StoreError> {
+        let mut needed = mark(self, &mut Known::default())?;
+        add_derived(self, Options::default(), &mut needed)?;
+        Ok(needed)
+    }
+
+    /// Returns the disk usage of all images as `du` counts it, and the part of it that the images
+    /// `used` do not need. Both include blobs, unpacked layers and compressed copies.
+    pub fn images_usage(&self, used: &[&ImageRecord]) -> Result<(u64, u64), StoreError> {
+        let (mut needed, mut known) = (HashSet::new(), Known::default());
+        for image in used {
+            let diff_ids = known.diff_ids(self, &image.id)?;
+            needed.extend(oci::config::chain_ids(&diff_ids));
+            needed.extend(diff_ids);
+            let documents = [&image.target, &image.manifest, &image.config];
+            needed.extend(image.layers.iter().chain(documents).map(|blob| blob.digest));
+        }
+        add_derived(self, Options::default(), &mut needed)?;
+        let (mut paths, mut links) = (content_paths(self)?, usage::Links::new());
+        let mut measure = |digests: HashSet<Digest>| {
+            usage::after(digests.iter().filter_map(|digest| paths.remove(digest)).flatten(), &mut links).total
+        };
+        let (used, idle) = (measure(needed), measure(self.reachable()?));
+        Ok((used + idle, idle))
+    }
+}
+
+/// Returns the blob and the layer directories of each digest.
+fn content_paths(store: &Store) -> Result<HashMap<Digest, Vec<PathBuf>>, StoreError> {
+    let mut paths: HashMap<Digest, Vec<PathBuf>> = HashMap::new();
+    for (path, item) in everything(store)? {
+        if let Item::Blob(digest) | Item::Layer(digest, _) = item {
+            paths.entry(digest).or_default().push(path);
+        }
+    }
+    Ok(paths)
 }
 
 /// The disk space of a pinned layer.

@@ -40,6 +40,7 @@ pub use ingest::Ingest;
 pub use layout::Layout;
 pub use names::ImageRecord;
 pub use partial::{Claim, Partial};
+pub use usage::bytes_below;
 
 use crate::sys;
 use lease::Lease;

@@ -451,7 +451,7 @@ impl Volumes {
 
     /// Returns a volume's disk usage in bytes, or 0 if it has driver options.
     pub fn size(&self, volume: &Volume) -> u64 {
-        if volume.options.is_empty() { bytes_below(&self.path(volume), 0) } else { 0 }
+        if volume.options.is_empty() { image::store::bytes_below(&self.path(volume)) } else { 0 }
     }
 
     fn unmount(&self, volume: &Volume) -> Result<(), Error> {
@@ -534,23 +534,6 @@ fn move_in(whole: &Path, to: &Path) -> io::Result<()> {
 fn is_mounted(path: &Path) -> io::Result<bool> {
     let parent = path.parent().unwrap_or(path);
     Ok(fs::metadata(path)?.dev() != fs::metadata(parent)?.dev())
-}
-
-fn bytes_below(folder: &Path, depth: usize) -> u64 {
-    // Stop at a depth of 64 to bound the recursion. An underestimate is acceptable, because the
-    // size is only displayed.
-    if depth > 64 {
-        return 0;
-    }
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
-    entries
-        .flatten()
-        .map(|entry| match entry.metadata() {
-            Ok(found) if found.is_dir() => bytes_below(&entry.path(), depth + 1),
-            Ok(found) => found.blocks() * 512,
-            Err(_) => 0,
-        })
-        .sum()
 }
 
 fn random_name() -> io::Result<String> {

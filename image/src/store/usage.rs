@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Disk space in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -11,6 +11,12 @@ pub(crate) struct Usage {
     pub(crate) total: u64,
     /// The space that removing the paths would free: inodes that have no link elsewhere.
     pub(crate) exclusive: u64,
+}
+
+/// Returns the bytes that the entries of a directory take, as `du` counts them: each inode once.
+#[must_use]
+pub fn bytes_below(directory: &Path) -> u64 {
+    of(std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())).total
 }
 
 /// Measures `paths` and their contents, ignoring missing and unreadable entries.
