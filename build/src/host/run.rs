@@ -30,6 +30,7 @@ use engine::{Engine, Sandbox};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
 use step::Job;
 
 /// The build argument that sets the host name of all steps.
@@ -54,6 +55,8 @@ pub struct Runner {
     secrets: secret::Secrets,
     /// The sandboxes in which no step runs. There are at most as many as steps that ran at once.
     idle: Mutex<Vec<(Network, Sandbox)>>,
+    /// The threads that release sandboxes, one for each.
+    releasing: Mutex<Vec<JoinHandle<()>>>,
     /// The trees of steps without namespaces, or `None` if steps have namespaces.
     trees: OnceLock<Option<chroot::Trees>>,
     /// True once a step has returned [`CHROOT_WARNING`].
@@ -72,6 +75,7 @@ impl Runner {
             cancel: cancel.clone(),
             secrets: secret::Secrets::new(request.run.secrets.clone()),
             idle: Mutex::default(),
+            releasing: Mutex::default(),
             trees: OnceLock::new(),
             has_warned: AtomicBool::new(false),
         }
@@ -152,6 +156,15 @@ impl Runner {
         Ok(warnings)
     }
 
+    /// Releases the sandboxes in which no step runs, beside the rest of the build. Each takes a few
+    /// milliseconds. A later step creates a new one.
+    pub fn release_idle(&self) {
+        let idle = std::mem::take(&mut *locked(&self.idle));
+        // If a thread cannot be started, its sandbox is dropped here.
+        let release = |sandbox| std::thread::Builder::new().name("release".into()).spawn(move || drop(sandbox)).ok();
+        locked(&self.releasing).extend(idle.into_iter().filter_map(release));
+    }
+
     /// Waits a moment for another step to release the cache mount `id`.
     fn wait_for_cache(&self, step: &Step<'_>, id: &str) -> Result<(), BuildError> {
         let text = format!("waiting for the cache mount {id}");
@@ -212,6 +225,14 @@ impl Runner {
         };
         config.resources.limits.clone_from(limits);
         config
+    }
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        self.release_idle();
+        // A sandbox that a panic has left is released by its guard.
+        locked(&self.releasing).drain(..).for_each(|thread| drop(thread.join()));
     }
 }
 

@@ -3,7 +3,7 @@
 use super::seal::Sealer;
 use super::{Place, Solver};
 use crate::error::BuildError;
-use crate::graph::{NodeId, Op};
+use crate::graph::{Node, NodeId, Op};
 use crate::host::export::{self, Session};
 use crate::key;
 use crate::progress::Cancel;
@@ -30,6 +30,8 @@ impl Solver<'_> {
         let mut queue = Queue::new(&self.graph.nodes);
         let (sender, receiver) = mpsc::sync_channel(self.build.jobs + 1);
         let (mut started, mut running, mut has_read_ahead, mut failure) = (HashSet::new(), 0, false, None);
+        let is_run = |node: &Node| matches!(node.op, Op::Run(_));
+        let mut runs_left = self.graph.nodes.iter().filter(|node| is_run(node)).count();
         let mut handle = |report: Report| match report.inspect_err(|_| cancel.cancel()) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => fail(&mut failure, error, cancel),
@@ -40,6 +42,7 @@ impl Solver<'_> {
                 while running < self.build.jobs && !cancel.is_cancelled() {
                     let Some(node) = queue.take() else { break };
                     started.insert(node);
+                    runs_left -= usize::from(is_run(self.node(node)));
                     running += 1;
                     spawn(scope, &sender, Some(node), move || self.solve_node(node));
                 }
@@ -51,6 +54,9 @@ impl Solver<'_> {
                         running -= 1;
                         handle(report);
                         queue.done(node);
+                        if runs_left == 0 {
+                            self.build.runner.release_idle();
+                        }
                         if in_image.contains(&node) {
                             self.seal_top(node, sealer);
                         }
