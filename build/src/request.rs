@@ -2,7 +2,7 @@
 
 mod options;
 
-pub use options::boolean;
+pub use options::{attestation, boolean};
 
 use crate::error::BuildError;
 use crate::graph::Network;

@@ -281,15 +281,6 @@ impl Request {
         fields.finish()
     }
 
-    /// Applies a value of `--provenance` or `--sbom`, which `kind` names: a boolean, or the options
-    /// of `--attest`.
-    pub fn set_attestation(&mut self, kind: &str, text: &str) -> Result<(), BuildError> {
-        self.add_attestation(&match boolean(text) {
-            Some(is_on) => format!("type={kind},disabled={}", !is_on),
-            None => format!("type={kind},{text}"),
-        })
-    }
-
     fn take_image_options(&mut self, fields: &mut Fields<'_>) -> Result<(), BuildError> {
         for name in fields.take("name").iter().flat_map(|names| names.split(',')).filter(|name| !name.is_empty()) {
             self.add_tag(name)?;
@@ -340,6 +331,16 @@ impl Request {
         }
         self.export.force_compression |= fields.switch("force-compression")?.unwrap_or(false);
         Ok(())
+    }
+}
+
+/// Turns a value of `--provenance` or `--sbom`, which `kind` names, into one of `--attest`. The
+/// value is a boolean or the options of `--attest`. An empty one gives `None`.
+#[must_use]
+pub fn attestation(kind: &str, text: &str) -> Option<String> {
+    match boolean(text) {
+        Some(is_on) => Some(format!("type={kind},disabled={}", !is_on)),
+        None => (!text.is_empty()).then(|| format!("type={kind},{text}")),
     }
 }
 
@@ -509,9 +510,9 @@ mod tests {
     fn attestations_accept_booleans_and_options() {
         let mut request = Request::default();
         for (text, expected) in [("true", Some(Detail::Min)), ("mode=max", Some(Detail::Max)), ("false", None)] {
-            request.set_attestation("provenance", text).unwrap();
+            request.add_attestation(&attestation("provenance", text).unwrap()).unwrap();
             assert_eq!(request.provenance, expected);
         }
-        assert!(request.set_attestation("sbom", "generator=x").is_err());
+        assert!(request.add_attestation(&attestation("sbom", "generator=x").unwrap()).is_err());
     }
 }

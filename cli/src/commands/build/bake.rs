@@ -3,9 +3,13 @@
 mod definition;
 mod files;
 mod grants;
+mod section;
 mod target;
 
+pub(crate) use section::job as section_job;
+
 use super::call::{self, Call};
+use super::flags::CommonFlags;
 use super::progress::{self, Mode};
 use super::session::{self, Job};
 use super::{environment, explain::explain};
@@ -40,24 +44,8 @@ pub(crate) struct Args {
     /// List the targets or the variables instead of building
     #[arg(long, value_name = "KIND", value_parser = ["targets", "variables"], conflicts_with = "print")]
     list: Option<String>,
-    /// Run all RUN steps again
-    #[arg(long)]
-    no_cache: bool,
-    /// Ask the registry for newer base images
-    #[arg(long)]
-    pull: bool,
-    /// Store the images on this host, in addition to other outputs
-    #[arg(long)]
-    load: bool,
-    /// Push the images to the registries of their names
-    #[arg(long)]
-    push: bool,
-    /// Attach a provenance statement: true, false, mode=min or mode=max
-    #[arg(long, value_name = "OPTIONS")]
-    provenance: Option<String>,
-    /// Attach an SPDX list of each image's packages: true or false
-    #[arg(long, value_name = "BOOL")]
-    sbom: Option<String>,
+    #[command(flatten)]
+    common: CommonFlags,
     /// Grant the files a privilege: network.host, security.insecure, device, ssh, or fs=PATH,
     /// fs.read=PATH and fs.write=PATH for paths outside of the current directory
     #[arg(long, value_name = "PRIVILEGE")]
@@ -119,11 +107,10 @@ fn bake(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 impl Args {
     /// Returns the values of `--set`, and the flags that are short forms of it.
     fn overrides(&self) -> Result<Vec<Override>, Error> {
-        let switches = [("no-cache", self.no_cache), ("pull", self.pull), ("load", self.load), ("push", self.push)];
+        let CommonFlags { no_cache, pull, load, push, .. } = self.common;
+        let switches = [("no-cache", no_cache), ("pull", pull), ("load", load), ("push", push)];
         let switches = switches.iter().filter(|(_, is_on)| *is_on).map(|(key, _)| format!("*.{key}=true"));
-        let attestations = [("provenance", &self.provenance), ("sbom", &self.sbom)].into_iter();
-        let attestations = attestations
-            .filter_map(|(kind, text)| Some(format!("*.attest+={}", target::attestation(kind, text.as_ref()?)?)));
+        let attestations = self.common.attestations().map(|text| format!("*.attest+={text}"));
         let call = self.call.text().map(|text| format!("*.call={text}"));
         let texts = self.set.iter().cloned().chain(switches).chain(attestations).chain(call);
         texts.map(|text| Override::parse(&text)).collect()

@@ -5,7 +5,7 @@ use super::explain::explain;
 use crate::commands::engine::flags::reason_only;
 use crate::error::Error;
 use crate::remote::caller;
-use build::request::{DockerfileSource, Source};
+use build::request::{DockerfileSource, Source, attestation};
 use build::{BuildError, Request};
 use oci::quantity::parse_bytes;
 use std::io::IsTerminal;
@@ -43,12 +43,6 @@ pub(super) struct Flags {
     /// Platforms to build for; several make a multi-platform image [default: the host's platform]
     #[arg(long, value_name = "OS/ARCH,…", env = "DOCKER_DEFAULT_PLATFORM", hide_env_values = true)]
     platform: Vec<String>,
-    /// Ask the registry for newer base images
-    #[arg(long)]
-    pull: bool,
-    /// Run all RUN steps again
-    #[arg(long)]
-    no_cache: bool,
     /// Run the RUN steps of these stages again
     #[arg(long, value_name = "STAGE,…", value_delimiter = ',')]
     no_cache_filter: Vec<String>,
@@ -63,25 +57,46 @@ pub(super) struct Flags {
     /// type=image|registry|local|tar|oci|docker|cacheonly[,dest=PATH]
     #[arg(short, long, value_name = "OUTPUT")]
     output: Vec<String>,
+    /// Attach an attestation: type=provenance[,mode=max] or type=sbom
+    #[arg(long, value_name = "OPTIONS")]
+    attest: Vec<String>,
+    #[command(flatten)]
+    common: CommonFlags,
+    #[command(flatten)]
+    steps: StepFlags,
+    #[command(flatten)]
+    classic: ClassicFlags,
+}
+
+/// The flags that `build` applies to its request, and `bake` to all its targets.
+#[derive(Debug, clap::Args)]
+pub(super) struct CommonFlags {
+    /// Ask the registry for newer base images
+    #[arg(long)]
+    pub(super) pull: bool,
+    /// Run all RUN steps again
+    #[arg(long)]
+    pub(super) no_cache: bool,
     /// Store the image on this host, in addition to other outputs
     #[arg(long)]
-    load: bool,
+    pub(super) load: bool,
     /// Push the image to the registries of its names
     #[arg(long)]
-    push: bool,
+    pub(super) push: bool,
     /// Attach a provenance statement: true, false, mode=min or mode=max
     #[arg(long, value_name = "OPTIONS")]
     provenance: Option<String>,
     /// Attach an SPDX list of the image's packages: true or false
     #[arg(long, value_name = "BOOL")]
     sbom: Option<String>,
-    /// Attach an attestation: type=provenance[,mode=max] or type=sbom
-    #[arg(long, value_name = "OPTIONS")]
-    attest: Vec<String>,
-    #[command(flatten)]
-    steps: StepFlags,
-    #[command(flatten)]
-    classic: ClassicFlags,
+}
+
+impl CommonFlags {
+    /// Returns `--provenance` and `--sbom` as values of `--attest`.
+    pub(super) fn attestations(&self) -> impl Iterator<Item = String> {
+        let given = [("provenance", &self.provenance), ("sbom", &self.sbom)];
+        given.into_iter().filter_map(|(kind, text)| attestation(kind, text.as_ref()?))
+    }
 }
 
 /// The flags that apply to RUN steps.
@@ -157,9 +172,9 @@ impl Flags {
         let mut request = Request {
             context: environment::source(&self.context),
             target: self.target.clone().filter(|name| !name.is_empty()),
-            no_cache: self.no_cache,
+            no_cache: self.common.no_cache,
             no_cache_stages: self.no_cache_filter.clone(),
-            pull: self.pull,
+            pull: self.common.pull,
             annotations: self.annotation.clone(),
             ..Request::default()
         };
@@ -190,12 +205,11 @@ impl Flags {
         given(&self.cache_to).try_for_each(|text| request.add_cache_to(text))?;
         given(&self.output).try_for_each(|text| request.add_output(text))?;
         given(&self.attest).try_for_each(|text| request.add_attestation(text))?;
-        given(self.provenance.as_slice()).try_for_each(|text| request.set_attestation("provenance", text))?;
-        given(self.sbom.as_slice()).try_for_each(|text| request.set_attestation("sbom", text))?;
-        if self.push {
+        self.common.attestations().try_for_each(|text| request.add_attestation(&text))?;
+        if self.common.push {
             request.push();
         }
-        if self.load {
+        if self.common.load {
             request.load();
         }
         Ok(())

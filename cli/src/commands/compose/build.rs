@@ -4,6 +4,7 @@ use super::lifecycle::Services;
 use super::progress::Style;
 use super::session::Session;
 use crate::commands::Global;
+use crate::commands::build::bake::section_job;
 use crate::commands::build::progress::Mode;
 use crate::commands::build::session::{self, Job};
 use crate::commands::build::{environment, explain};
@@ -11,9 +12,9 @@ use crate::commands::engine::warn;
 use crate::commands::image::registry_args::default_pull_options;
 use crate::error::Error;
 use crate::remote::caller;
-use build::request::{DockerfileSource, SecretSource, Source};
+use build::request::{SecretSource, attestation};
 use build::{BuildError, Request};
-use compose::model::{Build, FileReference};
+use compose::model::Build;
 use compose::{Project, Service, labels};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -161,112 +162,43 @@ fn job(project: &Project, name: &str, overrides: &Overrides) -> Result<Job, Erro
     let service = project.services.get(name).or_else(|| project.disabled.get(name));
     let service = service.ok_or_else(|| Error::new(format!("no such service: {name}")))?;
     let section = service.build.as_ref().ok_or_else(|| Error::new("the service has no `build` section"))?;
-    let mut job = Job::new(name, Request::default());
-    job.request
-        .add_tag(&project.image(name, service))
-        .and_then(|()| translate(project, section, &mut job))
-        .and_then(|()| overrides.apply(project, service, &mut job.request))
-        .map_err(|error| explain(&error, ""))?;
-    environment::complete(&mut job.request)?;
+    if !matches!(section.isolation.as_str(), "" | "default") {
+        return Err(Error::new(format!("isolation {} exists only on Windows", section.isolation)));
+    }
+    let tags = [project.image(name, service)].into_iter().chain(section.tags.clone()).collect();
+    let mut job = section_job(
+        project,
+        name,
+        &Build { tags, cache_from: Vec::new(), cache_to: Vec::new(), ..Build::clone(section) },
+    )?;
+    let request = &mut job.request;
+    // The compose specification says that an unsupported cache must not prevent the build.
+    let mut refused: Vec<_> =
+        section.cache_from.iter().filter_map(|cache| request.add_cache_from(cache).err()).collect();
+    refused.extend(section.cache_to.iter().filter_map(|cache| request.add_cache_to(cache).err()));
+    warn(&refused.iter().map(|error| format!("service {name}: ignoring a cache: {error}")).collect::<Vec<_>>());
+    request.labels.insert(labels::PROJECT.to_owned(), project.name.clone());
+    request.labels.insert(labels::VERSION.to_owned(), labels::COMPATIBLE_VERSION.to_owned());
+    complete_secrets(project, section, request);
+    overrides.apply(project, service, request).map_err(|error| explain(&error, ""))?;
+    environment::complete(request)?;
     Ok(job)
 }
 
-fn translate(project: &Project, section: &Build, job: &mut Job) -> Result<(), BuildError> {
-    let Build {
-        context,
-        dockerfile,
-        dockerfile_inline,
-        entitlements,
-        args,
-        provenance,
-        sbom,
-        ssh,
-        labels: own_labels,
-        cache_from,
-        cache_to,
-        no_cache,
-        no_cache_filter,
-        additional_contexts,
-        pull,
-        extra_hosts,
-        isolation,
-        network,
-        target,
-        secrets,
-        shm_size,
-        tags,
-        ulimits,
-        platforms,
-        privileged,
-        extensions: _,
-        origin: _,
-    } = section;
-    if !matches!(isolation.as_str(), "" | "default") {
-        return Err(BuildError::invalid(format!("isolation {isolation} exists only on Windows")));
-    }
-    let request = &mut job.request;
-    request.context = environment::source(context);
-    request.dockerfile = match &request.context {
-        _ if !dockerfile_inline.is_empty() => DockerfileSource::Text(dockerfile_inline.clone()),
-        _ if dockerfile == "Dockerfile" => DockerfileSource::Default,
-        Source::Directory(directory) => DockerfileSource::Path(directory.join(dockerfile)),
-        _ => DockerfileSource::Path(dockerfile.into()),
-    };
-    for (name, location) in additional_contexts {
-        match location.strip_prefix("service:") {
-            Some(service) => _ = job.needs.insert(name.clone(), service.to_owned()),
-            None => request.add_context(&format!("{name}={location}"))?,
+/// Takes the values of secrets from the project's variables, which include those of `.env`.
+fn complete_secrets(project: &Project, section: &Build, request: &mut Request) {
+    for source in request.run.secrets.values_mut() {
+        if let SecretSource::Env(name) = source
+            && let Some(value) = project.environment.get(name)
+        {
+            *source = SecretSource::Value(value.clone());
         }
     }
-    request.args = args.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect();
-    request.labels.clone_from(own_labels);
-    request.labels.insert(labels::PROJECT.to_owned(), project.name.clone());
-    request.labels.insert(labels::VERSION.to_owned(), labels::COMPATIBLE_VERSION.to_owned());
-    request.target = Some(target.clone()).filter(|target| !target.is_empty());
-    (request.no_cache, request.pull) = (*no_cache, *pull);
-    request.no_cache_stages.clone_from(no_cache_filter);
-    request.run.shm_size = Some(shm_size.or_zero()).filter(|bytes| *bytes > 0);
-    request.run.secrets = secrets.iter().map(|file| secret(project, file)).collect::<Result<_, _>>()?;
-    for (name, limit) in ulimits {
-        let limit =
-            limit.flag(name).parse().map_err(|error| BuildError::invalid(format!("invalid ulimits: {error}")))?;
-        request.run.ulimits.push(limit);
+    for file in
+        section.secrets.iter().filter(|file| !file.uid.is_empty() || !file.gid.is_empty() || file.mode.is_some())
+    {
+        warn(&[format!("the build secret {} takes uid, gid and mode from RUN --mount only", file.source)]);
     }
-    request.set_network(network)?;
-    tags.iter().try_for_each(|tag| request.add_tag(tag))?;
-    platforms.iter().try_for_each(|platform| request.add_platforms(platform))?;
-    ssh.iter().try_for_each(|key| request.add_ssh(key))?;
-    extra_hosts.iter().try_for_each(|host| request.add_host(host))?;
-    // The compose specification says that an unsupported cache must not prevent the build.
-    let mut refused: Vec<_> = cache_from.iter().filter_map(|cache| request.add_cache_from(cache).err()).collect();
-    refused.extend(cache_to.iter().filter_map(|cache| request.add_cache_to(cache).err()));
-    warn(&refused.iter().map(|error| format!("service {}: ignoring a cache: {error}", job.name)).collect::<Vec<_>>());
-    let insecure = privileged.then_some("security.insecure");
-    entitlements.iter().map(String::as_str).chain(insecure).try_for_each(|name| request.allow(name))?;
-    attest(request, provenance, sbom)
-}
-
-fn attest(request: &mut Request, provenance: &str, sbom: &str) -> Result<(), BuildError> {
-    let mut given = [("provenance", provenance), ("sbom", sbom)].into_iter().filter(|(_, text)| !text.is_empty());
-    given.try_for_each(|(kind, text)| request.set_attestation(kind, text))
-}
-
-/// Returns the id and the source of a build secret. Its `target` is the id in the Dockerfile.
-fn secret(project: &Project, file: &FileReference) -> Result<(String, SecretSource), BuildError> {
-    let refused = |reason: &str| BuildError::invalid(format!("the secret {} {reason}", file.source));
-    let source = project.secrets.get(&file.source).ok_or_else(|| refused("is not defined"))?;
-    let source = match (source.file.as_str(), source.environment.as_str()) {
-        ("", "") => return Err(refused("needs `file` or `environment`")),
-        ("", name) => {
-            project.environment.get(name).cloned().map_or_else(|| SecretSource::Env(name.into()), SecretSource::Value)
-        }
-        (path, _) => SecretSource::File(path.into()),
-    };
-    if !file.uid.is_empty() || !file.gid.is_empty() || file.mode.is_some() {
-        let text = format!("the build secret {} takes uid, gid and mode from RUN --mount only", file.source);
-        warn(&[text]);
-    }
-    Ok((if file.target.is_empty() { &file.source } else { &file.target }.clone(), source))
 }
 
 impl Overrides {
@@ -290,6 +222,9 @@ impl Overrides {
             request.add_platforms(&service.platform)?;
         }
         ssh.iter().try_for_each(|key| request.add_ssh(key))?;
-        attest(request, provenance.as_deref().unwrap_or_default(), sbom.as_deref().unwrap_or_default())
+        let given = [("provenance", provenance), ("sbom", sbom)].into_iter();
+        given
+            .filter_map(|(kind, text)| attestation(kind, text.as_ref()?))
+            .try_for_each(|text| request.add_attestation(&text))
     }
 }

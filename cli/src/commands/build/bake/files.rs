@@ -1,16 +1,14 @@
 //! Reads bake files in JSON, and turns the services of compose files into targets.
 
 use super::definition::{Attributes, Definition, Group, combine};
-use super::target::{attestation, field};
 use crate::commands::build::environment::read_text;
 use crate::commands::build::explain::printable;
 use crate::commands::compose::files::{ProjectFlags, finish, reader};
 use crate::error::Error;
 use crate::remote::caller;
-use compose::model::{Build, FileReference};
+use compose::model::Build;
 use compose::{Project, Report};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The files that are read without `--file`, in buildx's order.
@@ -91,7 +89,7 @@ fn of_compose(files: &[(PathBuf, String)]) -> Result<Definition, Error> {
         if let Some(section) = &service.build {
             let target = target(&project, &service.image, section);
             let target = target.map_err(|error| error.context(format!("failed to use the service {name}")))?;
-            all.target.insert(name.replace('.', "_"), target);
+            all.target.insert(target_name(name), target);
         }
     }
     let group = Group { targets: Some(all.target.keys().cloned().collect()), description: String::new() };
@@ -100,60 +98,8 @@ fn of_compose(files: &[(PathBuf, String)]) -> Result<Definition, Error> {
 }
 
 fn target(project: &Project, image: &str, section: &Build) -> Result<Attributes, Error> {
-    let Build {
-        context,
-        dockerfile,
-        dockerfile_inline,
-        entitlements,
-        args,
-        provenance,
-        sbom,
-        ssh,
-        labels,
-        cache_from,
-        cache_to,
-        no_cache,
-        no_cache_filter,
-        additional_contexts,
-        pull,
-        extra_hosts,
-        isolation: _,
-        network,
-        target,
-        secrets,
-        shm_size,
-        tags,
-        ulimits,
-        platforms,
-        privileged,
-        extensions,
-        origin: _,
-    } = section;
-    let location = |text: &String| match text.strip_prefix("service:") {
-        Some(service) => format!("target:{}", service.replace('.', "_")),
-        None => text.clone(),
-    };
-    let mut hosts: BTreeMap<&str, String> = BTreeMap::new();
-    for (name, address) in extra_hosts.iter().filter_map(|entry| entry.split_once(['=', ':'])) {
-        hosts.entry(name).and_modify(|all| *all = format!("{all},{address}")).or_insert_with(|| address.to_owned());
-    }
-    let insecure = privileged.then_some("security.insecure");
-    let all = json!({
-        "context": context, "dockerfile": dockerfile, "dockerfile-inline": dockerfile_inline, "target": target,
-        "contexts": additional_contexts.iter().map(|(name, text)| (name, location(text))).collect::<BTreeMap<_, _>>(),
-        "args": args, "labels": labels, "platforms": platforms, "pull": pull, "no-cache": no_cache,
-        "tags": tags,
-        "no-cache-filter": no_cache_filter,
-        "cache-from": cache_from, "cache-to": cache_to, "network": network, "extra-hosts": hosts, "ssh": ssh,
-        "secret": secrets.iter().map(|file| secret(project, file)).collect::<Result<Vec<_>, _>>()?,
-        "entitlements": entitlements.iter().map(String::as_str).chain(insecure).collect::<Vec<_>>(),
-        "attest": attestation("provenance", provenance).into_iter().chain(attestation("sbom", sbom)).collect::<Vec<_>>(),
-        "shm-size": Some(shm_size.or_zero()).filter(|bytes| *bytes > 0).map(|bytes| bytes.to_string()),
-        "ulimits": ulimits.iter().map(|(name, limit)| limit.flag(name)).collect::<Vec<_>>(),
-    });
-    let mut all: Attributes = serde_json::from_value(all)?;
-    all.retain(|_, value| ![json!(null), json!(false), json!(""), json!([]), json!({})].contains(value));
-    if let Some(more) = extensions.get("x-bake") {
+    let mut all = super::section::attributes(project, section, target_name)?;
+    if let Some(more) = section.extensions.get("x-bake") {
         for (key, value) in serde_json::from_value::<Attributes>(serde_json::to_value(more)?)? {
             // Its lists may be written as one string.
             let value = if value.is_string() { json!([value]) } else { value };
@@ -166,11 +112,7 @@ fn target(project: &Project, image: &str, section: &Build) -> Result<Attributes,
     Ok(all)
 }
 
-fn secret(project: &Project, file: &FileReference) -> Result<String, Error> {
-    let id = field("id", if file.target.is_empty() { &file.source } else { &file.target });
-    match project.secrets.get(&file.source) {
-        Some(source) if !source.file.is_empty() => Ok(format!("{id},{}", field("src", &source.file))),
-        Some(source) if !source.environment.is_empty() => Ok(format!("{id},{}", field("env", &source.environment))),
-        _ => Err(Error::new(format!("the secret {} needs `file` or `environment`", file.source))),
-    }
+/// Returns the name of a service's target, which cannot have dots.
+fn target_name(service: &str) -> String {
+    service.replace('.', "_")
 }

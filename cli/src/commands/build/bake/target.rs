@@ -4,7 +4,7 @@ use crate::commands::build::environment;
 use crate::commands::build::explain::printable;
 use crate::commands::build::session::Job;
 use crate::error::Error;
-use build::request::{DockerfileSource, Source, boolean};
+use build::request::{DockerfileSource, Source};
 use build::{BuildError, Request};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -146,14 +146,6 @@ impl Target {
             request.load();
         }
         Ok(())
-    }
-}
-
-/// Turns a value of `--provenance` or `--sbom` into an item of `attest`, unless it is empty.
-pub(super) fn attestation(kind: &str, text: &str) -> Option<String> {
-    match boolean(text) {
-        Some(is_on) => Some(format!("type={kind},disabled={}", !is_on)),
-        None => (!text.is_empty()).then(|| format!("type={kind},{text}")),
     }
 }
 
