@@ -210,4 +210,5 @@ fn shell_on_failure_has_the_files_and_mounts_of_the_step() {
     std::io::Write::write_all(child.stdin.as_mut().unwrap(), b"test -d /c && tr a-z A-Z < /work; exit\n").unwrap();
     let status = eventually("the build ends", PATIENCE, || child.try_wait().unwrap());
     assert!(!status.success() && screen().contains("HALF") && screen().contains("code 3"), "{}", screen());
+    assert!(!screen().contains("hint:"), "{}", screen());
 }

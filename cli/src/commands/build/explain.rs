@@ -1,8 +1,8 @@
 //! Formats the errors and warnings of a build with an excerpt of the Dockerfile.
 
 use crate::error::Error;
-use build::BuildError;
 use build::error::{Diagnostic, Location};
+use build::{BuildError, Request};
 use std::fmt::Write as _;
 
 /// The number of lines of one instruction that an excerpt shows.
@@ -21,13 +21,19 @@ pub(crate) fn explain(error: &BuildError, output: &str) -> Error {
         details.push_str("  last output:\n");
         details.extend(output.lines().map(|line| format!("    {line}\n")));
     }
-    let hint = error.hint().map(printable).or_else(|| match error {
-        BuildError::Step { source, .. } if matches!(**source, BuildError::Exit { .. }) => {
-            Some("`shoal build --shell-on-failure` opens a shell in the failed step".to_owned())
-        }
-        _ => None,
-    });
-    Error::from(error).map_texts(printable).details(details).maybe_hint(hint)
+    Error::from(error).map_texts(printable).details(details).maybe_hint(error.hint().map(printable))
+}
+
+/// Like [`explain`] for the build of `request`, with a hint at the shell if that could have helped.
+pub(super) fn explain_build(error: &BuildError, output: &str, request: &Request) -> Error {
+    let has_exited = matches!(error, BuildError::Step { source, .. } if matches!(**source, BuildError::Exit { .. }));
+    let may_help = has_exited && error.hint().is_none() && !request.run.shell_on_failure;
+    let explained = explain(error, output);
+    if may_help {
+        explained.hint("`shoal build --shell-on-failure` opens a shell in the failed step")
+    } else {
+        explained
+    }
 }
 
 /// Formats a warning as `docker build --check` does, with the place, an excerpt and a hint.

@@ -1,6 +1,6 @@
 //! Runs builds side by side, with progress output and cancellation.
 
-use super::explain::explain;
+use super::explain::{explain, explain_build};
 use super::interrupt::{INTERRUPTED, Watcher};
 use super::progress::{Display, Mode, Reporter};
 use crate::commands::Global;
@@ -122,7 +122,8 @@ impl Session {
                     let result = catch_unwind(AssertUnwindSafe(|| self.run(job, jobs, &slots, &reporter, cancel)));
                     let result = result.unwrap_or_else(|_| Err(BuildError::invalid("internal error in the builder")));
                     if let Err(error) = &result {
-                        failure.get_or_init(|| failed(job, explain(error, &reporter.failed_output())));
+                        failure
+                            .get_or_init(|| failed(job, explain_build(error, &reporter.failed_output(), &job.request)));
                         cancel.cancel();
                     }
                     slots[at].set(result.ok()).ok();
