@@ -24,12 +24,25 @@ pub fn attach(builder: &mut Builder, roots: &engine::Roots) {
     }
 }
 
+/// Returns the platforms whose steps this host takes, which are none if its node does not answer.
+#[must_use]
+pub fn own_platforms(roots: &engine::Roots) -> Vec<oci::Platform> {
+    let nodes = Node(Client::local(roots).with_timeout(NODE_PATIENCE)).nodes();
+    nodes.into_iter().filter(|node| node.is_self).flat_map(|node| member(node).platforms).collect()
+}
+
 struct Node(Client);
+
+impl Node {
+    fn nodes(&self) -> Vec<NodeView> {
+        self.0.get("/v1/nodes").unwrap_or_default()
+    }
+}
 
 impl Members for Node {
     /// Members of this node's site come first, and among them those with the fewest instances.
     fn list(&self) -> Vec<Member> {
-        let mut nodes: Vec<NodeView> = self.0.get("/v1/nodes").unwrap_or_default();
+        let mut nodes = self.nodes();
         let site = nodes.iter().find(|node| node.is_self).map(|node| node.site.clone());
         nodes.retain(|node| !node.is_self && !node.reader && node.liveness == NodeLiveness::Alive);
         nodes.sort_by_key(|node| (Some(&node.site) != site.as_ref(), node.instances));

@@ -3,7 +3,7 @@
 use crate::error::{BuildError, Diagnostic};
 use crate::graph::Graph;
 use crate::host::cache;
-use crate::host::cache::entries::{Closed, Entries, Local};
+use crate::host::cache::entries::Local;
 use crate::host::export::{self, Built, Origin, Session};
 use crate::host::files::Contexts;
 use crate::host::inputs::Inputs;
@@ -16,12 +16,11 @@ use crate::host::solved::RemoteCache;
 use crate::host::source::{Sources, Task};
 use crate::plan::{self, Input, Outline, Target};
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
-use crate::request::{Output, Request};
+use crate::request::Request;
 use engine::Engine;
 use image::Store;
 use image::pull::PullOptions;
 use oci::Platform;
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -90,24 +89,20 @@ impl Builder {
             warn(&*progress, &error);
         }
         let (store, began) = (self.store.leased(), Instant::now());
-        let cache = Local::open(Entries::new(self.engine.roots(), store.clone()))?;
+        let cache = Local::open(&self.engine, store.clone())?;
         let built = self.in_session(store, request, &*progress, cancel, |session, inputs| {
             self.plan_and_solve(session, inputs, &cache, &progress)
         });
         // The lease ends here, so the layers of this build may be evicted too.
         match cache.close() {
             // A cancelled build must end at once, and leaves the eviction to the next one.
-            Some(closed) if cancel.is_cancelled() => closed.marker.abandon(),
-            Some(Closed { cleanup, result, marker: _marker }) => {
+            Some(closed) if cancel.is_cancelled() => closed.abandon(),
+            Some(closed) => {
                 if began.elapsed() >= SYNC_AFTER {
                     // Layers that stay unsynced are checked or made again after a reboot.
                     self.store.settle_trees(Duration::ZERO).ok();
                 }
-                let is_image = |output: &Output| matches!(output, Output::Image { .. });
-                let is_stored = built.is_ok() && (request.outputs.is_empty() || request.outputs.iter().any(is_image));
-                let in_image = if is_stored { result } else { HashSet::new() };
-                let cleaned = cache::clean_up(&self.engine, &self.store, cleanup, &in_image);
-                cleaned.unwrap_or_else(|error| warn(&*progress, &error));
+                closed.clean_up(&self.engine, &self.store).unwrap_or_else(|error| warn(&*progress, &error));
             }
             None => {}
         }
@@ -190,7 +185,8 @@ impl Builder {
         remotes.extend(peers.iter().map(|peers| peers as &dyn RemoteCache));
         let stacker = session.store.stacker(&self.engine.roots().run.join("layers"));
         let stacker = stacker.map_err(BuildError::failed("prepare the layers"))?;
-        let solved = loop {
+        let origin = Origin { file: &inputs.file, text: &inputs.text, commit: inputs.main.commit(), started };
+        loop {
             // A failed step cancels the other steps, but not the caller's other builds.
             let cancel = &session.cancel.child();
             let build = Build {
@@ -214,11 +210,10 @@ impl Builder {
                 Err(error) if build.remote_failed.load(Ordering::Relaxed) && !session.cancel.is_cancelled() => {
                     warn(session.progress, &BuildError::failed("use the imported cache; building without it")(error));
                 }
-                solved => break solved?,
+                // The runner releases its sandboxes meanwhile.
+                solved => return export::export(session, origin, &solved?),
             }
-        };
-        let origin = Origin { file: &inputs.file, text: &inputs.text, commit: inputs.main.commit(), started };
-        export::export(session, origin, &solved)
+        }
     }
 
     /// Plans each platform, and reports the warnings and the stages that are skipped.

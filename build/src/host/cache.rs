@@ -1,6 +1,9 @@
 //! The build cache of this host: listing, pruning and the size limit.
 
 pub(super) mod entries;
+pub(super) mod keeper;
+
+pub use crate::host::run::cache::is_mount;
 
 use crate::budget::{self, Limit, SETTINGS_TABLE};
 use crate::error::BuildError;
@@ -8,7 +11,7 @@ use crate::host::locks::{Lock, Locks};
 use crate::host::run::{self, cache::Measure};
 use engine::Engine;
 use engine::host::file;
-use entries::{Cleanup, Entries, Entry};
+use entries::{Cleanup, Entries, Entry, mount_key};
 use image::Store;
 use image::store::built::Layer;
 use oci::Digest;
@@ -142,25 +145,57 @@ pub fn limit(engine: &Engine) -> Result<u64, BuildError> {
     Ok(limit.bytes(disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// Evicts the least recently used items if the cache exceeds its limit. It uses the size that each
-/// layer had on its own, which counts shared files several times but needs no walk. The steps
-/// `in_image` are left out, because their layers belong to the image that was just stored.
+/// Enforces the limit after images were removed, because the layers that they shared with the cache
+/// now take space of their own. It reads nothing but one directory if the cache has no layers.
+pub fn enforce_limit(engine: &Engine) -> Result<(), BuildError> {
+    let Entries { store, .. } = open(engine)?;
+    if store.pins().map_err(BuildError::failed("list the cached layers"))?.is_empty() {
+        return Ok(());
+    }
+    clean_up(engine, &store, Cleanup::Limit, &HashSet::new())
+}
+
+/// Evicts the least recently used items if the cache exceeds its limit. `result` has the steps of
+/// the image that was just built.
 pub(super) fn clean_up(
     engine: &Engine,
     store: &Store,
     cleanup: Cleanup,
-    in_image: &HashSet<Digest>,
+    result: &HashSet<Digest>,
 ) -> Result<(), BuildError> {
-    let (entries, limit) = (Entries::new(engine.roots(), store.clone()), limit(engine)?);
-    let mut found = find(engine, &entries, Measure::AfterUse)?;
-    found.retain(|found| found.entry.as_ref().is_none_or(|entry| !in_image.contains(&entry.key)));
+    let entries = Entries::new(engine.roots(), store.clone());
+    let surplus = surplus(engine, &entries, result)?;
+    if surplus.is_empty() && cleanup == Cleanup::Limit { Ok(()) } else { evict(engine, &entries, &surplus) }
+}
+
+/// Returns the items that must go. It uses the size that each layer had on its own, which counts
+/// shared files several times but needs no walk. Layers of images are left out if a running build
+/// uses them or they are in `result`, or else an image above the limit would empty the cache.
+fn surplus(engine: &Engine, entries: &Entries, result: &HashSet<Digest>) -> Result<Vec<Found>, BuildError> {
+    let (mut found, limit) = (find(engine, entries, Measure::AfterUse)?, limit(engine)?);
     for Found { item, entry } in &mut found {
         item.size = entry.as_ref().map_or(item.size, |entry| ENTRY_BYTES + entries.size(entry, item.last_used));
     }
-    let items: Vec<_> = found.iter().map(|found| (found.item.size, found.item.in_use)).collect();
-    let evicted = budget::evictions(&items, limit);
-    evicted.iter().try_for_each(|index| found[*index].remove(engine, &entries).map(drop))?;
-    if evicted.is_empty() && cleanup == Cleanup::Limit { Ok(()) } else { sweep(engine, &entries) }
+    let evictions = |found: &[Found]| {
+        budget::evictions(&found.iter().map(|found| (found.item.size, found.item.in_use)).collect::<Vec<_>>(), limit)
+    };
+    if evictions(&found).is_empty() {
+        return Ok(Vec::new());
+    }
+    let in_images = entries.store.reachable().map_err(BuildError::failed("list the layers of the images"))?;
+    found.retain(|found| {
+        let is_current = found.item.in_use || found.entry.as_ref().is_some_and(|entry| result.contains(&entry.key));
+        !(is_current && found.layer().is_some_and(|layer| in_images.contains(&layer.id())))
+    });
+    let evicted = evictions(&found);
+    let all = found.into_iter().enumerate();
+    Ok(all.filter(|(index, _)| evicted.binary_search(index).is_ok()).map(|(_, found)| found).collect())
+}
+
+/// Removes items and frees their layers.
+fn evict(engine: &Engine, entries: &Entries, items: &[Found]) -> Result<(), BuildError> {
+    items.iter().try_for_each(|found| found.remove(engine, entries).map(drop))?;
+    sweep(engine, entries)
 }
 
 /// Does the cleanup that killed or cancelled builds left undone. It costs two directory listings if
@@ -224,7 +259,7 @@ fn find(engine: &Engine, entries: &Entries, mounts: Measure) -> Result<Vec<Found
             size: 0,
             created: time(entry.created),
             last_used,
-            in_use: active.contains(&entry.key),
+            in_use: entry.layer.iter().map(Layer::id).chain([entry.key]).any(|id| active.contains(&id)),
             shared: false,
         },
         entry: Some(entry),
@@ -233,11 +268,11 @@ fn find(engine: &Engine, entries: &Entries, mounts: Measure) -> Result<Vec<Found
         item: Item {
             id: mount.volume,
             kind: Kind::CacheMount,
+            in_use: mount.in_use || active.contains(&mount_key(&mount.id)),
             description: mount.id,
             size: mount.size,
             created: mount.last_used,
             last_used: mount.last_used,
-            in_use: mount.in_use,
             shared: false,
         },
         entry: None,

@@ -208,7 +208,7 @@ impl<'a> Solver<'a> {
         Ok(solved)
     }
 
-    /// Refuses a graph that cannot be built, before any step runs.
+    /// Refuses a graph that cannot be built, and announces its cache mounts, before any step runs.
     fn check(&self) -> Result<(), BuildError> {
         let mut depths: Vec<usize> = Vec::new();
         for node in &self.graph.nodes {
@@ -224,6 +224,7 @@ impl<'a> Solver<'a> {
             }
             if let Op::Run(run) = &node.op {
                 self.build.runner.check(run).map_err(|error| self.blame(node, error))?;
+                self.build.cache.announce_mounts(run);
             }
         }
         Ok(())
@@ -234,8 +235,6 @@ impl<'a> Solver<'a> {
         let request = self.build.session.request;
         let tree = self.tree(self.graph.result)?;
         self.build.cache.note_result(tree.parts.iter().filter_map(|part| Some(part.record.as_ref()?.key)));
-        // The sealer is still busy with the last layer, so this walk costs no time.
-        self.build.cache.measure();
         if export::needs_directories(request) {
             solved.directories = directories(&self.build.stack(tree, task)?);
         }

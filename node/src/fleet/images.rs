@@ -86,6 +86,9 @@ impl Remove {
         let all = Images::open(host.engine().roots())?;
         all.remove(&all.removal(&self.image)?, self.force)?;
         image::gc::run(&all.store, image::gc::Options::default())?;
+        if !all.store.pins()?.is_empty() {
+            crate::builds::enforce_cache_limit(host.engine().roots());
+        }
         Ok(())
     }
 }

@@ -14,6 +14,13 @@ pub(in crate::docker) fn usage(context: &Context) -> Result<(Value, u64), ApiErr
     Ok((items.iter().map(document).collect(), items.iter().map(|item| item.size).sum()))
 }
 
+/// Enforces the cache's limit after images were removed. A failure does not undo the removal.
+pub(super) fn enforce_limit(context: &Context) {
+    if let Err(error) = cache::enforce_limit(&context.engine) {
+        tracing::warn!("{}", error.with_causes());
+    }
+}
+
 /// Handles `POST /build/prune`.
 pub(super) fn prune(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let size = |key| Ok::<_, ApiError>(request.number::<u64>(key)?.filter(|bytes| *bytes > 0));

@@ -29,6 +29,7 @@ pub(super) fn remove(context: &Context, request: &mut Request) -> Result<Respons
     let effects =
         images.remove(&removal, request.flag("force")).map_err(|error| conflict(request.name(), &removal, error))?;
     image::gc::run(&images.store, image::gc::Options::default())?;
+    super::build_cache::enforce_limit(context);
     Ok(Response::json(&documents(effects)))
 }
 
@@ -65,6 +66,7 @@ pub(super) fn prune(context: &Context, request: &mut Request) -> Result<Response
     prune_filter(&conditions)?;
     let images = context.images()?;
     let (effects, bytes) = images.prune(all, &ImageFilter::parse(&images.store, &conditions)?)?;
+    super::build_cache::enforce_limit(context);
     Ok(Response::json(&json!({"ImagesDeleted": documents(effects), "SpaceReclaimed": bytes})))
 }
 

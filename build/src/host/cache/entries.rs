@@ -2,16 +2,19 @@
 //!
 //! ```text
 //! data/build/keys/KEY      one record as JSON; the file's mtime is its last use
-//! data/build/active/NAME   the keys that a running build uses, locked by that build
+//! data/build/active/NAME   the keys, layers and cache mounts of a running build, locked by it
 //! ```
 //!
 //! The entry of a step has a pin of the image store, which keeps its layer. Nothing is synced: an
 //! entry that a crash has damaged, or whose layer is gone, is a miss.
 
+use super::keeper::Keeper;
 use crate::error::BuildError;
+use crate::graph::{Mount, Run};
 use crate::host::locked;
 use crate::host::locks::{Lock, with_folder};
 use crate::record::Record;
+use engine::Engine;
 use engine::host::file;
 use image::Store;
 use image::store::built::Layer;
@@ -169,7 +172,7 @@ impl Entries {
 #[derive(Debug, Default)]
 pub(in crate::host) struct Active {
     pub(in crate::host) builds: usize,
-    /// The keys that the running builds use.
+    /// The keys, the ids of layers and the [`mount_key`]s that the running builds use.
     pub(in crate::host) keys: HashSet<Digest>,
     /// The files of builds that did not end in order.
     pub(in crate::host) killed: Vec<PathBuf>,
@@ -192,15 +195,16 @@ pub(in crate::host) struct Local {
     opened: SystemTime,
     /// The number of entries that were found or added.
     uses: AtomicU64,
-    /// The entries whose layers are not measured yet, with their last use.
-    added: Mutex<Vec<(Entry, SystemTime)>>,
+    keeper: Keeper,
     cleanup: Mutex<Option<Cleanup>>,
     result: Mutex<HashSet<Digest>>,
 }
 
 impl Local {
-    /// Announces a build. The store of `entries` must have the build's lease.
-    pub(in crate::host) fn open(entries: Entries) -> Result<Self, BuildError> {
+    /// Announces a build. `store` must have the build's lease.
+    pub(in crate::host) fn open(engine: &Engine, store: Store) -> Result<Self, BuildError> {
+        let keeper = Keeper::new(engine.clone(), Entries::new(engine.roots(), store.leased()));
+        let entries = Entries::new(engine.roots(), store);
         let announce = || loop {
             // An attempt fails if another process is looking at the new file just then.
             let path = entries.folder.join("active").join(kernel::file::unique_name("build"));
@@ -215,7 +219,7 @@ impl Local {
             active,
             opened: SystemTime::now(),
             uses: 0.into(),
-            added: Mutex::default(),
+            keeper,
             cleanup: Mutex::default(),
             result: Mutex::default(),
         })
@@ -224,7 +228,7 @@ impl Local {
     /// Returns the entry of a key, protects its layer and marks it as used.
     pub(in crate::host) fn find(&self, key: &Digest) -> Option<Entry> {
         let entry = self.entries.read(key)?;
-        self.announce(key);
+        self.announce_entry(&entry);
         if entry.layer.as_ref().is_some_and(|layer| !self.entries.store.hold_layer(layer).unwrap_or(false)) {
             return None;
         }
@@ -243,7 +247,7 @@ impl Local {
         let Record { key, value, created, layer: _ } = *record;
         let description = description.chars().take(DESCRIPTION_MAX).collect();
         let entry = Entry { version: VERSION, key, value, created, description, layer, size: None };
-        self.announce(&key);
+        self.announce_entry(&entry);
         self.note(Cleanup::Limit);
         // A replaced layer stays on the disk until the next collection, so it must go on counting
         // against the limit. It moves to a key that no build asks for, and is the first to go.
@@ -254,15 +258,20 @@ impl Local {
         }
         let last_used = self.next_use();
         self.entries.insert(&entry, last_used).inspect_err(|_| self.note(Cleanup::Collect))?;
-        locked(&self.added).push((entry, last_used));
+        self.keeper.added(entry, last_used);
         Ok(())
     }
 
-    /// Measures the layers that were added, so that the limit is cheap to check afterwards.
-    pub(in crate::host) fn measure(&self) {
-        let added = std::mem::take(&mut *locked(&self.added));
-        for (entry, last_used) in added {
-            self.entries.size(&entry, last_used);
+    /// Keeps the cache mounts of a step from being evicted before the step has had its turn.
+    pub(in crate::host) fn announce_mounts(&self, run: &Run) {
+        mount_ids(run).for_each(|id| self.announce(&[mount_key(id)]));
+    }
+
+    /// Notes that a step starts. Even one that fails can fill a cache mount.
+    pub(in crate::host) fn note_run(&self, run: &Run) {
+        self.note(Cleanup::Limit);
+        if mount_ids(run).next().is_some() {
+            self.keeper.watch_mounts();
         }
     }
 
@@ -272,9 +281,16 @@ impl Local {
         self.opened - Duration::from_micros(self.uses.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn announce(&self, key: &Digest) {
+    /// Announces the layer too, because another build may move it to another key.
+    fn announce_entry(&self, entry: &Entry) {
+        self.announce(&entry.layer.iter().map(Layer::id).chain([entry.key]).collect::<Vec<_>>());
+    }
+
+    /// Tells evictions that this build uses these keys or layers.
+    pub(in crate::host) fn announce(&self, ids: &[Digest]) {
+        let lines: Vec<String> = ids.iter().map(|id| format!("{id}\n")).collect();
         // Without the line, an eviction may take the entry. The lease still protects the layer.
-        let _ = (&self.active.file).write_all(format!("{key}\n").as_bytes());
+        let _ = (&self.active.file).write_all(lines.concat().as_bytes());
     }
 
     /// Notes work for the end of the build.
@@ -297,6 +313,7 @@ impl Local {
             cleanup,
             result: self.result.into_inner().unwrap_or_else(PoisonError::into_inner),
             marker: self.active,
+            keeper: self.keeper,
         })
     }
 }
@@ -304,11 +321,36 @@ impl Local {
 /// A build that has ended but not cleaned up.
 #[derive(Debug)]
 pub(in crate::host) struct Closed {
-    pub(in crate::host) cleanup: Cleanup,
+    cleanup: Cleanup,
     /// The keys of the steps whose layers make up the result.
-    pub(in crate::host) result: HashSet<Digest>,
+    result: HashSet<Digest>,
     /// The build's file. If it stays behind, the next build cleans up.
-    pub(in crate::host) marker: Lock,
+    marker: Lock,
+    keeper: Keeper,
+}
+
+impl Closed {
+    /// Enforces the limit. The build's lease must have ended, so that its layers can be freed too.
+    pub(in crate::host) fn clean_up(self, engine: &Engine, store: &Store) -> Result<(), BuildError> {
+        let Self { cleanup, result, marker: _marker, keeper } = self;
+        // The lease may have kept a layer that the keeper has evicted.
+        let cleanup = if keeper.finish() { Cleanup::Collect } else { cleanup };
+        super::clean_up(engine, store, cleanup, &result)
+    }
+
+    /// Leaves the cleanup to the next build.
+    pub(in crate::host) fn abandon(self) {
+        self.marker.abandon();
+    }
+}
+
+/// Returns the digest under which a build announces the cache mounts with this id.
+pub(super) fn mount_key(id: &str) -> Digest {
+    Digest::sha256(format!("mount {id}").as_bytes())
+}
+
+fn mount_ids(run: &Run) -> impl Iterator<Item = &str> {
+    run.mounts.iter().filter_map(|mount| if let Mount::Cache { id, .. } = mount { Some(id.as_str()) } else { None })
 }
 
 fn read(path: &Path) -> Option<Entry> {

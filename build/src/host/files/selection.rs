@@ -110,3 +110,14 @@ impl Selection {
         self.matches.iter().flat_map(|found| &found.entries)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sources_of_a_step_share_one_limit() {
+        let mut tally = Tally::default();
+        assert!(tally.add_entries(ENTRIES_MAX).is_ok() && tally.add_entries(1).is_err());
+    }
+}

@@ -327,6 +327,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_layer_that_points_to_another_server_is_not_accepted() {
+        let digest = Digest::sha256(b"");
+        let mut layer = Sealed { blob: Descriptor::new(media::OCI_LAYER, digest, 0), diff_id: digest };
+        assert!(is_ordinary(&layer));
+        layer.blob.urls.push("https://example.org/layer".to_owned());
+        assert!(!is_ordinary(&layer));
+    }
+
+    #[test]
     fn signs_of_life_do_not_extend_a_deadline() {
         let (socket, mut member) = UnixStream::pair().unwrap();
         std::thread::spawn(move || while wire::send(&mut member, &Reply::Busy).is_ok() {});

@@ -3,9 +3,10 @@
 use super::wire::{self, BUSY_EVERY, Call, Job, Reply};
 use crate::error::BuildError;
 use crate::graph::{LAYERS_MAX, Network};
-use crate::host::cache::entries::{Cleanup, Closed, Entries, Local};
+use crate::host::cache::entries::{Closed, Local};
 use crate::host::locks::{self, Locks};
 use crate::host::run::{Runner, Step, directories};
+use crate::host::source::require_space;
 use crate::host::{cache, locked, now};
 use crate::progress::{Cancel, Event, Progress, TaskId};
 use crate::record::Record;
@@ -14,24 +15,26 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use engine::Engine;
 use image::Store;
 use image::store::built::{Layer, Sealed};
-use oci::Digest;
-use std::collections::{HashMap, HashSet};
+use oci::{Digest, Platform};
+use std::collections::HashMap;
 use std::io::{self, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Answers the calls of another member's build until it closes the stream or has run a step.
+/// `platforms` returns the platforms whose steps this member takes.
 pub fn serve(
     engine: &Engine,
+    platforms: &dyn Fn() -> Vec<Platform>,
     input: impl Read + Send + 'static,
     output: impl Write + Send + 'static,
 ) -> Result<(), BuildError> {
     let output = Arc::new(Output { stream: Mutex::new(Box::new(output)), cancel: Cancel::default() });
     let unleased = engine.images().map_err(BuildError::failed("open the store"))?;
     let store = unleased.leased();
-    let cache = Local::open(Entries::new(engine.roots(), store.clone()))?;
-    let mut server = Server { engine, store, cache, output: Arc::clone(&output), offered: HashMap::new() };
+    let cache = Local::open(engine, store.clone())?;
+    let mut server = Server { engine, platforms, store, cache, output: Arc::clone(&output), offered: HashMap::new() };
     if let Err(error) = server.answer(BufReader::new(input)) {
         output.send(&match error {
             BuildError::Exit { code } => Reply::Exit(code),
@@ -39,7 +42,7 @@ pub fn serve(
         });
     }
     let marker = server.close();
-    marker.map_or(Ok(()), |closed| cache::clean_up(engine, &unleased, closed.cleanup, &HashSet::new()))
+    marker.map_or(Ok(()), |closed| closed.clean_up(engine, &unleased))
 }
 
 /// The stream to the build. A write that fails cancels the step.
@@ -83,6 +86,7 @@ impl Progress for Output {
 
 struct Server<'a> {
     engine: &'a Engine,
+    platforms: &'a dyn Fn() -> Vec<Platform>,
     store: Store,
     cache: Local,
     output: Arc<Output>,
@@ -134,8 +138,13 @@ impl Server<'_> {
 
     fn run(&self, job: &Job, mut input: impl Read + Send + 'static) -> Result<Sealed, BuildError> {
         let (request, cancel) = (request(job)?, &self.output.cancel);
+        let platform = &job.run.platform;
+        if !(self.platforms)().iter().any(|own| own.architecture == platform.architecture) {
+            return Err(BuildError::invalid(format!("this member takes no steps for {platform}")));
+        }
         cache::recover(self.engine, &self.store)?;
-        self.cache.note(Cleanup::Limit);
+        self.cache.announce_mounts(&job.run);
+        self.cache.note_run(&job.run);
         for layer in job.base.iter().chain(job.sources.iter().flatten()) {
             self.require(layer, &mut input)?;
         }
@@ -171,12 +180,17 @@ impl Server<'_> {
     /// Asks for a layer unless the store has it.
     fn require(&self, layer: &Sealed, input: &mut impl Read) -> Result<(), BuildError> {
         let blob = &layer.blob;
+        self.cache.announce(&[layer.diff_id, crate::key::guest(&blob.digest)]);
         let present = self.store.hold(&blob.digest).and_then(|()| self.store.has(&blob.digest));
         if present.map_err(BuildError::failed("look for a layer"))? {
             return Ok(());
         }
+        require_space(self.store.path(), blob.size).map_err(BuildError::failed("receive a layer"))?;
         self.output.send(&Reply::Need(blob.digest));
-        wire::receive_blob(input, &self.store, blob)?;
+        let mut bytes = input.take(blob.size);
+        // The build reads the cause of a failure only after it has sent the whole blob.
+        wire::receive_blob(&mut bytes, &self.store, blob)
+            .inspect_err(|_| drop(io::copy(&mut bytes, &mut io::sink())))?;
         self.keep(&blob.digest, "a layer of another member's build", Layer::Blob(layer.clone().into()))
     }
 

@@ -33,6 +33,12 @@ pub enum Measure {
     AfterUse,
 }
 
+/// Returns true if the volume of this name is a cache mount, which counts as build cache.
+#[must_use]
+pub fn is_mount(volume: &str) -> bool {
+    volume.starts_with(PREFIX)
+}
+
 /// Lists the cache mounts.
 pub fn list(engine: &Engine, measure: Measure) -> Result<Vec<CacheMount>, BuildError> {
     let volumes = engine.volumes();

@@ -57,9 +57,11 @@ impl Solver<'_> {
         task: Task<'_>,
     ) -> Result<Layer, BuildError> {
         let (contexts, store) = (self.build.contexts, self.build.session.store);
-        let previous = contexts
-            .previous(copy, selections)
-            .and_then(|(manifest, id)| Some((manifest, store.tree_of(&Layer::Tree(id.parse().ok()?)).ok()??)));
+        let previous = contexts.previous(copy, selections).and_then(|(manifest, id)| {
+            let id = id.parse().ok()?;
+            self.build.cache.announce(&[id]);
+            Some((manifest, store.tree_of(&Layer::Tree(id)).ok()??))
+        });
         let previous = previous.as_ref().map(|(manifest, directory)| (manifest, directory.as_path()));
         let (base, directory) = (&self.base_view(node, task)?, &draft.tree());
         let target = Target { base, directory, cancel: task.cancel };
@@ -90,6 +92,7 @@ impl Solver<'_> {
         draft: Draft,
         task: Task<'_>,
     ) -> Result<Layer, BuildError> {
+        self.build.cache.note_run(run);
         let (mut run, mut inputs, mut sources) = (run.clone(), inputs.into_iter(), Vec::new());
         for (index, mount) in run.mounts.iter_mut().enumerate() {
             sources.push(match key::mount_input(mount).and_then(|_| inputs.next()) {

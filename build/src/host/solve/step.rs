@@ -3,7 +3,6 @@
 use super::{Hit, Part, Place, Solver, Tree, locked, random_id, status};
 use crate::error::BuildError;
 use crate::graph::{BaseImage, Node, NodeId, Op};
-use crate::host::cache::entries::Cleanup;
 use crate::host::files::{self, Selection, Tally, View};
 use crate::host::now;
 use crate::host::source::{Pinned, Task};
@@ -91,8 +90,6 @@ impl Solver<'_> {
             return Ok((hit, Outcome::Cached));
         }
         let slot = build.locks.slot(build.jobs, task.cancel, || status(task, "waiting for a job slot"))?;
-        // Even a step that fails can fill a cache mount.
-        build.cache.note(Cleanup::Limit);
         let layer = self.execute(id, contents, task)?;
         drop(slot);
         let record = Record { key, value: random_id(), created: now(), layer: None };

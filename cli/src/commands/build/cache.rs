@@ -4,7 +4,7 @@ use super::explain::{explain, printable};
 use super::session::BuilderFlag;
 use crate::commands::Global;
 use crate::commands::engine::container::confirmed;
-use crate::commands::engine::open;
+use crate::commands::engine::{open, warn};
 use crate::error::Error;
 use crate::output::{Column, Format};
 use build::host::cache::{self, Item, Kind, Prune};
@@ -124,6 +124,14 @@ pub(crate) fn prune_for_system(engine: &Engine, all: bool, given: &[String]) -> 
         println!();
     }
     Ok(removed.iter().map(Item::reclaimable).sum())
+}
+
+/// Enforces the cache's limit after images were removed. A failure does not undo the removal.
+pub(crate) fn enforce_limit(global: &Global) {
+    // Where the engine cannot be opened, no build has run.
+    if let Ok(Err(error)) = open(global).map(|engine| cache::enforce_limit(&engine)) {
+        warn(&[error.with_causes()]);
+    }
 }
 
 /// Lists the cache, most recently used first.

@@ -12,6 +12,7 @@ pub(crate) struct Args;
 
 pub(crate) fn serve(global: &Global, _: &Args) -> Result<ExitCode, Error> {
     let engine = crate::commands::engine::open(global)?;
-    build::host::mesh::serve(&engine, io::stdin(), io::stdout()).map_err(|error| explain(&error, ""))?;
+    let platforms = || api::mesh::builders::own_platforms(engine.roots());
+    build::host::mesh::serve(&engine, &platforms, io::stdin(), io::stdout()).map_err(|error| explain(&error, ""))?;
     Ok(ExitCode::SUCCESS)
 }

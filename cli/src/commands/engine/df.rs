@@ -9,7 +9,6 @@ use crate::output::{Column, Format};
 use engine::Container;
 use oci::quantity::{show_size, show_total};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 /// Show disk usage
@@ -63,7 +62,8 @@ struct Item {
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let (containers, _) = engine.all().map_err(explain)?;
-    let images = engine.images().map_err(explain)?.images()?;
+    let store = engine.images().map_err(explain)?;
+    let images = store.images()?;
     let users = |id: &str| containers.iter().filter(|container| container.record.image_id == id).count();
     if args.verbose {
         let rows: Vec<Value> =
@@ -80,8 +80,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         print!("\nBuild cache usage: {total}\n\n{}", cache::table(&cached, false)?);
         return Ok(ExitCode::SUCCESS);
     }
-    let (image_bytes, idle) = image_bytes(&images, |id| users(id) > 0);
-    let used = images.iter().filter(|image| users(&image.id.to_string()) > 0).count();
+    let used: Vec<_> = images.iter().filter(|image| users(&image.id.to_string()) > 0).collect();
     let size = |container: &Container| engine.written_bytes(container);
     let containers: Vec<Item> = containers
         .iter()
@@ -89,7 +88,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         .collect();
     let history = engine::host::file::folder_bytes(&engine.observe_folder());
     let rows = [
-        row("Images", (images.len(), used), (image_bytes, idle)),
+        row("Images", (images.len(), used.len()), store.images_usage(&used)?),
         sum("Containers", &containers),
         sum("Local Volumes", &volumes(&engine)?),
         build_cache(&engine)?,
@@ -107,15 +106,16 @@ fn build_cache(engine: &engine::Engine) -> Result<Value, Error> {
     Ok(row("Build Cache", counts, bytes))
 }
 
+/// Measures the volumes, except for cache mounts, which count as build cache.
 fn volumes(engine: &engine::Engine) -> Result<Vec<Item>, Error> {
     let volumes = engine.volumes();
     let item = |volume: engine::volume::Volume| {
-        let bytes = engine::host::file::folder_bytes(&volumes.path(&volume));
+        let bytes = volumes.size(&volume);
         let links = volumes.users(&volume.name)?.len();
         let row = json!({"Name": volume.name, "Links": links, "Size": show_total(bytes)});
         Ok(Item { bytes, used: links > 0, row })
     };
-    volumes.list()?.into_iter().map(item).collect()
+    volumes.list()?.into_iter().filter(|volume| !build::host::cache::is_mount(&volume.name)).map(item).collect()
 }
 
 fn image_rows(image: &image::ImageRecord, containers: usize) -> Vec<Value> {
@@ -142,20 +142,6 @@ fn row(kind: &str, (total, active): (usize, usize), (bytes, idle): (u64, u64)) -
         "Type": kind, "TotalCount": total.to_string(), "Active": active.to_string(), "Size": show_total(bytes),
         "Reclaimable": reclaimable(idle, bytes),
     })
-}
-
-/// Returns the total and the reclaimable size of `images` in bytes. Shared blobs count once.
-fn image_bytes(images: &[image::ImageRecord], used: impl Fn(&str) -> bool) -> (u64, u64) {
-    let mut blobs = BTreeMap::new();
-    for image in images {
-        let used = used(&image.id.to_string());
-        for blob in image.layers.iter().chain([&image.config, &image.manifest]) {
-            let (_, needed) = blobs.entry(blob.digest).or_insert((blob.size, false));
-            *needed |= used;
-        }
-    }
-    let idle = blobs.values().filter(|(_, needed)| !needed).map(|(size, _)| size).sum();
-    (blobs.values().map(|(size, _)| size).sum(), idle)
 }
 
 /// Formats reclaimable space as docker does: a size followed by a percentage.

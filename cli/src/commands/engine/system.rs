@@ -99,6 +99,8 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
     }
     pruned.bytes += crate::commands::image::prune_for_system(global, args.all, &args.filter)?;
     pruned.bytes += crate::commands::build::cache::prune_for_system(engine, args.all, &args.filter)?;
+    // A filter may have kept the entries of an image that was removed.
+    crate::commands::build::cache::enforce_limit(global);
     println!("Total reclaimed space: {}", show_total(pruned.bytes));
     Ok(pruned.code)
 }

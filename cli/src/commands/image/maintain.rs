@@ -29,6 +29,7 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
         return Ok(ExitCode::SUCCESS);
     }
     let freed = remove_unused(&images, args.all, &filters)?;
+    crate::commands::build::cache::enforce_limit(global);
     println!("Total reclaimed space: {}", show_total(freed));
     Ok(ExitCode::SUCCESS)
 }
@@ -71,6 +72,9 @@ pub(crate) struct GcArgs {
 pub(crate) fn gc(global: &Global, args: &GcArgs) -> Result<ExitCode, Error> {
     let store = super::open_store(global)?;
     let report = image::gc::run(&store, image::gc::Options { partial: args.partial, dry_run: args.dry_run })?;
+    if !args.dry_run {
+        crate::commands::build::cache::enforce_limit(global);
+    }
     for digest in &report.blobs {
         println!("blob {digest}");
     }
