@@ -43,6 +43,12 @@ impl User {
         ids.into_iter().chain(clean).chain(env.iter().map(|word| (*word).to_owned())).collect()
     }
 
+    /// Returns a command that runs `program` as this user, with only the variables in `env`.
+    pub fn cmd(&self, env: &[&str], program: impl AsRef<OsStr>) -> Cmd {
+        let words = self.words(env);
+        Cmd::new(&words[0]).args(&words[1..]).arg(program)
+    }
+
     /// Recursively changes the owner of `path` to this user.
     pub fn own(&self, path: &Path) {
         let _ = Cmd::new("chown").args(["-R", "-h", &format!("{}:{}", self.uid, self.gid)]).arg(path).ok();
@@ -50,8 +56,7 @@ impl User {
 
     /// Returns `true` if this user can execute `program`.
     pub fn can_execute(&self, program: impl AsRef<OsStr>) -> bool {
-        let words = self.words(&["PATH=/usr/bin:/bin"]);
-        Cmd::new(&words[0]).args(&words[1..]).args(["test", "-x"]).arg(program).run().status.success()
+        self.cmd(&["PATH=/usr/bin:/bin"], "test").arg("-x").arg(program).run().status.success()
     }
 }
 

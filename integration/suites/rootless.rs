@@ -4,53 +4,13 @@
 //! The tests create temporary accounts and run commands as them with setpriv(1).
 
 use integration::bundle::Bundle;
+use integration::user::User;
 use integration::{Cmd, Outcome, Scratch, binaries, eventually};
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(20);
-
-/// A user account that is deleted on drop. Debian's useradd assigns it subordinate ids.
-struct User {
-    name: String,
-    uid: u32,
-    gid: u32,
-}
-
-impl User {
-    fn new(what: &str) -> Self {
-        let name = format!("shoal-{what}-{}", std::process::id());
-        let _ = Cmd::new(binaries::tool("useradd", "passwd")).args(["--no-create-home", "--user-group", &name]).ok();
-        let id = |flag: &str| Cmd::new("id").args([flag, &name]).ok().trim().parse().expect("a number");
-        Self { uid: id("-u"), gid: id("-g"), name }
-    }
-
-    /// Returns the start and length of the user's subordinate id range in `file`.
-    fn subordinate(&self, file: &str) -> (u32, u32) {
-        let text = std::fs::read_to_string(file).expect("uidmap is installed");
-        let line = text.lines().find_map(|line| line.strip_prefix(&format!("{}:", self.name)));
-        let (first, count) = line.expect("useradd gives subordinate ids").split_once(':').expect("FIRST:COUNT");
-        (first.parse().expect("a number"), count.parse().expect("a number"))
-    }
-
-    /// Returns a command that runs as this user, with only the variables in `env`.
-    fn cmd(&self, env: &[&str], program: &Path) -> Cmd {
-        let ids = [format!("--reuid={}", self.uid), format!("--regid={}", self.gid), "--clear-groups".into()];
-        Cmd::new("setpriv").args(ids).args(["/usr/bin/env", "-i"]).args(env).arg(program)
-    }
-
-    /// Recursively changes the owner of `path` to this user.
-    fn own(&self, path: &Path) {
-        let _ = Cmd::new("chown").args(["-R", "-h", &format!("{}:{}", self.uid, self.gid)]).arg(path).ok();
-    }
-}
-
-impl Drop for User {
-    fn drop(&mut self) {
-        let _ = Cmd::new(binaries::tool("userdel", "passwd")).arg(&self.name).attempt();
-    }
-}
 
 /// A bundle owned by the test user, and a copy of the runtime in case the user cannot access the
 /// build directory.
@@ -69,7 +29,7 @@ impl Place {
         let linux = &mut bundle.config["linux"];
         linux["resources"] = json!({});
         linux["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
-        single(&mut bundle.config, user);
+        single(&mut bundle.config, user.uid, user.gid);
         Self { bundle, state, runtime }
     }
 
@@ -82,10 +42,10 @@ impl Place {
     }
 }
 
-/// Configures a single id mapping, from the container's root to `user`.
-fn single(config: &mut Value, user: &User) {
-    config["linux"]["uidMappings"] = json!([{"containerID": 0, "hostID": user.uid, "size": 1}]);
-    config["linux"]["gidMappings"] = json!([{"containerID": 0, "hostID": user.gid, "size": 1}]);
+/// Configures a single id mapping, from the container's root to `uid` and `gid`.
+fn single(config: &mut Value, uid: u32, gid: u32) {
+    config["linux"]["uidMappings"] = json!([{"containerID": 0, "hostID": uid, "size": 1}]);
+    config["linux"]["gidMappings"] = json!([{"containerID": 0, "hostID": gid, "size": 1}]);
     // Remove the mount option `gid=5`, which assigns terminals to the `tty` group. That group does
     // not exist in a user namespace with only one mapped id.
     for mount in config["mounts"].as_array_mut().expect("a list") {
@@ -198,12 +158,10 @@ fn runtime_works_inside_an_unprivileged_container() {
     outer.config["process"]["capabilities"] = json!({});
     // Build the bundle of the nested container. It is run by user 1000 of the outer container, so
     // map its root to that user.
-    let user = User { name: "nobody-is-removed".into(), uid: 1000, gid: 1000 };
     let mut nested = Bundle::new(&["sh", "-c", "id -u; cat /proc/self/uid_map; exit 5"]);
     nested.config["linux"]["resources"] = json!({});
     nested.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
-    single(&mut nested.config, &user);
-    std::mem::forget(user);
+    single(&mut nested.config, 1000, 1000);
     nested.write();
     let folder = outer.rootfs().join(&inner[1..]);
     let _ = Cmd::new("cp").arg("-a").arg(nested.path()).arg(&folder).ok();

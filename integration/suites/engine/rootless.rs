@@ -8,7 +8,7 @@ use integration::host::Lan;
 use integration::user::User;
 use integration::{Cmd, Host, Outcome, binaries, eventually};
 use std::io::Write;
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
@@ -21,7 +21,16 @@ struct Place {
 
 impl Place {
     fn new(what: &str) -> Self {
+        Self::with_files(what, &[])
+    }
+
+    /// Creates a place whose commands see these names and contents in `/etc`.
+    fn with_files(what: &str, files: &[(&str, &str)]) -> Self {
         let host = Host::new(what);
+        for (name, content) in files {
+            std::fs::create_dir_all(host.root().join("etc")).expect("the test has permission");
+            std::fs::write(host.root().join("etc").join(name), content).expect("the test has permission");
+        }
         let user = User::new(what);
         let mut shoal = binaries::shoal();
         if !user.can_execute(&shoal) {
@@ -50,11 +59,12 @@ impl Place {
     fn cmd(&self, args: &[&str]) -> Cmd {
         let env: Vec<&str> = self.env.iter().map(String::as_str).collect();
         let words = self.user.words(&env);
-        let tun = "mount --bind \"$0\" /dev/net/tun && exec \"$@\"";
         // `/dev/net/tun` is root-only on some test machines, so mount a world-writable copy over
-        // it.
-        let line = self.host.cmd("unshare").args(["--mount", "--propagation", "slave", "--", "sh", "-c", tun]);
-        line.arg(self.host.root().join("tun")).args(words).arg(&self.shoal).args(args).folder(self.host.root())
+        // it. The files in the folder `etc` replace those of the machine.
+        let mounts = "mount --bind \"$0/tun\" /dev/net/tun || exit; for file in $(ls \"$0/etc\" 2> /dev/null); \
+                      do mount --bind \"$0/etc/$file\" /etc/$file || exit; done; exec \"$@\"";
+        let line = self.host.cmd("unshare").args(["--mount", "--propagation", "slave", "--", "sh", "-c", mounts]);
+        line.arg(self.host.root()).args(words).arg(&self.shoal).args(args).folder(self.host.root())
     }
 
     fn run(&self, args: &[&str]) -> Outcome {
@@ -110,6 +120,48 @@ fn container_root_maps_to_the_invoking_user() {
     assert_eq!(place.run(&["run", "--rm", IMAGE, "sh", "-c", "exit 7"]).status.code(), Some(7));
     assert_eq!(place.ok(&["ps", "-aq"]), "");
     assert_eq!(place.ok(&["run", "--rm", "--network", "none", IMAGE, "ls", "/sys/class/net"]), "lo");
+}
+
+#[test]
+fn containers_start_without_subordinate_ids_and_for_root_of_a_user_namespace() {
+    let run = ["run", "--rm", "--network", "none", IMAGE, "id", "-u"];
+    assert_eq!(Place::with_files("rl-single", &[("subuid", ""), ("subgid", "")]).ok(&run), "0");
+
+    let host = Host::new("rl-nested");
+    // `cat` holds the namespaces until its input closes.
+    let mut unshare = host.cmd("unshare").args(["--user", "--mount", "--net", "cat"]).command();
+    let mut holder = unshare.stdin(std::process::Stdio::piped()).spawn().expect("unshare is installed");
+    let pid = holder.id().to_string();
+    for map in ["uid_map", "gid_map"] {
+        eventually("the namespace exists", PATIENCE, || std::fs::write(format!("/proc/{pid}/{map}"), "0 0 65536").ok());
+    }
+    let nested = || host.cmd("nsenter").args(["--user", "--mount", "--net", "--target", &pid]).arg(binaries::shoal());
+    let _ = nested().args(["load", "-q", "-i"]).arg(archive()).ok();
+    assert_eq!(nested().args(run).ok(), "0\n");
+    holder.wait().expect("it is a child");
+}
+
+#[test]
+fn answers_of_the_hosts_dns_server_reach_a_container_through_pasta() {
+    let place = Place::with_files("rl-dns", &[("resolv.conf", "nameserver 10.79.2.2\n")]);
+    let (lan, server) = (Lan::new(79, 2), Host::new("rl-server"));
+    let (_, address) = (lan.plug(&place.host), lan.plug(&server).to_string());
+    let _ = place.host.cmd("ip").args(["route", "add", "default", "via", &address]).ok();
+    let namespace = std::fs::File::open(server.netns_path()).expect("the host exists");
+    std::thread::spawn(move || {
+        nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).expect("root may enter");
+        let (socket, mut message) = (UdpSocket::bind("0.0.0.0:53").expect("the port is free"), [0; 512]);
+        while let Ok((length, client)) = socket.recv_from(&mut message) {
+            // The question comes back as an answer with the code NXDOMAIN.
+            message[2..4].copy_from_slice(&[0x81, 0x83]);
+            let _ = socket.send_to(&message[..length], client);
+        }
+    });
+    eventually("the answer arrives", PATIENCE, || {
+        let asked =
+            place.run(&["run", "--rm", "--network", "pasta", IMAGE, "busybox", "nslookup", "-type=a", "absent.test"]);
+        asked.stdout.contains("NXDOMAIN").then_some(())
+    });
 }
 
 #[test]
