@@ -37,6 +37,7 @@ const HELP: &str = "cargo xtask COMMAND
                         (engine run|ps|data and image pull|unpack|serve run one part; image
                         --without-sha hashes without SHA instructions; SHOAL_BASELINE=DIR
                         adds an older build to runtime, engine and observe)
+                        (build --only CASE,… runs some cases)
                         (observe cpu|memory|disk|search runs one part; --quick shrinks the load)
                         (proxy cpu|latency|memory|restart runs one part)
   clients               install the programs that the `clients` and `page` suites run, into target/clients

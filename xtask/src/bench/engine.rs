@@ -56,7 +56,7 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     }
     let mut figures = Figures::default();
     let bench = Bench::make(args.iter().any(|arg| arg == "--quick"))?;
-    let result = bench.take(&mut figures, args.first().map_or("", String::as_str));
+    let result = bench.take(&mut figures, args);
     bench.clean();
     result?;
     let Some(path) = value(args, "--json") else { return Ok(()) };
@@ -182,7 +182,8 @@ impl Bench {
         self.builds().chain(&self.podman).chain(self.docker.as_ref().map(|docker| &docker.tool))
     }
 
-    fn take(&self, figures: &mut Figures, part: &str) -> Result<()> {
+    fn take(&self, figures: &mut Figures, args: &[String]) -> Result<()> {
+        let part = args.first().map_or("", String::as_str);
         for tool in self.all_tools() {
             println!("version {} {}", tool.name, tool.output(&["--version"]).unwrap_or_default());
         }
@@ -196,7 +197,7 @@ impl Bench {
             return self.compose(figures);
         }
         if part == "build" {
-            return self.build(figures);
+            return self.build(figures, value(args, "--only"));
         }
         if part == "api" {
             return self.api(figures);
