@@ -28,6 +28,8 @@ mod project;
 mod rig;
 #[path = "build/run.rs"]
 mod run;
+#[path = "build/running.rs"]
+mod running;
 #[path = "build/sources.rs"]
 mod sources;
 #[path = "build/store.rs"]

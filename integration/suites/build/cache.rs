@@ -1,20 +1,20 @@
 //! Tests the build cache and the scheduling of steps.
 
 use crate::project::Project;
+use crate::running::Running;
 use integration::image::Builder;
 use integration::scratch::mounts_below;
-use integration::{Cmd, Outcome, soon};
+use integration::{Cmd, Outcome, eventually, soon};
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
-use std::process::{Child, ChildStderr, Stdio};
 use std::time::Duration;
 
 /// A mount through which steps signal each other.
 const SIGNALS: &str = "--mount=type=cache,target=/signals";
 /// A command whose output differs each time.
 const RANDOM: &str = "cat /proc/sys/kernel/random/uuid";
+const PATIENCE: Duration = Duration::from_secs(60);
 const NOTHING: [&str; 0] = [];
 
 /// Returns the RUN and COPY steps that a successful build did not find in the cache, as `STAGE N`.
@@ -45,41 +45,8 @@ fn signal(project: &Project, name: &str) {
     let _ = project.shoal("build -q -o type=cacheonly -").input(dockerfile).ok();
 }
 
-/// A build in the background.
-struct Running {
-    child: Child,
-    stderr: BufReader<ChildStderr>,
-    progress: String,
-}
-
-impl Running {
-    fn start(project: &Project, flags: &str) -> Self {
-        let mut command = project.shoal(&format!("build --progress plain -t app {flags} .")).command();
-        let mut child = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        Self { stderr: BufReader::new(child.stderr.take().unwrap()), child, progress: String::new() }
-    }
-
-    /// Reads the progress up to a line that ends with `text`.
-    fn until(mut self, text: &str) -> Self {
-        while !self.progress.trim_end().ends_with(text) {
-            assert_ne!(self.stderr.read_line(&mut self.progress).unwrap(), 0, "no `{text}` in:\n{}", self.progress);
-        }
-        self
-    }
-
-    /// Waits for the build to succeed, and returns the steps that ran.
-    fn finish(mut self) -> Vec<String> {
-        self.stderr.read_to_string(&mut self.progress).unwrap();
-        assert!(self.child.wait().unwrap().success(), "{}", self.progress);
-        ran_in(&self.progress)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn start(project: &Project, flags: &str) -> Running {
+    Running::start(&project.shoal(&format!("build --progress plain -t app {flags} .")))
 }
 
 fn names(folder: &Path) -> Vec<String> {
@@ -190,13 +157,13 @@ fn two_builds_make_a_common_step_once_and_share_the_job_slots() {
     let dockerfile = format!("FROM base AS s\nRUN {SIGNALS} echo begun; {}\n", await_signal("go"));
     let project = Project::new("cache-once", &dockerfile);
     project.write("other", "FROM base AS other\nRUN true\n");
-    let first = Running::start(&project, "--jobs 1").until(" begun");
-    let second = Running::start(&project, "").until("waiting for the same step elsewhere");
-    let third = Running::start(&project, "--jobs 1 -f other").until("waiting for a job slot");
+    let first = start(&project, "--jobs 1").until(" begun");
+    let second = start(&project, "").until("waiting for the same step elsewhere");
+    let third = start(&project, "--jobs 1 -f other").until("waiting for a job slot");
     signal(&project, "go");
-    assert_eq!(first.finish(), ["s 2"]);
-    assert_eq!(second.finish(), NOTHING);
-    assert_eq!(third.finish(), ["other 2"]);
+    assert_eq!(ran_in(&first.finish()), ["s 2"]);
+    assert_eq!(ran_in(&second.finish()), NOTHING);
+    assert_eq!(ran_in(&third.finish()), ["other 2"]);
     assert_tidy(&project);
 }
 
@@ -208,18 +175,18 @@ fn the_next_build_continues_after_a_kill_and_removes_the_remains() {
     );
     let project = Project::new("cache-kill", &dockerfile);
     project.write("a", "first");
-    drop(Running::start(&project, "").until(" begun"));
+    drop(start(&project, "").until(" begun"));
     signal(&project, "go");
     assert_eq!(ran(project.build("")), ["s 4", "s 5"]);
     // Each kill comes a little after its line, at a point that differs from run to run.
     for line in ["base:latest", "COPY a /", "RUN cp /a /b", " begun", "COPY a /d", "exporting to image"] {
         project.write("a", line);
-        drop(Running::start(&project, "").until(line));
+        drop(start(&project, "").until(line));
     }
     let _ = project.build("").expect_success();
     assert_eq!(project.sh("cmp /a /c && cat /d"), "exporting to image");
     // The runtime and the guard of a killed step may still be cleaning up.
-    let clean = soon(Duration::from_secs(60), || {
+    let clean = soon(PATIENCE, || {
         let _ = project.shoal("builder prune -f --filter id=none").ok();
         leftovers(&project).is_empty().then_some(())
     });
@@ -297,6 +264,44 @@ fn the_cache_stays_within_its_limit_and_evicts_the_last_steps_first() {
     assert!(kilobytes_on_disk(&project) - empty <= 2500);
     // The layers of a stored image take no space of their own.
     assert_eq!((ran(project.build("")), ran(project.build(""))), (vec!["s 3".to_owned()], Vec::new()));
+    let _ = project.shoal("rmi app").ok();
+    assert!(kilobytes_on_disk(&project) - empty <= 2500);
+}
+
+#[test]
+fn old_entries_go_while_results_and_cache_mounts_of_running_builds_grow() {
+    let project = Project::new("cache-running", "");
+    let fill = |path: &str| format!("head -c 2m /dev/zero > {path}");
+    let cached = |text: &str| project.shoal("builder du --format {{.Description}}").ok().contains(text);
+    let build = |text: &str| project.shoal("build -q -o type=cacheonly -f - .").input(text).ok();
+    set_limit(&project, "7MB");
+    // The oldest item is a cache mount that a later step of the build needs.
+    build("FROM base\nRUN --mount=type=cache,target=/later touch /later/file\n");
+    for name in ["first", "second", "third"] {
+        project.write(name, vec![1; 2 << 20]);
+        build(&format!("FROM scratch\nCOPY {name} /\n"));
+    }
+    let dockerfile = format!(
+        "FROM base\nRUN {}\nRUN {SIGNALS} echo begun; {}; {}; {}\nRUN --mount=type=cache,target=/later cp /later/file /\n",
+        fill("/result"),
+        await_signal("grow"),
+        fill("/signals/big"),
+        await_signal("end"),
+    );
+    project.write("Dockerfile", dockerfile);
+    let running = start(&project, "-o type=cacheonly").until(" begun");
+    // Another build would check the limit when it ends, so the test writes the signals itself.
+    let volume = project.shoal("volume ls -q --filter name=signals").ok();
+    let signals = project.shoal(&format!("volume inspect -f {{{{.Mountpoint}}}} {volume}")).ok();
+    for (evicted, kept, signal) in [("first", "second", "grow"), ("second", "third", "end")] {
+        eventually("the oldest step is evicted", PATIENCE, || (!cached(evicted)).then_some(()));
+        assert!(cached(kept) && cached("/result"));
+        fs::write(Path::new(signals.trim()).join(signal), "").unwrap();
+    }
+    running.finish();
+    let left = Cmd::new("find").arg(project.host.root().join("data/images")).args(["-name", "first"]).ok();
+    assert_eq!(left, "");
+    assert_tidy(&project);
 }
 
 #[test]
@@ -327,4 +332,21 @@ fn prune_frees_the_bytes_that_df_counts() {
     let _ = project.shoal("builder prune -f -a").ok();
     assert_eq!(names(&project.host.root().join("data/build/keys")), NOTHING);
     assert_eq!(project.sh("cat /ok"), "ok\n");
+}
+
+#[test]
+fn df_counts_each_file_once() {
+    let dockerfile = format!("FROM base\nCOPY files /\nRUN {SIGNALS} cd /signals; head -c 2m /big > a; ln -f a b\n");
+    let project = Project::new("cache-df", &dockerfile);
+    // Above 64 MiB, the two versions of the COPY share the large file. Its hole takes no space.
+    project.write("files/big", vec![1; 3_000_000]);
+    File::create(project.context.join("files/hole")).unwrap().set_len(64 << 20).unwrap();
+    for version in ["1", "2"] {
+        project.write("files/small", version);
+        let _ = project.build(&format!("-t app:{version}")).expect_success();
+    }
+    let table = project.shoal("system df --format {{.Size}}").ok();
+    let counted: f64 = table.lines().filter_map(|size| size.strip_suffix("MB")?.parse::<f64>().ok()).sum();
+    let on_disk = f64::from(u32::try_from(kilobytes_on_disk(&project) * 1024).unwrap()) / 1e6;
+    assert!((on_disk - counted).abs() < 0.5, "{on_disk} MB on the disk:\n{table}");
 }

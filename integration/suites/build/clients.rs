@@ -5,6 +5,7 @@ use integration::{Cmd, binaries, eventually};
 use serde_json::Value;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
+use std::time::Instant;
 
 /// Starts a server, and writes files into the folder `shop`.
 fn server_with(files: &[(&str, &str)]) -> Api {
@@ -102,7 +103,10 @@ fn a_request_cannot_name_files_of_the_server_and_ends_with_its_client() {
     let body = "FROM busybox\nRUN --network=none echo running$((1+1)); exec sleep 86417\n";
     let mut connection = api.connect();
     write!(connection, "POST /build HTTP/1.1\r\nHost: docker\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-    assert!(BufReader::new(&connection).lines().any(|line| line.unwrap().contains("running2")));
+    // The connection limits the wait for each line.
+    let began = Instant::now();
+    let mut lines = BufReader::new(&connection).lines().take_while(|_| began.elapsed() < PATIENCE);
+    assert!(lines.any(|line| line.unwrap().contains("running2")));
     let is_running = || Cmd::new("pgrep").args(["-fx", "sleep 86417"]).run().status.success();
     eventually("the step runs", PATIENCE, || is_running().then_some(()));
     drop(connection);

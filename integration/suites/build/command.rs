@@ -1,10 +1,10 @@
 //! Tests the options and progress output of the build commands, bake, and docker's plugin.
 
 use crate::project::Project;
+use crate::running::Running;
 use integration::{Cmd, binaries, eventually};
 use serde_json::{Value, json};
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -58,7 +58,7 @@ fn a_failure_shows_the_line_and_the_output_in_each_style() {
     let project = Project::new("styles", "FROM base\nRUN echo out$((1+1)); exit 3\n");
     let failed = |style: &str| project.build(&format!("--network none --progress {style}")).expect_code(1).stderr;
     let error = ["shoal: Dockerfile:2", "exited with code 3", "    2 | RUN echo out", "last output:\n    out2"];
-    assert_has(&failed("plain"), &[&error[..], &[" out2\n#", "ERROR: "]].concat());
+    assert_has(&failed("plain"), &[&error[..], &[" out2\n#", "ERROR: ", "--shell-on-failure"]].concat());
     assert_has(&failed("tty"), &[&error[..], &["=> ERROR [", "[+] Building"]].concat());
     assert!(failed("quiet").starts_with(error[0]));
     let lines: Vec<Value> = failed("rawjson").lines().map_while(|line| serde_json::from_str(line).ok()).collect();
@@ -123,6 +123,7 @@ fn bake_merges_files_and_builds_targets_after_their_contexts() {
     for (target, reason) in [
         (json!({"output": ["type=local,dest=../out"]}), "--allow fs.write="),
         (json!({"entitlements": ["security.insecure"]}), "--allow security.insecure"),
+        (json!({"context": "git@host.invalid:a/b.git"}), "--allow ssh"),
         (json!({"matrix": {}}), "matrix: it is not supported"),
         (json!({"tags": ["${lower(B)}"]}), "functions"),
     ] {
@@ -178,12 +179,8 @@ fn docker_build_uses_the_plugin_and_can_cancel_it() {
     assert_eq!(docker.project.sh("cat /size").trim(), "4");
 
     docker.project.write("Dockerfile", "FROM base\nRUN echo began$((1+1)); sleep 1000\n");
-    let mut client =
-        docker.command("docker", "build --network none .").command().stderr(Stdio::piped()).spawn().unwrap();
-    let mut progress = BufReader::new(client.stderr.take().unwrap());
-    assert!(progress.by_ref().lines().any(|line| line.unwrap().contains("began2")));
-    client.kill().and_then(|()| client.wait()).unwrap();
-    assert_has(&std::io::read_to_string(progress).unwrap(), &["the build was cancelled"]);
+    let client = Running::start(&docker.command("docker", "build --network none .")).until("began2");
+    assert_has(&client.kill(), &["the build was cancelled"]);
 
     let _ = docker.client(&binaries::shoal(), "builder uninstall").ok();
     assert!(!docker.project.host.root().join("docker/cli-plugins/docker-buildx").is_symlink());

@@ -32,3 +32,12 @@ fn endless_layers_and_links_to_files_of_the_host_are_refused() {
     symlink("../private", project.context.join("Dockerfile")).unwrap();
     assert!(stderr().contains("leads out of the context"));
 }
+
+#[test]
+fn steps_and_images_cannot_control_the_terminal() {
+    let project = Project::new("escapes", "FROM base\nRUN echo 'a\x1b]0;title\x07b'\n");
+    let progress = project.build("--network none").expect_success().stderr;
+    assert!(progress.contains(" ab\n") && !progress.contains('\x1b'), "{progress:?}");
+    let history = project.shoal("history --no-trunc app").ok();
+    assert!(history.contains("title") && !history.contains('\x1b'), "{history:?}");
+}

@@ -9,6 +9,8 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 const SERVER: &str = "127.0.0.1:8000";
 /// `user:secret` in base64.
@@ -16,12 +18,17 @@ const LOGIN: &str = "dXNlcjpzZWNyZXQ=";
 
 /// Serves the folder `www` on the project's host, and returns that folder.
 fn serve(project: &Project) -> PathBuf {
-    let (namespace, www) = (File::open(project.host.netns_path()).unwrap(), project.host.root().join("www"));
-    let bind = move || setns(namespace, CloneFlags::CLONE_NEWNET).map(|()| TcpListener::bind(SERVER).unwrap());
-    let (listener, folder) = (std::thread::spawn(bind).join().unwrap().unwrap(), www.clone());
+    let www = project.host.root().join("www");
+    let (listener, folder) = (listen(project, SERVER), www.clone());
     std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| answer(&stream, &folder)));
     fs::create_dir(&www).unwrap();
     www
+}
+
+fn listen(project: &Project, address: &'static str) -> TcpListener {
+    let namespace = File::open(project.host.netns_path()).unwrap();
+    let bind = move || setns(namespace, CloneFlags::CLONE_NEWNET).map(|()| TcpListener::bind(address).unwrap());
+    std::thread::spawn(bind).join().unwrap().unwrap()
 }
 
 /// Answers one request. Paths below `/v2/` need [`LOGIN`], and `/short` ends early.
@@ -150,7 +157,11 @@ fn a_git_repository_is_a_context_or_a_source_of_add() {
     let script = "git init -qb main work; cd work; mkdir app; ln -s /etc out
         printf 'FROM scratch\\nCOPY . /\\n' > app/Dockerfile
         commit() { echo $1 > app/a; git add .; git -c user.name=a -c user.email=a@b commit -qm $1; }
-        commit one; git tag v1; commit two; git clone -q --bare . ../app.git; git -C ../app.git update-server-info";
+        commit one; git tag v1; commit two; git checkout -qb nested; mkdir sub
+        printf '[submodule \"sub\"]\\npath = sub\\nurl = ssh://127.0.0.1:1/sub\\n' > .gitmodules
+        git update-index --add --cacheinfo 160000,$(git rev-parse v1),sub; commit three; git checkout -q main
+        git tag wrong; git clone -q --bare . ../app.git; git -C ../app.git update-server-info
+        printf '%s\\trefs/tags/wrong^{}\\n' $(git rev-parse v1) >> ../app.git/info/refs";
     let _ = Cmd::new("sh").args(["-ec", script]).env("GIT_CONFIG_GLOBAL", "/dev/null").folder(&serve(&project)).ok();
 
     let _ = build(&project, &format!("{url}#:app")).ok();
@@ -160,6 +171,9 @@ fn a_git_repository_is_a_context_or_a_source_of_add() {
     assert_eq!(output(&project, "src/.git/HEAD").len(), 41);
     refused(&build(&project, &format!("{url}#absent")), "no branch or tag");
     refused(&build(&project, &format!("{url}#main:out")), "is not a directory");
+    refused(&build(&project, &format!("{url}#wrong:app")), "sent another commit than it announced");
+    // Without `--ssh`, a repository at an HTTP address cannot use the user's agent.
+    refused(&build(&project, &format!("{url}#nested:app")), "transport 'ssh' not allowed");
     project.write("Dockerfile", format!("FROM scratch\nADD --checksum={} {url}#main /\n", "0".repeat(40)));
     refused(&build(&project, "."), "is the commit");
     assert_no_leftovers(&project);
@@ -200,4 +214,22 @@ fn base_images_are_pulled_with_dockers_login_and_verified() {
     }
     publish("small", "three", -512);
     refused(&build(&project, "--build-arg TAG=small ."), "sha256:");
+}
+
+#[test]
+fn a_registry_that_speaks_plain_http_is_not_asked_again() {
+    // Only loopback addresses may fall back to HTTP.
+    let project = Project::new("plain", "FROM 10.0.0.1:8000/base\n");
+    let _ = project.host.cmd("ip").args(["address", "add", "10.0.0.1/32", "dev", "lo"]).ok();
+    let (listener, connections) = (listen(&project, "10.0.0.1:8000"), Arc::new(AtomicUsize::new(0)));
+    let count = Arc::clone(&connections);
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            count.fetch_add(1, Ordering::SeqCst);
+            let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
+            let _ = std::io::copy(&mut stream, &mut std::io::sink());
+        }
+    });
+    refused(&build(&project, "."), "plain HTTP");
+    assert_eq!(connections.load(Ordering::SeqCst), 1);
 }
