@@ -23,8 +23,11 @@ const ROUNDS: usize = 15;
 const TURN: Duration = Duration::from_secs(1);
 /// A stall of the machine decides the 99th percentile of the turn that it hits. With many short
 /// turns, the median ignores such turns for both proxies alike.
-const LATENCY_ROUNDS: usize = 101;
-const LATENCY_TURN: Duration = Duration::from_millis(250);
+const LATENCY_ROUNDS: u64 = 101;
+/// The shortest turn. Rounds lengthen it by up to [`LATENCY_SPREAD_MS`]. With rounds of equal
+/// length, a periodic job of the machine can hit the same proxy in all of them.
+const LATENCY_TURN_MS: u64 = 150;
+const LATENCY_SPREAD_MS: u64 = 200;
 const IDLE_CONNECTIONS: usize = 10_000;
 const ROUTE_CHANGES: usize = 1_000;
 
@@ -125,9 +128,12 @@ fn cpu(servers: &[Server], figures: &mut Figures) -> Result<()> {
 /// Measures latency at a fixed rate, for shoal and HAProxy.
 fn latency(servers: &[Server], rate: f64, figures: &mut Figures) -> Result<()> {
     let mut results = [Vec::new(), Vec::new()];
-    for _ in 0..LATENCY_ROUNDS {
-        for (server, outcomes) in servers.iter().zip(&mut results) {
-            let (outcome, ()) = while_loaded(server, rate, || std::thread::sleep(LATENCY_TURN))?;
+    for round in 0..LATENCY_ROUNDS {
+        let turn = Duration::from_millis(LATENCY_TURN_MS + round * 77 % LATENCY_SPREAD_MS);
+        let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
+        for at in order {
+            let (server, outcomes) = (&servers[at], &mut results[at]);
+            let (outcome, ()) = while_loaded(server, rate, || std::thread::sleep(turn))?;
             if outcome.failed > 0 {
                 return Err(format!("{} failed {} requests", server.program.name(), outcome.failed));
             }
