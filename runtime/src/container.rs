@@ -3,13 +3,12 @@
 //! Turns a [`Spec`] into a [`Container`], or returns an error that names the invalid field.
 
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use oci::ContainerId;
-use oci::spec::{Linux, Spec};
+use oci::spec::Spec;
 
 use crate::error::{Error, Result};
-use crate::namespaces::{Kind, Namespaces};
+use crate::namespaces::{Kind, Namespaces, linux_of};
 
 /// A container's configuration after it has passed the validation that needs no access to the host.
 #[derive(Debug, Clone)]
@@ -22,13 +21,6 @@ pub struct Container {
     /// The unmodified contents of `config.json`.
     pub spec: Spec,
     pub namespaces: Namespaces,
-}
-
-/// Returns the `linux` section, or an empty one. It is borrowed because a seccomp profile makes a
-/// copy cost hundreds of allocations.
-pub(crate) fn linux_of(spec: &Spec) -> &Linux {
-    static EMPTY: LazyLock<Linux> = LazyLock::new(Linux::default);
-    spec.linux.as_ref().unwrap_or_else(|| &EMPTY)
 }
 
 impl Container {

@@ -1,6 +1,8 @@
 //! The namespaces that a container creates or joins. See runtime-spec config-linux.md,
 //! "Namespaces".
 
+use std::sync::LazyLock;
+
 use oci::spec::{Linux, LinuxIdMapping, Spec};
 use serde::Serialize;
 
@@ -108,7 +110,7 @@ impl Namespaces {
     /// host's namespace would outlive the container, and anyone who can write to the rootfs could
     /// redirect them.
     pub fn accept(spec: &Spec) -> Result<Self> {
-        let linux = crate::container::linux_of(spec);
+        let linux = linux_of(spec);
         let mut namespaces = Self::default();
         for (index, namespace) in linux.namespaces.iter().enumerate() {
             let field = format!("linux.namespaces[{index}]");
@@ -220,4 +222,11 @@ pub fn outside(ranges: &[Range], inside: u32) -> Option<u32> {
         let offset = inside.checked_sub(range.inside).filter(|offset| *offset < range.count)?;
         Some(range.outside + offset)
     })
+}
+
+/// Returns the `linux` section, or an empty one. It is borrowed because a seccomp profile makes a
+/// copy cost hundreds of allocations.
+pub(crate) fn linux_of(spec: &Spec) -> &Linux {
+    static EMPTY: LazyLock<Linux> = LazyLock::new(Default::default);
+    spec.linux.as_ref().unwrap_or_else(|| &EMPTY)
 }

@@ -20,10 +20,10 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use crate::container::{Container, linux_of};
+use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::facts::HostFacts;
-use crate::namespaces;
+use crate::namespaces::{self, linux_of};
 
 /// A setup step that the init process performs before executing the container's program.
 #[derive(Debug, Clone, PartialEq, Serialize)]

@@ -165,7 +165,7 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
         let destination = mounts::clean(&mount.destination);
         external_mount(&mut message, &destination, &destination);
     }
-    let linux = crate::container::linux_of(&spec);
+    let linux = crate::namespaces::linux_of(&spec);
     for path in &linux.masked_paths {
         let seen = std::fs::metadata(format!("/proc/{}/root{path}", record.pid));
         if seen.is_ok_and(|seen| !seen.is_dir()) {

@@ -18,11 +18,11 @@ use super::stage::init::{self, Init};
 use super::stage::parent::{self, Service, Spawned};
 use super::state::{Directory, Record, Root, VERSION};
 use super::{clock, console, delete, hooks, net_device, notify};
-use crate::container::{Container, linux_of};
+use crate::container::Container;
 use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::host::handshake::{self, Channel, FromChild, ToChild};
-use crate::namespaces::{Kind, outside};
+use crate::namespaces::{Kind, linux_of, outside};
 use crate::plan::{self, Options, Plan};
 use crate::trace::Trace;
 
