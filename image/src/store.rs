@@ -30,6 +30,7 @@ pub(crate) mod record;
 pub mod rootfs;
 pub(crate) mod sending;
 mod stack;
+mod uncached;
 mod unpack;
 pub(crate) mod usage;
 

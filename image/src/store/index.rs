@@ -9,6 +9,7 @@ use crate::progress::{Progress, Silent};
 use crate::store::erofs::tree::{Tree, TreeError};
 use crate::store::erofs::{self, NotIndexable};
 use crate::store::layers::{Below, Form, LayerMeta, Plain};
+use crate::store::uncached::Uncached;
 use crate::store::{Store, StoreError, mounts};
 use crate::sys;
 use oci::{Descriptor, Digest};
@@ -95,9 +96,8 @@ impl Store {
         let mut needs = None;
         let mut failed = None;
         let plain = self.read_layer(blob, diff_id, progress, |plain| {
-            let buffer = vec![0; COPY_BYTES];
-            let mut reader =
-                Reader::new(Tee { from: plain, to: tar.as_ref(), buffer, start: 0, end: 0, failed: &mut failed });
+            let (buffer, to) = (vec![0; COPY_BYTES], tar.as_ref().map(Uncached::new));
+            let mut reader = Reader::new(Tee { from: plain, to, buffer, start: 0, end: 0, failed: &mut failed });
             while let Some(entry) = reader.next_entry()? {
                 match tree.add(&entry) {
                     Ok(()) => {}
@@ -147,7 +147,7 @@ struct Tee<'a, 'b> {
     from: &'a mut Plain<'b>,
     /// The file to copy to. `None` if no copy is needed, because the layer's tar is a hard link to
     /// its blob.
-    to: Option<&'a File>,
+    to: Option<Uncached<'a>>,
     buffer: Vec<u8>,
     start: usize,
     end: usize,
