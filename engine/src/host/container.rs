@@ -259,39 +259,7 @@ impl Engine {
 
     /// Returns all containers, newest first, and an error message for each unreadable one.
     pub fn all(&self) -> Result<(Vec<Container>, Vec<String>), EngineError> {
-        self.read(false)
-    }
-
-    /// Loads containers like [`Self::all`]. If `begun` is true, loads only the containers that
-    /// might be running, that is, those that have a run directory.
-    fn read(&self, begun: bool) -> Result<(Vec<Container>, Vec<String>), EngineError> {
-        let mut damaged = Vec::new();
-        // Find out with one directory listing which containers have a run directory. This saves a
-        // file lookup for every stopped container.
-        let running = self.with_run_folder();
-        let mut ids = self.ids()?;
-        if begun {
-            ids.retain(|id| running.contains(id));
-        }
-        let loaded = crate::host::parallel::over(&ids, |id| self.load_as(id, running.contains(id)).map_err(Box::new));
-        // Use `into_iter().collect()` so that the new vector reuses the memory of `loaded`. This is
-        // faster when there are many containers.
-        let mut containers: Vec<Container> = loaded
-            .into_iter()
-            .zip(&ids)
-            .filter_map(|(loaded, id)| {
-                // Report a container that failed to load as damaged, unless the error is
-                // `NoSuchContainer`. That error means that `record.json` is missing because another
-                // command is creating or removing the container.
-                if let Err(error) = &loaded
-                    && !matches!(**error, EngineError::NoSuchContainer { .. })
-                {
-                    damaged.push(format!("{id}: {error}"));
-                }
-                loaded.ok()
-            })
-            .collect();
-        containers.sort_by_cached_key(|container| std::cmp::Reverse(container.record.created));
+        let Listed { containers, damaged } = self.list(true, None, &crate::container::Filter::default())?;
         Ok((containers, damaged))
     }
 

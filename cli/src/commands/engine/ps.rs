@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::output::{Column, Format};
 use container::MountKind;
 use engine::network::Attachment;
-use engine::{Container, Engine, Filter};
+use engine::{Container, Engine, EngineError, Filter, Listed};
 use oci::quantity::{show_ago, show_size};
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -70,17 +70,14 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         _ => None,
     };
     let filter = Filter::parse(&args.filter).map_err(explain)?;
-    let listed = engine.list(args.all, last, &filter).map_err(explain)?;
-    for damaged in &listed.damaged {
-        eprintln!("WARNING: container {damaged}");
-    }
     if args.quiet {
+        let line =
+            |container: Container| format!("{}\n", if args.no_trunc { container.id() } else { container.short_id() });
+        let lines = readable(engine.list_as(args.all, last, &filter, line))?;
         if args.format.is_some() {
             eprintln!("WARNING: Ignoring custom format, because both --format and --quiet are set.");
         }
-        for container in &listed.containers {
-            println!("{}", if args.no_trunc { container.id() } else { container.short_id() });
-        }
+        print!("{}", lines.concat());
         return Ok(ExitCode::SUCCESS);
     }
     let now = engine::host::clock::now();
@@ -92,24 +89,31 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let text = match Format::parse(args.format.as_deref())? {
         // Build the default table directly from strings. The other formats build a JSON object per
         // container first, and that dominates the run time when there are many containers.
-        Format::Table => {
-            let mut table = vec![columns.iter().map(|column| column.heading.to_owned()).collect()];
-            table.extend(listed.containers.iter().map(|container| {
-                let cells = cells(container, &attachments(&engine, container), args.no_trunc, now);
-                cells.into_iter().chain(args.size.then(|| size_text(engine.sizes(container)))).collect()
-            }));
+        Format::Table if !args.size => {
+            let row = |container: Container| {
+                Vec::from(cells(&container, &attachments(&engine, &container), args.no_trunc, now))
+            };
+            let mut table = readable(engine.list_as(args.all, last, &filter, row))?;
+            table.insert(0, columns.iter().map(|column| column.heading.to_owned()).collect());
             crate::output::table::aligned(&table)
         }
         format => {
+            let containers = readable(engine.list(args.all, last, &filter))?;
             let row = |container: &Container| row(&engine, container, args.no_trunc, with_size, now);
-            format.render(&engine::host::parallel::over(&listed.containers, row), &columns, &MORE)?
+            format.render(&engine::host::parallel::over(&containers, row), &columns, &MORE)?
         }
     };
     print!("{text}");
-    // Skip the destructors, since the process is about to exit. With 1000 containers they would
-    // take 10% of the run time.
-    let _ = std::mem::ManuallyDrop::new(listed);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the readable containers of a list, and prints a warning for each damaged one.
+fn readable<T>(listed: Result<Listed<T>, EngineError>) -> Result<Vec<T>, Error> {
+    let listed = listed.map_err(explain)?;
+    for damaged in &listed.damaged {
+        eprintln!("WARNING: container {damaged}");
+    }
+    Ok(listed.containers)
 }
 
 /// Returns the `docker ps` fields of a container.

@@ -95,7 +95,11 @@ impl Engine {
         }
         drop(entries);
         rows.sort_by_cached_key(|row| std::cmp::Reverse(row.container.record.created));
-        self.select(&mut rows, |row| &row.container, all, last, filter)?;
+        let is_wanted = self.selector(all, filter)?;
+        let wanted =
+            rows.into_iter().filter_map(|row| is_wanted(&row.container).map(|is| is.then_some(row)).transpose());
+        let mut rows = wanted.collect::<Result<Vec<_>, _>>()?;
+        rows.truncate(last.unwrap_or(usize::MAX));
         Ok(rows)
     }
 }
