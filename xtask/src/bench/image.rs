@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 const ROUNDS: u8 = 3;
 
 /// The `GODEBUG` setting that stops the competing tools, which are all written in Go, from using
-/// the CPU's SHA instructions.
+/// the CPU's SHA instructions. Go before 1.21 never uses them, and warns about the setting.
 const GO_WITHOUT_SHA: &str = "cpu.sha=off";
 
 /// The shared setup of the image benchmarks: a scratch disk, a test image and a registry that
@@ -30,7 +30,7 @@ struct Bench {
 }
 
 /// Runs the image benchmarks and prints the results. If the first argument is `pull`, `unpack` or
-/// `serve`, runs only that part.
+/// `serve`, runs only that part. `mount` runs only the pull and mount, and only against podman.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let without_sha = args.iter().any(|arg| arg == "--without-sha");
     if without_sha && std::env::var("GODEBUG").as_deref() != Ok(GO_WITHOUT_SHA) {
@@ -47,7 +47,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
 }
 
 fn take(figures: &mut Figures, part: &str, without_sha: bool) -> Result<()> {
-    let all = !["pull", "unpack", "serve"].contains(&part);
+    let all = !["pull", "mount", "unpack", "serve"].contains(&part);
     let need = |name: &str, package: &str| {
         find(name).ok_or_else(|| format!("{name} is not installed: apt-get install {package}"))
     };
@@ -78,6 +78,9 @@ fn take(figures: &mut Figures, part: &str, without_sha: bool) -> Result<()> {
     }
     if all || part == "pull" {
         bench.pull(figures)?;
+    }
+    if part == "mount" {
+        bench.mount(figures)?;
     }
     if all || part == "unpack" {
         bench.unpack(figures)?;
@@ -147,17 +150,13 @@ impl Bench {
         let archive = self.disk.join("saved.tar").display().to_string();
         let mount = self.disk.join("mounted").display().to_string();
         for _ in 0..ROUNDS {
-            pulls[0].take(measured(&format!("{ours} pull -q {name}; {ours} image mount {name} {mount}"))?);
-            quiet(&format!("{ours} image unmount {mount}"))?;
+            pulls[0].take(self.our_pull(&name)?);
             saves[0].take(measured(&format!("{ours} save --format oci-archive -o {archive} {name}"))?);
             quiet(&format!("rm {archive}"))?;
             removals[0].take(measured(&format!("{ours} rmi {name}"))?);
             quiet(&format!("rm -rf {}", self.disk.join("ours").display()))?;
             if has_podman {
-                pulls[1].take(measured(&format!(
-                    "{podman} pull -q --tls-verify=false {name}; {podman} image mount {name}"
-                ))?);
-                quiet(&format!("{podman} image umount -a"))?;
+                pulls[1].take(self.podmans_pull(&name)?);
                 saves[1].take(measured(&format!("{podman} save -q --format oci-archive -o {archive} {name}"))?);
                 quiet(&format!("rm {archive}"))?;
                 removals[1].take(measured(&format!("{podman} rmi {name}"))?);
@@ -177,7 +176,7 @@ impl Bench {
             }
         }
         if has_podman {
-            compare(figures, "pull-mounted", pulls[0], "podman", pulls[1], if self.without_sha { 0.2 } else { 0.1 });
+            compare(figures, "pull-mounted", pulls[0], "podman", pulls[1], self.pull_goal());
             compare(figures, "save", saves[0], "podman", saves[1], 0.10);
             compare(figures, "rmi", removals[0], "podman", removals[1], 0.2);
         } else {
@@ -189,6 +188,40 @@ impl Bench {
             figures.unmeasured("pull-mounted", "containerd is not installed");
         }
         Ok(())
+    }
+
+    /// Measures only pulling and mounting the image, against podman.
+    fn mount(&self, figures: &mut Figures) -> Result<()> {
+        let name = format!("{}/bench:1", self.registry);
+        let (mut ours, mut theirs) = (Least::NONE, Least::NONE);
+        for _ in 0..ROUNDS {
+            ours.take(self.our_pull(&name)?);
+            quiet(&format!("rm -rf {}", self.disk.join("ours").display()))?;
+            theirs.take(self.podmans_pull(&name)?);
+            quiet(&format!("{} rmi {name}", self.podman()))?;
+        }
+        compare(figures, "pull-mounted", ours, "podman", theirs, self.pull_goal());
+        Ok(())
+    }
+
+    fn pull_goal(&self) -> f64 {
+        if self.without_sha { 0.2 } else { 0.1 }
+    }
+
+    /// Measures shoal's pull and mount of the image `name`, and unmounts it.
+    fn our_pull(&self, name: &str) -> Result<Cost> {
+        let (ours, mount) = (self.ours(), self.disk.join("mounted").display().to_string());
+        let cost = measured(&format!("{ours} pull -q {name}; {ours} image mount {name} {mount}"))?;
+        println!("round pull-mounted shoal cpu={:.0}ms elapsed={:.0}ms", cost.cpu_ms, cost.elapsed_ms);
+        quiet(&format!("{ours} image unmount {mount}")).map(|()| cost)
+    }
+
+    /// Measures podman's pull and mount of the image `name`, and unmounts it.
+    fn podmans_pull(&self, name: &str) -> Result<Cost> {
+        let podman = self.podman();
+        let cost = measured(&format!("{podman} pull -q --tls-verify=false {name}; {podman} image mount {name}"))?;
+        println!("round pull-mounted podman cpu={:.0}ms elapsed={:.0}ms", cost.cpu_ms, cost.elapsed_ms);
+        quiet(&format!("{podman} image umount -a")).map(|()| cost)
     }
 
     fn containerd(&self) -> Result<Option<(Daemon, String)>> {
@@ -252,6 +285,7 @@ impl Bench {
             let digest = format!("sha256:{}", sum.split(' ').next().unwrap_or_default());
             for (at, (server, address)) in [(&ours, &address), (&theirs, &their_address)].into_iter().enumerate() {
                 let load = serving::load(server, address, &bytes, &digest)?;
+                println!("round registry-put-gb {} cpu={:.0}ms", ["shoal", "docker-registry"][at], load.put);
                 let best = &mut least[at];
                 best.get = best.get.min(load.get);
                 best.head = best.head.min(load.head);
