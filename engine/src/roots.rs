@@ -52,7 +52,7 @@ impl Roots {
         self.run.join("runtime")
     }
 
-    /// Returns the default parent cgroup of this engine's containers.
+    /// Returns the path with which the cgroups of this engine's containers begin.
     pub fn cgroup(&self) -> String {
         format!("/shoal/{:016x}", fnv(self.run.as_os_str().as_encoded_bytes()))
     }

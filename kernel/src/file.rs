@@ -3,8 +3,10 @@
 //! The new content is written to a [`Draft`], a hidden file in the same folder, which is then
 //! renamed over the old file.
 
+use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +15,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// The durability guarantee of a file replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durable {
+    /// For a file that is deleted soon. Like `No`, but also avoids the write that ext4 and btrfs
+    /// start when a rename replaces a file.
+    Never,
     /// No fsync. A power failure may leave an empty file.
     No,
     /// Syncs the file. A power failure leaves either the old file or the complete new one.
@@ -74,8 +79,11 @@ impl Draft {
     /// Fails if syncing or renaming fails. The old file is then intact, unless only the final
     /// directory sync failed.
     pub fn place(mut self, durable: Durable) -> io::Result<()> {
-        if durable != Durable::No {
-            self.file.sync_all()?;
+        match durable {
+            // After the exchange, the draft's name holds the old file, which `drop` deletes.
+            Durable::Never if exchange(&self.path, &self.target).is_ok() => return Ok(()),
+            Durable::Never | Durable::No => {}
+            Durable::Yes | Durable::Named => self.file.sync_all()?,
         }
         std::fs::rename(&self.path, &self.target)?;
         self.is_placed = true;
@@ -89,6 +97,17 @@ impl Drop for Draft {
             let _ = std::fs::remove_file(&self.path);
         }
     }
+}
+
+/// Swaps two existing files atomically; see `RENAME_EXCHANGE` in renameat2(2).
+#[expect(unsafe_code, reason = "musl has no wrapper for this system call")]
+fn exchange(one: &Path, other: &Path) -> io::Result<()> {
+    let [one, other] = [one, other].map(|path| CString::new(path.as_os_str().as_bytes()));
+    let (one, other, here) = (one?, other?, libc::AT_FDCWD);
+    // SAFETY: both paths end with NUL and outlive the call.
+    let answer =
+        unsafe { libc::syscall(libc::SYS_renameat2, here, one.as_ptr(), here, other.as_ptr(), libc::RENAME_EXCHANGE) };
+    if answer == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Atomically replaces a file's contents with `bytes`.
@@ -144,8 +163,11 @@ mod tests {
     fn a_file_is_replaced_and_no_draft_stays() {
         let scratch = tempfile::tempdir().unwrap();
         let path = scratch.path().join("state.json");
-        for (text, durable) in [("one", Durable::No), ("two", Durable::Yes), ("three", Durable::Named)] {
-            replace(&path, text.as_bytes(), durable).unwrap();
+        for (at, durable) in
+            [Durable::Never, Durable::No, Durable::Yes, Durable::Named, Durable::Never].iter().enumerate()
+        {
+            let text = at.to_string();
+            replace(&path, text.as_bytes(), *durable).unwrap();
             assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
         }
         assert_eq!(std::fs::read_dir(scratch.path()).unwrap().count(), 1);

@@ -186,6 +186,13 @@ impl ImageConfig {
         platform
     }
 
+    /// Returns the operating system, architecture and variant, unless the first two are missing.
+    #[must_use]
+    pub fn named_platform(&self) -> Option<Platform> {
+        let is_named = !self.os.is_empty() && !self.architecture.is_empty();
+        is_named.then(|| Platform::new(&self.os, &self.architecture, self.variant.as_deref()))
+    }
+
     /// Returns the layers' chain ids, base first. Each identifies a layer together with all layers
     /// below it.
     #[must_use]

@@ -49,6 +49,9 @@ pub struct Record {
     pub config: ContainerConfig,
     /// A copy of the image's defaults, taken when the container was created.
     pub defaults: ImageDefaults,
+    /// True if the container's cgroup is directly below `/shoal`. Version 0.2.0 put it below a
+    /// cgroup for its root, and such a container may still be running.
+    pub has_flat_cgroup: bool,
     /// Unknown fields from newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: BTreeMap<String, serde_json::Value>,

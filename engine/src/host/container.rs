@@ -57,6 +57,7 @@ use crate::host::events;
 use crate::host::file::{self, Durable};
 use crate::host::monitor::lock;
 use crate::host::network::Networks;
+use crate::host::record::is_recorded;
 use crate::network::Network;
 use crate::process::ProcessId;
 use crate::roots::Roots;
@@ -133,14 +134,14 @@ impl Engine {
             return Err(missing());
         }
         if let Some(id) = self.names().holder(name)?
-            && self.roots.container_data(&id).join("record.json").exists()
+            && is_recorded(&self.roots.container_data(&id))
         {
             return Ok(id);
         }
         if !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(EngineError::NoSuchContainer { similar: self.similar(name), name: name.to_owned() });
         }
-        if self.roots.container_data(name).join("record.json").exists() {
+        if is_recorded(&self.roots.container_data(name)) {
             return Ok(name.to_owned());
         }
         let mut found: Vec<String> = self.ids()?.into_iter().filter(|id| id.starts_with(name)).collect();
@@ -197,7 +198,8 @@ impl Engine {
             Err(error) => return Err(error.into()),
         };
         let read = || -> Result<State, EngineError> {
-            match file::load(&data.join("state.json")) {
+            let load = if record.is_ephemeral() { file::load_unsynced } else { file::load };
+            match load(&data.join("state.json")) {
                 Err(error) if error.is_missing() => Ok(State::created()),
                 read => Ok(read?),
             }

@@ -11,10 +11,18 @@ use std::path::Path;
 pub const UNSAVED: &str = "unsaved-state.json";
 
 impl Record {
-    /// Reads `record.json`, upgrading it from version 1 if needed.
+    /// Reads `record.json`, upgrading it from version 1 if needed. An empty file counts as missing;
+    /// see [`is_recorded`].
     pub fn load(path: &Path) -> Result<Box<Self>, FileError> {
-        let record: Box<Self> = file::load(path)?;
+        let record: Box<Self> = file::load_unsynced(path)?;
         record.renewed().map_err(|source| FileError::Malformed { path: path.to_owned(), source })
+    }
+
+    /// Returns the durability for a file of this container: `usual`, except for a one-off container.
+    /// That one is removed after a power failure anyway, so its files need not reach the disk.
+    #[cfg(feature = "client")]
+    pub(crate) fn durable(&self, usual: Durable) -> Durable {
+        if self.is_ephemeral() { Durable::Never } else { usual }
     }
 }
 
@@ -42,10 +50,16 @@ impl State {
     }
 }
 
+/// Returns true if a container's data directory has a `record.json` with content. A power failure
+/// can empty the record of a one-off container, which then counts as removed.
+pub fn is_recorded(folder: &Path) -> bool {
+    fs::metadata(folder.join("record.json")).is_ok_and(|file| file.len() > 0)
+}
+
 /// Returns true if the data directory belongs to a container that exists or is being created, and
 /// false for leftovers of a killed command.
 pub fn lives(folder: &Path) -> bool {
-    if folder.join("record.json").exists() {
+    if is_recorded(folder) {
         return true;
     }
     let Ok(lock) = fs::File::open(folder.join("lock")) else { return false };

@@ -61,6 +61,8 @@ pub struct Plan {
     pub ports: Vec<crate::network::PublishedPort>,
     /// Host ports that the monitor proxies to the container.
     pub forwards: Vec<crate::network::publish::Forward>,
+    /// True for a one-off container, whose state need not reach the disk.
+    pub is_ephemeral: bool,
     /// True for a rootless container. The host has no route to such a container, so the proxy for
     /// published ports must connect to it from inside the container's network namespace.
     pub is_users: bool,

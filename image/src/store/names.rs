@@ -164,9 +164,7 @@ impl Store {
 
     /// Returns the platform from the image's config, if it specifies one.
     pub fn platform(&self, record: &ImageRecord) -> Result<Option<Platform>, StoreError> {
-        let config = self.config(record)?;
-        let named = !config.os.is_empty() && !config.architecture.is_empty();
-        Ok(named.then(|| Platform::new(&config.os, &config.architecture, config.variant.as_deref())))
+        Ok(self.config(record)?.named_platform())
     }
 
     /// Tags `target` as `name`, moving the tag if it already exists.

@@ -210,7 +210,12 @@ pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, Sto
         }
         // Skip a record that no longer exists. Its container was removed after the directory was
         // listed.
-        let Some(used) = read_use(&entry.path())? else { continue };
+        let Some(used) = read_use(&entry.path())? else {
+            if sweep && entry.metadata().is_ok_and(|file| file.len() == 0) {
+                drop(std::fs::remove_file(entry.path()));
+            }
+            continue;
+        };
         // Fail if the container's directory cannot be checked. Treating it as deleted would let
         // garbage collection remove layers that are still in use.
         if used.dir.try_exists().map_err(StoreError::io("stat", &used.dir))? {
@@ -231,6 +236,8 @@ pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, Sto
 /// Reads the record of which image layers a container uses. Returns `None` if it does not exist.
 fn read_use(path: &Path) -> Result<Option<Use>, StoreError> {
     let raw = match std::fs::read(path) {
+        // A power failure can empty the record of a one-off container, which has ended by then.
+        Ok(raw) if raw.is_empty() => return Ok(None),
         Ok(raw) => raw,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(StoreError::io("read the layer usage record", path)(error)),
@@ -283,8 +290,9 @@ fn write_use(
     lock.lock_shared().map_err(StoreError::io("lock", &lock_path))?;
     // Sync the record of which layers the container uses to disk. After a power loss, a corrupt
     // record would make garbage collection fail, and a lost record would let it delete those
-    // layers.
-    file::replace(&path, &raw, Durable::Named).map_err(StoreError::io("write", &path))
+    // layers. A one-off container does not outlive a power loss.
+    let durable = if request.ephemeral { Durable::Never } else { Durable::Named };
+    file::replace(&path, &raw, durable).map_err(StoreError::io("write", &path))
 }
 
 /// Returns the lower directories `lower`, or a new empty directory in `dir` if there are none.

@@ -121,6 +121,22 @@ fn damaged_or_oversized_record_does_not_block_its_name() {
 }
 
 #[test]
+fn one_off_container_whose_files_a_power_failure_emptied_is_gone() {
+    let place = Place::new("emptied");
+    let id = place.ok("create --rm --name job BB true");
+    let data = place.host.root().join("data");
+    let (folder, layers) = (data.join("containers").join(&id), data.join("images/uses").join(&id));
+    for file in [&folder.join("state.json"), &layers, &folder.join("record.json")] {
+        fs::write(file, "").expect("the test has permission");
+        assert_eq!(place.run("ps -a").stderr, "");
+    }
+    assert_eq!(place.ok("ps -aq"), "");
+    let _ = place.ok("run --rm --name job BB true");
+    let _ = place.ok("system prune -f");
+    assert!(!folder.exists() && !layers.exists());
+}
+
+#[test]
 fn slow_stop_or_export_does_not_block_other_commands() {
     let place = Place::new("locks");
     let _ = place.ok("run -d --name box BB sh -c 'trap \"echo told\" TERM; echo up; while :; do sleep 0.1; done'");

@@ -47,8 +47,17 @@ fn oom_kill_of_a_child_is_reported_while_the_container_runs() {
 #[test]
 fn parent_cgroups_are_removed_with_the_last_container() {
     let place = Place::new("parents");
-    let _ = place.ok("run -d --name one BB sleep 1000");
-    let _ = place.ok("run -d --name two BB sleep 1000");
+    let cgroups = place.ok("run --rm --cgroupns host BB cat /proc/self/cgroup");
+    let path = cgroups.lines().find_map(|line| Some(line.split_once(":/shoal/")?.1)).expect("a cgroup");
+    assert!(!path.contains('/'), "a new container needs no parent: {path}");
+    // Only the containers of version 0.2.0 have a parent.
+    for name in ["one", "two"] {
+        let id = place.ok(&format!("create --name {name} BB sleep 1000"));
+        let file = place.host.root().join("data/containers").join(id).join("record.json");
+        let record = fs::read_to_string(&file).expect("a record").replace("\"has_flat_cgroup\":true,", "");
+        fs::write(&file, record).expect("the test has permission");
+        let _ = place.ok(&format!("start {name}"));
+    }
     let text = std::fs::read_to_string(format!("/proc/{}/cgroup", place.pid("one"))).expect("the process is running");
     let parents: Vec<std::path::PathBuf> = text
         .lines()

@@ -1,6 +1,7 @@
 //! `create`: validates a container's configuration and stores its record. Nothing is mounted,
 //! connected or started.
 
+use super::images::{FoundImage, StoredImage};
 use super::names::Claim;
 use super::{Engine, lock_file};
 use crate::container::check::{self, Processors};
@@ -13,6 +14,7 @@ use crate::host::network::usernet;
 use crate::host::random;
 use crate::network::Mode;
 use container::{ContainerConfig, MountKind};
+use image::store::label::Contexts;
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
@@ -53,11 +55,11 @@ impl Engine {
         let mut config = self.with_networks_named(config)?;
         config.logging.limit();
         let config = &config;
-        let image = self.image_of(config)?;
+        let image = self.stored_image_of(config)?;
         let id = random::new_id();
         let data = self.roots.container_data(&id);
         let containers = self.roots.data.join("containers");
-        for folder in [&containers, &self.roots.run] {
+        for folder in [&containers, &self.roots.run].into_iter().filter(|folder| !folder.is_dir()) {
             fs::create_dir_all(folder).map_err(EngineError::io(format!("create {}", folder.display())))?;
         }
         fs::DirBuilder::new()
@@ -96,7 +98,7 @@ impl Engine {
         data: &Path,
         id: &str,
         config: &ContainerConfig,
-        image: super::FoundImage,
+        image: (FoundImage, Option<StoredImage>),
     ) -> Result<String, EngineError> {
         let swept =
             || EngineError::Invalid("the new container was removed by a concurrent cleanup: try again".to_owned());
@@ -116,7 +118,9 @@ impl Engine {
         }
         drop(lock);
         let record = made?;
-        if let Ok(container) = self.load(id) {
+        if Contexts::host().is_some()
+            && let Ok(container) = self.load(id)
+        {
             // Allocate the container's SELinux categories now so that `inspect` can show them.
             // Ignore errors, because `start` tries the allocation again.
             self.claim_categories(&container).ok();
@@ -130,7 +134,7 @@ impl Engine {
         data: &Path,
         id: &str,
         config: &ContainerConfig,
-        image: super::FoundImage,
+        (image, stored): (FoundImage, Option<StoredImage>),
     ) -> Result<Record, EngineError> {
         let mut record = Record {
             version: RECORD_VERSION,
@@ -140,17 +144,19 @@ impl Engine {
             image_id: image.id,
             config: config.clone(),
             defaults: image.defaults,
+            has_flat_cgroup: true,
             ..Record::default()
         };
         // Fail if neither the image nor the user specifies a command. Check this before claiming
         // the container's name, so that a failure leaves no name to release.
         record.argv()?;
         record.name = self.claim_name(&config.name, id)?;
+        let (state, durable) = (record.durable(Durable::No), record.durable(Durable::Yes));
         let saved = self
             .anonymous_volumes(&mut record)
-            .and_then(|()| self.claim_image(&record))
-            .and_then(|()| Ok(file::save(&data.join("state.json"), &State::created(), Durable::No)?))
-            .and_then(|()| Ok(file::save(&data.join("record.json"), &record.sparse(), Durable::Yes)?));
+            .and_then(|()| stored.map_or(Ok(()), |stored| self.claim_image(&record, &stored)))
+            .and_then(|()| Ok(file::save(&data.join("state.json"), &State::created(), state)?))
+            .and_then(|()| Ok(file::save(&data.join("record.json"), &record.sparse(), durable)?));
         if let Err(error) = saved {
             self.names().release(&record.name, id).ok();
             self.release_volumes(&record, true).ok();

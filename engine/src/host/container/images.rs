@@ -29,6 +29,9 @@ pub struct FoundImage {
     pub defaults: ImageDefaults,
 }
 
+/// An open image store and one of its images.
+pub(super) type StoredImage = (Store, ImageRecord);
+
 impl Engine {
     /// Opens the image store.
     pub fn images(&self) -> Result<Store, EngineError> {
@@ -53,6 +56,14 @@ impl Engine {
 
     /// Finds the image of a container in the store.
     pub fn image_of(&self, config: &ContainerConfig) -> Result<FoundImage, EngineError> {
+        self.stored_image_of(config).map(|(found, _)| found)
+    }
+
+    /// Like [`Self::image_of`], and also returns the store's entry, which `--rootfs` does not have.
+    pub(super) fn stored_image_of(
+        &self,
+        config: &ContainerConfig,
+    ) -> Result<(FoundImage, Option<StoredImage>), EngineError> {
         if config.rootfs {
             let path = Path::new(&config.image);
             if !path.is_absolute() || !path.is_dir() {
@@ -61,17 +72,16 @@ impl Engine {
                     config.image
                 )));
             }
-            return Ok(FoundImage::default());
+            return Ok((FoundImage::default(), None));
         }
         let store = self.images()?;
         let failed = |error| image_error(&format!("find the image {}", config.image), error);
         let record = find(&store, &config.image, &config.platform).map_err(failed)?;
+        let image = store.config(&record).map_err(failed)?;
         if config.platform.is_empty() {
-            let is = store.platform(&record).map_err(failed)?;
-            has_processor(&config.image, is.as_ref(), &Platform::host())?;
+            has_processor(&config.image, image.named_platform().as_ref(), &Platform::host())?;
         }
-        let config = store.config(&record).map_err(failed)?.config;
-        Ok(FoundImage { id: record.id.to_string(), defaults: defaults(config) })
+        Ok((FoundImage { id: record.id.to_string(), defaults: defaults(image.config) }, Some((store, record))))
     }
 
     /// Returns the diff ids of an image's layers, bottom first, or `None` if it is not stored
@@ -99,11 +109,7 @@ impl Engine {
         let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
         let image = image_of_record(&store, record).map_err(failed)?;
-        let request = RootfsRequest {
-            label: self.labels(container)?.files,
-            ephemeral: record.is_ephemeral(),
-            ..self.rootfs_request(container)
-        };
+        let request = RootfsRequest { label: self.labels(container)?.files, ..self.rootfs_request(record) };
         let plain = || rootfs::prepare(&store, &image, &request, &Silent).map_err(failed);
         let (uids, gids) = self.id_mappings(container)?;
         if uids.is_empty() {
@@ -156,29 +162,20 @@ impl Engine {
     }
 
     /// Marks a new container's image as in use until the container is removed.
-    pub(super) fn claim_image(&self, record: &Record) -> Result<(), EngineError> {
-        if record.config.rootfs {
-            return Ok(());
-        }
-        let store = self.images()?;
+    pub(super) fn claim_image(&self, record: &Record, (store, image): &StoredImage) -> Result<(), EngineError> {
         let failed = |error| image_error(&format!("hold the image {}", record.image), error);
-        let image = image_of_record(&store, record).map_err(failed)?;
-        rootfs::claim(&store, &image, &self.rootfs_request_of(&record.id)).map_err(failed)
+        rootfs::claim(store, image, &self.rootfs_request(record)).map_err(failed)
     }
 
-    fn rootfs_request(&self, container: &Container) -> RootfsRequest {
-        self.rootfs_request_of(container.id())
-    }
-
-    fn rootfs_request_of(&self, id: &str) -> RootfsRequest {
-        let roots = self.roots();
+    fn rootfs_request(&self, record: &Record) -> RootfsRequest {
+        let (roots, id) = (self.roots(), record.id.as_str());
         RootfsRequest {
             id: id.to_owned(),
             dir: roots.container_data(id).join("rootfs"),
             mount: roots.container_run(id).join("rootfs"),
             layers: roots.run.join("layers"),
             label: None,
-            ephemeral: false,
+            ephemeral: record.is_ephemeral(),
         }
     }
 
@@ -187,7 +184,7 @@ impl Engine {
         if container.record.config.rootfs || !container.data.join("rootfs").exists() {
             return Ok(());
         }
-        rootfs::release(&self.images()?, &self.rootfs_request(container))
+        rootfs::release(&self.images()?, &self.rootfs_request(&container.record))
             .map_err(|error| image_error(&format!("unmount the root file system of {}", container.name()), error))
     }
 
@@ -196,7 +193,7 @@ impl Engine {
         if container.record.config.rootfs {
             return Ok(());
         }
-        rootfs::remove(&self.images()?, &self.rootfs_request(container))
+        rootfs::remove(&self.images()?, &self.rootfs_request(&container.record))
             .map_err(|error| image_error(&format!("remove the root file system of {}", container.name()), error))
     }
 

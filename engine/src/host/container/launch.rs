@@ -95,7 +95,10 @@ impl Engine {
         }
         // Release any mounts and network addresses that the previous run left behind, for example
         // after a killed monitor process, a reboot or a failed start.
-        self.release_resources(&locked.container)?;
+        let Container { state, data, run, .. } = &locked.container;
+        if state.status != Status::Created || run.exists() || data.join("network.json").exists() {
+            self.release_resources(&locked.container)?;
+        }
         let former = locked.container.state.clone();
         let mut warnings = Vec::new();
         let waiting = self.waiting_clients(&locked.container);
@@ -409,6 +412,7 @@ impl Engine {
             timeout: config.timeout,
             ports: Vec::new(),
             forwards: Vec::new(),
+            is_ephemeral: record.is_ephemeral(),
             is_users: crate::host::roots::rootless().is_some(),
             networks: self.roots.run.join("networks"),
             bridges: self.networks().uplink.map(|uplink| uplink.netns()).unwrap_or_default(),

@@ -220,7 +220,8 @@ impl Engine {
     pub(crate) fn cgroup_of(&self, record: &Record) -> String {
         let parent = &record.config.cgroup_parent;
         if parent.is_empty() {
-            format!("{}/{}", self.roots.cgroup(), record.id)
+            let separator = if record.has_flat_cgroup { '-' } else { '/' };
+            format!("{}{separator}{}", self.roots.cgroup(), record.id)
         } else {
             format!("/{}/shoal-{}", parent.trim_matches('/'), record.id)
         }

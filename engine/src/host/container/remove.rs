@@ -7,7 +7,7 @@ use crate::error::EngineError;
 use crate::host::file::{self, Durable};
 use crate::host::netns;
 use crate::host::network::usernet;
-use crate::host::record::UNSAVED;
+use crate::host::record::{UNSAVED, is_recorded};
 use crate::network::Mode;
 use image::store::remove_tree;
 use nix::fcntl::{Flock, FlockArg};
@@ -227,7 +227,8 @@ impl Engine {
         let Container { state, data, run, .. } = &locked.container;
         let exited = state.status.is_active().then(|| State::load(data, run).ok()).flatten();
         locked.container.state.status = Status::Removing;
-        match file::save(&locked.container.data.join("state.json"), &locked.container.state, Durable::No) {
+        let durable = locked.container.record.durable(Durable::No);
+        match file::save(&locked.container.data.join("state.json"), &locked.container.state, durable) {
             // If the disk is too full to save the `Removing` status, remove the container anyway.
             // The user may be removing it to free space.
             Err(error) if error.is_full() => {}
@@ -247,7 +248,7 @@ impl Engine {
         self.event(&container.record, "destroy", &[("exitCode", &container.state.exit_code.to_string())]);
         self.names().release(container.name(), container.id())?;
         remove_data(&container.data)?;
-        if self.ids()?.is_empty() {
+        if !container.record.has_flat_cgroup && self.ids()?.is_empty() {
             self.remove_cgroup_parents();
         }
         Ok(())
@@ -259,8 +260,8 @@ impl Engine {
         fs::remove_dir_all(self.roots.container_streams(container.id())).ok();
     }
 
-    /// Removes the engine's parent cgroups from every hierarchy, if they are empty.
-    pub(super) fn remove_cgroup_parents(&self) {
+    /// Removes the parent cgroups of version 0.2.0 from every hierarchy, if they are empty.
+    fn remove_cgroup_parents(&self) {
         let cgroup = self.roots.cgroup();
         let Some(own) = cgroup.strip_prefix('/') else { return };
         let mount = Path::new("/sys/fs/cgroup");
@@ -279,7 +280,7 @@ impl Engine {
         let mut swept = 0;
         for id in self.ids()? {
             let data = self.roots.container_data(&id);
-            if data.join("record.json").exists() {
+            if is_recorded(&data) {
                 continue;
             }
             // This container directory has no `record.json`. Either a killed command left it
@@ -288,7 +289,7 @@ impl Engine {
             let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(data.join("lock"));
             let Ok(file) = file else { continue };
             let Ok(_lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { continue };
-            if !data.join("record.json").exists() {
+            if !is_recorded(&data) {
                 self.volumes().forget(&id)?;
                 remove_data(&data)?;
                 swept += 1;

@@ -128,18 +128,14 @@ impl Engine {
     fn unrecorded(&self, id: String, config: ContainerConfig) -> Container {
         let (data, run) = (self.roots.container_data(&id), self.roots.run.join(SANDBOXES).join(&id));
         let name = format!("build-{}", id.get(..12).unwrap_or(&id));
-        let record = Box::new(Record { id, name, config, ..Record::default() });
+        let record = Box::new(Record { id, name, config, has_flat_cgroup: true, ..Record::default() });
         Container { record, state: State::created(), data, run, monitored: false, abandoned: false }
     }
 
     fn release_sandbox(&self, container: &Container) -> Result<(), EngineError> {
         self.release_resources(container)?;
         self.release_slots(container);
-        remove_data(&container.data)?;
-        if self.ids()?.is_empty() {
-            self.remove_cgroup_parents();
-        }
-        Ok(())
+        remove_data(&container.data)
     }
 }
 

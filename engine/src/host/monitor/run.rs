@@ -281,6 +281,7 @@ impl Monitor {
             }
             Action::Save(durable) => {
                 let durable = match durable {
+                    _ if self.plan.is_ephemeral => file::Durable::Never,
                     Durable::No => file::Durable::No,
                     Durable::Yes => file::Durable::Yes,
                 };
