@@ -198,8 +198,13 @@ impl Engine {
             Err(error) => return Err(error.into()),
         };
         let read = || -> Result<State, EngineError> {
-            let load = if record.is_ephemeral() { file::load_unsynced } else { file::load };
-            match load(&data.join("state.json")) {
+            let path = data.join("state.json");
+            let is_empty = || fs::metadata(&path).is_ok_and(|file| file.len() == 0);
+            match file::load(&path) {
+                // A power failure has ended this one-off container, and emptied its unsynced state.
+                Err(_) if record.is_ephemeral() && is_empty() => {
+                    Ok(State { status: Status::Exited, exit_code: 255, ..State::created() })
+                }
                 Err(error) if error.is_missing() => Ok(State::created()),
                 read => Ok(read?),
             }

@@ -123,8 +123,11 @@ fn damaged_or_oversized_record_does_not_block_its_name() {
 #[test]
 fn one_off_container_whose_files_a_power_failure_emptied_is_gone() {
     let place = Place::new("emptied");
-    let id = place.ok("create --rm --name job BB true");
     let data = place.host.root().join("data");
+    let id = place.ok("create --rm --name job BB true");
+    fs::write(data.join("containers").join(id).join("state.json"), "").expect("the test has permission");
+    let _ = place.ok("boot");
+    let id = place.ok("create --rm --name job BB true");
     let (folder, layers) = (data.join("containers").join(&id), data.join("images/uses").join(&id));
     for file in [&folder.join("state.json"), &layers, &folder.join("record.json")] {
         fs::write(file, "").expect("the test has permission");

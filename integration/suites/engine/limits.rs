@@ -50,6 +50,7 @@ fn parent_cgroups_are_removed_with_the_last_container() {
     let cgroups = place.ok("run --rm --cgroupns host BB cat /proc/self/cgroup");
     let path = cgroups.lines().find_map(|line| Some(line.split_once(":/shoal/")?.1)).expect("a cgroup");
     assert!(!path.contains('/'), "a new container needs no parent: {path}");
+    let _ = place.ok("create BB true");
     // Only the containers of version 0.2.0 have a parent.
     for name in ["one", "two"] {
         let id = place.ok(&format!("create --name {name} BB sleep 1000"));

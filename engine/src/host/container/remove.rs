@@ -248,7 +248,7 @@ impl Engine {
         self.event(&container.record, "destroy", &[("exitCode", &container.state.exit_code.to_string())]);
         self.names().release(container.name(), container.id())?;
         remove_data(&container.data)?;
-        if !container.record.has_flat_cgroup && self.ids()?.is_empty() {
+        if !container.record.has_flat_cgroup && !self.has_nested_cgroups()? {
             self.remove_cgroup_parents();
         }
         Ok(())
@@ -258,6 +258,11 @@ impl Engine {
     fn remove_streams(&self, container: &Container) {
         drop(self.waiting_clients(container));
         fs::remove_dir_all(self.roots.container_streams(container.id())).ok();
+    }
+
+    /// Returns true if a container of version 0.2.0 remains, which may need the parent cgroups.
+    fn has_nested_cgroups(&self) -> Result<bool, EngineError> {
+        Ok(self.ids()?.iter().any(|id| self.load(id).is_ok_and(|other| !other.record.has_flat_cgroup)))
     }
 
     /// Removes the parent cgroups of version 0.2.0 from every hierarchy, if they are empty.
