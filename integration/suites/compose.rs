@@ -127,6 +127,20 @@ fn replicas_profiles_and_orphans_follow_the_file() {
 }
 
 #[test]
+fn up_says_how_to_start_a_node_if_traefik_labels_need_one() {
+    let app = App::of_shoal(
+        "labelled",
+        r#"
+services:
+  plain: *idle
+  web: {<<: *idle, labels: {traefik.http.routers.web.rule: "Host(`a.test`)"}}
+"#,
+    );
+    let advises = |line| app.cmd(line).run().expect_success().stderr.contains("`shoal mesh up --detach`");
+    assert_eq!(["up -d plain", "up -d web"].map(advises), [false, true]);
+}
+
+#[test]
 fn commands_work_from_labels_without_a_compose_file() {
     let app = App::new("labels", "services:\n  db: *idle\n  web: {<<: *idle, depends_on: [db], ports: ['18431:80']}\n");
     app.ok("up -d");

@@ -84,6 +84,9 @@ fn a_request_reaches_an_http1_backend() {
     assert_eq!((status, fields.map(|name| head.header(name))), (200, expected));
     let content = "0123456789".repeat(100_000);
     assert!(client.finish(client.start("POST", &[]), &content).1.ends_with(&format!("\r\n\r\n{content}")));
+    let mut stream = client.start("GET", &[]);
+    client.run(stream.finish()).unwrap();
+    assert_eq!(client.run(stream.recv_response()).unwrap().headers()["x-backend"], "a");
 }
 
 #[test]

@@ -244,7 +244,11 @@ impl Proxy {
     /// Starts a program, as [`Self::named`] does, for a backend that speaks HTTP/2 without TLS.
     pub(crate) fn named_h2c(program: &str, backend: SocketAddr) -> Self {
         match program {
-            "shoal" => Self::start(&snapshot(&[route(json!({"upstream": {"protocol": "h2c"}}))], &[backend])),
+            "shoal" => {
+                // A test plays the backend, and may be slow to answer the handshake.
+                let changes = json!({"upstream": {"protocol": "h2c"}, "limits": {"connect_ms": 60_000}});
+                Self::start(&snapshot(&[route(changes)], &[backend]))
+            }
             "nginx" => Self::peer(program, &format!("grpc_pass grpc://{backend}")),
             "nghttpx" => Self::peer(program, &format!("127.0.0.1,{};;proto=h2", backend.port())),
             _ => Self::peer(program, &format!("{backend} proto h2")),
