@@ -19,7 +19,7 @@ use self::pool::Pool;
 use self::source::Source;
 use crate::balance::{Balancer, Lease, Outcome, Unavailable};
 use crate::http1::client::Failure;
-use crate::message::{Client, Request, Response};
+use crate::message::{Body, Client, Request, Response};
 use http::StatusCode;
 use http::header::{HOST, HeaderValue};
 use ingress::route::Limits;
@@ -109,8 +109,14 @@ impl Connections {
                 request.head.headers.insert(HOST, host);
             }
             let (pool, destination) = (&self.pool, Destination::of_route(route, address, request));
-            let mut attempt =
-                Attempt { pool, destination, request: &mut *request, source: &source, limits: &route.limits };
+            let mut attempt = Attempt {
+                pool,
+                destination,
+                request: &mut *request,
+                source: &source,
+                limits: &route.limits,
+                single_use: false,
+            };
             let error = match attempt.run().await {
                 Ok(mut answer) => {
                     lease.report(Outcome::Answered(answer.head().status));
@@ -136,6 +142,9 @@ impl Connections {
         tls: Option<(&str, &Trust)>,
         mut request: Request,
     ) -> Result<Response, &'static str> {
+        // A server may answer without reading the body, and then take the body for a request. Its
+        // answer to that must never become the verdict on another client's request.
+        let single_use = !matches!(request.body, Body::Empty);
         let source = Source::take(&mut request, None).map_err(|error| upload_refusal(&error).1)?;
         let defaults = Limits::default();
         let limits = Limits { idle_ms: defaults.response_ms, ..defaults };
@@ -143,7 +152,8 @@ impl Connections {
         for &address in addresses {
             let tls = tls.map(|(name, trust)| tls::Peer::new(name, address, trust.clone(), false));
             let (pool, destination) = (&self.pool, Destination::new(address, tls));
-            let mut attempt = Attempt { pool, destination, request: &mut request, source: &source, limits: &limits };
+            let mut attempt =
+                Attempt { pool, destination, request: &mut request, source: &source, limits: &limits, single_use };
             match attempt.run().await {
                 Ok(answer) => return Ok(answer.into_response(())),
                 Err(error @ Error::Unreachable(_)) => reason = error.refusal().1,

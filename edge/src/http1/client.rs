@@ -62,6 +62,8 @@ pub(crate) struct Call<'a> {
     pub(crate) upgrade: Option<&'a HeaderValue>,
     pub(crate) interim: Option<&'a Rc<dyn Interim>>,
     pub(crate) limits: &'a Limits,
+    /// True if the backend is told that no further request follows on this connection.
+    pub(crate) close: bool,
 }
 
 /// The reason why a request got no response.
@@ -182,7 +184,8 @@ struct Pending<'a> {
 impl<'a> Pending<'a> {
     fn new(connection: &'a Connection, call: Call<'a>, body: Body) -> Self {
         let mut wire = connection.wire.borrow_mut();
-        let framing = encode::request_head(&mut wire.output.buffer, call.head, call.lines, &body, call.upgrade);
+        let framing =
+            encode::request_head(&mut wire.output.buffer, call.head, call.lines, &body, call.upgrade, call.close);
         if let Some(interim) = call.interim {
             interim.leave_continue_to_backend();
         }
@@ -418,7 +421,8 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let backend = Some(listener.accept().await.unwrap().0).filter(|_| reads_request);
         let (head, ()) = http::Request::new(()).into_parts();
-        let call = Call { head: &head, lines: &[], upgrade: None, interim: None, limits: &Limits::default() };
+        let call =
+            Call { head: &head, lines: &[], upgrade: None, interim: None, limits: &Limits::default(), close: false };
         let read = async move {
             if let Some(mut backend) = backend {
                 assert_ne!(backend.read(&mut [0; 1024]).await.unwrap(), 0);

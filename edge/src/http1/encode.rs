@@ -41,6 +41,7 @@ pub(super) fn request_head(
     lines: &[u8],
     body: &Body,
     upgrade: Option<&HeaderValue>,
+    close: bool,
 ) -> Framing {
     wire::reserve(out);
     out.extend_from_slice(head.method.as_str().as_bytes());
@@ -61,6 +62,8 @@ pub(super) fn request_head(
     framing_field(out, framing);
     if let Some(protocol) = upgrade {
         upgrade_fields(out, protocol);
+    } else if close {
+        field(out, "connection", b"close");
     } else if seen.te {
         out.extend_from_slice(b"te: trailers\r\nconnection: te\r\n");
     }

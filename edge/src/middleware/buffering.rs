@@ -21,27 +21,33 @@ const MEMORY_BYTES: u64 = 1 << 20;
 const BODY_BYTES_MAX: u64 = 4 << 30;
 /// The most bytes in all files of this process. Many bodies at once must not fill the disk either.
 const FILES_BYTES_MAX: u64 = 8 << 30;
+/// The most bytes in all bodies that stay wholly in memory. Anybody can send such bodies.
+const COPIES_BYTES_MAX: u64 = 256 << 20;
 /// The size of one read from the file.
 const READ_BYTES: usize = 64 << 10;
 
 /// The bytes in all files of this process.
-static FILES_BYTES: AtomicU64 = AtomicU64::new(0);
+static FILES: Budget = Budget { used: AtomicU64::new(0), max: FILES_BYTES_MAX };
+/// The bytes that [`copy_request`] holds in this process.
+static COPIES: Budget = Budget { used: AtomicU64::new(0), max: COPIES_BYTES_MAX };
 
 /// Reads the request's body.
 pub(super) async fn request(settings: &Buffering, request: &mut Request, context: &Context<'_>) -> Result<(), Refusal> {
-    read_request(settings.max_request_bytes, settings.memory_request_bytes, request, context).await.map(drop)
+    read_request(settings.max_request_bytes, Memory::start(settings.memory_request_bytes), request, context)
+        .await
+        .map(drop)
 }
 
 /// Reads a request's body of at most `max` bytes into memory, and returns a copy without trailers.
 pub(super) async fn copy_request(max: u64, request: &mut Request, context: &Context<'_>) -> Result<Body, Refusal> {
-    let copy = read_request(Some(max), Some(u64::MAX), request, context).await?;
+    let copy = read_request(Some(max), Memory::Whole, request, context).await?;
     Ok(if copy.is_empty() { Body::Empty } else { Body::Full(copy) })
 }
 
 /// Returns the part of the body that is in memory.
 async fn read_request(
     max: Option<u64>,
-    memory: Option<u64>,
+    memory: Memory,
     request: &mut Request,
     context: &Context<'_>,
 ) -> Result<Bytes, Refusal> {
@@ -67,8 +73,11 @@ pub(super) async fn response(settings: &Buffering, response: &mut Response, cont
     if context::must_pass_unchanged(response) {
         return;
     }
-    let bounds =
-        Bounds::new(settings.max_response_bytes.filter(|&max| max > 0), settings.memory_response_bytes, context);
+    let bounds = Bounds::new(
+        settings.max_response_bytes.filter(|&max| max > 0),
+        Memory::start(settings.memory_response_bytes),
+        context,
+    );
     let Err(failure) = buffer(&mut response.head.headers, &mut response.body, bounds).await else { return };
     let error = Response::status(match failure {
         Failure::Body(BodyError::TooLarge) | Failure::File => StatusCode::INTERNAL_SERVER_ERROR,
@@ -79,18 +88,33 @@ pub(super) async fn response(settings: &Buffering, response: &mut Response, cont
     (response.head, response.body) = (error.head, error.body);
 }
 
+/// The part of a body that stays in memory.
+#[derive(Clone, Copy)]
+enum Memory {
+    /// At most this many bytes. The rest goes to a file.
+    Start(u64),
+    /// All of it, charged to [`COPIES`].
+    Whole,
+}
+
+impl Memory {
+    fn start(bytes: Option<u64>) -> Self {
+        Self::Start(bytes.filter(|&bytes| bytes > 0).unwrap_or(MEMORY_BYTES))
+    }
+}
+
 #[derive(Clone, Copy)]
 struct Bounds {
     max: u64,
-    memory: u64,
+    memory: Memory,
     idle: Duration,
 }
 
 impl Bounds {
-    fn new(max: Option<u64>, memory: Option<u64>, context: &Context<'_>) -> Self {
+    fn new(max: Option<u64>, memory: Memory, context: &Context<'_>) -> Self {
         Self {
             max: max.unwrap_or(BODY_BYTES_MAX),
-            memory: memory.filter(|&bytes| bytes > 0).unwrap_or(MEMORY_BYTES),
+            memory,
             idle: context.limits.idle_ms.map_or(Duration::MAX, Duration::from_millis),
         }
     }
@@ -99,7 +123,7 @@ impl Bounds {
 enum Failure {
     Body(BodyError),
     File,
-    /// The files have reached [`FILES_BYTES_MAX`].
+    /// A [`Budget`] is used up.
     Full,
 }
 
@@ -120,7 +144,8 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
         Body::Full(bytes) => return Ok(bytes.clone()),
         Body::Stream(_) => {}
     }
-    let (mut stored, mut memory, mut length) = (Stored::default(), Vec::new(), 0);
+    let (mut stored, mut length) = (Stored::default(), 0);
+    let mut memory = Held { bytes: Vec::new(), share: Share::of(&COPIES) };
     let stalled = |_| Failure::Body(BodyError::TimedOut);
     while let Some(frame) = tokio::time::timeout(bounds.idle, body.frame()).await.map_err(stalled)? {
         match frame.map_err(Failure::Body)?.into_data() {
@@ -129,10 +154,13 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
                 if length > bounds.max {
                     return Err(Failure::Body(BodyError::TooLarge));
                 }
-                if length <= bounds.memory {
-                    memory.extend_from_slice(&data);
-                } else {
-                    stored.append(&data).await?;
+                match bounds.memory {
+                    Memory::Start(max) if length > max => stored.append(&data).await?,
+                    Memory::Start(_) => memory.bytes.extend_from_slice(&data),
+                    Memory::Whole => {
+                        memory.share.grow(data.len() as u64)?;
+                        memory.bytes.extend_from_slice(&data);
+                    }
                 }
             }
             Err(frame) => stored.trailers = frame.into_trailers().ok(),
@@ -142,38 +170,67 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
     if stored.trailers.is_none() {
         headers.insert(CONTENT_LENGTH, length.into());
     }
-    let memory = Bytes::from(memory);
+    let memory = Bytes::from_owner(memory);
     stored.memory = memory.clone();
     *body = stored.into_body().await?;
     Ok(memory)
 }
 
-/// One file's part of [`FILES_BYTES`]. It is given back on drop.
-#[derive(Default)]
-struct Share(u64);
+/// A number of bytes that all requests of this process share.
+struct Budget {
+    used: AtomicU64,
+    max: u64,
+}
+
+/// One body's part of a budget. It is given back on drop.
+struct Share {
+    budget: &'static Budget,
+    bytes: u64,
+}
 
 impl Share {
+    fn of(budget: &'static Budget) -> Self {
+        Self { budget, bytes: 0 }
+    }
+
     fn grow(&mut self, bytes: u64) -> Result<(), Failure> {
         // Bytes beyond the limit count too, until the caller drops the failed body.
-        self.0 += bytes;
-        let total = FILES_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if total > FILES_BYTES_MAX { Err(Failure::Full) } else { Ok(()) }
+        self.bytes += bytes;
+        let total = self.budget.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if total > self.budget.max { Err(Failure::Full) } else { Ok(()) }
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        FILES_BYTES.fetch_sub(self.0, Ordering::Relaxed);
+        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// Bytes in memory. They keep their share until the last reference to them is dropped.
+struct Held {
+    bytes: Vec<u8>,
+    share: Share,
+}
+
+impl AsRef<[u8]> for Held {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
 /// A body whose start is in memory and whose rest is in a file without a name.
-#[derive(Default)]
 struct Stored {
     memory: Bytes,
     file: Option<File>,
     share: Share,
     trailers: Option<HeaderMap>,
+}
+
+impl Default for Stored {
+    fn default() -> Self {
+        Self { memory: Bytes::new(), file: None, share: Share::of(&FILES), trailers: None }
+    }
 }
 
 impl Stored {
@@ -219,7 +276,7 @@ impl http_body::Body for Stored {
             if !read.filled().is_empty() {
                 return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(read.filled())))));
             }
-            (stored.file, stored.share) = (None, Share::default());
+            (stored.file, stored.share) = (None, Share::of(&FILES));
         }
         Poll::Ready(stored.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
     }
@@ -242,7 +299,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_files_share_one_budget() {
-        let (mut others, mut first) = (Share::default(), Stored::default());
+        let (mut others, mut first) = (Share::of(&FILES), Stored::default());
         assert!(others.grow(FILES_BYTES_MAX - 1).is_ok() && first.append(b"a").await.is_ok());
         assert!(matches!(Stored::default().append(b"a").await, Err(Failure::Full)));
         drop(first);

@@ -24,6 +24,8 @@ pub(super) struct Attempt<'a> {
     pub(super) request: &'a mut Request,
     pub(super) source: &'a Source,
     pub(super) limits: &'a Limits,
+    /// True if the request gets a new connection, which no other request may use.
+    pub(super) single_use: bool,
 }
 
 /// The start of a backend's response.
@@ -36,6 +38,9 @@ impl Attempt<'_> {
     /// Sends the request, over an open connection if there is one. If the backend turns out to
     /// have closed that connection before the request arrived, a new connection follows.
     pub(super) async fn run(&mut self) -> Result<Answer, Error> {
+        if self.single_use {
+            return Box::pin(self.connect_and_send()).await;
+        }
         if let Some(connection) = self.pool.take(&self.destination) {
             match connection.send(self.call(), self.source.body()).await {
                 Err(Failure::NotReceived) if self.source.can_restart() => {}
@@ -63,7 +68,7 @@ impl Attempt<'_> {
 
     async fn connect_and_send(&mut self) -> Result<Answer, Error> {
         // Taken first, so that the reference ends if the backend leaves during the handshake.
-        let list = self.pool.list(&self.destination);
+        let list = if self.single_use { None } else { self.pool.list(&self.destination) };
         let limit = Duration::from_millis(self.limits.connect_ms);
         let (stream, is_http2) = connect::within(limit, self.destination.connect()).await?;
         if !is_http2 {
@@ -94,7 +99,14 @@ impl Attempt<'_> {
 
     fn call(&self) -> Call<'_> {
         let Request { head, body: _, client: _, upgrade, interim, lines } = &*self.request;
-        Call { head, lines, upgrade: upgrade.as_ref(), interim: interim.as_ref(), limits: self.limits }
+        Call {
+            head,
+            lines,
+            upgrade: upgrade.as_ref(),
+            interim: interim.as_ref(),
+            limits: self.limits,
+            close: self.single_use,
+        }
     }
 }
 

@@ -2,12 +2,14 @@
 //! the differences that docs/routes.md lists.
 
 use crate::rig::{
-    CERTIFICATE, Certificate, HOST, Message, Proxy, backend, echo, exchange, get, pool, route, snapshot, tls_backend,
+    CERTIFICATE, Certificate, HOST, Message, PATIENCE, Proxy, backend, echo, exchange, get, pool, route, snapshot,
+    tls_backend,
 };
-use integration::{Cmd, binaries};
+use integration::{Cmd, binaries, eventually};
 use serde_json::{Value, json};
-use std::io::{BufReader, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::net::SocketAddr;
+use std::sync::mpsc;
 
 fn with(middlewares: Value, backend: SocketAddr) -> Value {
     let mut route = route(json!({}));
@@ -130,6 +132,59 @@ fn forward_auth_can_show_the_body_to_its_server_and_redirect_to_a_sign_in_page()
     assert_eq!([post("evil", "").status(), post("good!", "").status()], [403, 413]);
     let anonymous = proxy.get("/", &[]);
     assert_eq!((anonymous.status(), anonymous.header("location")), (302, Some("https://login.test/")));
+}
+
+#[test]
+fn forward_auth_sends_each_body_on_a_connection_of_its_own() {
+    // The server ignores `Connection: close`, and reports how many requests the connection has had.
+    let server = backend(|stream| {
+        let (mut stream, mut count) = (BufReader::new(stream), 0);
+        while let Some(request) = Message::read(&mut stream) {
+            count += 1;
+            let seen = format!("X-Count: {count}\r\nX-Connection: {}", request.header("connection").unwrap_or("-"));
+            let answer = format!("HTTP/1.1 403 Forbidden\r\n{seen}\r\nContent-Length: 0\r\n\r\n");
+            let _ = stream.get_mut().write_all(answer.as_bytes());
+        }
+    });
+    let auth = json!({"address": format!("http://{server}/"), "forward_body": true});
+    let proxy = Proxy::start(&with(json!([{"forward_auth": auth}]), echo("a")));
+    // One client connection stays with one worker, and so with one pool.
+    let mut client = BufReader::new(proxy.connect(80));
+    let (post, plain) = (crate::manual::post("Content-Length: 4") + "body", get("/", &[]));
+    let answers = [&post, &post, &plain, &post].map(|request| exchange(&mut client, request).unwrap());
+    let seen = answers.each_ref().map(|answer| values(answer, ["x-count", "x-connection"]));
+    assert_eq!(seen, [["1", "close"], ["1", "close"], ["1", "-"], ["1", "close"]]);
+}
+
+#[test]
+fn forward_auth_keeps_at_most_256_mib_of_bodies_in_memory() {
+    const BUDGET: u64 = 256 << 20;
+    const SMALL: usize = 1 << 20;
+    // The server approves small bodies, and leaves the connection of a large one to the test.
+    let (sender, waiting) = mpsc::channel();
+    let server = backend(move |stream| {
+        let mut stream = BufReader::new(stream);
+        let length: u64 = Message::read_head(&mut stream).unwrap().header("content-length").unwrap().parse().unwrap();
+        io::copy(&mut stream.by_ref().take(length), &mut io::sink()).unwrap();
+        if length == BUDGET {
+            sender.send(stream).unwrap();
+        } else {
+            stream.get_mut().write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+        }
+    });
+    let auth = json!({"address": format!("http://{server}/"), "forward_body": true, "max_body_bytes": BUDGET});
+    let proxy = Proxy::start(&with(json!([{"forward_auth": auth}]), echo("a")));
+    let mut large = proxy.connect(80);
+    large.write_all(crate::manual::post(&format!("Content-Length: {BUDGET}")).as_bytes()).unwrap();
+    let part = "a".repeat(SMALL);
+    for _ in 0..BUDGET / SMALL as u64 {
+        large.write_all(part.as_bytes()).unwrap();
+    }
+    let undecided = waiting.recv_timeout(PATIENCE).unwrap();
+    let small = crate::manual::post(&format!("Content-Length: {SMALL}")) + &part;
+    assert_eq!(proxy.send(&small).status(), 503);
+    drop(undecided);
+    eventually("the budget is free again", PATIENCE, || (proxy.send(&small).status() == 200).then_some(()));
 }
 
 #[test]
