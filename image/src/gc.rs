@@ -178,7 +178,8 @@ impl Store {
     }
 
     /// Returns the disk usage of all images as `du` counts it, and the part of it that the images
-    /// `used` do not need. Both include blobs, unpacked layers and compressed copies.
+    /// `used` and the built-in registry do not need. Both include blobs, unpacked layers and
+    /// compressed copies.
     pub fn images_usage(&self, used: &[&ImageRecord]) -> Result<(u64, u64), StoreError> {
         let (mut needed, mut known) = (HashSet::new(), Known::default());
         for image in used {
@@ -188,6 +189,7 @@ impl Store {
             let documents = [&image.target, &image.manifest, &image.config];
             needed.extend(image.layers.iter().chain(documents).map(|blob| blob.digest));
         }
+        add_pushed(self, &mut known, &mut needed)?;
         add_derived(self, Options::default(), &mut needed)?;
         let (mut paths, mut links) = (content_paths(self)?, usage::Links::new());
         let mut measure = |digests: HashSet<Digest>| {
@@ -288,11 +290,17 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
             needed.extend(diff_ids);
         }
     }
+    add_pushed(store, known, &mut needed)?;
+    Ok(needed)
+}
+
+/// Adds the blobs that the repositories of the built-in registry keep.
+fn add_pushed(store: &Store, known: &mut Known, needed: &mut HashSet<Digest>) -> Result<(), StoreError> {
     let registry = store.path().join("registry");
     needed.extend(crate::registry::storage::roots(&registry, &mut |digest, declared| {
         known.pushed(store, digest, declared)
     })?);
-    Ok(needed)
+    Ok(())
 }
 
 impl Known {

@@ -1,8 +1,14 @@
 //! Measures the disk space of files that may share inodes.
 
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
+use rustix::path::Arg;
 use std::collections::HashMap;
-use std::os::unix::fs::MetadataExt;
+use std::ffi::CString;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+
+/// The levels of a tree that stay open during a walk. Deeper ones are opened again through `..`.
+const OPEN_MAX: usize = 32;
 
 /// Disk space in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,26 +31,92 @@ pub(crate) fn of(paths: impl IntoIterator<Item = PathBuf>) -> Usage {
 }
 
 /// The number of links to each inode that were seen, by device and inode number.
-pub(crate) type Links = HashMap<(u64, u64), u64>;
+pub(crate) type Links = HashMap<Inode, u32>;
+
+/// The major and minor number of a device, and an inode number on it.
+type Inode = (u32, u32, u64);
 
 /// Measures `paths` as if the paths of earlier calls with `links_seen` had been removed.
 pub(crate) fn after(paths: impl IntoIterator<Item = PathBuf>, links_seen: &mut Links) -> Usage {
     let mut usage = Usage::default();
-    // Avoid recursion: a layer can be 2000 levels deep and the stack may be small.
-    let mut todo: Vec<_> = paths.into_iter().filter_map(|path| Some((path.symlink_metadata().ok()?, path))).collect();
-    while let Some((metadata, path)) = todo.pop() {
+    let mut count = |file: &Statx| {
         let (mut seen, mut links) = (1, 1);
-        if metadata.is_dir() {
-            let entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
-            todo.extend(entries.filter_map(|entry| Some((entry.metadata().ok()?, entry.path()))));
-        } else if metadata.nlink() > 1 {
-            let count = links_seen.entry((metadata.dev(), metadata.ino())).or_default();
+        if !is_directory(file) && file.stx_nlink > 1 {
+            let count = links_seen.entry(inode(file)).or_default();
             *count += 1;
-            (seen, links) = (*count, metadata.nlink());
+            (seen, links) = (*count, file.stx_nlink);
         }
-        let bytes = metadata.blocks() * 512;
+        let bytes = file.stx_blocks * 512;
         usage.total += if seen == 1 { bytes } else { 0 };
         usage.exclusive += if seen == links { bytes } else { 0 };
+    };
+    for path in paths {
+        if stat(CWD, &path).inspect(&mut count).is_some_and(|file| is_directory(&file)) {
+            walk(&path, &mut count);
+        }
     }
     usage
+}
+
+/// Visits everything below `top`. The depth is not limited by the length of a path, the number of
+/// open files or the stack.
+fn walk(top: &Path, visit: &mut impl FnMut(&Statx)) {
+    let mut levels = Vec::from_iter(Level::read(CWD, top, visit));
+    while let Some(mut level) = levels.pop() {
+        if let (Some(folder), Some(name)) = (&level.folder, level.below.pop()) {
+            let inner = Level::read(folder, name.as_c_str(), visit);
+            if inner.is_some() && levels.len() >= OPEN_MAX {
+                level.folder = None;
+            }
+            levels.push(level);
+            levels.extend(inner);
+        } else if let Some(parent) = levels.last_mut().filter(|parent| parent.folder.is_none()) {
+            // A directory that was moved meanwhile has another parent, which must not be walked.
+            let above = level.folder.and_then(|folder| open(folder, c".."));
+            parent.folder = above.filter(|above| stat(above, c"").is_some_and(|file| inode(&file) == parent.inode));
+        }
+    }
+}
+
+/// A directory on the way from the top of a walk to its current place.
+struct Level {
+    folder: Option<OwnedFd>,
+    inode: Inode,
+    /// The subdirectories that are still to be read.
+    below: Vec<CString>,
+}
+
+impl Level {
+    /// Opens a directory and visits its entries.
+    fn read(parent: impl AsFd, name: impl Arg, visit: &mut impl FnMut(&Statx)) -> Option<Self> {
+        let (folder, mut below) = (open(parent, name)?, Vec::new());
+        for entry in Dir::read_from(&folder).ok()?.map_while(Result::ok) {
+            let name = entry.file_name();
+            if matches!(name.to_bytes(), b"." | b"..") {
+                continue;
+            }
+            let Some(file) = stat(&folder, name) else { continue };
+            visit(&file);
+            below.extend(is_directory(&file).then(|| name.to_owned()));
+        }
+        Some(Self { inode: inode(&stat(&folder, c"")?), folder: Some(folder), below })
+    }
+}
+
+fn open(parent: impl AsFd, name: impl Arg) -> Option<OwnedFd> {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::RDONLY | OFlags::CLOEXEC;
+    rustix::fs::openat(parent, name, flags, Mode::empty()).ok()
+}
+
+/// An empty name stands for `parent` itself.
+fn stat(parent: impl AsFd, name: impl Arg) -> Option<Statx> {
+    rustix::fs::statx(parent, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS).ok()
+}
+
+fn is_directory(file: &Statx) -> bool {
+    FileType::from_raw_mode(file.stx_mode.into()) == FileType::Directory
+}
+
+fn inode(file: &Statx) -> Inode {
+    (file.stx_dev_major, file.stx_dev_minor, file.stx_ino)
 }
