@@ -15,6 +15,8 @@ const SWITCH: &str = "SHOAL_BUILD_MESH";
 const PLATFORMS_LABEL: &str = "build.platforms";
 /// The time after which a build goes on without a node that does not answer.
 const NODE_PATIENCE: Duration = Duration::from_secs(5);
+/// The time after which a member fails a step because its own node does not answer.
+const MEMBER_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Lets `builder` use the mesh if a node runs on this host.
 pub fn attach(builder: &mut Builder, roots: &engine::Roots) {
@@ -24,25 +26,24 @@ pub fn attach(builder: &mut Builder, roots: &engine::Roots) {
     }
 }
 
-/// Returns the platforms whose steps this host takes, which are none if its node does not answer.
-#[must_use]
-pub fn own_platforms(roots: &engine::Roots) -> Vec<oci::Platform> {
-    let nodes = Node(Client::local(roots).with_timeout(NODE_PATIENCE)).nodes();
-    nodes.into_iter().filter(|node| node.is_self).flat_map(|node| member(node).platforms).collect()
+/// Asks the node of this host for the platforms whose steps it takes.
+pub fn own_platforms(roots: &engine::Roots) -> io::Result<Vec<oci::Platform>> {
+    let nodes = Node(Client::local(roots).with_timeout(MEMBER_PATIENCE)).nodes()?;
+    Ok(nodes.into_iter().filter(|node| node.is_self).flat_map(|node| member(node).platforms).collect())
 }
 
 struct Node(Client);
 
 impl Node {
-    fn nodes(&self) -> Vec<NodeView> {
-        self.0.get("/v1/nodes").unwrap_or_default()
+    fn nodes(&self) -> io::Result<Vec<NodeView>> {
+        self.0.get("/v1/nodes").map_err(io::Error::other)
     }
 }
 
 impl Members for Node {
     /// Members of this node's site come first, and among them those with the fewest instances.
     fn list(&self) -> Vec<Member> {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes().unwrap_or_default();
         let site = nodes.iter().find(|node| node.is_self).map(|node| node.site.clone());
         nodes.retain(|node| !node.is_self && !node.reader && node.liveness == NodeLiveness::Alive);
         nodes.sort_by_key(|node| (Some(&node.site) != site.as_ref(), node.instances));

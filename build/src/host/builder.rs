@@ -16,7 +16,7 @@ use crate::host::solved::RemoteCache;
 use crate::host::source::{Sources, Task};
 use crate::plan::{self, Input, Outline, Target};
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
-use crate::request::Request;
+use crate::request::{Output, Request};
 use engine::Engine;
 use image::Store;
 use image::pull::PullOptions;
@@ -90,6 +90,9 @@ impl Builder {
         }
         let (store, began) = (self.store.leased(), Instant::now());
         let cache = Local::open(&self.engine, store.clone())?;
+        if request.outputs.is_empty() || request.outputs.iter().any(|output| matches!(output, Output::Image { .. })) {
+            cache.announce_image();
+        }
         let built = self.in_session(store, request, &*progress, cancel, |session, inputs| {
             self.plan_and_solve(session, inputs, &cache, &progress)
         });

@@ -14,8 +14,6 @@ use engine::host::file;
 use entries::{Cleanup, Entries, Entry, mount_key};
 use image::Store;
 use image::store::built::Layer;
-use oci::Digest;
-use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 /// The size that an entry counts for beyond its layer: the blocks of its file and of its pin.
@@ -152,44 +150,47 @@ pub fn enforce_limit(engine: &Engine) -> Result<(), BuildError> {
     if store.pins().map_err(BuildError::failed("list the cached layers"))?.is_empty() {
         return Ok(());
     }
-    clean_up(engine, &store, Cleanup::Limit, &HashSet::new())
+    clean_up(engine, &store, Cleanup::Limit)
 }
 
-/// Evicts the least recently used items if the cache exceeds its limit. `result` has the steps of
-/// the image that was just built.
-pub(super) fn clean_up(
-    engine: &Engine,
-    store: &Store,
-    cleanup: Cleanup,
-    result: &HashSet<Digest>,
-) -> Result<(), BuildError> {
+/// Evicts the least recently used items if the cache exceeds its limit.
+pub(super) fn clean_up(engine: &Engine, store: &Store, cleanup: Cleanup) -> Result<(), BuildError> {
     let entries = Entries::new(engine.roots(), store.clone());
-    let surplus = surplus(engine, &entries, result)?;
+    let surplus = surplus(engine, &entries)?;
     if surplus.is_empty() && cleanup == Cleanup::Limit { Ok(()) } else { evict(engine, &entries, &surplus) }
 }
 
 /// Returns the items that must go. It uses the size that each layer had on its own, which counts
-/// shared files several times but needs no walk. Layers of images are left out if a running build
-/// uses them or they are in `result`, or else an image above the limit would empty the cache.
-fn surplus(engine: &Engine, entries: &Entries, result: &HashSet<Digest>) -> Result<Vec<Found>, BuildError> {
+/// shared files several times but needs no walk. The layers of images do not count, because no
+/// eviction frees them, nor do those of running builds that will store an image.
+fn surplus(engine: &Engine, entries: &Entries) -> Result<Vec<Found>, BuildError> {
     let (mut found, limit) = (find(engine, entries, Measure::AfterUse)?, limit(engine)?);
     for Found { item, entry } in &mut found {
         item.size = entry.as_ref().map_or(item.size, |entry| ENTRY_BYTES + entries.size(entry, item.last_used));
     }
-    let evictions = |found: &[Found]| {
-        budget::evictions(&found.iter().map(|found| (found.item.size, found.item.in_use)).collect::<Vec<_>>(), limit)
-    };
-    if evictions(&found).is_empty() {
+    if evictions(&found, limit).is_empty() {
         return Ok(Vec::new());
     }
-    let in_images = entries.store.reachable().map_err(BuildError::failed("list the layers of the images"))?;
-    found.retain(|found| {
-        let is_current = found.item.in_use || found.entry.as_ref().is_some_and(|entry| result.contains(&entry.key));
-        !(is_current && found.layer().is_some_and(|layer| in_images.contains(&layer.id())))
-    });
-    let evicted = evictions(&found);
-    let all = found.into_iter().enumerate();
-    Ok(all.filter(|(index, _)| evicted.binary_search(index).is_ok()).map(|(_, found)| found).collect())
+    // A build stores its image before it ends, so this order finds its layers in one of the two.
+    let mut in_images = entries.active().for_images;
+    in_images.extend(entries.store.reachable().map_err(BuildError::failed("list the layers of the images"))?);
+    let (mut shared, private): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|found| found.layer().is_some_and(|layer| in_images.contains(&layer.id())));
+    // Their entries free next to nothing, so they go only if they alone exceed the limit.
+    shared.iter_mut().for_each(|found| found.item.size = ENTRY_BYTES);
+    let rest = limit.saturating_sub(shared.iter().map(|found| found.item.size).sum());
+    let mut surplus = Vec::new();
+    for (found, limit) in [(private, rest), (shared, limit)] {
+        let evicted = evictions(&found, limit);
+        let all = found.into_iter().enumerate();
+        surplus.extend(all.filter(|(index, _)| evicted.binary_search(index).is_ok()).map(|(_, found)| found));
+    }
+    Ok(surplus)
+}
+
+/// Returns the ascending indexes of the items that must go to keep `found` within `limit`.
+fn evictions(found: &[Found], limit: u64) -> Vec<usize> {
+    budget::evictions(&found.iter().map(|found| (found.item.size, found.item.in_use)).collect::<Vec<_>>(), limit)
 }
 
 /// Removes items and frees their layers.
@@ -203,7 +204,7 @@ fn evict(engine: &Engine, entries: &Entries, items: &[Found]) -> Result<(), Buil
 pub(super) fn recover(engine: &Engine, store: &Store) -> Result<(), BuildError> {
     run::sweep(engine);
     let is_tidy = Entries::new(engine.roots(), store.clone()).active().killed.is_empty();
-    if is_tidy { Ok(()) } else { clean_up(engine, store, Cleanup::Collect, &HashSet::new()) }
+    if is_tidy { Ok(()) } else { clean_up(engine, store, Cleanup::Collect) }
 }
 
 fn sweep(engine: &Engine, entries: &Entries) -> Result<(), BuildError> {

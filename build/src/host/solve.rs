@@ -234,7 +234,6 @@ impl<'a> Solver<'a> {
     fn finish(&self, solved: &mut Solved, sealer: &mut Sealer, task: Task<'_>) -> Result<(), BuildError> {
         let request = self.build.session.request;
         let tree = self.tree(self.graph.result)?;
-        self.build.cache.note_result(tree.parts.iter().filter_map(|part| Some(part.record.as_ref()?.key)));
         if export::needs_directories(request) {
             solved.directories = directories(&self.build.stack(tree, task)?);
         }

@@ -269,6 +269,60 @@ fn the_cache_stays_within_its_limit_and_evicts_the_last_steps_first() {
 }
 
 #[test]
+fn an_image_above_the_limit_stays_cached_and_evicts_nothing() {
+    let dockerfile = "FROM base AS a\nARG I\nRUN echo $I\nRUN usleep 300000; echo same > /f\n\
+                      FROM base AS b\nCOPY --from=a /f /f\nRUN head -c 4m /dev/urandom > /big\nRUN usleep 300000\n";
+    let project = Project::new("cache-large", dockerfile);
+    set_limit(&project, "3MB");
+    signal(&project, "old");
+    assert_eq!(ran(project.build("--build-arg I=1")).len(), 5);
+    let has_mount = project.shoal("volume ls -q").ok().contains("signals");
+    let changed = ran(project.build("--build-arg I=2"));
+    let _ = (project.shoal("tag base other").ok(), project.shoal("rmi other").ok());
+    let after_removal = ran(project.build("--build-arg I=2"));
+    assert_eq!((has_mount, changed.join(", "), after_removal.join(", ")), (true, "a 2, a 3".into(), String::new()));
+    let rows = project.shoal("builder du --format {{.Shared}},{{.Reclaimable}}").ok();
+    assert!(rows.contains("true,false") && !rows.contains("true,true"), "{rows}");
+}
+
+#[test]
+fn files_below_the_longest_path_count_against_the_limit() {
+    // Each round puts the tree one level deeper, beside a directory with a file of its own.
+    let dockerfile = format!(
+        "FROM base\nRUN {SIGNALS} cd /signals; mkdir t; for i in $(seq 100); do \
+         mkdir -p u/$i; head -c 40k /dev/zero > u/$i/f; mv t u/{}; mv u t; done\n",
+        "x".repeat(200)
+    );
+    let project = Project::new("cache-deep", &dockerfile);
+    set_limit(&project, "4MB");
+    let _ = project.build("").expect_success();
+    assert_eq!(project.shoal("volume ls -q").ok(), "");
+}
+
+#[test]
+fn a_volume_that_no_build_made_is_no_cache_mount() {
+    let project = Project::new("cache-foreign", "FROM base\nRUN --mount=type=cache,id=mine,target=/c true\n");
+    let _ = project.shoal("volume create build-cache.mine").ok();
+    let progress = project.build("").stderr;
+    let _ = project.shoal("builder prune -af").ok();
+    assert_eq!(project.shoal("volume ls -q").ok(), "build-cache.mine\n");
+    assert!(progress.contains("which no build has made"), "{progress}");
+}
+
+#[test]
+fn df_does_not_count_the_content_of_the_registry_as_reclaimable() {
+    let project = Project::new("cache-registry", "");
+    let _registry = Running::start(&project.shoal("image serve --listen 127.0.0.1:5000"));
+    let _ = project.shoal("tag base 127.0.0.1:5000/base").ok();
+    eventually("the image is pushed", PATIENCE, || {
+        project.shoal("push 127.0.0.1:5000/base").run().status.success().then_some(())
+    });
+    let _ = project.shoal("image prune -af").ok();
+    let table = project.shoal("system df --format {{.Type}}={{.Reclaimable}}").ok();
+    assert!(table.starts_with("Images=0B (0%)"), "{table}");
+}
+
+#[test]
 fn old_entries_go_while_results_and_cache_mounts_of_running_builds_grow() {
     let project = Project::new("cache-running", "");
     let fill = |path: &str| format!("head -c 2m /dev/zero > {path}");

@@ -228,7 +228,9 @@ fn members_share_cached_steps_and_take_steps_for_their_processor() {
 
     // Without the member, this host's emulator runs the steps.
     second.kill();
-    fs::write(first.host.root().join("config.toml"), "version = 1\n[build-cache]\nlimit = \"1KB\"\n").unwrap();
+    assert!(answer(second, "arm64", 1).contains("failed to ask the member's node"));
+    fs::write(context.join("program"), [arm64_program(), vec![1; 1 << 20]].concat()).unwrap();
+    fs::write(first.host.root().join("config.toml"), "version = 1\n[build-cache]\nlimit = \"500KB\"\n").unwrap();
     let _ = build(first, context.path(), "--platform linux/arm64 --no-cache -t app").ok();
 
     // The image's layers exceed the limit of the cache once the node has removed the image.

@@ -34,6 +34,8 @@ use std::time::{Duration, SystemTime};
 const VERSION: u32 = 1;
 /// The first line of a file in `active/`, with the version of its format.
 const ACTIVE_HEADER: &str = "shoal-build 1";
+/// The line in such a file that says that the build will store an image.
+const STORES_IMAGE: &str = "image";
 /// The start of the names of the cache's pins.
 const PIN_PREFIX: &str = "build-";
 /// The longest description in characters. An instruction may contain a whole script.
@@ -151,7 +153,11 @@ impl Entries {
             }
             active.builds += 1;
             let text = io::read_to_string(&file).unwrap_or_default();
-            active.keys.extend(text.lines().skip(1).filter_map(|line| line.parse::<Digest>().ok()));
+            let keys: Vec<Digest> = text.lines().skip(1).filter_map(|line| line.parse().ok()).collect();
+            if text.lines().any(|line| line == STORES_IMAGE) {
+                active.for_images.extend(&keys);
+            }
+            active.keys.extend(keys);
         }
         active
     }
@@ -174,6 +180,8 @@ pub(in crate::host) struct Active {
     pub(in crate::host) builds: usize,
     /// The keys, the ids of layers and the [`mount_key`]s that the running builds use.
     pub(in crate::host) keys: HashSet<Digest>,
+    /// The part of `keys` whose builds will store an image.
+    pub(in crate::host) for_images: HashSet<Digest>,
     /// The files of builds that did not end in order.
     pub(in crate::host) killed: Vec<PathBuf>,
 }
@@ -197,7 +205,6 @@ pub(in crate::host) struct Local {
     uses: AtomicU64,
     keeper: Keeper,
     cleanup: Mutex<Option<Cleanup>>,
-    result: Mutex<HashSet<Digest>>,
 }
 
 impl Local {
@@ -214,15 +221,7 @@ impl Local {
             }
         };
         let active = announce().map_err(BuildError::failed("open the build cache"))?;
-        Ok(Self {
-            entries,
-            active,
-            opened: SystemTime::now(),
-            uses: 0.into(),
-            keeper,
-            cleanup: Mutex::default(),
-            result: Mutex::default(),
-        })
+        Ok(Self { entries, active, opened: SystemTime::now(), uses: 0.into(), keeper, cleanup: Mutex::default() })
     }
 
     /// Returns the entry of a key, protects its layer and marks it as used.
@@ -299,9 +298,10 @@ impl Local {
         *noted = noted.max(Some(cleanup));
     }
 
-    /// Notes the steps whose layers make up the result.
-    pub(in crate::host) fn note_result(&self, keys: impl Iterator<Item = Digest>) {
-        locked(&self.result).extend(keys);
+    /// Tells evictions that this build will store an image, so that its layers do not count yet.
+    pub(in crate::host) fn announce_image(&self) {
+        // Without the line, the layers count and older items go early.
+        let _ = (&self.active.file).write_all(format!("{STORES_IMAGE}\n").as_bytes());
     }
 
     /// Releases the entries. Returns `None` if there is no work left.
@@ -309,12 +309,7 @@ impl Local {
         let cleanup = self.cleanup.into_inner().unwrap_or_else(PoisonError::into_inner)?;
         // If this fails, the entries only stay protected.
         let _ = self.active.file.set_len(0);
-        Some(Closed {
-            cleanup,
-            result: self.result.into_inner().unwrap_or_else(PoisonError::into_inner),
-            marker: self.active,
-            keeper: self.keeper,
-        })
+        Some(Closed { cleanup, marker: self.active, keeper: self.keeper })
     }
 }
 
@@ -322,8 +317,6 @@ impl Local {
 #[derive(Debug)]
 pub(in crate::host) struct Closed {
     cleanup: Cleanup,
-    /// The keys of the steps whose layers make up the result.
-    result: HashSet<Digest>,
     /// The build's file. If it stays behind, the next build cleans up.
     marker: Lock,
     keeper: Keeper,
@@ -332,10 +325,10 @@ pub(in crate::host) struct Closed {
 impl Closed {
     /// Enforces the limit. The build's lease must have ended, so that its layers can be freed too.
     pub(in crate::host) fn clean_up(self, engine: &Engine, store: &Store) -> Result<(), BuildError> {
-        let Self { cleanup, result, marker: _marker, keeper } = self;
+        let Self { cleanup, marker: _marker, keeper } = self;
         // The lease may have kept a layer that the keeper has evicted.
         let cleanup = if keeper.finish() { Cleanup::Collect } else { cleanup };
-        super::clean_up(engine, store, cleanup, &result)
+        super::clean_up(engine, store, cleanup)
     }
 
     /// Leaves the cleanup to the next build.

@@ -8,7 +8,6 @@ use super::entries::{Entries, Entry};
 use super::{evict, surplus};
 use crate::host::locked;
 use engine::Engine;
-use std::collections::HashSet;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
@@ -16,6 +15,8 @@ use std::time::{Duration, Instant, SystemTime};
 /// The pause after a check, as a multiple of its duration. A check reads all entries and walks the
 /// cache mounts in use, and must leave the processors to the steps.
 const PAUSE_FACTOR: u32 = 20;
+/// The longest pause, so that one slow check does not leave a growing cache unwatched for minutes.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The least time between two checks while steps may write to cache mounts.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 
@@ -94,8 +95,8 @@ impl Shared {
         while self.wait_for_turn(checked, pause) {
             let began = Instant::now();
             // The check at the end of the build reports errors.
-            let surplus = surplus(&self.engine, &self.entries, &HashSet::new()).unwrap_or_default();
-            (checked, pause) = (Instant::now(), began.elapsed() * PAUSE_FACTOR);
+            let surplus = surplus(&self.engine, &self.entries).unwrap_or_default();
+            (checked, pause) = (Instant::now(), PAUSE_MAX.min(began.elapsed() * PAUSE_FACTOR));
             if !surplus.is_empty() {
                 has_evicted = true;
                 evict(&self.engine, &self.entries, &surplus).ok();

@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 /// `platforms` returns the platforms whose steps this member takes.
 pub fn serve(
     engine: &Engine,
-    platforms: &dyn Fn() -> Vec<Platform>,
+    platforms: &dyn Fn() -> io::Result<Vec<Platform>>,
     input: impl Read + Send + 'static,
     output: impl Write + Send + 'static,
 ) -> Result<(), BuildError> {
@@ -86,7 +86,7 @@ impl Progress for Output {
 
 struct Server<'a> {
     engine: &'a Engine,
-    platforms: &'a dyn Fn() -> Vec<Platform>,
+    platforms: &'a dyn Fn() -> io::Result<Vec<Platform>>,
     store: Store,
     cache: Local,
     output: Arc<Output>,
@@ -139,7 +139,8 @@ impl Server<'_> {
     fn run(&self, job: &Job, mut input: impl Read + Send + 'static) -> Result<Sealed, BuildError> {
         let (request, cancel) = (request(job)?, &self.output.cancel);
         let platform = &job.run.platform;
-        if !(self.platforms)().iter().any(|own| own.architecture == platform.architecture) {
+        let own = (self.platforms)().map_err(BuildError::failed("ask the member's node which steps it takes"))?;
+        if !own.iter().any(|own| own.architecture == platform.architecture) {
             return Err(BuildError::invalid(format!("this member takes no steps for {platform}")));
         }
         cache::recover(self.engine, &self.store)?;

@@ -1,9 +1,9 @@
 //! Lists and removes cache mounts, which are stored as volumes.
 
-use super::volumes::{LABEL, PREFIX, used_marker};
+use super::volumes::{mount_id, used_marker};
 use crate::error::BuildError;
 use engine::Engine;
-use engine::volume::Error;
+use engine::volume::{Error, Volume};
 use kernel::file::Durable;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -33,10 +33,10 @@ pub enum Measure {
     AfterUse,
 }
 
-/// Returns true if the volume of this name is a cache mount, which counts as build cache.
+/// Returns true if a build made the volume for a cache mount, so that it counts as build cache.
 #[must_use]
-pub fn is_mount(volume: &str) -> bool {
-    volume.starts_with(PREFIX)
+pub fn is_mount(volume: &Volume) -> bool {
+    mount_id(volume).is_some()
 }
 
 /// Lists the cache mounts.
@@ -44,14 +44,14 @@ pub fn list(engine: &Engine, measure: Measure) -> Result<Vec<CacheMount>, BuildE
     let volumes = engine.volumes();
     let mut mounts = Vec::new();
     for volume in volumes.list().map_err(BuildError::failed("list the cache mounts"))? {
-        let Some(name) = volume.name.strip_prefix(PREFIX) else { continue };
+        let Some(id) = mount_id(&volume).cloned() else { continue };
         let marker = used_marker(&volumes.path(&volume));
         let used = marker.metadata().and_then(|found| found.modified());
         let last_used = used.unwrap_or_else(|_| SystemTime::UNIX_EPOCH + Duration::from_nanos(volume.created));
         let in_use = !volumes.users(&volume.name).is_ok_and(|users| users.is_empty());
         let walk = || volumes.size(&volume);
         mounts.push(CacheMount {
-            id: volume.labels.get(LABEL).map_or(name, String::as_str).to_owned(),
+            id,
             size: match measure {
                 Measure::AfterUse if !in_use => noted_size(&marker.with_file_name(SIZE_NOTE), last_used, walk),
                 Measure::AfterUse | Measure::Always => walk(),

@@ -16,9 +16,9 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The start of the names of these volumes.
-pub(super) const PREFIX: &str = "build-cache.";
+const PREFIX: &str = "build-cache.";
 /// The label of a volume that holds the `id` of its mount.
-pub(super) const LABEL: &str = "shoal.build-cache";
+const LABEL: &str = "shoal.build-cache";
 /// The file beside a volume's content that each use rewrites. It is empty until the content has its
 /// seed and owner.
 const USED: &str = "used-by-build";
@@ -67,8 +67,16 @@ impl Caches {
                     None => wait(id)?,
                 }
             };
+            let labels = BTreeMap::from([(LABEL.to_owned(), id.to_owned())]);
+            if mount_id(&caches.volumes.create(&name, &BTreeMap::new(), &labels).map_err(failed(id))?).is_none() {
+                return Err(BuildError::Invalid {
+                    message: format!("the cache mount {id} needs the volume {name}, which no build has made"),
+                    hint: Some(format!("give the mount another id, or run `shoal volume rm {name}`")),
+                });
+            }
             let volume = caches.volumes.obtain(&name, &BTreeMap::new(), user).map_err(failed(id))?;
             caches.held.push((volume, indexes, lock));
+            // If a prune came in between, `obtain` has made the volume again.
             caches.volumes.label(&name, LABEL, id).map_err(failed(id))?;
         }
         Ok(caches)
@@ -112,6 +120,11 @@ impl Drop for Caches {
             self.volumes.release(&volume.name, &self.user).ok();
         }
     }
+}
+
+/// Returns the `id` of the cache mount for which a build made this volume.
+pub(super) fn mount_id(volume: &Volume) -> Option<&String> {
+    volume.labels.get(LABEL).filter(|_| volume.name.starts_with(PREFIX))
 }
 
 /// Returns the file whose time is the last use of the volume with this content directory.

@@ -162,7 +162,7 @@ fn row(item: &Item, is_whole: bool) -> Value {
     json!({
         "ID": if is_whole { &item.id } else { short_id(item) },
         "Type": match item.kind { Kind::Step => "regular", Kind::CacheMount => "exec.cachemount" },
-        "Reclaimable": !item.in_use, "Shared": item.shared, "Size": show_total(item.size),
+        "Reclaimable": !item.in_use && !item.shared, "Shared": item.shared, "Size": show_total(item.size),
         "CreatedAt": show_ago(age(item.created)), "LastUsedAt": show_ago(age(item.last_used)),
         "Description": if is_whole { description } else { format!("{description:.60}") },
     })
