@@ -18,8 +18,8 @@ impl Record {
         record.renewed().map_err(|source| FileError::Malformed { path: path.to_owned(), source })
     }
 
-    /// Returns the durability for a file of this container: `usual`, except for a one-off container.
-    /// That one is removed after a power failure anyway, so its files need not reach the disk.
+    /// Returns the durability for a file of this container. It is `usual` unless the container is
+    /// one-off, because `shoal boot` removes those after a power failure.
     #[cfg(feature = "client")]
     pub(crate) fn durable(&self, usual: Durable) -> Durable {
         if self.is_ephemeral() { Durable::Never } else { usual }
