@@ -31,6 +31,8 @@ pub mod security;
 pub mod selinux;
 #[cfg(feature = "client")]
 pub mod stop;
+#[cfg(feature = "client")]
+mod summary;
 
 #[cfg(feature = "client")]
 pub use detach::{Keys, detach_keys};
@@ -38,14 +40,12 @@ pub use detach::{Keys, detach_keys};
 pub use exec::ExecOptions;
 #[cfg(feature = "client")]
 pub use filter::Filter;
+#[cfg(feature = "client")]
+pub use summary::{Condition, Summary};
 
 use crate::error::EngineError;
-use crate::time::Nanos;
-use container::HealthStatus;
-use oci::quantity::show_age;
-use record::{Record, State, Status};
+use record::{Record, State};
 use std::path::PathBuf;
-use std::time::Duration;
 
 /// A container as loaded from disk.
 #[derive(Debug, Clone, PartialEq)]
@@ -86,28 +86,5 @@ impl Container {
     /// consists of the container's name followed by `reason`.
     pub fn state_error(&self, reason: impl Into<String>) -> EngineError {
         EngineError::State { name: self.record.name.clone(), reason: reason.into() }
-    }
-
-    /// Formats docker's STATUS column, such as `Up 5 seconds (healthy)`.
-    pub fn status_text(&self, now: Nanos) -> String {
-        let state = &self.state;
-        let ago = |then: Nanos| show_age(Duration::from_nanos(now.saturating_sub(then)));
-        match state.status {
-            Status::Created => "Created".to_owned(),
-            Status::Running => {
-                let health = state.health.as_ref().map_or(String::new(), |health| match health.status {
-                    HealthStatus::Starting => " (health: starting)".to_owned(),
-                    other => format!(" ({})", other.as_str()),
-                });
-                let alone = if self.monitored { "" } else { " (monitor killed)" };
-                format!("Up {}{health}{alone}", ago(state.started))
-            }
-            Status::Paused => format!("Up {} (Paused)", ago(state.started)),
-            Status::Restarting => format!("Restarting ({}) {} ago", state.exit_code, ago(state.finished)),
-            Status::Removing => "Removal In Progress".to_owned(),
-            Status::Dead => "Dead".to_owned(),
-            Status::Exited if state.finished == 0 => format!("Exited ({})", state.exit_code),
-            Status::Exited => format!("Exited ({}) {} ago", state.exit_code, ago(state.finished)),
-        }
     }
 }

@@ -26,6 +26,7 @@ mod security;
 mod slots;
 mod stats;
 mod stop;
+mod summaries;
 mod takeover;
 mod template;
 mod top;

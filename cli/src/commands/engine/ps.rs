@@ -5,6 +5,7 @@ use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format};
 use container::MountKind;
+use engine::container::Summary;
 use engine::network::Attachment;
 use engine::{Container, Engine, EngineError, Filter, Listed};
 use oci::quantity::{show_ago, show_size};
@@ -71,9 +72,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     };
     let filter = Filter::parse(&args.filter).map_err(explain)?;
     if args.quiet {
-        let line =
-            |container: Container| format!("{}\n", if args.no_trunc { container.id() } else { container.short_id() });
-        let lines = readable(engine.list_as(args.all, last, &filter, line))?;
+        let line = |summary: &Summary, _: Option<&Container>| format!("{}\n", id(summary, args.no_trunc));
+        let lines = readable(engine.list_summaries(args.all, last, &filter, line))?;
         if args.format.is_some() {
             eprintln!("WARNING: Ignoring custom format, because both --format and --quiet are set.");
         }
@@ -90,10 +90,11 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         // Build the default table directly from strings. The other formats build a JSON object per
         // container first, and that dominates the run time when there are many containers.
         Format::Table if !args.size => {
-            let row = |container: Container| {
-                Vec::from(cells(&container, &attachments(&engine, &container), args.no_trunc, now))
+            let row = |summary: &Summary, running: Option<&Container>| {
+                let ports = running.map(|container| ports_text(container, &engine.attachments(container)));
+                Vec::from(cells(summary, ports.unwrap_or_default(), args.no_trunc, now))
             };
-            let mut table = readable(engine.list_as(args.all, last, &filter, row))?;
+            let mut table = readable(engine.list_summaries(args.all, last, &filter, row))?;
             table.insert(0, columns.iter().map(|column| column.heading.to_owned()).collect());
             crate::output::table::aligned(&table)
         }
@@ -131,7 +132,8 @@ pub(super) fn fields(
     now: u64,
 ) -> Value {
     let record = &container.record;
-    let [id, image, command, age, status, ports, name] = cells(container, attachments, no_trunc, now);
+    let [id, image, command, age, status, ports, name] =
+        cells(&container.summary(), ports_text(container, attachments), no_trunc, now);
     let labels = record.labels();
     let mounts: Vec<String> = record
         .config
@@ -167,31 +169,31 @@ pub(super) fn fields(
 }
 
 /// Returns a container's values for [`COLUMNS`].
-fn cells(container: &Container, attachments: &[Attachment], no_trunc: bool, now: u64) -> [String; 7] {
-    let record = &container.record;
-    let (entrypoint, arguments) = record.command();
-    let command = [entrypoint, arguments].concat().join(" ");
-    let command = if no_trunc || command.chars().count() <= 20 {
-        quoted(&command)
-    } else {
-        quoted(&format!("{}…", command.chars().take(19).collect::<String>()))
-    };
-    // A container without network attachments (such as `host` or `none`) has no ports to show.
-    let ports = if attachments.is_empty() {
-        String::new()
-    } else {
-        let published: Vec<_> = attachments.iter().flat_map(|attachment| &attachment.ports).collect();
-        ports::column(&published, record.config.expose.iter().chain(&record.defaults.exposed))
-    };
+fn cells(summary: &Summary, ports: String, no_trunc: bool, now: u64) -> [String; 7] {
     [
-        if no_trunc { container.id() } else { container.short_id() }.to_owned(),
-        if no_trunc { record.image.clone() } else { short_image(&record.image) },
-        command,
-        show_ago(Duration::from_nanos(now.saturating_sub(record.created))),
-        container.status_text(now),
+        id(summary, no_trunc).to_owned(),
+        if no_trunc { summary.image.clone() } else { short_image(&summary.image) },
+        if no_trunc { quoted(&summary.command) } else { quoted(&shortened(&summary.command, 20)) },
+        show_ago(Duration::from_nanos(now.saturating_sub(summary.created))),
+        summary.condition.text(now),
         ports,
-        record.name.clone(),
+        summary.name.clone(),
     ]
+}
+
+fn id(summary: &Summary, no_trunc: bool) -> &str {
+    summary.id.get(..12).filter(|_| !no_trunc).unwrap_or(&summary.id)
+}
+
+/// Returns the PORTS column.
+fn ports_text(container: &Container, attachments: &[Attachment]) -> String {
+    // A container without network attachments (such as `host` or `none`) has no ports to show.
+    if attachments.is_empty() {
+        return String::new();
+    }
+    let record = &container.record;
+    let published: Vec<_> = attachments.iter().flat_map(|attachment| &attachment.ports).collect();
+    ports::column(&published, record.config.expose.iter().chain(&record.defaults.exposed))
 }
 
 /// Returns a container's network attachments. A stopped container has none.
