@@ -248,6 +248,9 @@ impl ReverseEmitter {
         match verdict {
             Verdict::Always(value) => self.answer(*value),
             Verdict::Conditional(rules) => {
+                if let Some(entry) = self.ranges(rules) {
+                    return entry;
+                }
                 self.push(ret(self.default));
                 for (conditions, value) in rules.iter().rev() {
                     self.code.extend(rule(conditions, *value, self.arch).into_iter().rev());
@@ -255,6 +258,48 @@ impl ReverseEmitter {
                 self.code.len() - 1
             }
         }
+    }
+
+    /// Emits several rules as one search over the ranges of an argument, which is much shorter than
+    /// one test per rule. Returns `None` unless each rule only compares that argument, unmasked,
+    /// with a 32-bit constant.
+    fn ranges(&mut self, rules: &[(Vec<Condition>, u32)]) -> Option<usize> {
+        let [(first, _), _, ..] = rules else { return None };
+        let index = first.first()?.index;
+        let mut starts = vec![0];
+        for (conditions, _) in rules {
+            let [condition] = conditions.as_slice() else { return None };
+            let constant = u32::try_from(condition.value).ok()?;
+            if condition.index != index || condition.mask != u64::MAX {
+                return None;
+            }
+            // A comparison changes its result only at the constant or right after it.
+            for start in [constant, constant.saturating_add(1)] {
+                if let Err(at) = starts.binary_search(&start) {
+                    starts.insert(at, start);
+                }
+            }
+        }
+        let default = self.default;
+        let action = |argument: u64| {
+            let matches = |(conditions, _): &&(Vec<Condition>, u32)| holds(&conditions[0], argument);
+            rules.iter().find(matches).map_or(default, |(_, value)| *value)
+        };
+        let mut intervals: Vec<_> = starts.iter().map(|&at| (at, Verdict::Always(action(at.into())))).collect();
+        intervals.dedup_by(|next, one| next.1 == one.1);
+        let search = self.tree(&spans(&intervals));
+        if search + 1 != self.code.len() {
+            self.leap(search);
+        }
+        let (low_at, high_at) = argument_at(index, self.arch);
+        let low = self.push(load(low_at));
+        if !self.arch.is_wide() {
+            return Some(low);
+        }
+        // An argument with a high half is greater than every constant.
+        let greater = self.answer(action(u64::MAX));
+        self.branch(JUMP_EQUAL, 0, low, greater);
+        Some(self.push(load(high_at)))
     }
 
     /// Emits a comparison with `number` that continues at `yes` or `no`.
@@ -272,6 +317,24 @@ impl ReverseEmitter {
         let (yes, no) = (distance(yes), distance(no));
         self.push(instruction(comparison, yes, no, number))
     }
+}
+
+/// Returns true if `argument` satisfies an unmasked condition.
+fn holds(condition: &Condition, argument: u64) -> bool {
+    match condition.operator {
+        Operator::Equal | Operator::MaskedEqual => argument == condition.value,
+        Operator::NotEqual => argument != condition.value,
+        Operator::Greater => argument > condition.value,
+        Operator::GreaterOrEqual => argument >= condition.value,
+        Operator::Less => argument < condition.value,
+        Operator::LessOrEqual => argument <= condition.value,
+    }
+}
+
+/// Returns the offsets of the low and the high half of an argument in `struct seccomp_data`.
+fn argument_at(index: u8, arch: Arch) -> (u32, u32) {
+    let at = ARGUMENTS_AT + 8 * u32::from(index);
+    if arch.is_little_endian() { (at, at + 4) } else { (at + 4, at) }
 }
 
 /// A jump target: the next instruction, the next condition or the next rule.
@@ -314,8 +377,7 @@ fn rule(conditions: &[Condition], value: u32, arch: Arch) -> Vec<sock_filter> {
 /// high half first.
 fn condition(condition: &Condition, arch: Arch) -> Vec<(sock_filter, To, To)> {
     use To::{Fails, Holds, On};
-    let at = ARGUMENTS_AT + 8 * u32::from(condition.index);
-    let (low_at, high_at) = if arch.is_little_endian() { (at, at + 4) } else { (at + 4, at) };
+    let (low_at, high_at) = argument_at(condition.index, arch);
     let (low, high) = halves(condition.value);
     let (low_mask, high_mask) = halves(condition.mask);
     let mut steps = Vec::with_capacity(6);

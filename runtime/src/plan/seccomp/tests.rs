@@ -122,6 +122,36 @@ fn conditions_combine_with_and_and_rules_with_or() {
 }
 
 #[test]
+fn rules_on_one_argument_give_the_verdict_of_the_first_that_matches_alone() {
+    let constants = [0, 1, 2, 7, 0xffff_fffe, 0xffff_ffff];
+    let arguments = [0, 1, 2, 3, 6, 7, 8, 0xffff_fffd, 0xffff_fffe, 0xffff_ffff, 1 << 32, (1 << 32) + 7, u64::MAX];
+    let tests: Vec<_> = OPERATORS.iter().flat_map(|(name, _)| constants.map(|value| (1, *name, value, 0))).collect();
+    let compiled = |rules: &[LinuxSyscall]| {
+        native(&LinuxSeccomp { architectures: vec!["SCMP_ARCH_X86".into()], ..profile("SCMP_ACT_ERRNO", rules) })
+    };
+    for (one, other) in tests.iter().flat_map(|one| tests.iter().map(move |other| (one, other))) {
+        for action in ["SCMP_ACT_ALLOW", "SCMP_ACT_TRAP"] {
+            let rules = [rule(&["getpid"], "SCMP_ACT_ALLOW", &[*one]), rule(&["getpid"], action, &[*other])];
+            let (both, alone) = (compiled(&rules), [compiled(&rules[..1]), compiled(&rules[1..])]);
+            for (arch, number) in [(X86_64, 39), (X86, 20)] {
+                for argument in arguments {
+                    let verdict = |filter| ask(filter, arch, number, [9, argument, 9, 9, 9, 9]);
+                    let expected = alone.iter().map(verdict).find(|value| *value != DENIED).unwrap_or(DENIED);
+                    assert_eq!(verdict(&both), expected, "{one:?} {other:?} {argument:#x} on {arch:#x}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn rules_for_consecutive_values_take_few_instructions() {
+    let allow = |value| rule(&["socket"], "SCMP_ACT_ALLOW", &[(0, "SCMP_CMP_EQ", value, 0)]);
+    let rules: Vec<_> = (10..40).map(allow).collect();
+    assert!(native(&profile("SCMP_ACT_ERRNO", &rules)).program.len() < 20);
+}
+
+#[test]
 fn two_conditions_on_one_argument_are_alternatives() {
     let args = [(0, "SCMP_CMP_EQ", 1, 0), (0, "SCMP_CMP_EQ", 2, 0)];
     let filter = native(&profile("SCMP_ACT_ERRNO", &[rule(&["personality"], "SCMP_ACT_ALLOW", &args)]));
@@ -221,7 +251,7 @@ fn a_filter_with_every_call_conditional_still_jumps_right() {
 #[test]
 fn a_filter_beyond_the_kernels_limit_is_refused() {
     let rules: Vec<LinuxSyscall> =
-        (0..2000).map(|value| rule(&["getpid"], "SCMP_ACT_ALLOW", &[(0, "SCMP_CMP_EQ", value, 0)])).collect();
+        (0..2000).map(|value| rule(&["getpid"], "SCMP_ACT_ALLOW", &[(0, "SCMP_CMP_EQ", value << 32, 0)])).collect();
     assert!(matches!(compile(&profile("SCMP_ACT_ERRNO", &rules), Arch::X86_64), Err(SeccompError::TooLong { .. })));
 }
 
