@@ -1,7 +1,8 @@
 //! The per-container state directory under `--root`.
 //!
 //! - `state.json`: the runtime's [`Record`], versioned and replaced atomically.
-//! - `config.json`: a copy of the configuration, taken at `create`.
+//! - `state.json.new`: its next version. Until the init process exists, it is the only version.
+//! - `config.json`: a copy of the configuration, taken at `create` unless the bundle is stable.
 //! - `start`: the socket on which the init process waits.
 //! - `notify/`: the directory of the container's sd_notify socket.
 //!
@@ -10,6 +11,7 @@
 
 mod lock;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -36,7 +38,12 @@ pub const START_SOCKET: &str = "start";
 
 /// The file that stores the [`Record`].
 const RECORD: &str = "state.json";
+/// The file that is renamed to [`RECORD`].
+const DRAFT: &str = "state.json.new";
 const CONFIG: &str = "config.json";
+
+/// Maximum length of a write that SIGKILL cannot interrupt halfway: the smallest page size.
+const WHOLE_WRITE_MAX: usize = 4096;
 
 /// Maximum size of a state file, equal to the size limit of `config.json`.
 const FILE_LEN_MAX: u64 = 16 << 20;
@@ -77,6 +84,9 @@ pub struct Record {
     /// True if the container has its own pid namespace, so killing init kills all its processes.
     pub own_pids: bool,
     pub annotations: BTreeMap<String, String>,
+    /// True if `config.json` was not copied, because the caller keeps that of the bundle unchanged.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stable_bundle: bool,
     /// True if the configuration has poststart hooks.
     pub poststart: bool,
     /// True if the configuration has poststop hooks.
@@ -97,6 +107,8 @@ pub struct Root {
 pub struct Directory {
     fd: Flock<OwnedFd>,
     path: PathBuf,
+    /// The length of the draft that [`Directory::save_planned`] wrote, until the next save.
+    planned: Cell<Option<usize>>,
 }
 
 impl Root {
@@ -154,7 +166,7 @@ impl Root {
                 errno
             })
         });
-        Ok(Directory { fd: locked.map_err(|refused| refused.into_error(operation))?, path })
+        Ok(Directory { fd: locked.map_err(|refused| refused.into_error(operation))?, path, planned: Cell::new(None) })
     }
 
     /// Returns the sorted ids of all containers, skipping unrelated entries.
@@ -180,13 +192,23 @@ impl Root {
             Ok(found) if found.is_dir() => {}
             _ => return Err(Error::state("container does not exist")),
         }
-        read_record(&std::fs::read(path.join(RECORD)).during(|| format!("read {}/{RECORD}", path.display()))?)
+        let read =
+            |name| read_record(&std::fs::read(path.join(name)).during(|| format!("read {}/{name}", path.display()))?);
+        match read(RECORD) {
+            // The draft may be renamed at any moment, so look for the record once more.
+            Err(error) if error.errno() == libc::ENOENT => read(DRAFT).or_else(|_| read(RECORD)),
+            record => record,
+        }
     }
 
     /// Returns the uid that owns a container's directory, or `None` if it does not exist.
     pub fn owner(&self, id: &ContainerId) -> Option<u32> {
         std::fs::symlink_metadata(self.path.join(id.as_str())).ok().map(|found| found.uid())
     }
+}
+
+fn encode(record: &Record) -> Result<Vec<u8>> {
+    serde_json::to_vec(record).map_err(|cause| Error::Bug { what: cause.to_string() })
 }
 
 fn read_record(text: &[u8]) -> Result<Record> {
@@ -228,24 +250,45 @@ impl Directory {
 
     /// Reads the container's `state.json`.
     pub fn record(&self) -> Result<Record> {
-        read_record(&self.read(RECORD)?)
+        match self.read(RECORD) {
+            Err(error) if error.errno() == libc::ENOENT => read_record(&self.read(DRAFT).map_err(|_| error)?),
+            text => read_record(&text?),
+        }
+    }
+
+    /// Stores the first record of a new container, so that `delete` can clean up after a crash. The
+    /// next [`Directory::save`] reuses the file, because creating one costs more than writing it.
+    pub fn save_planned(&self, record: &Record) -> Result<()> {
+        let text = encode(record)?;
+        self.write(DRAFT, &text, libc::O_TRUNC).during(|| format!("write {}/{RECORD}", self.path.display()))?;
+        self.planned.set(Some(text.len()));
+        Ok(())
     }
 
     /// Atomically replaces the container's `state.json`.
     pub fn save(&self, record: &Record) -> Result<()> {
-        let text = serde_json::to_vec(record).map_err(|cause| Error::Bug { what: cause.to_string() })?;
-        self.replace(RECORD, &text)
+        let operation = || format!("write {}/{RECORD}", self.path.display());
+        let publish = || nix::fcntl::renameat(&*self.fd, DRAFT, &*self.fd, RECORD).during(operation);
+        let text = encode(record)?;
+        let truncate = match self.planned.take() {
+            // The draft is the only record, so it must stay complete. One short write covers it.
+            Some(length) if (length..=WHOLE_WRITE_MAX).contains(&text.len()) => 0,
+            Some(_) => publish().map(|()| libc::O_TRUNC)?,
+            None => libc::O_TRUNC,
+        };
+        self.write(DRAFT, &text, truncate).during(operation)?;
+        publish()
     }
 
     /// Stores a copy of the configuration. Call this before the first [`Directory::save`]: the file
     /// is written in place, and only the record shows that it is complete.
     pub fn save_config(&self, text: &[u8]) -> Result<()> {
-        self.write(CONFIG, text).during(|| format!("write {}/{CONFIG}", self.path.display()))
+        self.write(CONFIG, text, libc::O_TRUNC).during(|| format!("write {}/{CONFIG}", self.path.display()))
     }
 
-    /// Reads the configuration stored at `create`.
-    pub fn config(&self) -> Result<Vec<u8>> {
-        self.read(CONFIG)
+    /// Reads the configuration with which the container of `record` was created.
+    pub fn config(&self, record: &Record) -> Result<Vec<u8>> {
+        if record.stable_bundle { super::launch::config_in(Path::new(&record.bundle)) } else { self.read(CONFIG) }
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>> {
@@ -264,15 +307,8 @@ impl Directory {
         Ok(text)
     }
 
-    fn replace(&self, name: &str, text: &[u8]) -> Result<()> {
-        let operation = || format!("write {}/{name}", self.path.display());
-        let fresh = format!("{name}.new");
-        self.write(&fresh, text).during(operation)?;
-        nix::fcntl::renameat(&*self.fd, fresh.as_str(), &*self.fd, name).during(operation)
-    }
-
-    fn write(&self, name: &str, text: &[u8]) -> std::io::Result<()> {
-        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_NOFOLLOW;
+    fn write(&self, name: &str, text: &[u8], more_flags: i32) -> std::io::Result<()> {
+        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_NOFOLLOW | more_flags;
         let file = openat2(self.fd.as_fd(), name.as_bytes(), flags, 0o600, libc::RESOLVE_BENEATH)?;
         std::io::Write::write_all(&mut std::fs::File::from(file), text)
     }
@@ -281,7 +317,7 @@ impl Directory {
     /// symlinks.
     pub fn remove(self) -> Result<()> {
         let operation = || format!("remove {}", self.path.display());
-        for name in [CONFIG, RECORD, START_SOCKET, "state.json.new", "config.json.new"] {
+        for name in [CONFIG, RECORD, START_SOCKET, DRAFT, "config.json.new"] {
             if name == START_SOCKET && std::fs::remove_dir(&self.path).is_ok() {
                 // The directory was empty after unlinking `config.json` and `state.json`, which is
                 // the usual case. It is now removed, so skip the remaining file names.
@@ -362,4 +398,27 @@ pub fn stat(pid: i32) -> Option<(bool, u64)> {
     let has_ended = matches!(fields.next()?, "Z" | "X");
     let threads: u64 = fields.nth(16)?.parse().ok()?;
     Some((!has_ended || threads > 1, fields.nth(1)?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_planned_record_is_readable_and_is_replaced_by_one_of_any_length() {
+        let root = Root::new(std::env::temp_dir().join(format!("shoal-state-{}", std::process::id())));
+        let id: ContainerId = "one".parse().unwrap();
+        let record = |length| Record { bundle: "b".repeat(length), ..Record::default() };
+        for length in [10, 200, 2 * WHOLE_WRITE_MAX] {
+            let directory = root.create(&id).unwrap();
+            let stored = || [directory.record(), root.record(&id)].map(|record| record.unwrap().bundle.len());
+            directory.save_planned(&record(100)).unwrap();
+            assert_eq!(stored(), [100; 2]);
+            directory.save(&record(length)).unwrap();
+            assert_eq!(stored(), [length; 2]);
+            assert!(!directory.path().join(DRAFT).exists());
+            directory.remove().unwrap();
+        }
+        std::fs::remove_dir(root.path()).unwrap();
+    }
 }
