@@ -49,7 +49,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("cli/runtime", &["oci", "runtime"]),
-    ("cli/monitor", &["oci", "engine"]),
+    ("cli/monitor", &["oci", "runtime", "engine"]),
     ("cli/edge", &["edge"]),
     ("tests", &["oci", "container", "runtime", "image", "engine", "p2p", "scheduler", "node"]),
     ("integration", &[]),

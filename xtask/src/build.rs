@@ -24,9 +24,8 @@ const MUSL: &str = concat!(
     r#"/lean.ld"]"#
 );
 
-/// The only package that is linked with musl. It falls back to glibc if `musl-gcc` is not
-/// installed.
-const MUSL_PACKAGE: &str = "shoal-runtime";
+/// The packages that are linked with musl. They fall back to glibc if `musl-gcc` is not installed.
+const MUSL_PACKAGES: [&str; 2] = ["shoal-runtime", "shoal-monitor"];
 
 /// The packages that are built as small static ("lean") binaries. Each gets its own cargo
 /// invocation, so that feature unification does not pull in features that only the others need.
@@ -106,7 +105,8 @@ fn lean_as(profile: &str, output: &str, beside: &str) -> Result<()> {
             let common = ["--config", config, "build", "--profile", profile, "--target", TRIPLE, "-p", package];
             shell::cargo(&[&common, more].concat(), &[])
         };
-        let musl = package == MUSL_PACKAGE && profile == "lean" && shell::output("musl-gcc", &["--version"]).is_ok();
+        let musl =
+            MUSL_PACKAGES.contains(&package) && profile == "lean" && shell::output("musl-gcc", &["--version"]).is_ok();
         match musl.then(|| build(MUSL, &["--features", "musl"])) {
             Some(Ok(())) => {}
             Some(Err(error)) => {

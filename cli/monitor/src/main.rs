@@ -8,11 +8,37 @@
 //! - `hold-namespaces`: keep a user namespace alive.
 //! - `hold-terminal`: keep the terminal of an exec open after its client has exited.
 
-use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
-use std::process::ExitCode;
+#![cfg_attr(not(test), no_main)]
 
-fn main() -> ExitCode {
-    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+use engine::host::monitor::OwnRuntime;
+use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
+use runtime::host::state::Root;
+#[cfg(not(test))]
+use runtime::host::sys::{memory::FewThreads, process::RawArgv};
+use std::ffi::OsString;
+use std::path::Path;
+
+/// musl's allocator would map and unmap pages all the time.
+#[cfg(not(test))]
+#[global_allocator]
+static MEMORY: FewThreads = FewThreads::new();
+
+/// The C entry point. It bypasses Rust's start-up code, which reads procfs.
+#[cfg(not(test))]
+#[expect(unsafe_code, reason = "libc needs the unmangled symbol; no other `main` exists")]
+#[unsafe(no_mangle)]
+extern "C" fn main(count: std::ffi::c_int, words: RawArgv) -> std::ffi::c_int {
+    runtime::host::sys::process::begin();
+    command(&words.read(count)).into()
+}
+
+#[cfg(test)]
+fn main() {
+    command(&std::env::args_os().collect::<Vec<_>>());
+}
+
+fn command(words: &[OsString]) -> u8 {
+    let Some((program, arguments)) = words.split_first() else { return FAILED };
     if arguments.first().is_some_and(|first| first == "--init" || first == "--") {
         return engine::host::init::main(&arguments[1..]);
     }
@@ -27,15 +53,30 @@ fn main() -> ExitCode {
         return end(engine::host::userns::main(&arguments[1..]));
     }
     protect_from_oom(MONITOR_OOM_SCORE);
-    end(engine::host::monitor::main(&arguments))
+    end(engine::host::monitor::main(arguments, own_runtime(Path::new(program))))
 }
 
-fn end<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
+/// Describes the `shoal-runtime` that is installed with the monitor at the path `monitor`.
+fn own_runtime(monitor: &Path) -> OwnRuntime {
+    OwnRuntime {
+        program: monitor.with_file_name("shoal-runtime"),
+        pid: |root, id| Some(Root::new(root.to_owned()).record(&id.parse().ok()?).ok()?.pid),
+        delete_exited: |root, id| {
+            let delete = |id| runtime::host::delete::delete_exited(&Root::new(root.to_owned()), &id);
+            id.parse().is_ok_and(|id| delete(id).unwrap_or(false))
+        },
+    }
+}
+
+/// The exit code after an error.
+const FAILED: u8 = 125;
+
+fn end<E: std::fmt::Display>(result: Result<(), E>) -> u8 {
     match result {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => 0,
         Err(error) => {
             eprintln!("shoal-monitor: {error}");
-            ExitCode::from(125)
+            FAILED
         }
     }
 }

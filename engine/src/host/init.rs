@@ -7,25 +7,25 @@ use nix::sys::signal::SigSet;
 use nix::unistd::Pid;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 
 /// Runs the command and returns its exit code: 127 if it was not found, 126 if it is not
 /// executable.
-pub fn main(arguments: &[OsString]) -> ExitCode {
+pub fn main(arguments: &[OsString]) -> u8 {
     let arguments = match arguments.split_first() {
         Some((first, rest)) if first == "--" => rest,
         _ => arguments,
     };
     let Some((program, rest)) = arguments.split_first() else {
         eprintln!("docker-init: no command");
-        return ExitCode::from(125);
+        return 125;
     };
     let started = Command::new(program).args(rest).process_group(0).spawn();
     let child = match started {
         Ok(child) => child,
         Err(error) => {
             eprintln!("docker-init: {}: {error}", program.display());
-            return ExitCode::from(if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 });
+            return if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
         }
     };
     let pid = Pid::from_raw(i32::try_from(child.id()).expect("PIDs fit in 22 bits"));
@@ -38,7 +38,7 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
     loop {
         while let Some((ended, code)) = reap() {
             if ended == pid.as_raw() {
-                return ExitCode::from(code);
+                return code;
             }
         }
         match kernel::process::wait_signal(&signals) {

@@ -1,5 +1,6 @@
 //! Liveness checks and signals that are safe against PID reuse, and OOM score adjustment.
 
+use crate::host::file;
 use crate::process::{ProcessId, parse_start, state};
 use std::fs;
 use std::io;
@@ -65,8 +66,8 @@ const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 pub fn protect_from_oom(score: i32) {
     // Try the requested score first and then 0, and stop at the first that can be written. A
     // negative score usually needs CAP_SYS_RESOURCE. The score is never raised.
-    let _ =
-        [score, 0].iter().find(|score| own_oom_score() > **score && fs::write(OOM_SCORE, score.to_string()).is_ok());
+    let own = own_oom_score();
+    let _ = [score, 0].iter().find(|score| own > **score && fs::write(OOM_SCORE, score.to_string()).is_ok());
 }
 
 /// Returns the default `oom_score_adj` for containers, which is 0 as in docker. Returns `None` if
@@ -88,7 +89,7 @@ fn own_oom_score() -> i32 {
 
 /// Returns the start time from `/proc/PID/stat`, or `None` if the process has exited.
 fn start_time(pid: i32) -> Option<u64> {
-    let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let text = file::read(format!("/proc/{pid}/stat").as_ref(), file::DOCUMENT_BYTES_MAX).ok()?;
     parse_start(&text)
 }
 

@@ -149,7 +149,12 @@ impl Ring {
         self.next = None;
         if self.place == Place::New {
             self.place = Place::Member;
-            self.told = walk(&plan.id, Direction::Back).find_map(|id| tell(&id));
+            let mut others = walk(&plan.id, Direction::Back).peekable();
+            if others.peek().is_none() {
+                // There is nobody to watch either. A later monitor will announce itself.
+                return;
+            }
+            self.told = others.find_map(|id| tell(&id));
         }
         let boot_id = kernel::boot::id().unwrap_or_default();
         let mut killed = Vec::new();
