@@ -12,6 +12,7 @@ pub mod serve;
 pub mod stats;
 pub mod storage;
 pub(crate) mod upload;
+mod wakeups;
 
 pub use api::{Push, Registry};
 pub use storage::Storage;

@@ -4,6 +4,7 @@
 
 use super::api::{Client, Registry};
 use super::stats::Stats;
+use super::wakeups::{Socket, repolled};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use std::collections::HashMap;
@@ -141,6 +142,7 @@ pub async fn serve_within(
         let (registry, tls, watcher) = (Arc::clone(&registry), tls.clone(), graceful.watcher());
         tokio::spawn(async move {
             let _ = stream.set_nodelay(true);
+            let stream = Socket::new(stream);
             match tls {
                 None => connection(registry, stream, Client(address), watcher, bounds).await,
                 Some(acceptor) => {
@@ -230,7 +232,7 @@ async fn connection<S>(
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
     tokio::select! {
         // Serve the connection until it ends. Ignore its errors, such as the client disconnecting.
-        _ = watcher.watch(connection) => {}
+        _ = repolled(watcher.watch(connection)) => {}
         // Close the connection if it has been idle or stalled for too long.
         () = activity.over(bounds) => {}
     }
