@@ -13,6 +13,8 @@ pub mod netlink;
 pub mod nftables;
 pub mod process;
 pub mod readlink;
+#[cfg(target_arch = "x86_64")]
+pub mod sha256;
 pub mod socket;
 pub mod terminal;
 pub mod time;

@@ -4,13 +4,14 @@
 use super::source::{Staging, place_error};
 use super::{CopyError, CopyOptions, Place};
 use crate::archive::Format;
+use crate::hash::Hasher;
 use crate::progress::{Event, Progress};
 use crate::remote::client::Repository;
 use crate::remote::transport::Transport;
 use crate::store::{Layout, Store, StoreError};
 use kernel::file::{Draft, Durable};
 use oci::descriptor::{ANNOTATION_REF_NAME, Descriptor};
-use oci::digest::{Digest, Hasher};
+use oci::digest::Digest;
 use oci::manifest::Manifest;
 use oci::platform::Platform;
 use oci::reference::Reference;

@@ -20,28 +20,39 @@ pub(super) fn print() {
 /// Copies an x86-64 `shoal` binary and patches the copy so that it does not use the CPU's SHA
 /// instructions.
 ///
-/// The `ring` crate has no option for this. The patch overwrites the start of its hardware SHA-256
-/// routine with a jump to its SSSE3 routine, which takes the same arguments.
+/// Neither shoal nor `ring` has an option for this. One patch makes shoal's test for the
+/// instructions return false, so that blobs get its AVX2 routine. The other overwrites the start of
+/// `ring`'s hardware routine with a jump to its SSSE3 routine, which takes the same arguments.
 pub(super) fn copy_without_sha(program: &Path, copy: &Path) -> Result<()> {
+    const WITH_SYMBOLS: &str = "cargo build --release -p shoal --config profile.release.package.shoal.strip=false";
     const JUMP: u8 = 0xe9;
     const JUMP_BYTES: i64 = 5;
+    /// `xor eax, eax` and `ret`.
+    const RETURN_FALSE: [u8; 3] = [0x31, 0xc0, 0xc3];
     let path = program.to_string_lossy();
     let symbols = shell::output("nm", &[&path])?;
     let address = |name: &str| {
-        let line = symbols.lines().find(|line| line.ends_with(name));
+        let line = symbols.lines().find(|line| line.contains(name));
         line.and_then(|line| i64::from_str_radix(line.split(' ').next()?, 16).ok())
-            .ok_or_else(|| format!("{path} has no symbol {name}"))
+            .ok_or_else(|| format!("{path} has no symbol {name}: build it with `{WITH_SYMBOLS}`"))
     };
     let (from, to) = (address("sha256_block_data_order_hw")?, address("sha256_block_data_order_ssse3")?);
-    let (start, stop) = (format!("--start-address={from}"), format!("--stop-address={}", from + JUMP_BYTES));
-    let listing = shell::output("env", &["LC_ALL=C", "objdump", "-dF", &start, &stop, &path])?;
+    let distance = i32::try_from(to - from - JUMP_BYTES).map_err(|error| error.to_string())?;
+    let jump = [&[JUMP][..], &distance.to_le_bytes()].concat();
+    let patches = [(from, &jump[..]), (address("has_sha_instructions")?, &RETURN_FALSE[..])];
+    let failed = |error: std::io::Error| format!("failed to write {}: {error}", copy.display());
+    let file = fs::copy(program, copy).and_then(|_| fs::File::options().write(true).open(copy)).map_err(failed)?;
+    patches
+        .into_iter()
+        .try_for_each(|(address, code)| file.write_all_at(code, file_offset(&path, address)?).map_err(failed))
+}
+
+/// Returns the position in a program's file of the code at `address`.
+fn file_offset(path: &str, address: i64) -> Result<u64> {
+    let (start, stop) = (format!("--start-address={address}"), format!("--stop-address={}", address + 1));
+    let listing = shell::output("env", &["LC_ALL=C", "objdump", "-dF", &start, &stop, path])?;
     let offset = listing
         .split_once("File Offset: 0x")
         .and_then(|(_, rest)| u64::from_str_radix(rest.split(')').next()?, 16).ok());
-    let offset = offset.ok_or("objdump printed no file offset for the SHA routine")?;
-    let distance = i32::try_from(to - from - JUMP_BYTES).map_err(|error| error.to_string())?;
-    fs::copy(program, copy)
-        .and_then(|_| fs::File::options().write(true).open(copy))
-        .and_then(|file| file.write_all_at(&[&[JUMP][..], &distance.to_le_bytes()].concat(), offset))
-        .map_err(|error| format!("failed to write {}: {error}", copy.display()))
+    offset.ok_or_else(|| format!("objdump printed no file offset for the address {address:#x} of {path}"))
 }
