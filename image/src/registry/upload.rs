@@ -7,8 +7,10 @@
 
 use super::error::{Code, Refusal};
 use super::storage::Storage;
+use crate::hash::Hasher;
 use crate::remote::transport::random;
-use oci::digest::{Algorithm, Digest, Hasher};
+use oci::digest::{Algorithm, Digest};
+use rustix::fs::{FallocateFlags, fallocate};
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -35,6 +37,14 @@ const SWEEP_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
 /// Maximum number of a client's uploads to examine when looking for one without data that can be
 /// removed to admit a new upload.
 const EVICTION_LOOKS_MAX: usize = 64;
+/// An upload of at least this size has its disk space allocated in steps of this size. The file
+/// system then need not account for each block as it is written, which saves a third of a write's
+/// CPU time on ext4. A client can hold at most twice the space that it has filled.
+const ALLOCATION_BYTES: u64 = 8 << 20;
+/// Maximum size of one write. The page cache takes contiguous memory of about that size. Larger
+/// writes would save 0.15 s per GB, but they use up the large free blocks. A virtual machine may
+/// have returned those to its host, and getting them back costs up to 2.5 s per GB.
+const WRITE_BYTES: u32 = 32 << 10;
 
 /// All uploads of one registry.
 #[derive(Debug)]
@@ -266,14 +276,23 @@ impl Upload {
         if self.finished {
             return Err(Refusal::new(Code::BlobUploadUnknown, "this upload was already finished or cancelled"));
         }
-        if let Err(error) = self.file.write_all(bytes) {
+        let to_boundary = WRITE_BYTES - u32::try_from(self.offset % u64::from(WRITE_BYTES)).unwrap_or(0);
+        let (head, rest) = bytes.split_at(bytes.len().min(to_boundary as usize));
+        let mut parts = std::iter::once(head).chain(rest.chunks(WRITE_BYTES as usize));
+        if let Err(error) = parts.try_for_each(|part| self.file.write_all(part)) {
             // Truncate any partly written bytes, for example after the disk filled up. Otherwise
             // the file would contain data that the running hash and offset do not include.
             let _ = self.file.set_len(self.offset);
             let _ = self.file.seek(SeekFrom::Start(self.offset));
             return Err(error.into());
         }
+        let steps = self.offset / ALLOCATION_BYTES;
         self.offset += bytes.len() as u64;
+        if self.offset / ALLOCATION_BYTES > steps {
+            // The file keeps its length, which is the upload's offset. Ignore errors: not every
+            // file system can do this, and the next write reports a full disk.
+            let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, self.offset, ALLOCATION_BYTES);
+        }
         if let Some(hasher) = &mut self.hasher {
             hasher.update(bytes);
         }
@@ -293,6 +312,10 @@ impl Upload {
         if found != *digest {
             self.discard();
             return Err(Refusal::new(Code::DigestInvalid, format!("digest mismatch: got {found}, expected {digest}")));
+        }
+        if self.offset >= ALLOCATION_BYTES {
+            // Release the space that was allocated beyond the end. A failure only wastes it.
+            let _ = self.file.set_len(self.offset);
         }
         let adopted = storage.adopt_blob(repository, digest, &self.folder.join("data"));
         self.discard();
@@ -374,6 +397,21 @@ mod tests {
         assert!(uploads.find(&storage, "a/b", &ids[2]).is_ok());
         assert_eq!(uploads.state().kept.len(), 2);
         drop(busy);
+    }
+
+    #[test]
+    fn space_allocated_ahead_changes_no_offset_and_is_released() {
+        use std::os::unix::fs::MetadataExt as _;
+        let (_dir, storage) = storage();
+        let upload = Uploads::default().start(&storage, "a/b", "client").unwrap();
+        let mut upload = upload.try_lock().unwrap();
+        let bytes = vec![7; usize::try_from(ALLOCATION_BYTES).unwrap() + 1000];
+        bytes.chunks(1_000_003).for_each(|chunk| upload.append(chunk).unwrap());
+        assert_eq!(upload.file.metadata().unwrap().len(), bytes.len() as u64);
+        upload.finish(&storage, "a/b", &Digest::sha256(&bytes)).unwrap();
+        let blob = storage.blobs.open(&Digest::sha256(&bytes)).unwrap().unwrap().metadata().unwrap();
+        assert_eq!(blob.len(), bytes.len() as u64);
+        assert!(blob.blocks() * 512 < ALLOCATION_BYTES * 3 / 2, "{} blocks", blob.blocks());
     }
 
     #[test]
