@@ -7,9 +7,12 @@ use http::header::{CONTENT_LENGTH, EXPECT};
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use ingress::middleware::Buffering;
+use std::collections::BTreeMap;
 use std::io;
+use std::net::{IpAddr, Ipv6Addr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::fs::File;
@@ -23,6 +26,9 @@ const BODY_BYTES_MAX: u64 = 4 << 30;
 const FILES_BYTES_MAX: u64 = 8 << 30;
 /// The most bytes in all bodies that stay wholly in memory. Anybody can send such bodies.
 const COPIES_BYTES_MAX: u64 = 256 << 20;
+/// The part of [`COPIES`] that one client may hold, unless the route allows a larger body.
+/// A client that stalls its uploads must leave memory for the others.
+const CLIENT_BYTES_MAX: u64 = 32 << 20;
 /// The size of one read from the file.
 const READ_BYTES: usize = 64 << 10;
 
@@ -30,6 +36,8 @@ const READ_BYTES: usize = 64 << 10;
 static FILES: Budget = Budget { used: AtomicU64::new(0), max: FILES_BYTES_MAX };
 /// The bytes that [`copy_request`] holds in this process.
 static COPIES: Budget = Budget { used: AtomicU64::new(0), max: COPIES_BYTES_MAX };
+/// The bytes in [`COPIES`] of each client that has any.
+static CLIENTS: Mutex<BTreeMap<IpAddr, u64>> = Mutex::new(BTreeMap::new());
 
 /// Reads the request's body.
 pub(super) async fn request(settings: &Buffering, request: &mut Request, context: &Context<'_>) -> Result<(), Refusal> {
@@ -40,7 +48,7 @@ pub(super) async fn request(settings: &Buffering, request: &mut Request, context
 
 /// Reads a request's body of at most `max` bytes into memory, and returns a copy without trailers.
 pub(super) async fn copy_request(max: u64, request: &mut Request, context: &Context<'_>) -> Result<Body, Refusal> {
-    let copy = read_request(Some(max), Memory::Whole, request, context).await?;
+    let copy = read_request(Some(max), Memory::Whole(context.origin.address), request, context).await?;
     Ok(if copy.is_empty() { Body::Empty } else { Body::Full(copy) })
 }
 
@@ -93,8 +101,8 @@ pub(super) async fn response(settings: &Buffering, response: &mut Response, cont
 enum Memory {
     /// At most this many bytes. The rest goes to a file.
     Start(u64),
-    /// All of it, charged to [`COPIES`].
-    Whole,
+    /// All of it, charged to [`COPIES`] and to this client.
+    Whole(IpAddr),
 }
 
 impl Memory {
@@ -123,7 +131,7 @@ impl Bounds {
 enum Failure {
     Body(BodyError),
     File,
-    /// A [`Budget`] is used up.
+    /// A [`Budget`], or the client's part of it, is used up.
     Full,
 }
 
@@ -145,7 +153,7 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
         Body::Stream(_) => {}
     }
     let (mut stored, mut length) = (Stored::default(), 0);
-    let mut memory = Held { bytes: Vec::new(), share: Share::of(&COPIES) };
+    let mut memory = Held { bytes: Vec::new(), share: Share::of(&COPIES), client: None };
     let stalled = |_| Failure::Body(BodyError::TimedOut);
     while let Some(frame) = tokio::time::timeout(bounds.idle, body.frame()).await.map_err(stalled)? {
         match frame.map_err(Failure::Body)?.into_data() {
@@ -157,7 +165,9 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
                 match bounds.memory {
                     Memory::Start(max) if length > max => stored.append(&data).await?,
                     Memory::Start(_) => memory.bytes.extend_from_slice(&data),
-                    Memory::Whole => {
+                    Memory::Whole(client) => {
+                        let own = memory.client.get_or_insert_with(|| ClientShare::of(client));
+                        own.grow(data.len() as u64, CLIENT_BYTES_MAX.max(bounds.max))?;
                         memory.share.grow(data.len() as u64)?;
                         memory.bytes.extend_from_slice(&data);
                     }
@@ -207,10 +217,48 @@ impl Drop for Share {
     }
 }
 
-/// Bytes in memory. They keep their share until the last reference to them is dropped.
+/// One body's part of a client's entry in [`CLIENTS`]. It is given back on drop.
+struct ClientShare {
+    client: IpAddr,
+    bytes: u64,
+}
+
+impl ClientShare {
+    /// A host can use any IPv6 address in its /64, so these count as one client.
+    fn of(address: IpAddr) -> Self {
+        let client = match address {
+            IpAddr::V4(_) => address,
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        };
+        Self { client, bytes: 0 }
+    }
+
+    fn grow(&mut self, bytes: u64, max: u64) -> Result<(), Failure> {
+        let mut clients = CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let total = clients.get(&self.client).unwrap_or(&0) + bytes;
+        if total > max {
+            return Err(Failure::Full);
+        }
+        clients.insert(self.client, total);
+        self.bytes += bytes;
+        Ok(())
+    }
+}
+
+impl Drop for ClientShare {
+    fn drop(&mut self) {
+        let mut clients = CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(rest) = clients.remove(&self.client).map(|total| total - self.bytes).filter(|rest| *rest > 0) {
+            clients.insert(self.client, rest);
+        }
+    }
+}
+
+/// Bytes in memory. They keep their shares until the last reference to them is dropped.
 struct Held {
     bytes: Vec<u8>,
     share: Share,
+    client: Option<ClientShare>,
 }
 
 impl AsRef<[u8]> for Held {

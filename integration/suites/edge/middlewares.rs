@@ -158,7 +158,18 @@ fn forward_auth_sends_each_body_on_a_connection_of_its_own() {
 
 #[test]
 fn forward_auth_keeps_at_most_256_mib_of_bodies_in_memory() {
-    const BUDGET: u64 = 256 << 20;
+    assert_eq!(statuses_beside_a_held_body(256 << 20, "192.0.2.1", ["192.0.2.2"]), [503]);
+}
+
+#[test]
+fn forward_auth_keeps_at_most_32_mib_of_bodies_for_one_client() {
+    let clients = ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"];
+    assert_eq!(statuses_beside_a_held_body(32 << 20, clients[0], clients), [503, 503, 200]);
+}
+
+/// Returns the status of a small upload from each of `clients`, while the body of `holder` waits
+/// for its verdict. Checks that all of them can upload afterwards.
+fn statuses_beside_a_held_body<const N: usize>(bytes: usize, holder: &str, clients: [&str; N]) -> [u16; N] {
     const SMALL: usize = 1 << 20;
     // The server approves small bodies, and leaves the connection of a large one to the test.
     let (sender, waiting) = mpsc::channel();
@@ -166,25 +177,29 @@ fn forward_auth_keeps_at_most_256_mib_of_bodies_in_memory() {
         let mut stream = BufReader::new(stream);
         let length: u64 = Message::read_head(&mut stream).unwrap().header("content-length").unwrap().parse().unwrap();
         io::copy(&mut stream.by_ref().take(length), &mut io::sink()).unwrap();
-        if length == BUDGET {
+        if length == bytes as u64 {
             sender.send(stream).unwrap();
         } else {
             stream.get_mut().write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
         }
     });
-    let auth = json!({"address": format!("http://{server}/"), "forward_body": true, "max_body_bytes": BUDGET});
-    let proxy = Proxy::start(&with(json!([{"forward_auth": auth}]), echo("a")));
+    let auth = json!({"address": format!("http://{server}/"), "forward_body": true, "max_body_bytes": bytes});
+    let mut config = with(json!([{"forward_auth": auth}]), echo("a"));
+    config["settings"]["trusted_proxies"] = json!(["127.0.0.0/8"]);
+    let proxy = Proxy::start(&config);
+    let head = |client, length| crate::manual::post(&format!("X-Forwarded-For: {client}\r\nContent-Length: {length}"));
     let mut large = proxy.connect(80);
-    large.write_all(crate::manual::post(&format!("Content-Length: {BUDGET}")).as_bytes()).unwrap();
+    large.write_all(head(holder, bytes).as_bytes()).unwrap();
     let part = "a".repeat(SMALL);
-    for _ in 0..BUDGET / SMALL as u64 {
+    for _ in 0..bytes / SMALL {
         large.write_all(part.as_bytes()).unwrap();
     }
     let undecided = waiting.recv_timeout(PATIENCE).unwrap();
-    let small = crate::manual::post(&format!("Content-Length: {SMALL}")) + &part;
-    assert_eq!(proxy.send(&small).status(), 503);
+    let upload = || clients.map(|client| proxy.send(head(client, SMALL) + &part).status());
+    let statuses = upload();
     drop(undecided);
-    eventually("the budget is free again", PATIENCE, || (proxy.send(&small).status() == 200).then_some(()));
+    eventually("the memory is free again", PATIENCE, || (upload() == [200; N]).then_some(()));
+    statuses
 }
 
 #[test]
