@@ -250,3 +250,19 @@ fn cookie_name(cookie: &HeaderValue) -> &[u8] {
 async fn drain(body: &mut Body) {
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failed_lookup_keeps_the_last_addresses() {
+        let mut server = Server::new("http://127.0.0.1:9/", true, Trust::Any).unwrap();
+        let known = server.addresses(&[]).await;
+        assert_eq!(known, ["127.0.0.1:9".parse().unwrap()]);
+        // The lookup of a name with an empty label fails without a query.
+        server.host = "auth..invalid".to_owned();
+        server.resolved.as_mut().unwrap().get_mut().unwrap().1 -= DNS_LIFETIME;
+        assert_eq!(server.addresses(&[]).await, known);
+    }
+}

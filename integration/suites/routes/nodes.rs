@@ -36,6 +36,16 @@ fn proxy(node: &Node) -> Pid {
     Pid::from_raw(pid.try_into().unwrap())
 }
 
+/// Returns the DNS resolvers of the node's networks.
+fn resolvers(node: &Node) -> Vec<Pid> {
+    let pid = |network: std::fs::DirEntry| {
+        let record: Value = serde_json::from_slice(&std::fs::read(network.path().join("resolver.pid")).ok()?).ok()?;
+        Some(Pid::from_raw(record["pid"].as_i64()?.try_into().ok()?))
+    };
+    let networks = std::fs::read_dir(node.host.root().join("run/networks")).into_iter().flatten().flatten();
+    networks.filter_map(pid).filter(|pid| !has_ended(*pid)).collect()
+}
+
 fn has_ended(pid: Pid) -> bool {
     std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
 }
@@ -63,7 +73,7 @@ fn await_warning(node: &Node, text: &str) {
 }
 
 #[test]
-fn a_route_survives_an_update_and_the_death_of_node_and_proxy() {
+fn a_route_survives_an_update_and_the_death_of_resolver_node_and_proxy() {
     let mesh = Mesh::with(&[&[], &[]]);
     let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
     assert!(list(second)["proxy"]["pid"].is_null(), "no proxy runs without a route");
@@ -91,6 +101,16 @@ fn a_route_survives_an_update_and_the_death_of_node_and_proxy() {
     });
     assert_eq!(failed.first(), None, "{} requests failed during the update", failed.len());
     await_response(&mesh, second, " two ");
+
+    // A stopped resolver answers nothing, and unlike a dead one it is not replaced.
+    let running =
+        |node| eventually("a resolver runs", PATIENCE, || Some(resolvers(node)).filter(|all| !all.is_empty()));
+    let all = [first, second].map(running).concat();
+    let responses = [Signal::SIGSTOP, Signal::SIGKILL].map(|signal| {
+        all.iter().for_each(|resolver| kill(*resolver, signal).unwrap());
+        get(&mesh, second)
+    });
+    assert!(responses.iter().all(|response| response.contains(" two ")), "no route needs a resolver: {responses:?}");
 
     let killed = proxy(second);
     assert_eq!(getsid(Some(killed)), Ok(killed));
