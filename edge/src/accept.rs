@@ -7,7 +7,7 @@ use crate::config::Config;
 use crate::message::{Client, Handler};
 use crate::proxy::Proxy;
 use crate::tls::{self, Purpose};
-use crate::{http1, http2};
+use crate::{clock, http1, http2};
 use ingress::route::TlsMode;
 use preamble::Stream;
 use std::io::{self, ErrorKind};
@@ -44,11 +44,11 @@ enum Transport {
 pub(crate) async fn serve(proxy: Rc<Proxy>, tcp: TcpStream, peer: SocketAddr, port: u16) {
     // Each stage is boxed, so that a connection holds the memory of its current stage only.
     let Some((transport, protocol, client)) = Box::pin(open(&proxy, tcp, peer, port)).await else { return };
-    match transport {
+    let server = match transport {
         Transport::Plain(stream) => server(stream, protocol, client, proxy),
         Transport::Tls(stream) => server(stream, protocol, client, proxy),
-    }
-    .await;
+    };
+    clock::share(server).await;
 }
 
 fn server<S>(

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 /// The time for which lines are collected before they are written. Each batch costs two wake-ups
 /// and opens two files.
-const BATCH_TIME: Duration = Duration::from_millis(25);
-/// The size at which a buffer drops lines. It holds about 10,000, which is several batches.
-const BUFFER_BYTES_MAX: usize = 4 << 20;
+const BATCH_TIME: Duration = Duration::from_millis(50);
+/// The size at which a buffer drops lines. It holds about 20,000, which is several batches.
+const BUFFER_BYTES_MAX: usize = 8 << 20;
 /// The memory that an empty buffer keeps, enough for a batch of a busy worker.
 const BUFFER_BYTES_KEPT: usize = 2 << 20;
 

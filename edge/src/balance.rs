@@ -15,8 +15,8 @@ mod tests;
 pub(crate) use member::Outcome;
 pub(crate) use state::Unavailable;
 
-use crate::forwarded;
 use crate::message::Client;
+use crate::{clock, forwarded};
 use http::request::Parts;
 use ingress::snapshot::Backend;
 use ingress::upstream::{Algorithm, Endpoint, HashKey};
@@ -94,7 +94,7 @@ impl Balancer {
         let demand = self.demand(client, head);
         let waiting = {
             let mut shared = lock(&self.shared);
-            match shared.state.admit(Instant::now(), demand, tried) {
+            match shared.state.admit(clock::now(), demand, tried) {
                 Ok(choice) => return Ok(self.lease(choice)),
                 Err(Unavailable::QueueFull) => self.enqueue(&mut shared, demand, tried)?,
                 Err(reason) => return Err(reason),
@@ -146,6 +146,7 @@ impl Balancer {
         Lease { choice, shared: self.shared.clone() }
     }
 
+    #[cold]
     fn enqueue(&self, shared: &mut Shared, demand: Demand, tried: &[SocketAddr]) -> Result<Waiting<'_>, Unavailable> {
         if shared.queue.len() >= self.route.upstream.balancing.queue_length.unwrap_or(QUEUE_LENGTH) as usize {
             return Err(Unavailable::QueueFull);
@@ -172,7 +173,7 @@ impl Lease {
 
     /// Feeds the result of the attempt into latency, ejection and the circuit breaker.
     pub(crate) fn report(&self, outcome: Outcome) {
-        let now = Instant::now();
+        let now = clock::now();
         lock(&self.shared).state.report(now, &self.choice, outcome);
     }
 
@@ -211,7 +212,9 @@ struct Waiter {
 impl Shared {
     fn release(&mut self, choice: &Choice) {
         self.state.release(choice);
-        self.serve_queue();
+        if !self.queue.is_empty() {
+            self.serve_queue();
+        }
     }
 
     /// Gives free places to the oldest requests that can use them.

@@ -291,7 +291,13 @@ pub(crate) fn put_address(text: &mut Vec<u8>, address: IpAddr) {
 
 fn new_request_id() -> [u8; 32] {
     let random = rand::random::<u128>().to_le_bytes();
-    std::array::from_fn(|digit| b"0123456789abcdef"[usize::from((random[digit / 2] >> (digit % 2 * 4)) & 15)])
+    let mut id = [0; 32];
+    // Without a table, the compiler converts all digits at once.
+    let digit = |value: u8| value + if value < 10 { b'0' } else { b'a' - 10 };
+    for (at, byte) in random.into_iter().enumerate() {
+        (id[at], id[at + 16]) = (digit(byte & 15), digit(byte >> 4));
+    }
+    id
 }
 
 fn port_of(host: &[u8]) -> Option<&[u8]> {

@@ -8,6 +8,7 @@
 mod accept;
 mod access_log;
 mod balance;
+mod clock;
 mod config;
 mod forwarded;
 mod http1;
@@ -19,6 +20,7 @@ mod process;
 mod proxy;
 mod record;
 mod report;
+mod socket;
 mod stats;
 mod timer;
 mod tls;

@@ -47,8 +47,11 @@ pub(crate) fn is_host(value: &[u8]) -> bool {
 
 /// Answers the requests that the servers have parsed.
 pub(crate) trait Handler: 'static {
-    /// Answers one request. The server drops the future if the client disappears.
-    fn handle(&self, request: Request) -> impl Future<Output = Response>;
+    /// Answers one request. The server drops the future if the client disappears, and it drops the
+    /// request before it sends the response.
+    ///
+    /// The reference and the box keep each nested future from copying several hundred bytes.
+    fn handle(&self, request: &mut Request) -> impl Future<Output = Box<Response>>;
 
     /// Records a request that the server refused before it could build a [`Request`].
     fn refused(&self, client: &Rc<Client>, status: StatusCode);
@@ -145,7 +148,12 @@ pub(crate) struct Response {
     /// HTTP/1 with [`Request::lines`] has any.
     pub(crate) lines: Vec<u8>,
     /// The server calls this once, when the response has been sent or has failed.
-    pub(crate) on_end: Option<Box<dyn FnOnce(Transfer)>>,
+    pub(crate) on_end: Option<Box<dyn OnEnd>>,
+}
+
+/// Learns how a response ended.
+pub(crate) trait OnEnd {
+    fn end(self: Box<Self>, transfer: Transfer);
 }
 
 /// The amount of data that one exchange moved.
@@ -168,6 +176,7 @@ impl Response {
     }
 
     /// Returns an answer of the proxy itself, with the status as plain text.
+    #[cold]
     pub(crate) fn status(status: StatusCode) -> Self {
         let mut response = Self::new(status, Body::Full(Bytes::from(format!("{status}\n"))));
         let text = HeaderValue::from_static("text/plain; charset=utf-8");

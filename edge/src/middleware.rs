@@ -133,14 +133,14 @@ impl Chain {
         request: &mut Request,
         context: &Context<'_>,
         pending: &mut Pending<'a>,
-    ) -> Option<Response> {
+    ) -> Option<Box<Response>> {
         let Ok(links) = &self.links else {
-            return Some(Response::status(http::StatusCode::SERVICE_UNAVAILABLE));
+            return Some(Box::new(Response::status(http::StatusCode::SERVICE_UNAVAILABLE)));
         };
         for link in links {
             match link.enter(request, context).await {
                 Ok(task) => pending.0.extend(task),
-                Err(Refusal(response)) => return Some(*response),
+                Err(Refusal(response)) => return Some(response),
             }
         }
         None

@@ -46,7 +46,7 @@ impl Proxy {
     }
 
     /// Adds the forwarding headers, starts the record and finds the route.
-    fn admit(&self, request: &mut Request) -> (Origin, Record, Verdict) {
+    fn admit(&self, request: &mut Request) -> (Origin, Box<Record>, Verdict) {
         let config = self.config.borrow();
         let settings = &config.snapshot.settings;
         let peer = request.client.peer.ip();
@@ -89,7 +89,7 @@ impl Proxy {
         request: &mut Request,
         origin: &Origin,
         record: &mut Record,
-    ) -> Response {
+    ) -> Box<Response> {
         let client = request.client.clone();
         let context = Context {
             client: &client,
@@ -118,15 +118,15 @@ fn is_direct(active: &ActiveRoute) -> bool {
 }
 
 impl Handler for Proxy {
-    async fn handle(&self, mut request: Request) -> Response {
-        let (origin, mut record, verdict) = self.admit(&mut request);
+    async fn handle(&self, request: &mut Request) -> Box<Response> {
+        let (origin, mut record, verdict) = self.admit(request);
         let tls_port = request.client.tls.as_ref().map(|_| request.client.port);
         let mut response = match verdict {
-            Verdict::Answer(_, response) => *response,
+            Verdict::Answer(_, response) => response,
             Verdict::Pass(active) if active.chain.is_empty() => {
-                self.connections.forward(&active.route, &active.balancer, &mut request, &mut record.attempts).await
+                self.connections.forward(&active.route, &active.balancer, request, &mut record.attempts).await
             }
-            Verdict::Pass(active) => Box::pin(self.run_chain(&active, &mut request, &origin, &mut record)).await,
+            Verdict::Pass(active) => Box::pin(self.run_chain(&active, request, &origin, &mut record)).await,
         };
         if let Some(alt_svc) = tls_port.and_then(|port| self.config.borrow().alt_svc(port).cloned()) {
             response.head.headers.entry(http::header::ALT_SVC).or_insert(alt_svc);

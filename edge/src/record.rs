@@ -6,7 +6,8 @@
 
 use crate::access_log::line::{self, Arrival, Clock, Ending, Line};
 use crate::access_log::{AccessLog, Buffer};
-use crate::message::{Client, Request, Response, Transfer};
+use crate::clock;
+use crate::message::{Client, OnEnd, Request, Response, Transfer};
 use crate::stats::{RouteStats, Sample, Totals};
 use crate::upstream::Attempts;
 use http::header::{HOST, REFERER, USER_AGENT};
@@ -55,7 +56,7 @@ impl Recorder {
     }
 
     /// Starts the record of a request. `client` is the last address that is no trusted proxy.
-    pub(crate) fn begin(self: &Rc<Self>, format: Format, request: &Request, client: IpAddr) -> Record {
+    pub(crate) fn begin(self: &Rc<Self>, format: Format, request: &Request, client: IpAddr) -> Box<Record> {
         let head = &request.head;
         let header = |name| head.headers.get(name).map_or(&[][..], HeaderValue::as_bytes);
         let arrival = Arrival {
@@ -72,7 +73,7 @@ impl Recorder {
     }
 
     /// Starts the record of a connection to a TCP route. `name` is the TLS server name.
-    pub(crate) fn begin_tcp(self: &Rc<Self>, format: Format, client: &Client, name: Option<&str>) -> Record {
+    pub(crate) fn begin_tcp(self: &Rc<Self>, format: Format, client: &Client, name: Option<&str>) -> Box<Record> {
         let host = name.unwrap_or_default().as_bytes();
         self.record(format, &Arrival { tls: name.is_some(), host, protocol: "TCP", ..without_request(client) })
     }
@@ -84,21 +85,15 @@ impl Recorder {
         record.end(Transfer { received: 0, sent: 0, complete: true });
     }
 
-    fn record(self: &Rc<Self>, format: Format, arrival: &Arrival<'_>) -> Record {
-        let began = Instant::now();
+    fn record(self: &Rc<Self>, format: Format, arrival: &Arrival<'_>) -> Box<Record> {
+        let began = clock::now();
         let text = match format {
             Format::Off => Vec::new(),
             _ => self.spare_lines.borrow_mut().pop().unwrap_or_else(|| Vec::with_capacity(LINE_BYTES)),
         };
-        Record {
-            attempts: Attempts::default(),
-            recorder: self.clone(),
-            route: None,
-            line: Line::begin(format, text, &mut self.clock.borrow_mut(), began, arrival),
-            began,
-            answer: None,
-            transfer: Transfer::default(),
-        }
+        let line = Line::begin(format, text, &mut self.clock.borrow_mut(), began, arrival);
+        let (attempts, transfer) = (Attempts::default(), Transfer::default());
+        Box::new(Record { attempts, recorder: self.clone(), route: None, line, began, answer: None, transfer })
     }
 }
 
@@ -122,15 +117,9 @@ impl Record {
     }
 
     /// Hands the record to the response, which ends it once it has been sent.
-    pub(crate) fn finish(mut self, response: &mut Response) {
+    pub(crate) fn finish(mut self: Box<Self>, response: &mut Response) {
         self.answered(response.head.status);
-        let earlier = response.on_end.take();
-        response.on_end = Some(Box::new(move |transfer| {
-            if let Some(earlier) = earlier {
-                earlier(transfer);
-            }
-            self.end(transfer);
-        }));
+        response.on_end = Some(self);
     }
 
     /// Notes the status. A TCP connection has 200 once a backend has accepted it.
@@ -138,14 +127,16 @@ impl Record {
         self.answer = Some((status.as_u16(), self.elapsed_us()));
     }
 
-    /// Ends the record after [`Self::answered`].
-    pub(crate) fn end(mut self, transfer: Transfer) {
-        self.transfer = transfer;
-    }
-
     fn elapsed_us(&self) -> u64 {
-        let elapsed = self.began.elapsed();
+        let elapsed = clock::now().saturating_duration_since(self.began);
         elapsed.as_secs() * 1_000_000 + u64::from(elapsed.subsec_micros())
+    }
+}
+
+impl OnEnd for Record {
+    /// Ends the record after [`Self::answered`].
+    fn end(mut self: Box<Self>, transfer: Transfer) {
+        self.transfer = transfer;
     }
 }
 

@@ -109,6 +109,7 @@ impl RouteStats {
 
 impl Counters {
     /// Counts a finished request.
+    #[inline(never)]
     pub(crate) fn count(&self, sample: &Sample) {
         let Sample { status, transfer: Transfer { received, sent, complete }, latency_us, retries, failed } = *sample;
         // A status outside 100 to 599 counts as 5xx (RFC 9110, section 15).

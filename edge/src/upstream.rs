@@ -54,9 +54,10 @@ impl Attempts {
         self.count = self.count.saturating_add(1);
     }
 
-    fn give_up(&mut self, (status, reason): Refusal) -> Response {
+    #[cold]
+    fn give_up(&mut self, (status, reason): Refusal) -> Box<Response> {
         self.error = Some(reason);
-        Response::status(status)
+        Box::new(Response::status(status))
     }
 }
 
@@ -86,7 +87,7 @@ impl Connections {
         balancer: &Balancer,
         request: &mut Request,
         attempts: &mut Attempts,
-    ) -> Response {
+    ) -> Box<Response> {
         let limit = route.limits.body_bytes.filter(|_| request.upgrade.is_none());
         let source = match Source::take(request, limit) {
             Ok(source) => source,
@@ -155,7 +156,7 @@ impl Connections {
             let mut attempt =
                 Attempt { pool, destination, request: &mut request, source: &source, limits: &limits, single_use };
             match attempt.run().await {
-                Ok(answer) => return Ok(answer.into_response(())),
+                Ok(answer) => return Ok(*answer.into_response(())),
                 Err(error @ Error::Unreachable(_)) => reason = error.refusal().1,
                 Err(error) => return Err(error.refusal().1),
             }
@@ -176,6 +177,7 @@ struct Search {
 
 impl Search {
     /// Records a failed attempt, and returns true if another may follow.
+    #[cold]
     fn go_on(&mut self, address: SocketAddr, error: &Error, withdraw: impl Fn() -> bool) -> bool {
         self.tried.push(address);
         self.last = Some(error.refusal());

@@ -2,7 +2,7 @@
 
 use super::POSTGRES_TLS_REQUEST;
 use crate::config::ActiveRoute;
-use crate::message::{Client, Transfer};
+use crate::message::{Client, OnEnd, Transfer};
 use crate::proxy::Proxy;
 use crate::upstream;
 use http::StatusCode;

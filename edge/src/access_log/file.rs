@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 /// The size at which the file replaces the older one. The directory is usually in memory.
 pub(super) const BYTES_MAX: u64 = 16 << 20;
-/// The size of one write. It takes about as long as one request.
-const PIECE_BYTES: usize = 16 << 10;
+/// The size of one write. It takes about as long as three requests.
+const PIECE_BYTES: usize = 64 << 10;
 /// After this time, the rest of a batch is one write. A worker that never sleeps would otherwise
 /// leave too little time for the log.
 const PATIENCE: Duration = Duration::from_millis(5);
@@ -58,8 +58,8 @@ mod tests {
 
     #[test]
     fn a_batch_is_written_in_pieces_of_whole_lines() {
-        let lines = b"123456789\n".repeat(4_000);
-        assert_eq!([piece_length(&lines), piece_length(&lines[..20])], [16_390, 20]);
+        let lines = b"123456789\n".repeat(8_000);
+        assert_eq!([piece_length(&lines), piece_length(&lines[..20])], [65_540, 20]);
     }
 
     #[test]

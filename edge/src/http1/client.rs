@@ -5,6 +5,7 @@ use super::decode::Decoder;
 use super::encode::{self, Framing, SendError, Sender};
 use super::parse::{self, LineEnds, ResponseHead, Scanner};
 use super::wire::Wire;
+use crate::clock;
 use crate::message::{Body, BodyError, Interim, Response};
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode, Version, header};
@@ -15,11 +16,10 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
 
 /// A stream to a backend, with or without TLS.
 pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin {
@@ -81,10 +81,15 @@ pub(crate) enum Failure {
     ClientClosed,
 }
 
-/// The head of a response, whose body is still on the connection.
+/// A response whose body may still be on the connection.
 pub(crate) struct Answer {
-    head: http::response::Parts,
-    lines: Vec<u8>,
+    response: Box<Response>,
+    /// `None` if the exchange is over, and `response` has its body.
+    rest: Option<Box<Rest>>,
+}
+
+/// The parts of an exchange that follow the head of the response.
+struct Rest {
     download: Download<()>,
     /// The part of the request that has not been sent yet.
     upload: Option<Sender>,
@@ -109,37 +114,37 @@ impl Connection {
 
     /// Sends a request and waits for the head of the final response. The body of an upgrade
     /// request is not read unless the backend switches protocols.
-    pub(crate) async fn send(self: Rc<Self>, call: Call<'_>, body: Body) -> Result<Answer, Failure> {
-        let (body, tunnel) = if call.upgrade.is_some() { (Body::Empty, Some(body)) } else { (body, None) };
-        let mut pending = Pending::new(&self, call, body);
-        // A body that is malformed from its start stops the request before the backend sees it.
-        poll_fn(|cx| Poll::Ready(pending.gather(cx))).await?;
-        let ResponseHead { mut parts, lines, decoder, keep_alive, upgrade } = poll_fn(|cx| pending.poll(cx)).await?;
-        let Pending { mut upload, state, .. } = pending;
-        let switched = parts.status == StatusCode::SWITCHING_PROTOCOLS;
-        if switched {
-            let protocol = upgrade.filter(|chosen| call.upgrade.is_some_and(|offer| is_offered(chosen, offer)));
-            parts.headers.insert(header::UPGRADE, protocol.ok_or(Failure::Malformed)?);
-            upload = tunnel.map(|body| Sender::new(body, Framing::Close));
+    pub(crate) fn send(self: Rc<Self>, call: Call<'_>, body: Body) -> impl Future<Output = Result<Answer, Failure>> {
+        Pending::new(self, call, body)
+    }
+
+    /// Removes the whole body if it came with the head. Most do, and then need no stream.
+    fn take_complete(&self, decoder: &mut Decoder) -> Option<Body> {
+        let input = &mut self.wire.borrow_mut().input;
+        match *decoder {
+            Decoder::Done => Some(Body::Empty),
+            Decoder::Length(length) if length <= input.len() as u64 => {
+                Some(Body::Full(decoder.next(input).ok()??.into_data().ok()?))
+            }
+            _ => None,
         }
-        let download = Download {
-            reusable: keep_alive && state == Sending::Done && call.upgrade.is_none() && !binds_user(call.head),
-            client: call.interim.filter(|_| !switched && state == Sending::Done).cloned(),
-            upload_outlives: switched || parts.status.is_success(),
-            idle: call.limits.idle_ms.map(Duration::from_millis),
-            connection: Some(self),
-            decoder,
-            upload: None,
-            guard: None,
-        };
-        Ok(Answer { head: parts, lines, download, upload })
+    }
+
+    /// Offers the connection to later requests, after a complete response.
+    fn release(self: Rc<Self>) {
+        // Bytes after the response would be taken for the response to another client's request.
+        if self.wire.borrow().input.is_empty()
+            && let Some(keeper) = self.keeper.as_ref().and_then(Weak::upgrade)
+        {
+            keeper.keep(self);
+        }
     }
 
     /// Returns `Ready` once no byte has moved for `limit`.
     fn poll_quiet(&self, alarm: &mut Alarm, limit: Option<Duration>, cx: &mut Context<'_>) -> Poll<()> {
         let Some(limit) = limit else { return Poll::Pending };
         let progress = self.wire.borrow().progress();
-        let since = self.quiet.get().filter(|(then, _)| *then == progress).map_or_else(Instant::now, |(_, at)| at);
+        let since = self.quiet.get().filter(|(then, _)| *then == progress).map_or_else(clock::now, |(_, at)| at);
         self.quiet.set(Some((progress, since)));
         alarm.poll(cx, since, limit)
     }
@@ -161,6 +166,8 @@ fn binds_user(head: &http::request::Parts) -> bool {
 /// The progress of sending a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sending {
+    /// Nothing has been written yet.
+    Queued,
     Running,
     Done,
     /// The request is complete, and the client's half-close has been passed on.
@@ -171,18 +178,32 @@ enum Sending {
 
 /// A request that waits for the head of its response.
 struct Pending<'a> {
-    connection: &'a Connection,
+    connection: Rc<Connection>,
     call: Call<'a>,
     upload: Option<Sender>,
+    /// The body of an upgrade request.
+    tunnel: Option<Body>,
     state: Sending,
+    /// False if the request rules out another one on this connection.
+    reusable: bool,
     scanner: Scanner,
     /// The connection's counters before this request.
     written_before: u64,
     read_before: u64,
 }
 
+impl Future for Pending<'_> {
+    type Output = Result<Answer, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let head = ready!(self.poll_exchange(cx))?;
+        Poll::Ready(self.answer(head))
+    }
+}
+
 impl<'a> Pending<'a> {
-    fn new(connection: &'a Connection, call: Call<'a>, body: Body) -> Self {
+    fn new(connection: Rc<Connection>, call: Call<'a>, body: Body) -> Self {
+        let (body, tunnel) = if call.upgrade.is_some() { (Body::Empty, Some(body)) } else { (body, None) };
         let mut wire = connection.wire.borrow_mut();
         let framing =
             encode::request_head(&mut wire.output.buffer, call.head, call.lines, &body, call.upgrade, call.close);
@@ -191,17 +212,22 @@ impl<'a> Pending<'a> {
         }
         let (upload, scanner) = (Some(Sender::new(body, framing)), Scanner::default());
         let (written_before, read_before) = (wire.written, wire.read);
-        Self { connection, call, upload, state: Sending::Running, scanner, written_before, read_before }
+        drop(wire);
+        let (state, reusable) = (Sending::Queued, call.upgrade.is_none() && !binds_user(call.head));
+        Self { connection, call, upload, tunnel, state, reusable, scanner, written_before, read_before }
     }
 
-    fn gather(&mut self, cx: &mut Context<'_>) -> Result<(), Failure> {
-        let Some(upload) = &mut self.upload else { return Ok(()) };
-        upload.gather(&self.connection.wire, cx);
-        upload.take_error().map_or(Ok(()), |error| Err(Failure::Upload(error)))
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<ResponseHead, Failure>> {
-        let connection = self.connection;
+    /// Sends the request until the head of the final response has arrived.
+    fn poll_exchange(&mut self, cx: &mut Context<'_>) -> Poll<Result<ResponseHead, Failure>> {
+        let connection = &*self.connection;
+        if let (Sending::Queued, Some(upload)) = (self.state, &mut self.upload) {
+            self.state = Sending::Running;
+            // A body that is malformed from its start stops the request before the backend sees it.
+            upload.gather(&connection.wire, cx);
+            if let Some(error) = upload.take_error() {
+                return Poll::Ready(Err(Failure::Upload(error)));
+            }
+        }
         if let Some(Poll::Ready(result)) = self.upload.as_mut().map(|upload| upload.poll(&connection.wire, cx)) {
             self.upload = None;
             self.state = match result {
@@ -213,6 +239,7 @@ impl<'a> Pending<'a> {
         if let Poll::Ready(result) = self.poll_head(cx) {
             return Poll::Ready(result);
         }
+        let connection = &*self.connection;
         if self.state == Sending::Done && self.call.interim.is_some_and(|client| client.is_half_closed()) {
             _ = connection.wire.borrow_mut().poll_shutdown(cx);
             self.state = Sending::HalfClosed;
@@ -231,12 +258,12 @@ impl<'a> Pending<'a> {
                 let Call { head: request, lines, .. } = self.call;
                 let as_lines = !lines.is_empty() && request.version <= Version::HTTP_11;
                 let head = parse::response(&head, &request.method, as_lines).ok_or(Failure::Malformed)?;
-                let status = head.parts.status;
+                let status = head.response.head.status;
                 if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
                     return Poll::Ready(Ok(head));
                 }
                 if let Some(interim) = self.call.interim {
-                    interim.send(status, head.parts.headers);
+                    interim.send(status, head.response.head.headers);
                 }
             }
             let result = ready!(wire.poll_fill(cx));
@@ -246,10 +273,44 @@ impl<'a> Pending<'a> {
         }
     }
 
+    /// Adds the body to the final head, or else the means to read it.
+    fn answer(&mut self, head: ResponseHead) -> Result<Answer, Failure> {
+        let ResponseHead { mut response, mut decoder, keep_alive, upgrade } = head;
+        let (call, is_sent, connection) = (self.call, self.state == Sending::Done, self.connection.clone());
+        let reusable = self.reusable && is_sent && keep_alive;
+        if self.upload.is_none()
+            && let Some(body) = connection.take_complete(&mut decoder)
+        {
+            response.body = body;
+            if reusable {
+                connection.release();
+            }
+            return Ok(Answer { response, rest: None });
+        }
+        let switched = response.head.status == StatusCode::SWITCHING_PROTOCOLS;
+        if switched {
+            let protocol = upgrade.filter(|chosen| call.upgrade.is_some_and(|offer| is_offered(chosen, offer)));
+            response.head.headers.insert(header::UPGRADE, protocol.ok_or(Failure::Malformed)?);
+            self.upload = self.tunnel.take().map(|body| Sender::new(body, Framing::Close));
+        }
+        let download = Download {
+            reusable,
+            client: call.interim.filter(|_| !switched && is_sent).cloned(),
+            upload_outlives: switched || response.head.status.is_success(),
+            idle: call.limits.idle_ms.map(Duration::from_millis),
+            connection: Some(connection),
+            decoder,
+            upload: None,
+            guard: None,
+        };
+        Ok(Answer { response, rest: Some(Box::new(Rest { download, upload: self.upload.take() })) })
+    }
+
     /// Classifies a connection that ended before the response, with a FIN or with a reset.
     ///
     /// A FIN acknowledges all bytes that its sender has received. If it leaves the whole request
     /// unacknowledged, the backend closed before the request arrived. A reset proves nothing.
+    #[cold]
     fn explain_end(&self, wire: &Wire<Box<dyn Transport>>, by_fin: bool) -> Failure {
         let written = wire.written - self.written_before;
         let lost = || by_fin && wire.stream.unacknowledged().is_some_and(|count| count >= written);
@@ -265,15 +326,17 @@ impl<'a> Pending<'a> {
 
 impl Answer {
     pub(crate) fn head(&mut self) -> &mut http::response::Parts {
-        &mut self.head
+        &mut self.response.head
     }
 
     /// Returns the response. `guard` is dropped when the backend has finished with the request.
-    pub(crate) fn into_response<G: Unpin + 'static>(self, guard: G) -> Response {
-        let Self { head, lines, download, upload } = self;
-        let mut download = download.guarded(guard, upload);
-        let body = download.take_if_complete().unwrap_or_else(|| Body::stream(download));
-        Response { head, body, lines, on_end: None }
+    pub(crate) fn into_response<G: Unpin + 'static>(self, guard: G) -> Box<Response> {
+        let Self { mut response, rest } = self;
+        if let Some(rest) = rest {
+            let mut download = rest.download.guarded(guard, rest.upload);
+            response.body = download.take_if_complete().unwrap_or_else(|| Body::stream(download));
+        }
+        response
     }
 }
 
@@ -342,17 +405,9 @@ async fn finish_upload<G>(connection: Rc<Connection>, mut sender: Sender, idle: 
 }
 
 impl<G> Download<G> {
-    /// Returns the whole body if it came with the head. Most do, and then need no stream.
+    /// Returns the whole body if it came with the head.
     fn take_if_complete(&mut self) -> Option<Body> {
-        let mut wire = self.connection.as_ref()?.wire.borrow_mut();
-        let body = match self.decoder {
-            Decoder::Done => Body::Empty,
-            Decoder::Length(length) if length <= wire.input.len() as u64 => {
-                Body::Full(self.decoder.next(&mut wire.input).ok()??.into_data().ok()?)
-            }
-            _ => return None,
-        };
-        drop(wire);
+        let body = self.connection.as_ref()?.take_complete(&mut self.decoder)?;
         self.finish();
         Some(body)
     }
@@ -363,13 +418,8 @@ impl<G> Download<G> {
             upload.0 = None;
         }
         self.guard = None;
-        // Bytes after the response would be taken for the response to another client's request.
-        if let Some(connection) = self.connection.take()
-            && self.reusable
-            && connection.wire.borrow().input.is_empty()
-            && let Some(keeper) = connection.keeper.as_ref().and_then(Weak::upgrade)
-        {
-            keeper.keep(connection);
+        if let Some(connection) = self.connection.take().filter(|_| self.reusable) {
+            connection.release();
         }
     }
 }
@@ -412,6 +462,7 @@ impl<G: Unpin> http_body::Body for Download<G> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::socket::Socket;
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
@@ -428,7 +479,7 @@ mod tests {
                 assert_ne!(backend.read(&mut [0; 1024]).await.unwrap(), 0);
             }
         };
-        tokio::join!(Connection::new(Box::new(stream), None).send(call, Body::Empty), read).0.err().unwrap()
+        tokio::join!(Connection::new(Box::new(Socket(stream)), None).send(call, Body::Empty), read).0.err().unwrap()
     }
 
     #[tokio::test]

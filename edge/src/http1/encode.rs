@@ -3,6 +3,7 @@
 use super::decode::may_trail;
 use super::parse;
 use super::wire::{self, Output, Wire};
+use crate::clock;
 use crate::message::{Body, BodyError};
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
@@ -192,7 +193,12 @@ impl Sender {
     /// `wire` is not borrowed while the body is polled, since the body may read from it.
     pub(super) fn gather<S>(&mut self, wire: &RefCell<Wire<S>>, cx: &mut Context<'_>) -> bool {
         while let Some(body) = self.body.as_mut().filter(|_| wire.borrow().output.has_capacity()) {
-            let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else { return true };
+            let frame = Pin::new(&mut *body).poll_frame(cx);
+            if matches!(body, Body::Stream(_)) {
+                // The stream may have compressed a lot of data.
+                clock::expire();
+            }
+            let Poll::Ready(frame) = frame else { return true };
             let last = body.is_end_stream();
             let result = {
                 let output = &mut wire.borrow_mut().output;

@@ -2,17 +2,36 @@
 
 use super::decode::Decoder;
 use super::encode;
-use crate::message::{HEADER_BYTES_MAX, is_host};
+use crate::message::{Body, HEADER_BYTES_MAX, Response, is_host};
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode, Uri, Version};
+use std::cell::Cell;
 use std::mem::MaybeUninit;
 
 /// The most fields in one head. HAProxy allows 101, and each takes 32 bytes of stack.
 pub(super) const FIELDS_MAX: usize = 256;
 
+/// The lines of most responses fit into this many bytes.
+const LINES_BYTES_USUAL: usize = 512;
+
+/// For the few bytes of a name, this table is faster than the vector code of `to_ascii_lowercase`.
+const LOWER_CASE: [u8; 256] = {
+    let (mut table, mut byte) = ([0; 256], 0_u8);
+    while byte < 128 {
+        table[byte as usize] = byte.to_ascii_lowercase();
+        byte += 1;
+    }
+    table
+};
+
 const BAD: StatusCode = StatusCode::BAD_REQUEST;
 const TOO_LARGE: StatusCode = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+
+thread_local! {
+    /// An empty response whose memory was in use last. It is still in the CPU's cache.
+    static SPARE: Cell<Option<Box<Response>>> = const { Cell::new(None) };
+}
 
 /// Finds the empty line that ends a head. It looks at each byte once, however the bytes arrive.
 #[derive(Debug, Default)]
@@ -64,11 +83,9 @@ pub(super) struct RequestHead {
 }
 
 /// The head of a response, without hop-by-hop fields.
-#[derive(Debug)]
 pub(super) struct ResponseHead {
-    pub(super) parts: http::response::Parts,
-    /// The fields that are not in `parts`, as `message::Response` describes.
-    pub(super) lines: Vec<u8>,
+    /// Its body is still empty.
+    pub(super) response: Box<Response>,
     pub(super) decoder: Decoder,
     pub(super) keep_alive: bool,
     pub(super) upgrade: Option<HeaderValue>,
@@ -124,25 +141,36 @@ pub(super) fn response(head: &Bytes, method: &Method, as_lines: bool) -> Option<
     // A proxy must remove such spaces from a response (RFC 9112, section 5.1).
     config.allow_spaces_after_header_name_in_responses(true);
     config.parse_response_with_uninit_headers(&mut raw, head, &mut slots).ok().filter(httparse::Status::is_complete)?;
-    let (mut parts, ()) = http::Response::new(()).into_parts();
-    parts.status = StatusCode::from_u16(raw.code?).ok()?;
-    parts.version = version(raw.version);
-    let has_body = *method != Method::HEAD && !forbids_body(parts.status);
-    let (hop, lines) = match (as_lines && has_body).then(|| lines(raw.headers, head.len())).flatten() {
-        Some(usual) => usual,
-        None => (fields(head, raw.headers, &mut parts.headers)?, Vec::new()),
+    let (status, version) = (StatusCode::from_u16(raw.code?).ok()?, version(raw.version));
+    let mut response = SPARE.take().unwrap_or_else(|| Box::new(Response::new(status, Body::Empty)));
+    (response.head.status, response.head.version) = (status, version);
+    let has_body = *method != Method::HEAD && !forbids_body(status);
+    let hop = match (as_lines && has_body).then(|| lines(raw.headers, &mut response.lines)).flatten() {
+        Some(hop) => hop,
+        None => {
+            response.lines.clear();
+            fields(head, raw.headers, &mut response.head.headers)?
+        }
     };
     let decoder = match (hop.coding, hop.length) {
-        _ if parts.status == StatusCode::SWITCHING_PROTOCOLS => Decoder::UntilClose,
+        _ if status == StatusCode::SWITCHING_PROTOCOLS => Decoder::UntilClose,
         _ if !has_body => Decoder::Done,
         (Coding::None, Some(length)) => Decoder::with_length(length),
         (Coding::None, None) => Decoder::UntilClose,
-        (Coding::Chunked, None) if parts.version == Version::HTTP_11 => Decoder::chunked(),
+        (Coding::Chunked, None) if version == Version::HTTP_11 => Decoder::chunked(),
         _ => return None,
     };
-    let keep_alive = hop.persists(parts.version) && !matches!(decoder, Decoder::UntilClose);
+    let keep_alive = hop.persists(version) && !matches!(decoder, Decoder::UntilClose);
     let upgrade = hop.upgrade.filter(|_| hop.names_upgrade);
-    Some(ResponseHead { parts, lines, decoder, keep_alive, upgrade })
+    Some(ResponseHead { response, decoder, keep_alive, upgrade })
+}
+
+/// Empties a response whose head has been written, and keeps its memory for the next [`response`].
+pub(super) fn recycle(mut response: Box<Response>) {
+    let Response { head, body, lines, on_end } = &mut *response;
+    (*head, *body, *on_end) = (http::Response::new(()).into_parts().0, Body::Empty, None);
+    lines.clear();
+    SPARE.set(Some(response));
 }
 
 /// Returns true if a response with `status` never has a body (RFC 9112, section 6.3).
@@ -247,6 +275,7 @@ impl Hop {
                 self.lengths += 1;
                 return self.length.replace(length).map_or(Some(true), |earlier| (earlier == length).then_some(false));
             }
+            b"connection" if value == b"keep-alive" => self.names_keep_alive = true,
             b"connection" => self.read_connection(value, named),
             b"transfer-encoding" if self.coding == Coding::None => self.coding = Coding::of(value),
             b"transfer-encoding" => self.coding = Coding::Invalid,
@@ -295,27 +324,27 @@ fn fields(head: &Bytes, raw: &[httparse::Header<'_>], headers: &mut HeaderMap) -
 /// Writes the end-to-end fields of a response as lines, except for its length. Returns `None` if
 /// [`fields`] must decide: for a malformed field, for `Connection` with the names of other fields,
 /// and for `Alt-Svc`, which the handler reads.
-fn lines(raw: &[httparse::Header<'_>], head_bytes: usize) -> Option<(Hop, Vec<u8>)> {
+fn lines(raw: &[httparse::Header<'_>], out: &mut Vec<u8>) -> Option<Hop> {
     let (mut hop, mut named, mut has_date) = (Hop::default(), Vec::new(), false);
-    let mut out = Vec::with_capacity(head_bytes);
+    out.reserve(LINES_BYTES_USUAL);
     for field in raw {
         let start = out.len();
-        out.extend(field.name.bytes().map(|byte| byte.to_ascii_lowercase()));
+        out.extend(field.name.bytes().map(|byte| LOWER_CASE[usize::from(byte)]));
         let name = &out[start..];
         has_date |= name == b"date";
         if name == b"alt-svc" {
             return None;
         }
         if hop.read(name, field.value, &mut named)? && name != b"content-length" {
-            encode::value(&mut out, field.value);
+            encode::value(out, field.value);
         } else {
             out.truncate(start);
         }
     }
     if !has_date {
-        encode::date(&mut out);
+        encode::date(out);
     }
-    named.is_empty().then_some((hop, out))
+    named.is_empty().then_some(hop)
 }
 
 #[cfg(test)]

@@ -5,17 +5,17 @@ use super::encode::{self, Framing, Sender};
 use super::exchange::{Exchange, Interims};
 use super::parse::{self, LineEnds, RequestHead, Scanner};
 use super::wire::Wire;
-use crate::message::{CLIENT_CLOSED, Client, Handler, Interim, Request, Response, Transfer};
+use crate::clock;
+use crate::message::{CLIENT_CLOSED, Client, Handler, Interim, OnEnd, Request, Response, Transfer};
 use bytes::Bytes;
 use http::{Method, StatusCode, Version};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::Instant;
 
 /// The time for which input is discarded before closing. Closing with unread input resets the
 /// connection, and the client may then lose the response (RFC 9112, section 9.6).
@@ -38,7 +38,7 @@ where
         while let Some(head) = server.read_head(first).await {
             first = false;
             // The box keeps the future of an idle connection small. Allocating it first lets the
-            // compiler build the future in place, where `Box::pin` copies 3 kB.
+            // compiler build the future in place, where `Box::pin` copies it.
             match Box::into_pin(Box::write(Box::new_uninit(), server.answer(head))).await {
                 Next::Request => {}
                 Next::Close => return server.close(false).await,
@@ -77,12 +77,12 @@ struct Asked {
 }
 
 /// Calls `Response::on_end` when it is dropped, so also if the connection's task is cancelled.
-struct Report(Option<Box<dyn FnOnce(Transfer)>>, Transfer);
+struct Report(Option<Box<dyn OnEnd>>, Transfer);
 
 impl Drop for Report {
     fn drop(&mut self) {
         if let Some(on_end) = self.0.take() {
-            on_end(self.1);
+            on_end.end(self.1);
         }
     }
 }
@@ -110,32 +110,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
             }
             let timeouts = self.handler.timeouts();
             let limit = if begun { timeouts.header } else { timeouts.keep_alive };
-            ready!(self.alarm.poll(cx, *since.get_or_insert_with(Instant::now), limit));
+            ready!(self.alarm.poll(cx, *since.get_or_insert_with(clock::now), limit));
             Poll::Ready(begun.then_some(Err(StatusCode::REQUEST_TIMEOUT)))
         })
     }
 
     async fn answer(&mut self, head: Result<Bytes, StatusCode>) -> Next {
-        let RequestHead { parts, decoder, keep_alive, upgrade, expects_continue } =
-            match head.and_then(|head| parse::request(&head)) {
-                Ok(head) => head,
-                Err(status) => return self.refuse(status),
-            };
-        let modern = parts.version == Version::HTTP_11;
-        let asked = Asked { head_only: parts.method == Method::HEAD, modern, keep_alive, upgrade: upgrade.is_some() };
-        let interims = match (modern, expects_continue) {
-            (false, _) => Interims::None,
-            (true, false) => Interims::Others,
-            (true, true) => Interims::ContinueOnRead,
-        };
         let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        let exchange = Exchange::new(self.wire.clone(), decoder, interims, waker);
-        let (body, client) = (exchange.body(asked.upgrade), self.client.clone());
-        let request =
-            Request { head: parts, body, client, upgrade, interim: Some(exchange.clone()), lines: Vec::new() };
-        let response = {
+        let (exchange, asked, response) = {
+            let mut opened = head.and_then(|head| self.open(&head, waker));
+            let (request, exchange, asked) = match &mut opened {
+                Ok(opened) => opened,
+                Err(status) => return self.refuse(*status),
+            };
             let mut handling = pin!(self.handler.handle(request));
-            poll_fn(|cx| self.poll_handler(&exchange, cx, |cx| handling.as_mut().poll(cx))).await
+            let response = poll_fn(|cx| self.poll_handler(exchange, cx, |cx| handling.as_mut().poll(cx))).await;
+            (exchange.clone(), *asked, response)
         };
         match response {
             Some(response) => self.respond(&exchange, asked, response).await,
@@ -143,13 +133,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
         }
     }
 
+    /// Parses a head, and starts the exchange that the task of `waker` serves.
+    fn open(&self, head: &Bytes, waker: Waker) -> Result<(Request, Rc<Exchange<S>>, Asked), StatusCode> {
+        let RequestHead { parts, decoder, keep_alive, upgrade, expects_continue } = parse::request(head)?;
+        let modern = parts.version == Version::HTTP_11;
+        let asked = Asked { head_only: parts.method == Method::HEAD, modern, keep_alive, upgrade: upgrade.is_some() };
+        let interims = match (modern, expects_continue) {
+            (false, _) => Interims::None,
+            (true, false) => Interims::Others,
+            (true, true) => Interims::ContinueOnRead,
+        };
+        let exchange = Exchange::new(self.wire.clone(), decoder, interims, waker);
+        let (body, client) = (exchange.body(asked.upgrade), self.client.clone());
+        let request =
+            Request { head: parts, body, client, upgrade, interim: Some(exchange.clone()), lines: Vec::new() };
+        Ok((request, exchange, asked))
+    }
+
     /// Polls the handler and sends its informational responses. `None` means that the client left.
     fn poll_handler(
         &self,
         exchange: &Exchange<S>,
         cx: &mut Context<'_>,
-        mut poll: impl FnMut(&mut Context<'_>) -> Poll<Response>,
-    ) -> Poll<Option<Response>> {
+        mut poll: impl FnMut(&mut Context<'_>) -> Poll<Box<Response>>,
+    ) -> Poll<Option<Box<Response>>> {
         loop {
             if let Poll::Ready(response) = poll(cx) {
                 return Poll::Ready(Some(response));
@@ -165,22 +172,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
     }
 
     /// Queues the answer to a request that cannot be parsed. Closing the connection sends it.
+    #[cold]
     fn refuse(&self, status: StatusCode) -> Next {
         self.handler.refused(&self.client, status);
         let Response { head, body, lines, on_end: _ } = Response::status(status);
         let framing = Framing::of(&head.headers, &body);
         let (headers, wire) = (&head.headers, &self.wire);
         encode::response_head(&mut wire.borrow_mut().output.buffer, status, headers, &lines, framing, Some("close"));
-        Sender::new(body, framing).gather(&self.wire, &mut Context::from_waker(std::task::Waker::noop()));
+        Sender::new(body, framing).gather(&self.wire, &mut Context::from_waker(Waker::noop()));
         Next::Linger
     }
 
-    async fn respond(&mut self, exchange: &Exchange<S>, asked: Asked, mut response: Response) -> Next {
+    async fn respond(&mut self, exchange: &Exchange<S>, asked: Asked, mut response: Box<Response>) -> Next {
         let mut report = Report(response.on_end.take(), Transfer::default());
         if exchange.is_half_closed() && response.head.status == CLIENT_CLOSED {
             return Next::Abort;
         }
-        let (mut sender, keep_alive) = self.begin(exchange, asked, response);
+        let (mut sender, keep_alive) = self.begin(exchange, asked, &mut response);
+        parse::recycle(response);
         let mut quiet = None;
         let complete = poll_fn(|cx| self.poll_send(exchange, &mut sender, &mut quiet, cx)).await;
         // A tunnel or an upload can go on after the response. Its reader has the time limit.
@@ -199,11 +208,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
 
     /// Queues the head of the response. Returns the sender of its body, and whether the connection
     /// takes another request.
-    fn begin(&self, exchange: &Exchange<S>, asked: Asked, response: Response) -> (Sender, bool) {
+    fn begin(&self, exchange: &Exchange<S>, asked: Asked, response: &mut Response) -> (Sender, bool) {
         let switches = asked.upgrade && response.head.status == StatusCode::SWITCHING_PROTOCOLS;
-        let misplaced = response.head.status.is_informational() && !switches;
-        let Response { head, body, lines, on_end: _ } =
-            if misplaced { Response::status(StatusCode::BAD_GATEWAY) } else { response };
+        if response.head.status.is_informational() && !switches {
+            *response = Response::status(StatusCode::BAD_GATEWAY);
+        }
+        let body = std::mem::take(&mut response.body);
+        let Response { head, body: _, lines, on_end: _ } = &*response;
         exchange.begin_response();
         let framing = match Framing::of(&head.headers, &body) {
             _ if switches => Framing::Close,
@@ -219,7 +230,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
             _ => None,
         };
         let output = &mut self.wire.borrow_mut().output;
-        encode::response_head(&mut output.buffer, head.status, &head.headers, &lines, framing, connection);
+        encode::response_head(&mut output.buffer, head.status, &head.headers, lines, framing, connection);
         if switches {
             exchange.switch();
         }
@@ -257,7 +268,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
             return Poll::Pending;
         };
         quiet.take_if(|(progress, _)| *progress != wire.progress());
-        let (_, since) = *quiet.get_or_insert_with(|| (wire.progress(), Instant::now()));
+        let (_, since) = *quiet.get_or_insert_with(|| (wire.progress(), clock::now()));
         self.alarm.poll(cx, since, limit).map(|()| false)
     }
 

@@ -159,8 +159,9 @@ async fn answer<H: Handler>(
     let is_head = head.method == Method::HEAD;
     let (response, is_tunnel) = match admit(&mut head) {
         Ok(key) => {
-            let request = exchange.request(head, stream, client, key.is_some());
-            let Some(response) = exchange.unless_reset(pin!(handler.handle(request))).await else {
+            let mut request = exchange.request(head, stream, client, key.is_some());
+            let Some(response) = exchange.unless_reset(pin!(async { *handler.handle(&mut request).await })).await
+            else {
                 return exchange.open.cancelled(Instant::now());
             };
             match key {
@@ -184,7 +185,7 @@ async fn answer<H: Handler>(
     }
     let (sent, complete) = exchange.send_response(head, body, handler.timeouts().keep_alive).await;
     if let Some(on_end) = on_end {
-        on_end(Transfer { received: exchange.received.get(), sent, complete });
+        on_end.end(Transfer { received: exchange.received.get(), sent, complete });
     }
 }
 

@@ -62,7 +62,9 @@ pub(super) async fn answer<H: Handler>(
         let (exchange, request) = read.await.map_err(|_| Abort::TimedOut)??;
         let is_head = request.as_ref().is_ok_and(|request| request.head.method == Method::HEAD);
         let mut response = match request {
-            Ok(request) => exchange.await_response(&mut send, handler.handle(request)).await?,
+            Ok(mut request) => {
+                exchange.await_response(&mut send, async { *handler.handle(&mut request).await }).await?
+            }
             Err(status) => {
                 handler.refused(&client, status);
                 Response::status(status)
@@ -220,7 +222,7 @@ impl Exchange {
             let _ = send.reset(frames::code(Code::H3_INTERNAL_ERROR));
         }
         if let Some(on_end) = on_end {
-            on_end(Transfer { received: self.received.get(), sent, complete });
+            on_end.end(Transfer { received: self.received.get(), sent, complete });
         }
     }
 }

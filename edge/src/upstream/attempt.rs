@@ -31,7 +31,7 @@ pub(super) struct Attempt<'a> {
 /// The start of a backend's response.
 pub(super) enum Answer {
     Http1(http1::Answer),
-    Http2(Response),
+    Http2(Box<Response>),
 }
 
 impl Attempt<'_> {
@@ -87,7 +87,7 @@ impl Attempt<'_> {
         self.request.body = self.source.body();
         let result = connection.send(self.request, self.limits).await;
         self.request.body = Body::Empty;
-        result.map(Answer::Http2).map_err(|failure| match failure {
+        result.map(|response| Answer::Http2(Box::new(response))).map_err(|failure| match failure {
             http2::Failure::Unsent => Error::Failed(Failure::NotReceived),
             http2::Failure::Failed => Error::Failed(Failure::Closed),
             http2::Failure::TimedOut => Error::Failed(Failure::Silent),
@@ -119,13 +119,15 @@ impl Answer {
     }
 
     /// Returns the response. `guard` is dropped when the backend has finished with the request.
-    pub(super) fn into_response<G: Unpin + 'static>(self, guard: G) -> Response {
+    pub(super) fn into_response<G: Unpin + 'static>(self, guard: G) -> Box<Response> {
         match self {
             Self::Http1(answer) => answer.into_response(guard),
-            Self::Http2(Response { head, body: body @ Body::Stream(_), lines, on_end }) => {
-                Response { head, body: Body::stream(Guarded { body, _guard: guard }), lines, on_end }
+            Self::Http2(mut response) => {
+                if matches!(response.body, Body::Stream(_)) {
+                    response.body = Body::stream(Guarded { body: std::mem::take(&mut response.body), _guard: guard });
+                }
+                response
             }
-            Self::Http2(response) => response,
         }
     }
 }

@@ -129,9 +129,10 @@ proptest! {
     ) {
         let head = Bytes::from(format!("HTTP/1.1 200 OK\r\nDate: today\r\n{fields}\r\n"));
         let [as_lines, as_map] = [true, false].map(|as_lines| {
-            let ResponseHead { parts, lines, decoder, keep_alive, .. } = response(&head, &Method::GET, as_lines)?;
+            let ResponseHead { response, decoder, keep_alive, .. } = response(&head, &Method::GET, as_lines)?;
             let mut out = Vec::new();
-            encode::response_head(&mut out, parts.status, &parts.headers, &lines, encode::Framing::Close, None);
+            let Response { head, lines, .. } = *response;
+            encode::response_head(&mut out, head.status, &head.headers, &lines, encode::Framing::Close, None);
             let mut sent: Vec<_> = String::from_utf8(out).unwrap().lines().map(str::to_owned).collect();
             sent.sort();
             Some((sent, format!("{decoder:?}"), keep_alive))
