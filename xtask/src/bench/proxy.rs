@@ -21,13 +21,14 @@ const PARTS: [&str; 4] = ["cpu", "latency", "memory", "restart"];
 const ROUNDS: usize = 15;
 /// The length of one turn, the shortest that `wrk` allows. The speed of a virtual machine drifts.
 const TURN: Duration = Duration::from_secs(1);
-/// A stall of the machine decides the 99th percentile of the turn that it hits. With many short
-/// turns, the median ignores such turns for both proxies alike.
-const LATENCY_ROUNDS: u64 = 101;
+const LATENCY_ROUNDS: u64 = 301;
 /// The shortest turn. Rounds lengthen it by up to [`LATENCY_SPREAD_MS`]. With rounds of equal
 /// length, a periodic job of the machine can hit the same proxy in all of them.
-const LATENCY_TURN_MS: u64 = 150;
-const LATENCY_SPREAD_MS: u64 = 200;
+///
+/// A stall of the machine decides the 99th percentile of the turn that it hits. Turns must be so
+/// short that most have none, and so long that each has a write of shoal's access log.
+const LATENCY_TURN_MS: u64 = 60;
+const LATENCY_SPREAD_MS: u64 = 40;
 const IDLE_CONNECTIONS: usize = 10_000;
 const ROUTE_CHANGES: usize = 1_000;
 
@@ -146,6 +147,9 @@ fn latency(servers: &[Server], rate: f64, figures: &mut Figures) -> Result<()> {
         });
         figures.ratio(&format!("p{percent}-at-{rate:.0}-per-second"), "us", ours, "haproxy", theirs, goal);
     }
+    // The median of the turns ignores rare stalls, also those of a proxy. This figure has them all.
+    let [ours, theirs] = results.map(|outcomes| load::Outcome::joined(outcomes).percentile_us(99));
+    figures.ratio("p99-of-all-turns", "us", ours, "haproxy", theirs, Some(1.0));
     Ok(())
 }
 

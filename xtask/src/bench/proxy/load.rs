@@ -79,6 +79,12 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
+    /// Combines several runs into one.
+    pub(super) fn joined(runs: Vec<Self>) -> Self {
+        let failed = runs.iter().map(|run| run.failed).sum();
+        Self { latencies: runs.into_iter().flat_map(|run| run.latencies).collect(), failed }
+    }
+
     pub(super) fn requests(&self) -> usize {
         self.latencies.len()
     }
