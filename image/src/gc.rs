@@ -632,6 +632,7 @@ mod tests {
             layers: place("run"),
             label: None,
             ephemeral: false,
+            bottom: None,
         };
         rootfs::claim(&store, &record, &request).unwrap();
         std::fs::remove_dir_all(&request.dir).unwrap();

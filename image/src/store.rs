@@ -61,6 +61,8 @@ use std::time::{Duration, Instant};
 pub struct Store {
     inner: Arc<Inner>,
     lease: Arc<Mutex<Option<Lease>>>,
+    /// Digests that need no lease, because a record in `uses/` protects them.
+    used: Arc<[Digest]>,
 }
 
 #[derive(Debug)]
@@ -112,7 +114,11 @@ impl Store {
         };
         let _lock = (!path.join("oci-layout").exists()).then(lock).transpose()?;
         let layout = Layout::create(path)?;
-        Ok(Self { inner: Arc::new(Inner { layout, recent: Mutex::default() }), lease: Arc::default() })
+        Ok(Self {
+            inner: Arc::new(Inner { layout, recent: Mutex::default() }),
+            lease: Arc::default(),
+            used: Arc::default(),
+        })
     }
 
     /// Returns a new handle to the same store with its own lease. Blobs written through it are
@@ -120,7 +126,13 @@ impl Store {
     /// such handle per operation, so that it does not protect blobs forever.
     #[must_use]
     pub fn leased(&self) -> Self {
-        Self { inner: Arc::clone(&self.inner), lease: Arc::default() }
+        Self { inner: Arc::clone(&self.inner), lease: Arc::default(), used: Arc::default() }
+    }
+
+    /// Returns a clone that does not add `used` to the lease. The caller must have protected these
+    /// digests with a record in `uses/`.
+    fn using(&self, used: &[Digest]) -> Self {
+        Self { used: used.into(), ..self.clone() }
     }
 
     /// Returns the store's root directory.
@@ -147,6 +159,9 @@ impl Store {
 
     /// Protects `digest` from garbage collection until this handle and its clones are dropped.
     pub fn hold(&self, digest: &Digest) -> Result<(), StoreError> {
+        if self.used.contains(digest) {
+            return Ok(());
+        }
         let mut lease = self.lease.lock().unwrap_or_else(PoisonError::into_inner);
         if lease.is_none() {
             *lease = Some(Lease::start(&self.inner)?);

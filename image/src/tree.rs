@@ -23,6 +23,10 @@ const PASSES_MAX: usize = 16;
 /// # Errors
 /// Returns the first I/O error. The rest of the tree remains, and the call can be retried.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
+    // A missing or empty directory takes one system call.
+    if gone(rustix::fs::rmdir(path)).is_ok() {
+        return Ok(());
+    }
     match open_top(path) {
         Ok(top) => clear(&top)?,
         Err(Errno::NOENT) => return Ok(()),
@@ -78,18 +82,8 @@ impl Remover<'_> {
     fn empty(&mut self, folder: BorrowedFd<'_>, depth: usize) -> io::Result<()> {
         let mut passes = 0;
         while passes < PASSES_MAX {
-            let (mut found, moved) = (false, self.moved);
-            let mut entries = Dir::read_from(folder)?;
-            while let Some(entry) = entries.read() {
-                let entry = entry?;
-                let name = entry.file_name();
-                if matches!(name.to_bytes(), b"." | b"..") {
-                    continue;
-                }
-                found = true;
-                self.remove(folder, name, entry.file_type(), depth)?;
-            }
-            if !found {
+            let moved = self.moved;
+            if !self.pass(folder, depth)? {
                 return Ok(());
             }
             // `passes` counts how often this directory was still not empty, in order to detect
@@ -99,6 +93,19 @@ impl Remover<'_> {
             passes = if self.moved == moved { passes + 1 } else { 0 };
         }
         Err(io::Error::other("another process keeps writing into the tree"))
+    }
+
+    /// Lists a directory once and removes each entry. Returns `false` if there was none.
+    fn pass(&mut self, folder: BorrowedFd<'_>, depth: usize) -> io::Result<bool> {
+        let mut found = false;
+        for entry in Dir::read_from(folder)? {
+            let entry = entry?;
+            if !matches!(entry.file_name().to_bytes(), b"." | b"..") {
+                found = true;
+                self.remove(folder, entry.file_name(), entry.file_type(), depth)?;
+            }
+        }
+        Ok(found)
     }
 
     fn remove(&mut self, folder: BorrowedFd<'_>, name: &CStr, kind: FileType, depth: usize) -> io::Result<()> {
@@ -120,7 +127,12 @@ impl Remover<'_> {
         if rustix::fs::fstat(&inner)?.st_dev != self.device {
             return Err(io::Error::other(format!("{} is a mounted file system", name.to_string_lossy())));
         }
-        self.empty(inner.as_fd(), depth + 1)?;
+        // One pass empties the directory unless another process writes to it.
+        self.pass(inner.as_fd(), depth + 1)?;
+        match rustix::fs::unlinkat(folder, name, AtFlags::REMOVEDIR) {
+            Err(Errno::NOTEMPTY | Errno::EXIST) => self.empty(inner.as_fd(), depth + 1)?,
+            other => return gone(other),
+        }
         gone(rustix::fs::unlinkat(folder, name, AtFlags::REMOVEDIR))
     }
 

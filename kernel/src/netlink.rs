@@ -9,8 +9,7 @@ use message::{Buffer, DUMP, Message, ne32};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, setsockopt, socket,
-    sockopt,
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, send, setsockopt, socket, sockopt,
 };
 use nix::sys::time::TimeVal;
 use std::fs::File;
@@ -67,7 +66,7 @@ impl Socket {
         // default size is usually enough.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES);
         let _ = setsockopt(&fd, sockopt::SndBufForce, &BUFFER_BYTES);
-        Ok(Self { fd, buffer: vec![0; RECEIVE_BYTES] })
+        Ok(Self { fd, buffer: Vec::with_capacity(RECEIVE_BYTES) })
     }
 
     /// Opens a socket in another network namespace (`/proc/PID/ns/net` or a bind mount of one).
@@ -167,10 +166,18 @@ impl Socket {
         }
     }
 
+    #[expect(unsafe_code, reason = "nix needs a zeroed buffer, which costs 16 page faults for each socket")]
     fn receive(&mut self) -> io::Result<Vec<Message>> {
+        self.buffer.clear();
         loop {
-            match recv(self.fd.as_raw_fd(), &mut self.buffer, MsgFlags::empty()) {
-                Ok(length) => return Ok(message::split(&self.buffer[..length])),
+            let (start, capacity) = (self.buffer.as_mut_ptr().cast(), self.buffer.capacity());
+            // SAFETY: the kernel writes at most `capacity` bytes to the vector's allocation.
+            match Errno::result(unsafe { libc::recv(self.fd.as_raw_fd(), start, capacity, 0) }) {
+                Ok(length) => {
+                    // SAFETY: without `MSG_TRUNC`, recv(2) returns the number of bytes that it wrote.
+                    unsafe { self.buffer.set_len(length.cast_unsigned()) };
+                    return Ok(message::split(&self.buffer));
+                }
                 Err(Errno::EINTR) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -16,8 +16,9 @@ pub(crate) struct Processors {
     pub(crate) online: String,
 }
 
-/// Rejects limits that conflict with each other or are out of range for this host.
-pub(crate) fn limits(limits: &Limits, host: &Processors) -> Result<(), EngineError> {
+/// Rejects limits that conflict with each other or are out of range for this host. `host` is called
+/// only for a limit on processors.
+pub(crate) fn limits(limits: &Limits, host: impl Fn() -> Processors) -> Result<(), EngineError> {
     let invalid = |text: &str| Err(EngineError::Invalid(text.to_owned()));
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     if let Some(memory) = (limits.memory_bytes > 0).then(|| signed(limits.memory_bytes)) {
@@ -34,7 +35,7 @@ pub(crate) fn limits(limits: &Limits, host: &Processors) -> Result<(), EngineErr
         return invalid("--memory-swap needs --memory");
     }
     if limits.cpu_nanos != 0 {
-        let cpus = host.count;
+        let cpus = host().count;
         let most = u64::try_from(cpus).unwrap_or(u64::MAX).saturating_mul(1_000_000_000);
         if limits.cpu_nanos > most {
             return Err(EngineError::Invalid(format!(
@@ -42,7 +43,8 @@ pub(crate) fn limits(limits: &Limits, host: &Processors) -> Result<(), EngineErr
             )));
         }
     }
-    if let (Some(wanted), Some(online)) = (last_cpu(&limits.cpuset_cpus), last_cpu(host.online.trim()))
+    if let Some(wanted) = last_cpu(&limits.cpuset_cpus)
+        && let Some(online) = last_cpu(host().online.trim())
         && wanted > online
     {
         return Err(EngineError::Invalid(format!(
@@ -82,7 +84,11 @@ fn reject_address_options(config: &ContainerConfig) -> Result<(), EngineError> {
 
 /// Validates a container's configuration and returns warnings to show to the user. Pass
 /// `is_users = true` when shoal runs rootless (as an unprivileged user).
-pub(crate) fn config(config: &ContainerConfig, host: &Processors, is_users: bool) -> Result<Vec<String>, EngineError> {
+pub(crate) fn config(
+    config: &ContainerConfig,
+    host: impl Fn() -> Processors,
+    is_users: bool,
+) -> Result<Vec<String>, EngineError> {
     let invalid = |text: &str| Err(EngineError::Invalid(text.to_owned()));
     config.logging.check()?;
     if config.remove && config.restart_policy != container::RestartPolicy::No {

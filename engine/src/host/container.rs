@@ -14,6 +14,7 @@ mod labels;
 mod launch;
 mod list;
 mod list_cache;
+mod mount_points;
 mod mounts;
 mod names;
 mod observe;

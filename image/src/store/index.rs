@@ -8,7 +8,7 @@ use crate::layer::tar::Reader;
 use crate::progress::{Progress, Silent};
 use crate::store::erofs::tree::{Tree, TreeError};
 use crate::store::erofs::{self, NotIndexable};
-use crate::store::layers::{Below, Form, LayerMeta, Plain};
+use crate::store::layers::{Below, Form, LayerMeta, Plain, is_small};
 use crate::store::uncached::Uncached;
 use crate::store::{Store, StoreError, mounts};
 use crate::sys;
@@ -25,17 +25,28 @@ const COPY_BYTES: usize = 256 * 1024;
 /// Name of the xattr on the store directory that caches a successful EROFS test mount.
 const PROBED: &str = "trusted.shoal.erofs";
 
+/// Returns the format that `SHOAL_LAYER_FORM` sets for all layers.
+fn configured_form() -> Option<Form> {
+    match std::env::var("SHOAL_LAYER_FORM").as_deref() {
+        Ok("directory") => Some(Form::Directory),
+        Ok("index") => Some(Form::Index),
+        _ => None,
+    }
+}
+
 impl Store {
     /// Returns the format in which this host stores layers: a tar with an EROFS index if the host
     /// can mount that, and an unpacked directory otherwise.
     pub fn layer_form(&self) -> Form {
         static FORM: OnceLock<Form> = OnceLock::new();
-        *FORM.get_or_init(|| match std::env::var("SHOAL_LAYER_FORM").as_deref() {
-            Ok("directory") => Form::Directory,
-            Ok("index") => Form::Index,
-            _ if self.probe_index() => Form::Index,
-            _ => Form::Directory,
-        })
+        let probed = || *FORM.get_or_init(|| if self.probe_index() { Form::Index } else { Form::Directory });
+        configured_form().unwrap_or_else(probed)
+    }
+
+    /// Returns the format for the layer `blob`. It is that of the host, except that a small layer
+    /// is unpacked.
+    pub(crate) fn form_of(&self, blob: &Descriptor) -> Form {
+        configured_form().unwrap_or_else(|| if is_small(blob) { Form::Directory } else { self.layer_form() })
     }
 
     /// Tests whether an EROFS image in this store can be mounted. Mounting is not possible without

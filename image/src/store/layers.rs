@@ -33,8 +33,8 @@ const META_VERSION: u32 = 3;
 /// The version of `meta.json` for [`Form::Tree`]. The other forms keep theirs, so that neither an
 /// upgrade nor a downgrade unpacks them again.
 const TREE_META_VERSION: u32 = 4;
-/// A newly built EROFS layer is not synced to disk right away, but on its first use after it
-/// reaches this age. The kernel normally writes dirty pages back within 30 seconds, so the fsync is
+/// A new EROFS layer or small layer is not synced to disk right away, but on its first use after it
+/// reaches this age. The kernel normally writes dirty pages back within 30 seconds, so the sync is
 /// cheap by then.
 pub(crate) const SETTLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum uncompressed size of a layer. Free disk space is usually the tighter limit.
@@ -45,6 +45,14 @@ const RATIO_FREE_BYTES: u64 = 1 << 30;
 const RATIO_MAX: u64 = 200;
 /// Disk space that unpacking must leave free.
 const DISK_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
+
+/// Size of the largest blob that [`is_small`].
+const SMALL_BYTES_MAX: u64 = 4 << 20;
+
+/// Returns `true` if unpacking a layer once costs less than mounting it for a few containers.
+pub(crate) fn is_small(blob: &Descriptor) -> bool {
+    blob.size <= SMALL_BYTES_MAX
+}
 
 /// The on-disk format of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -248,7 +256,7 @@ impl Store {
         progress: &dyn Progress,
     ) -> Result<LayerOnDisk, StoreError> {
         let temporary = self.temporary_dir("layer")?;
-        let meta = match form {
+        let mut meta = match form {
             Form::Index => match self.make_index(blob, diff_id, temporary.path(), progress)? {
                 Ok(meta) => meta,
                 Err(reason) => {
@@ -260,6 +268,10 @@ impl Store {
                 self.make_directory(blob, diff_id, temporary.path(), progress)?
             }
         };
+        if is_small(blob) && meta.below.needs.is_none() {
+            // A sync would also wait for the large layers that the same pull is writing.
+            meta.boot = boot::id().map(str::to_owned);
+        }
         self.name_layer(temporary, diff_id, path, meta)
     }
 

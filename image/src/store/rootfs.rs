@@ -36,6 +36,8 @@ pub struct RootfsRequest {
     /// with `volatile`, which skips syncing to disk. That option is not used for an idmapped
     /// rootfs, or on old kernels that need mount(2).
     pub ephemeral: bool,
+    /// A directory that shows where no layer has a file. It is ignored for an idmapped rootfs.
+    pub bottom: Option<PathBuf>,
 }
 
 /// The id mapping for an idmapped rootfs.
@@ -95,7 +97,7 @@ pub fn prepare(
 pub fn claim(store: &Store, image: &ImageRecord, request: &RootfsRequest) -> Result<(), StoreError> {
     let diff_ids = store.diff_ids(image)?;
     sys::create_dirs(&request.dir).map_err(StoreError::io("create", &request.dir))?;
-    write_use(store, image, request, &diff_ids, store.layer_form())
+    write_use(store, image, request, &diff_ids)
 }
 
 /// Like [`prepare`], for a container with its own user namespace.
@@ -121,10 +123,6 @@ fn make(
     progress: &dyn Progress,
 ) -> Result<Rootfs, StoreError> {
     let diff_ids = store.diff_ids(image)?;
-    for digest in image.layers.iter().map(|layer| &layer.digest).chain([&image.manifest.digest, &image.config.digest]) {
-        store.hold(digest)?;
-    }
-    let form = store.layer_form();
     if let Some(contexts) = label::Contexts::host() {
         // Make sure the layer files in the store have an SELinux label that containers may read.
         // Labelling the overlay mount is not enough, because SELinux also checks the underlying
@@ -132,11 +130,12 @@ fn make(
         label::settle(store.path(), &contexts.read_only).map_err(StoreError::io("label", store.path()))?;
     }
     sys::create_dirs(&request.dir).map_err(StoreError::io("create", &request.dir))?;
-    write_use(store, image, request, &diff_ids, form)?;
+    write_use(store, image, request, &diff_ids)?;
+    let store = &store.using(&diff_ids);
     let layers: Vec<Layer> =
         image.layers.iter().cloned().zip(diff_ids).map(|(blob, id)| Layer::blob(blob, id)).collect();
     let holder = mounts::Holder { layers: &request.layers, id: &request.id, ephemeral: request.ephemeral };
-    let stack = stack::make(store, &layers, form, holder, progress)?;
+    let stack = stack::make(store, &layers, holder, progress)?;
     let lower = or_empty(stack::top_first(&stack.dirs), &request.dir)?;
     let upper = request.dir.join("upper");
     let work = request.dir.join("work");
@@ -156,7 +155,7 @@ fn make(
             None => {
                 let (target, is_volatile) = (request.mount.as_path(), request.ephemeral);
                 mount_overlay(
-                    &lower,
+                    &[&lower, request.bottom.as_slice()].concat(),
                     Overlay { upper: &upper, work: &work, target, label, is_volatile, is_layer: false },
                 )?;
             }
@@ -167,8 +166,8 @@ fn make(
 }
 
 /// Unmounts a stopped container's rootfs. The container's changes are kept, and its image layers
-/// stay protected from garbage collection.
-pub fn release(store: &Store, request: &RootfsRequest) -> Result<(), StoreError> {
+/// stay protected from garbage collection. `store` is the path of the image store.
+pub fn release(store: &Path, request: &RootfsRequest) -> Result<(), StoreError> {
     if request.mount.exists() && is_mount_point(&request.mount)? {
         unmount(&request.mount)?;
     }
@@ -181,8 +180,8 @@ pub fn release(store: &Store, request: &RootfsRequest) -> Result<(), StoreError>
 }
 
 /// Unmounts a container's rootfs and deletes its changes. The container then no longer protects its
-/// image layers from garbage collection.
-pub fn remove(store: &Store, request: &RootfsRequest) -> Result<(), StoreError> {
+/// image layers from garbage collection. `store` is the path of the image store.
+pub fn remove(store: &Path, request: &RootfsRequest) -> Result<(), StoreError> {
     release(store, request)?;
     for name in ["upper", "work"] {
         let path = request.dir.join(name);
@@ -255,8 +254,8 @@ fn read_use(path: &Path) -> Result<Option<Use>, StoreError> {
     Ok(Some(used))
 }
 
-fn use_path(store: &Store, id: &str) -> PathBuf {
-    store.path().join("uses").join(id)
+fn use_path(store: &Path, id: &str) -> PathBuf {
+    store.join("uses").join(id)
 }
 
 fn write_use(
@@ -264,7 +263,6 @@ fn write_use(
     image: &ImageRecord,
     request: &RootfsRequest,
     diff_ids: &[Digest],
-    form: Form,
 ) -> Result<(), StoreError> {
     let id = &request.id;
     if id.is_empty() || id.starts_with('.') || !id.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b)) {
@@ -278,10 +276,10 @@ fn write_use(
         manifest: image.manifest.digest,
         config: image.config.digest,
         diff_ids: diff_ids.to_vec(),
-        form,
+        form: store.layer_form(),
     };
     let raw = serde_json::to_vec(&used).expect("a usage record has only string keys");
-    let path = use_path(store, id);
+    let path = use_path(store.path(), id);
     if std::fs::read(&path).is_ok_and(|old| old == raw) {
         return Ok(());
     }

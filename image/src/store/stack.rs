@@ -43,14 +43,15 @@ pub(crate) struct Stack {
 pub(crate) fn make(
     store: &Store,
     wanted: &[Layer],
-    form: Form,
     holder: Holder<'_>,
     progress: &dyn Progress,
 ) -> Result<Stack, StoreError> {
     let mut layers = Vec::with_capacity(wanted.len());
     for layer in wanted {
         layers.push(match layer {
-            Layer::Blob(sealed) => store.ensure_layer(&sealed.blob, &sealed.diff_id, form, progress)?,
+            Layer::Blob(sealed) => {
+                store.ensure_layer(&sealed.blob, &sealed.diff_id, store.form_of(&sealed.blob), progress)?
+            }
             Layer::Tree(id) => store.existing_tree(id)?,
         });
     }

@@ -68,6 +68,13 @@ pub(crate) fn create(
         None => None,
     };
     let made = (|| {
+        if pull == "missing" && !how.replace {
+            // The image is usually there, so look it up only once.
+            match engine.create(config) {
+                Err(EngineError::Image { missing: true, .. }) => {}
+                made => return made.map_err(fail),
+            }
+        }
         let here = !config.rootfs && pull != "always" && engine.has_image(config).map_err(fail)?;
         if !config.rootfs && !here && pull != "never" {
             engine.check_but_image(config).map_err(fail)?;

@@ -40,7 +40,7 @@ pub(crate) fn unmount(global: &Global, args: &UnmountArgs) -> Result<ExitCode, E
     if !request.dir.exists() {
         return Err(Error::new(format!("{} is not mounted by shoal", args.dir.display())).code(5));
     }
-    rootfs::remove(&store, &request)?;
+    rootfs::remove(store.path(), &request)?;
     image::store::remove_tree(&request.dir)
         .map_err(|error| Error::from(error).context(format!("failed to remove {}", request.dir.display())))?;
     Ok(ExitCode::SUCCESS)
@@ -59,5 +59,6 @@ fn request(global: &Global, dir: &Path) -> Result<RootfsRequest, Error> {
         layers: roots.run.join("layers"),
         label: None,
         ephemeral: false,
+        bottom: None,
     })
 }

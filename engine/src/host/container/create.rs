@@ -151,11 +151,16 @@ impl Engine {
         // the container's name, so that a failure leaves no name to release.
         record.argv()?;
         record.name = self.claim_name(&config.name, id)?;
-        let (state, durable) = (record.durable(Durable::No), record.durable(Durable::Yes));
+        let durable = record.durable(Durable::Yes);
+        // A missing state means "created". A one-off container starts at once, so it needs none.
+        let save_state = |record: &Record| match record.is_ephemeral() {
+            true => Ok(()),
+            false => file::save(&data.join("state.json"), &State::created(), Durable::No),
+        };
         let saved = self
             .anonymous_volumes(&mut record)
             .and_then(|()| stored.map_or(Ok(()), |stored| self.claim_image(&record, &stored)))
-            .and_then(|()| Ok(file::save(&data.join("state.json"), &State::created(), state)?))
+            .and_then(|()| Ok(save_state(&record)?))
             .and_then(|()| Ok(file::save(&data.join("record.json"), &record.sparse(), durable)?));
         if let Err(error) = saved {
             self.names().release(&record.name, id).ok();
@@ -189,7 +194,7 @@ impl Engine {
 
 /// Validates the configuration against this host and returns warnings for the user.
 fn check(config: &ContainerConfig) -> Result<Vec<String>, EngineError> {
-    let warnings = check::config(config, &processors(), crate::host::roots::rootless().is_some())?;
+    let warnings = check::config(config, processors, crate::host::roots::rootless().is_some())?;
     for mount in &config.mounts {
         if mount.kind == MountKind::Bind {
             super::labels::may_be_relabelled(mount, Path::new(&mount.source))?;

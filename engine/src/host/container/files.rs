@@ -49,12 +49,12 @@ impl Engine {
             }
         };
         let taken = |target: &str| config.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == target);
-        let files = [("hostname", "/etc/hostname"), ("hosts", "/etc/hosts"), ("resolv.conf", "/etc/resolv.conf")];
+        let files = super::mount_points::FILES.map(|file| (file, format!("/etc/{file}")));
         Ok(files
             .into_iter()
             .filter(|(file, target)| !taken(target) && folder.join(file).exists())
             .map(|(file, target)| Mount {
-                destination: target.to_owned(),
+                destination: target,
                 kind: Some("bind".to_owned()),
                 source: Some(folder.join(file).to_string_lossy().into_owned()),
                 options: vec!["bind".to_owned(), "rprivate".to_owned()],

@@ -1,6 +1,6 @@
 //! The engine's use of the image store: looking up images and mounting container root file systems.
 
-use super::{Container, Engine};
+use super::{Container, Engine, mount_points};
 use crate::container::image::{defaults, has_processor, likeness};
 use crate::container::record::{ImageDefaults, Record};
 use crate::error::EngineError;
@@ -35,7 +35,11 @@ pub(super) type StoredImage = (Store, ImageRecord);
 impl Engine {
     /// Opens the image store.
     pub fn images(&self) -> Result<Store, EngineError> {
-        Store::open(&self.roots().data.join("images")).map_err(|error| image_error("open the image store", error))
+        Store::open(&self.store_path()).map_err(|error| image_error("open the image store", error))
+    }
+
+    fn store_path(&self) -> PathBuf {
+        self.roots().data.join("images")
     }
 
     /// Returns true if the image named in `config` is stored locally for the requested platform.
@@ -109,9 +113,12 @@ impl Engine {
         let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
         let image = image_of_record(&store, record).map_err(failed)?;
-        let request = RootfsRequest { label: self.labels(container)?.files, ..self.rootfs_request(record) };
+        let (label, (uids, gids)) = (self.labels(container)?.files, self.id_mappings(container)?);
+        // Without this directory, the runtime creates the mount points in the writable layer.
+        let shares_mount_points = record.is_ephemeral() && label.is_none() && uids.is_empty();
+        let bottom = shares_mount_points.then(|| mount_points::shared(&self.roots().run).ok()).flatten();
+        let request = RootfsRequest { label, bottom, ..self.rootfs_request(record) };
         let plain = || rootfs::prepare(&store, &image, &request, &Silent).map_err(failed);
-        let (uids, gids) = self.id_mappings(container)?;
         if uids.is_empty() {
             return plain();
         }
@@ -124,7 +131,7 @@ impl Engine {
             // An earlier attempt to chown the whole rootfs for the user namespace was interrupted.
             // The container has never run, so its writable layer holds no user data. Discard the
             // layer and start over.
-            rootfs::release(&store, &request).map_err(failed)?;
+            rootfs::release(store.path(), &request).map_err(failed)?;
             for name in ["upper", "work", SHIFTING] {
                 image::store::remove_tree(&request.dir.join(name)).map_err(io)?;
             }
@@ -176,6 +183,7 @@ impl Engine {
             layers: roots.run.join("layers"),
             label: None,
             ephemeral: record.is_ephemeral(),
+            bottom: None,
         }
     }
 
@@ -184,7 +192,7 @@ impl Engine {
         if container.record.config.rootfs || !container.data.join("rootfs").exists() {
             return Ok(());
         }
-        rootfs::release(&self.images()?, &self.rootfs_request(&container.record))
+        rootfs::release(&self.store_path(), &self.rootfs_request(&container.record))
             .map_err(|error| image_error(&format!("unmount the root file system of {}", container.name()), error))
     }
 
@@ -193,7 +201,7 @@ impl Engine {
         if container.record.config.rootfs {
             return Ok(());
         }
-        rootfs::remove(&self.images()?, &self.rootfs_request(&container.record))
+        rootfs::remove(&self.store_path(), &self.rootfs_request(&container.record))
             .map_err(|error| image_error(&format!("remove the root file system of {}", container.name()), error))
     }
 

@@ -1,6 +1,6 @@
 //! Builds the OCI runtime spec (`config.json`) from a container's record and the host's properties.
 
-use super::security::{confinement, kernel};
+use super::security::confinement;
 use super::slots::Slots;
 use super::{Container, Engine};
 use crate::container::account;
@@ -90,7 +90,8 @@ impl Engine {
         for rule in &config.device_cgroup_rules {
             device_rules.push(device_rule(rule)?);
         }
-        let security = Security::parse(config, confinement())?;
+        let host = confinement();
+        let (kernel, security) = (host.kernel, Security::parse(config, host)?);
         let (uid_mappings, gid_mappings) = self.id_mappings(container)?;
         let mut mounts = prepared.mounts.clone();
         if config.init {
@@ -140,7 +141,7 @@ impl Engine {
                 Some(_) if config.cgroup_parent.is_empty() => String::new(),
                 _ => self.cgroup_of(&container.record),
             },
-            kernel: kernel(),
+            kernel,
         };
         let mut spec = conversion::spec(config, &resolved)?;
         if config.privileged || config.cap_add.iter().any(|name| name.eq_ignore_ascii_case("all")) {
@@ -405,7 +406,8 @@ pub(super) fn ids_known(map: &str) -> u32 {
 
 /// Returns true in rootless mode, and for the root user of a container with a user namespace.
 pub(super) fn is_in_user_namespace() -> bool {
-    crate::host::roots::rootless().is_some() || ids_known("uid_map") < u32::MAX
+    static IS_INSIDE: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+    *IS_INSIDE.get_or_init(|| crate::host::roots::rootless().is_some() || ids_known("uid_map") < u32::MAX)
 }
 
 /// Returns the host gid that is mapped to gid 0 in this namespace, falling back to `user`.

@@ -112,7 +112,7 @@ impl Engine {
         change(&mut config.resources.limits);
         // Validate the new limits now, even if the container is stopped. Otherwise a mistake would
         // surface only at its next start.
-        crate::container::check::limits(&config.resources.limits, &super::create::processors())?;
+        crate::container::check::limits(&config.resources.limits, super::create::processors)?;
         if let Some(policy) = restart {
             if config.remove && policy != container::RestartPolicy::No {
                 return Err(EngineError::Invalid("a container with --rm cannot have a restart policy".to_owned()));
@@ -187,14 +187,10 @@ impl Engine {
     }
 }
 
-/// Mount points that are created in every container. `diff` does not report them as changes, to
-/// match `docker diff`.
-const MOUNTED: [&str; 6] = ["/dev", "/proc", "/sys", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
-
 /// Collects the changes in an overlayfs upper directory. A whiteout (character device 0:0) counts
 /// as deleted, a path that also exists in the image as changed, and any other path as added.
 ///
-/// Returns true if one of the standard mount points in [`MOUNTED`] was left out of the result.
+/// Like `docker diff`, leaves out the mount points that every container has. Returns true if it did.
 fn walk_upper(
     upper: &std::path::Path,
     lower: &[std::path::PathBuf],
@@ -219,7 +215,7 @@ fn walk_upper(
             Some(_) => 'C',
             None => 'A',
         };
-        if kind != 'D' && MOUNTED.iter().any(|place| inside.as_os_str() == *place) {
+        if kind != 'D' && super::mount_points::contains(&inside) {
             left_out = true;
             continue;
         }

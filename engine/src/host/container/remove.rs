@@ -6,7 +6,7 @@ use crate::container::record::{State, Status};
 use crate::error::EngineError;
 use crate::host::file::{self, Durable};
 use crate::host::netns;
-use crate::host::network::usernet;
+use crate::host::network::{absent, usernet};
 use crate::host::record::{UNSAVED, is_recorded};
 use crate::network::Mode;
 use image::store::remove_tree;
@@ -328,7 +328,9 @@ pub(super) fn remove_data(data: &Path) -> Result<(), EngineError> {
     for entry in entries.flatten() {
         if entry.file_name() != "record.json" && entry.file_name() != "lock" {
             let path = entry.path();
-            remove_folder(&path).map_err(EngineError::io(format!("remove {}", path.display())))?;
+            let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
+            let removed = if is_file { absent(fs::remove_file(&path)).map(drop) } else { remove_folder(&path) };
+            removed.map_err(EngineError::io(format!("remove {}", path.display())))?;
         }
     }
     for name in ["record.json", "lock"] {
@@ -359,7 +361,7 @@ fn remove_folder(folder: &Path) -> io::Result<()> {
         Err(error) => return Err(error),
     };
     if !meta.is_dir() {
-        return crate::host::network::absent(fs::remove_file(folder)).map(drop);
+        return absent(fs::remove_file(folder)).map(drop);
     }
     unmount_below(folder, meta.dev(), 2)?;
     remove_tree(folder)

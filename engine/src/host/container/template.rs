@@ -19,7 +19,7 @@ impl Engine {
         // Leave the host name out of the checks. It may contain template variables, so its final
         // length is not known yet.
         let config = &ContainerConfig { hostname: String::new(), ..config.clone() };
-        check::config(config, &Processors { count: usize::MAX, online: String::new() }, false)?;
+        check::config(config, || Processors { count: usize::MAX, online: String::new() }, false)?;
         check::namespaces(config)?;
         let host = Confinement { profile: apparmor::Default::Off, has_apparmor: true, kernel: kernel() };
         Security::parse(config, host)?;

@@ -42,7 +42,7 @@ impl Stacker {
         layers.iter().flat_map(Layer::digests).try_for_each(|digest| self.store.hold(&digest))?;
         let id = holder_id(self.dir.path());
         let holder = Holder { layers: &self.mounts, id: &id, ephemeral: true };
-        let made = stack::make(&self.store, layers, self.store.layer_form(), holder, progress)?;
+        let made = stack::make(&self.store, layers, holder, progress)?;
         Ok(Stack { lower: stack::top_first(&made.dirs), root: made.root })
     }
 }
