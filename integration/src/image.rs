@@ -122,7 +122,9 @@ fn append(tar: &mut tar::Builder<std::fs::File>, name: &str, bytes: &[u8]) {
     tar.append_data(&mut header, name, bytes).expect("the archive's folder is writable");
 }
 
-fn digest(bytes: &[u8]) -> String {
+/// Returns the SHA-256 digest of `bytes`, as `sha256:HEX`.
+#[must_use]
+pub fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 

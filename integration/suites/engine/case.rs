@@ -22,6 +22,9 @@ pub(crate) fn archive() -> &'static Path {
     let made = || {
         let scratch = Scratch::new("image");
         let mut builder = Builder::busybox(IMAGE);
+        // An empty but large layer gives each container a mounted layer beside the unpacked one.
+        let tar = vec![0; 5 << 20];
+        builder.packed_layer("application/vnd.oci.image.layer.v1.tar", tar.clone(), &integration::image::digest(&tar));
         let path = builder.archive_in(scratch.path());
         (scratch, path)
     };

@@ -121,6 +121,41 @@ fn damaged_or_oversized_record_does_not_block_its_name() {
 }
 
 #[test]
+fn a_small_layer_is_unpacked_and_again_after_a_power_failure() {
+    let place = Place::new("small-layer");
+    let _ = place.ok("run --rm BB true");
+    let layers = fs::read_dir(place.host.root().join("data/images/layers")).expect("the store has layers");
+    let mut layers = layers.flatten().map(|layer| layer.path());
+    let layer = layers.find(|layer| layer.join("fs/bin/busybox").exists()).expect("the small layer is a directory");
+    let meta = fs::read(layer.join("meta.json")).expect("the layer has metadata");
+    let mut meta: serde_json::Value = serde_json::from_slice(&meta).expect("it is JSON");
+    assert!(meta["boot"].is_string(), "the new layer is not synced: {meta}");
+    meta["boot"] = "an earlier boot".into();
+    fs::write(layer.join("meta.json"), meta.to_string()).expect("the test has permission");
+    fs::write(layer.join("fs/bin/busybox"), "").expect("the test has permission");
+    assert_eq!(place.ok("run --rm BB echo whole"), "whole");
+}
+
+#[test]
+fn one_off_containers_share_mount_points_but_not_what_they_write_beside_them() {
+    let place = Place::new("mount-points");
+    let rootfs = place.host.root().join("rootfs");
+    fs::create_dir_all(&rootfs).expect("the test has permission");
+    fs::copy("/bin/busybox", rootfs.join("sh")).expect("busybox is installed");
+    let _ =
+        integration::Cmd::new("tar").arg("-C").arg(&rootfs).arg("-cf").arg(rootfs.with_extension("tar")).arg("sh").ok();
+    let _ = place.ok("import ~/rootfs.tar bare");
+    let run = |user: &str, script: &str| place.cmd(&format!("run --rm -u {user} -h box bare /sh -c")).arg(script);
+    let first = run("7", "echo /* /etc/*; read name </etc/hostname; echo $name").command();
+    let seen = integration::Cmd::new("sh").args(["-c", "umask 077; exec \"$@\"", "sh"]).arg(first.get_program());
+    let seen = seen.args(first.get_args()).ok();
+    assert_eq!(seen, "/dev /etc /proc /sh /sys /etc/hostname /etc/hosts /etc/resolv.conf\nbox\n");
+    assert!(place.host.root().join("run/mount-points/proc").is_dir());
+    let _ = run("0", "echo >/etc/mine && echo >/mine && echo other >/etc/hostname").ok();
+    assert_eq!(run("7", "echo /* /etc/*; read name </etc/hostname; echo $name").ok(), seen);
+}
+
+#[test]
 fn ps_of_many_containers_shows_every_change_despite_its_cache() {
     let place = Place::new("summaries");
     let ids: Vec<String> = (0..60).map(|at| place.ok(&format!("create --name box{at} BB sleep 1000"))).collect();

@@ -44,6 +44,10 @@ const READERS: usize = 100;
 const FILE_BYTES: usize = 64 << 20;
 /// Name of the test image.
 const IMAGE: &str = "localhost/bench:1";
+/// Name of the test image without its large file. shoal unpacks its layer instead of mounting it.
+const SMALL_IMAGE: &str = "localhost/bench:small";
+/// Number of timed rounds of `run --rm`, which is short and varies widely.
+const RUN_ROUNDS: usize = 31;
 
 /// Runs the engine benchmarks and prints the results.
 pub(super) fn run(args: &[String]) -> Result<()> {
@@ -160,12 +164,15 @@ impl Bench {
     }
 
     fn import(&self, tool: &Tool) -> Result<()> {
-        let tar = self.folder.join("image.tar");
-        if !tar.exists() {
-            let (tar, rootfs) = (tar.to_string_lossy(), self.folder.join("rootfs"));
-            let _ = shell::output("tar", &["-C", &rootfs.to_string_lossy(), "-cf", &tar, "."])?;
+        for (image, file, paths) in [(IMAGE, "image.tar", "."), (SMALL_IMAGE, "small.tar", "./bin")] {
+            let tar = self.folder.join(file);
+            if !tar.exists() {
+                let (tar, rootfs) = (tar.to_string_lossy(), self.folder.join("rootfs"));
+                let _ = shell::output("tar", &["-C", &rootfs.to_string_lossy(), "-cf", &tar, paths])?;
+            }
+            tool.output(&["import", &tar.to_string_lossy(), image])?;
         }
-        tool.output(&["import", &tar.to_string_lossy(), IMAGE]).map(|_| ())
+        Ok(())
     }
 
     fn tools(&self) -> impl Iterator<Item = &Tool> {
@@ -204,7 +211,9 @@ impl Bench {
         }
         let all = !["run", "ps", "data"].contains(&part);
         if all || part == "run" {
-            self.one_and_many(figures)?;
+            self.one_at_a_time(figures, "run-rm-small", SMALL_IMAGE)?;
+            let elapsed_ms = self.one_at_a_time(figures, "run-rm", IMAGE)?;
+            self.many_at_once(figures, elapsed_ms);
         }
         if all {
             self.first_line(figures)?;
@@ -224,14 +233,14 @@ impl Bench {
         Ok(())
     }
 
-    /// Times `run --rm IMAGE true`, first one run at a time with the tools taking turns, then with
-    /// 16 concurrent runs.
-    fn one_and_many(&self, figures: &mut Figures) -> Result<()> {
+    /// Times `run --rm IMAGE true` with the tools taking turns. The figures' names start with
+    /// `name`. Returns shoal's median elapsed time in ms.
+    fn one_at_a_time(&self, figures: &mut Figures, name: &str, image: &str) -> Result<f64> {
         let tools: Vec<&Tool> = self.all_tools().collect();
         let mut costs: Vec<Vec<Cost>> = vec![Vec::new(); tools.len()];
-        for round in 0..ROUNDS + 2 {
+        for round in 0..RUN_ROUNDS + 2 {
             for (at, tool) in tools.iter().enumerate() {
-                let cost = whole_cost(&tool.line(&["run", "--rm", IMAGE, "true"]))?;
+                let cost = whole_cost(&tool.line(&["run", "--rm", image, "true"]))?;
                 if round >= 2 {
                     costs[at].push(cost);
                 }
@@ -243,16 +252,22 @@ impl Bench {
         for (tool, theirs) in tools.iter().zip(&costs).skip(1) {
             let (their_elapsed, their_cpu) = (least(theirs, |cost| cost.elapsed_ms), least(theirs, |cost| cost.cpu_ms));
             let goal = Some(if tool.name == "baseline" { 0.5 } else { 0.08 });
-            figures.ratio("run-rm-elapsed-min", "ms", elapsed.0, tool.name, their_elapsed.0, goal);
-            figures.ratio("run-rm-elapsed-median", "ms", elapsed.1, tool.name, their_elapsed.1, goal);
+            figures.ratio(&format!("{name}-elapsed-min"), "ms", elapsed.0, tool.name, their_elapsed.0, goal);
+            figures.ratio(&format!("{name}-elapsed-median"), "ms", elapsed.1, tool.name, their_elapsed.1, goal);
             // Leave docker out of the CPU time comparison. Only the command's own CPU time is
             // measured, and docker does most of the work in its daemon.
             if tool.name != "docker" {
                 let goal = goal.filter(|_| tool.name == "baseline");
-                figures.ratio("run-rm-cpu-min", "ms", cpu.0, tool.name, their_cpu.0, goal);
-                figures.ratio("run-rm-cpu-median", "ms", cpu.1, tool.name, their_cpu.1, goal);
+                figures.ratio(&format!("{name}-cpu-min"), "ms", cpu.0, tool.name, their_cpu.0, goal);
+                figures.ratio(&format!("{name}-cpu-median"), "ms", cpu.1, tool.name, their_cpu.1, goal);
             }
         }
+        Ok(elapsed.1)
+    }
+
+    /// Times 16 concurrent runs of `run --rm IMAGE true`. `alone_ms` is shoal's time for one.
+    fn many_at_once(&self, figures: &mut Figures, alone_ms: f64) {
+        let tools: Vec<&Tool> = self.all_tools().collect();
         let mut times = Vec::new();
         for tool in &tools {
             let (taken, failed) = at_once(tool, AT_ONCE, &["run", "--rm", IMAGE, "true"]);
@@ -263,11 +278,10 @@ impl Bench {
         }
         #[expect(clippy::cast_precision_loss, reason = "processors are few")]
         let rounds = AT_ONCE as f64 / std::thread::available_parallelism().map_or(1, usize::from) as f64;
-        figures.bound("run-rm-16-per-core", "x", times[0] / (elapsed.1 * rounds), 2.0);
+        figures.bound("run-rm-16-per-core", "x", times[0] / (alone_ms * rounds), 2.0);
         for (tool, theirs) in tools.iter().zip(&times).skip(1) {
             figures.ratio("run-rm-16-elapsed", "ms", times[0], tool.name, *theirs, None);
         }
-        Ok(())
     }
 
     /// Measures the time from `run -d` until `logs -f` prints the container's first byte of output.
