@@ -358,7 +358,7 @@ pub(crate) async fn fetch_all(
 /// prepared at once.
 async fn make_ready(store: Store, blob: Descriptor, diff_id: Digest, permits: Arc<Semaphore>) -> Result<(), Failure> {
     let _permit = permits.acquire_owned().await.expect("the semaphore is never closed");
-    let work = move || store.ensure_layer(&blob, &diff_id, store.form_of(&blob), &Silent).map(drop);
+    let work = move || store.ensure_layer(&blob, &diff_id, store.layer_form(), &Silent).map(drop);
     let made = tokio::task::spawn_blocking(work).await;
     Ok(made.expect("a layer's preparation does not panic")?)
 }

@@ -122,9 +122,7 @@ fn append(tar: &mut tar::Builder<std::fs::File>, name: &str, bytes: &[u8]) {
     tar.append_data(&mut header, name, bytes).expect("the archive's folder is writable");
 }
 
-/// Returns the SHA-256 digest of `bytes`, as `sha256:HEX`.
-#[must_use]
-pub fn digest(bytes: &[u8]) -> String {
+fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 

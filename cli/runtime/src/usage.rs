@@ -58,7 +58,6 @@ const RUN: &[Flag] = &[
     ("detach", "d", false, "do not wait for the process to exit"),
     ("keep", "", false, "do not delete the container after it exits"),
     ("no-subreaper", "", false, "do not act as subreaper for the container's orphaned processes"),
-    ("stable-bundle", "", false, "do not copy config.json; the caller keeps it unchanged until delete"),
     ("batch", "", false, "start one container per ID=BUNDLE argument (- reads them from stdin)"),
 ];
 const EXEC: &[Flag] = &[

@@ -8,7 +8,7 @@ use crate::layer::tar::Reader;
 use crate::progress::{Progress, Silent};
 use crate::store::erofs::tree::{Tree, TreeError};
 use crate::store::erofs::{self, NotIndexable};
-use crate::store::layers::{Below, Form, LayerMeta, Plain, is_small};
+use crate::store::layers::{Below, Form, LayerMeta, Plain};
 use crate::store::uncached::Uncached;
 use crate::store::{Store, StoreError, mounts};
 use crate::sys;
@@ -25,13 +25,19 @@ const COPY_BYTES: usize = 256 * 1024;
 /// Name of the xattr on the store directory that caches a successful EROFS test mount.
 const PROBED: &str = "trusted.shoal.erofs";
 
-/// Returns the format that `SHOAL_LAYER_FORM` sets for all layers.
-fn configured_form() -> Option<Form> {
-    match std::env::var("SHOAL_LAYER_FORM").as_deref() {
-        Ok("directory") => Some(Form::Directory),
-        Ok("index") => Some(Form::Index),
-        _ => None,
-    }
+/// The environment variable that sets one format for all layers.
+const FORM_VARIABLE: &str = "SHOAL_LAYER_FORM";
+
+/// Maximum uncompressed size of a small layer.
+const SMALL_BYTES_MAX: u64 = 16 << 20;
+/// Maximum number of files in a small layer, including directories and whiteouts.
+const SMALL_FILES_MAX: usize = 2_000;
+
+/// A layer whose tar and index have been written.
+pub(crate) struct Indexed {
+    pub(crate) meta: LayerMeta,
+    /// True if unpacking the layer once is better than mounting it for every container.
+    pub(crate) is_small: bool,
 }
 
 impl Store {
@@ -39,14 +45,12 @@ impl Store {
     /// can mount that, and an unpacked directory otherwise.
     pub fn layer_form(&self) -> Form {
         static FORM: OnceLock<Form> = OnceLock::new();
-        let probed = || *FORM.get_or_init(|| if self.probe_index() { Form::Index } else { Form::Directory });
-        configured_form().unwrap_or_else(probed)
-    }
-
-    /// Returns the format for the layer `blob`. It is that of the host, except that a small layer
-    /// is unpacked.
-    pub(crate) fn form_of(&self, blob: &Descriptor) -> Form {
-        configured_form().unwrap_or_else(|| if is_small(blob) { Form::Directory } else { self.layer_form() })
+        *FORM.get_or_init(|| match std::env::var(FORM_VARIABLE).as_deref() {
+            Ok("directory") => Form::Directory,
+            Ok("index") => Form::Index,
+            _ if self.probe_index() => Form::Index,
+            _ => Form::Directory,
+        })
     }
 
     /// Tests whether an EROFS image in this store can be mounted. Mounting is not possible without
@@ -97,7 +101,7 @@ impl Store {
         diff_id: &Digest,
         dir: &Path,
         progress: &dyn Progress,
-    ) -> Result<Result<LayerMeta, NotIndexable>, StoreError> {
+    ) -> Result<Result<Indexed, NotIndexable>, StoreError> {
         let (tar_path, index_path) = (dir.join("tar"), dir.join("index"));
         let tar = match self.link_blob(blob, diff_id, &tar_path)? {
             true => None,
@@ -127,7 +131,8 @@ impl Store {
         let plain = plain?;
         if let Some(reason) = needs {
             std::fs::remove_file(&tar_path).map_err(StoreError::io("remove", &tar_path))?;
-            return Ok(Ok(LayerMeta::new(Form::Index, plain, None, Below::needs(reason))));
+            let meta = LayerMeta::new(Form::Index, plain, None, Below::needs(reason));
+            return Ok(Ok(Indexed { meta, is_small: false }));
         }
         let mut index = BufWriter::new(File::create_new(&index_path).map_err(StoreError::io("create", &index_path))?);
         match erofs::write(&tree, plain, &mut index) {
@@ -138,7 +143,10 @@ impl Store {
         if let Some(tar) = tar {
             tar.set_len(plain.next_multiple_of(512)).map_err(StoreError::io("set the length of", &tar_path))?;
         }
-        Ok(Ok(LayerMeta::new(Form::Index, plain, tree.root_entry, Below::implied(tree.implied()))))
+        let is_required = std::env::var(FORM_VARIABLE).is_ok_and(|form| form == "index");
+        let is_small = plain <= SMALL_BYTES_MAX && tree.nodes.len() <= SMALL_FILES_MAX && !is_required;
+        let meta = LayerMeta::new(Form::Index, plain, tree.root_entry, Below::implied(tree.implied()));
+        Ok(Ok(Indexed { meta, is_small }))
     }
 
     /// Creates the layer's tar file at `tar` as a hard link to its blob, which saves a copy.

@@ -17,6 +17,7 @@ use crate::layer::extract::{ExtractError, Extractor, Options, Whiteouts};
 use crate::layer::tar::Reader;
 use crate::layer::{LayerError, RootEntry, TarError};
 use crate::progress::{Event, Progress};
+use crate::store::index::Indexed;
 use crate::store::record::read_record;
 use crate::store::{BlobReader, Store, StoreError, TemporaryDir, layout};
 use crate::sys;
@@ -34,8 +35,7 @@ const META_VERSION: u32 = 3;
 /// upgrade nor a downgrade unpacks them again.
 const TREE_META_VERSION: u32 = 4;
 /// A new EROFS layer or small layer is not synced to disk right away, but on its first use after it
-/// reaches this age. The kernel normally writes dirty pages back within 30 seconds, so the sync is
-/// cheap by then.
+/// reaches this age. The kernel normally writes its pages back within 30 seconds.
 pub(crate) const SETTLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum uncompressed size of a layer. Free disk space is usually the tighter limit.
 pub(crate) const PLAIN_BYTES_MAX: u64 = 1 << 40;
@@ -45,14 +45,6 @@ const RATIO_FREE_BYTES: u64 = 1 << 30;
 const RATIO_MAX: u64 = 200;
 /// Disk space that unpacking must leave free.
 const DISK_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
-
-/// Size of the largest blob that [`is_small`].
-const SMALL_BYTES_MAX: u64 = 4 << 20;
-
-/// Returns `true` if unpacking a layer once costs less than mounting it for a few containers.
-pub(crate) fn is_small(blob: &Descriptor) -> bool {
-    blob.size <= SMALL_BYTES_MAX
-}
 
 /// The on-disk format of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -223,7 +215,7 @@ impl Store {
             return Ok(layer);
         }
         // If an EROFS index was requested but the layer is already unpacked, use the unpacked
-        // directory. Layers that EROFS cannot represent exist only in that format.
+        // directory. Small layers, and those that EROFS cannot represent, exist only in that format.
         if form == Form::Index
             && let Some(layer) = self.layer(diff_id, Form::Directory)?
         {
@@ -256,22 +248,24 @@ impl Store {
         progress: &dyn Progress,
     ) -> Result<LayerOnDisk, StoreError> {
         let temporary = self.temporary_dir("layer")?;
-        let mut meta = match form {
+        let meta = match form {
             Form::Index => match self.make_index(blob, diff_id, temporary.path(), progress)? {
-                Ok(meta) => meta,
+                Ok(Indexed { meta, is_small }) => {
+                    // If unpacking fails, for example on a full disk, the index still works.
+                    if is_small && let Ok(layer) = self.unpack_small(diff_id, temporary.path(), meta.plain) {
+                        return Ok(layer);
+                    }
+                    meta
+                }
                 Err(reason) => {
                     drop(temporary);
                     return self.make_fallback(blob, diff_id, &reason.0, progress);
                 }
             },
-            Form::Directory | Form::Merged | Form::Tree => {
-                self.make_directory(blob, diff_id, temporary.path(), progress)?
-            }
+            Form::Directory | Form::Merged | Form::Tree => self.make_directory(temporary.path(), |extract| {
+                self.read_layer(blob, diff_id, progress, |tar| extract(tar))
+            })?,
         };
-        if is_small(blob) && meta.below.needs.is_none() {
-            // A sync would also wait for the large layers that the same pull is writing.
-            meta.boot = boot::id().map(str::to_owned);
-        }
         self.name_layer(temporary, diff_id, path, meta)
     }
 
@@ -333,19 +327,32 @@ impl Store {
         self.ensure_layer(blob, diff_id, Form::Directory, progress)
     }
 
+    /// Unpacks the verified tar of `plain` bytes that [`Store::make_index`] wrote into `indexed`.
+    fn unpack_small(&self, diff_id: &Digest, indexed: &Path, plain: u64) -> Result<LayerOnDisk, StoreError> {
+        self.make_once(diff_id, Form::Directory, |path| {
+            let (temporary, tar) = (self.temporary_dir("layer")?, indexed.join("tar"));
+            let file = File::open(&tar).map_err(StoreError::io("open", &tar))?;
+            let failed = |source| StoreError::Layer { digest: diff_id.to_string(), source: Box::new(source) };
+            let meta = self.make_directory(temporary.path(), |extract| {
+                extract(&mut io::BufReader::new(file)).map(|()| plain).map_err(failed)
+            })?;
+            // A sync would also wait for the large layers that the same pull is writing.
+            self.name_layer(temporary, diff_id, path, LayerMeta { boot: boot::id().map(str::to_owned), ..meta })
+        })
+    }
+
+    /// Unpacks a layer into `dir`. `read` must pass the tar to its argument, and return its size.
     fn make_directory(
         &self,
-        blob: &Descriptor,
-        diff_id: &Digest,
         dir: &Path,
-        progress: &dyn Progress,
+        read: impl FnOnce(&mut dyn FnMut(&mut dyn Read) -> Result<(), LayerError>) -> Result<u64, StoreError>,
     ) -> Result<LayerMeta, StoreError> {
         let tree = self.empty_tree(dir)?;
         let root = sys::open_dir(&tree).map_err(StoreError::io("open", &tree))?;
         let owners = sys::keeps_owners();
         let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::overlay(), owners });
         let mut below = Below::default();
-        let plain = self.read_layer(blob, diff_id, progress, |plain| {
+        let plain = read(&mut |plain| {
             let mut reader = Reader::new(plain);
             match extractor.layer(&mut reader) {
                 Ok(()) => below = Below::implied(extractor.implied()),
@@ -439,8 +446,9 @@ fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
     let settled = LayerMeta { boot: None, ..layer.meta.clone() };
     if make_durable(&layer.path, &settled).is_err() {
         // Syncing the layer to disk failed, so its files may be corrupt. Report it as missing so
-        // that it is rebuilt.
-        return None;
+        // that it is rebuilt. A directory must stay, because running containers would lose its
+        // files. It is rebuilt after the next reboot.
+        return (layer.meta.form == Form::Directory).then_some(layer);
     }
     // Record in `meta.json` that the layer is now synced. Ignore a failure, because the worst
     // outcome is an unnecessary rebuild after the next reboot.
@@ -585,11 +593,24 @@ mod tests {
     #[test]
     fn an_uncompressed_layer_shares_its_file_with_the_blob() {
         let (_dir, store) = scratch();
-        let manifest = crate::store::testing::image(&store, b"content");
+        let manifest = crate::store::testing::image(&store, &vec![0; 16 << 20]);
         let blob = store.record(&manifest, &oci::Platform::host()).unwrap().layers.remove(0);
         let layer = store.ensure_layer(&blob, &blob.digest, Form::Index, &crate::progress::Silent).unwrap();
         assert!(layout::same_file(&store.open_blob(&blob.digest).unwrap(), &layer.tar()));
         assert!(store.verify_blob(&blob.digest).unwrap());
+    }
+
+    #[test]
+    fn a_layer_is_unpacked_only_if_it_has_few_files() {
+        let (_dir, store) = scratch();
+        for (files, form) in [(10, Form::Directory), (2_000, Form::Index)] {
+            let mut tar = crate::layer::write::Writer::new(Vec::new());
+            (0..files).for_each(|name| tar.plain_file(&name.to_string(), 0, &mut io::empty()).unwrap());
+            let blob = store.put("x/y", &tar.finish().unwrap()).unwrap();
+            let layer = store.ensure_layer(&blob, &blob.digest, Form::Index, &crate::progress::Silent).unwrap();
+            assert_eq!(layer.meta.form, form);
+        }
+        assert_eq!(std::fs::read_dir(store.path().join("tmp")).unwrap().count(), 0);
     }
 
     #[test]

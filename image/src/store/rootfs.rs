@@ -36,7 +36,8 @@ pub struct RootfsRequest {
     /// with `volatile`, which skips syncing to disk. That option is not used for an idmapped
     /// rootfs, or on old kernels that need mount(2).
     pub ephemeral: bool,
-    /// A directory that shows where no layer has a file. It is ignored for an idmapped rootfs.
+    /// A directory that shows where no layer has a file. It is left out of an idmapped rootfs, and
+    /// if the kernel refuses it.
     pub bottom: Option<PathBuf>,
 }
 
@@ -154,10 +155,13 @@ fn make(
         match mapping {
             None => {
                 let (target, is_volatile) = (request.mount.as_path(), request.ephemeral);
-                mount_overlay(
-                    &[&lower, request.bottom.as_slice()].concat(),
-                    Overlay { upper: &upper, work: &work, target, label, is_volatile, is_layer: false },
-                )?;
+                let overlay = Overlay { upper: &upper, work: &work, target, label, is_volatile, is_layer: false };
+                // The kernel refuses a lower directory on a file system that is stacked too deep.
+                let mounts_with =
+                    |bottom| mount_overlay(&[&lower, std::slice::from_ref(bottom)].concat(), overlay).is_ok();
+                if !request.bottom.as_ref().is_some_and(mounts_with) {
+                    mount_overlay(&lower, overlay)?;
+                }
             }
             Some(mapping) => mount_mapped(&lower, &request.dir, &request.mount, mapping, label)?,
         }

@@ -49,9 +49,7 @@ pub(crate) fn make(
     let mut layers = Vec::with_capacity(wanted.len());
     for layer in wanted {
         layers.push(match layer {
-            Layer::Blob(sealed) => {
-                store.ensure_layer(&sealed.blob, &sealed.diff_id, store.form_of(&sealed.blob), progress)?
-            }
+            Layer::Blob(sealed) => store.ensure_layer(&sealed.blob, &sealed.diff_id, store.layer_form(), progress)?,
             Layer::Tree(id) => store.existing_tree(id)?,
         });
     }

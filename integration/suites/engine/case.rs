@@ -22,9 +22,18 @@ pub(crate) fn archive() -> &'static Path {
     let made = || {
         let scratch = Scratch::new("image");
         let mut builder = Builder::busybox(IMAGE);
-        // An empty but large layer gives each container a mounted layer beside the unpacked one.
-        let tar = vec![0; 5 << 20];
-        builder.packed_layer("application/vnd.oci.image.layer.v1.tar", tar.clone(), &integration::image::digest(&tar));
+        // Whiteouts that hide nothing make a layer with so many entries that it is mounted. Each
+        // container then has both forms of layer.
+        let mut tar = tar::Builder::new(Vec::new());
+        for number in 0..2_000 {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(0);
+            header.set_mode(0o644);
+            header.set_uid(0);
+            header.set_gid(0);
+            tar.append_data(&mut header, format!(".wh.{number}"), std::io::empty()).expect("a tar in memory");
+        }
+        builder.layer(&tar.into_inner().expect("a tar in memory"));
         let path = builder.archive_in(scratch.path());
         (scratch, path)
     };

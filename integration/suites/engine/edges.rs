@@ -148,7 +148,7 @@ fn one_off_containers_share_mount_points_but_not_what_they_write_beside_them() {
     let run = |user: &str, script: &str| place.cmd(&format!("run --rm -u {user} -h box bare /sh -c")).arg(script);
     let first = run("7", "echo /* /etc/*; read name </etc/hostname; echo $name").command();
     let seen = integration::Cmd::new("sh").args(["-c", "umask 077; exec \"$@\"", "sh"]).arg(first.get_program());
-    let seen = seen.args(first.get_args()).ok();
+    let seen = seen.args(first.get_args()).env("SHOAL_ROOT", place.host.root()).ok();
     assert_eq!(seen, "/dev /etc /proc /sh /sys /etc/hostname /etc/hosts /etc/resolv.conf\nbox\n");
     assert!(place.host.root().join("run/mount-points/proc").is_dir());
     let _ = run("0", "echo >/etc/mine && echo >/mine && echo other >/etc/hostname").ok();

@@ -10,12 +10,13 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 
 /// Paths whose own mode must deny access to other users. `ID` stands for any container id.
-const PRIVATE: [&str; 6] = [
+const PRIVATE: [&str; 7] = [
     "data/containers/ID",
     "data/images",
     "run/containers",
     "run/containers/ID",
     "run/events.jsonl",
+    "run/runtime/ID/config.json",
     "run/runtime/ID/state.json",
 ];
 

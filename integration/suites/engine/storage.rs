@@ -154,7 +154,7 @@ fn export_and_commit_keep_what_was_changed() {
         "test ! -e /etc/group && test -d /d && test -e /home/h && readlink /link && stat -c %u /new && echo $KEY";
     let out = place.cmd("run --rm localhost/changed:1 sh -c").arg(check).ok();
     assert_eq!(out.trim(), "new\n1000\nvalue");
-    assert_eq!(place.ok("history -q localhost/changed:1").lines().count(), 2);
+    assert_eq!(place.ok("history -q localhost/changed:1").lines().count(), 3);
     assert_eq!(place.ok("inspect --type image -f '{{.Author}}' localhost/changed:1"), "me");
     assert_eq!(place.ok("inspect --type image -f '{{.Config.Healthcheck.Retries}}' localhost/changed:1"), "9");
     place.refused("commit nobody x", 1, "nobody");

@@ -152,7 +152,7 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
             return Err(Error::state(reason));
         }
     }
-    let spec = read_config(&lock.config(&record)?)?;
+    let spec = read_config(&lock.config()?)?;
     let images = directory(&options.image_path, true)?;
     let work = directory(options.work_path(), true)?;
     let mut message = options.message(DUMP_LOG, &images, &work);

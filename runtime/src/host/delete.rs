@@ -104,7 +104,7 @@ fn tear_down(directory: Directory, record: &Record, owns_processes: bool) -> Res
     if let Some(class) = &record.rdt {
         class.delete()?;
     }
-    let spec = record.poststop.then(|| directory.config(record).and_then(|text| read_config(&text)));
+    let spec = record.poststop.then(|| directory.config().and_then(|text| read_config(&text)));
     directory.remove()?;
     Ok(match spec {
         None => Vec::new(),

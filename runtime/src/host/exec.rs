@@ -119,7 +119,7 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
     if !state::is_alive(&record) {
         return Err(Error::state("cannot exec in a stopped container"));
     }
-    let spec = read_config(&directory.config(&record)?)?;
+    let spec = read_config(&directory.config()?)?;
     let namespaces = Namespaces::accept(&spec)?;
     let linux = spec.linux.unwrap_or_default();
     let mut warnings = Vec::new();

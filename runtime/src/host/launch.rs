@@ -40,8 +40,6 @@ pub struct Request {
     pub pidfd_socket: Option<PathBuf>,
     /// The file to write the pid to.
     pub pid_file: Option<PathBuf>,
-    /// True if the caller keeps the bundle's `config.json` unchanged until `delete`.
-    pub stable_bundle: bool,
     pub options: Options,
     /// Number of descriptors that the program inherits in addition to stdio and `LISTEN_FDS`.
     pub preserve_fds: u32,
@@ -119,18 +117,8 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
 /// the box save page faults in this process and in its child.
 #[inline(never)]
 fn read_bundle(request: &Request) -> Result<(Box<Container>, Vec<u8>)> {
-    request.trace.say(|| format!("read {}", request.bundle.join("config.json").display()));
-    let config = config_in(&request.bundle)?;
-    let spec = Spec::parse(&config).map_err(|error| Error::Refusal {
-        field: format!("config.json: {}", error.place),
-        reason: error.cause.to_string(),
-    })?;
-    Ok((accept(request, spec)?, config))
-}
-
-/// Reads the `config.json` of a bundle.
-pub(super) fn config_in(bundle: &Path) -> Result<Vec<u8>> {
-    let path = bundle.join("config.json");
+    let path = request.bundle.join("config.json");
+    request.trace.say(|| format!("read {}", path.display()));
     let config = match std::fs::File::open(&path) {
         Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => {
             return Err(Error::state(format!("JSON specification file {} not found", path.display())));
@@ -146,7 +134,11 @@ pub(super) fn config_in(bundle: &Path) -> Result<Vec<u8>> {
     if config.len() as u64 > CONFIG_LEN_MAX {
         return Err(Error::refusal("config.json", format!("is larger than {CONFIG_LEN_MAX} bytes")));
     }
-    Ok(config)
+    let spec = Spec::parse(&config).map_err(|error| Error::Refusal {
+        field: format!("config.json: {}", error.place),
+        reason: error.cause.to_string(),
+    })?;
+    Ok((accept(request, spec)?, config))
 }
 
 #[inline(never)]
@@ -189,7 +181,6 @@ pub fn launch(
     let directory = request.root.create(&request.id)?;
     let mut record = record_of(prepared);
     record.notify = request.notify.clone().filter(|_| prepared.facts.notify_socket.is_some());
-    record.stable_bundle = request.stable_bundle;
     let mut warnings = Vec::new();
     let start = if wait_for_start { Start::ByCommand } else { Start::ByUs { at_once: tell } };
     let made = build(request, prepared, console, start, &directory, &mut record, &mut warnings);
@@ -267,7 +258,7 @@ fn build(
     let mut cgroup = prepared.cgroup.clone();
     let trace = &request.trace;
     // The environment of a transient container may hold secrets, which must not reach a disk.
-    if !record.stable_bundle && (!prepared.is_transient() || record.poststart || record.poststop) {
+    if !prepared.is_transient() || record.poststart || record.poststop {
         directory.save_config(config)?;
     }
     // Record the cgroup before creating it, so that it can be cleaned up after a crash.
@@ -528,7 +519,7 @@ pub fn poststart(directory: &Directory, record: &Record) -> Result<Vec<Error>> {
     if !record.poststart {
         return Ok(Vec::new());
     }
-    let hooks = directory.config(record).and_then(|text| read_config(&text))?.hooks.unwrap_or_default().poststart;
+    let hooks = directory.config().and_then(|text| read_config(&text))?.hooks.unwrap_or_default().poststart;
     // Release the container's lock before running the hooks. A hook may itself run a runtime
     // command on this container, or may take a long time.
     directory.unlock()?;

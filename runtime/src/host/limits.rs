@@ -23,7 +23,7 @@ pub fn update(root: &Root, id: &ContainerId, change: &Change) -> Result<Vec<Stri
     }
     let current = match &record.limits {
         Some(limits) => (**limits).clone(),
-        None => read_config(&directory.config(&record)?)?.linux.and_then(|linux| linux.resources).unwrap_or_default(),
+        None => read_config(&directory.config()?)?.linux.and_then(|linux| linux.resources).unwrap_or_default(),
     };
     let wanted: LinuxResources = merge(&current, &change.resources);
     let class = match (&change.rdt, &record.rdt) {

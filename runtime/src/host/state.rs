@@ -2,7 +2,7 @@
 //!
 //! - `state.json`: the runtime's [`Record`], versioned and replaced atomically.
 //! - `state.json.new`: its next version. Until the init process exists, it is the only version.
-//! - `config.json`: a copy of the configuration, taken at `create` unless the bundle is stable.
+//! - `config.json`: a copy of the configuration, taken at `create`.
 //! - `start`: the socket on which the init process waits.
 //! - `notify/`: the directory of the container's sd_notify socket.
 //!
@@ -84,9 +84,6 @@ pub struct Record {
     /// True if the container has its own pid namespace, so killing init kills all its processes.
     pub own_pids: bool,
     pub annotations: BTreeMap<String, String>,
-    /// True if `config.json` was not copied, because the caller keeps that of the bundle unchanged.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub stable_bundle: bool,
     /// True if the configuration has poststart hooks.
     pub poststart: bool,
     /// True if the configuration has poststop hooks.
@@ -286,9 +283,9 @@ impl Directory {
         self.write(CONFIG, text, libc::O_TRUNC).during(|| format!("write {}/{CONFIG}", self.path.display()))
     }
 
-    /// Reads the configuration with which the container of `record` was created.
-    pub fn config(&self, record: &Record) -> Result<Vec<u8>> {
-        if record.stable_bundle { super::launch::config_in(Path::new(&record.bundle)) } else { self.read(CONFIG) }
+    /// Reads the configuration stored at `create`.
+    pub fn config(&self) -> Result<Vec<u8>> {
+        self.read(CONFIG)
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>> {

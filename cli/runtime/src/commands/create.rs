@@ -29,7 +29,6 @@ pub(crate) struct Flags {
     pub detach: bool,
     pub keep: bool,
     pub no_subreaper: bool,
-    pub stable_bundle: bool,
     /// The `ID=BUNDLE` arguments of `--batch`, or a single `-` to read them from stdin.
     pub batch: Option<Vec<String>>,
 }
@@ -51,7 +50,6 @@ impl Flags {
                 Arg::Short('d') | Arg::Long("detach") if run => flags.detach = true,
                 Arg::Long("keep") if run => flags.keep = true,
                 Arg::Long("no-subreaper") if run => flags.no_subreaper = true,
-                Arg::Long("stable-bundle") if run => flags.stable_bundle = true,
                 Arg::Long("batch") if run => flags.batch = Some(Vec::new()),
                 Arg::Value(value) if flags.batch.is_some() => {
                     flags.batch.get_or_insert_default().push(value.string()?);
@@ -73,7 +71,6 @@ impl Flags {
             bundle: Some(bundle.into()),
             options: self.options,
             preserve_fds: self.preserve_fds,
-            stable_bundle: self.stable_bundle,
             ..Self::default()
         };
         // Do not forward sd_notify messages in a batch. Otherwise the first container to become
@@ -94,7 +91,6 @@ impl Flags {
             console_socket: self.console_socket.clone(),
             pidfd_socket: self.pidfd_socket.clone(),
             pid_file: self.pid_file.clone(),
-            stable_bundle: self.stable_bundle,
             options: self.options,
             preserve_fds: self.preserve_fds,
             notify: runtime::host::notify::address(),

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The `shoal-runtime` that is installed with this monitor, and the parts of it that the monitor
-/// links. They save a process and three files per container. Both functions take the runtime's
+/// links. They save a process and two files per container. Both functions take the runtime's
 /// state directory and a container id.
 #[derive(Debug)]
 pub struct OwnRuntime {
@@ -95,7 +95,9 @@ pub(super) fn start(plan: &Plan, own: Option<&OwnRuntime>) -> Result<Child, Star
     let mut command = Command::new(&plan.runtime);
     command.arg("--root").arg(&plan.runtime_root).args(["--log", &log, "--log-format", "json"]);
     command.args(["run", "--detach", "--bundle", "."]);
-    command.args(if own.is_some() { &["--stable-bundle"][..] } else { &["--pid-file", PID_FILE] });
+    if own.is_none() {
+        command.args(["--pid-file", PID_FILE]);
+    }
     // Unset `NOTIFY_SOCKET`, because it makes the runtime wait until the container reports
     // readiness. That could deadlock, since we do not read the container's output until the runtime
     // has exited. Check first, because any change makes `spawn` copy the whole environment.
