@@ -14,8 +14,7 @@ use crate::shell::{self, Result};
 use nix::sched::{CloneFlags, CpuSet, sched_setaffinity, unshare};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use programs::{BACKEND_PORTS, Program, Server, Setup};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const PARTS: [&str; 4] = ["cpu", "latency", "memory", "restart"];
 const ROUNDS: usize = 15;
@@ -45,7 +44,7 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     }
     let setup = Setup::new()?;
     isolate()?;
-    let _backend = setup.backend()?;
+    let mut backend = Some(setup.backend()?);
     let mut figures = Figures::default();
     if wants("cpu") {
         cpu(&setup.start_each(&Program::ALL)?, &mut figures)?;
@@ -53,8 +52,14 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     if wants("latency") {
         let servers = setup.start_each(&[Program::Shoal, Program::Haproxy])?;
         let rate = median(&saturate(&servers)?[1].rates) / 2.0;
-        latency(&servers, rate, &mut figures)?;
         route_changes(&setup, &servers[0], rate, &mut figures)?;
+        println!("latency at {rate:.0} requests a second");
+        latency(&servers, rate, None, &mut figures)?;
+        drop(backend.take());
+        let responder =
+            load::Responder::bind(BACKEND_PORTS[0]).map_err(|error| format!("failed to listen: {error}"))?;
+        latency(&servers, rate, Some(responder), &mut figures)?;
+        backend.replace(setup.backend()?);
     }
     if wants("memory") {
         let [ours, theirs] = [Program::Shoal, Program::Caddy].map(|program| idle_memory(&setup.start(program)?));
@@ -127,49 +132,60 @@ fn cpu(servers: &[Server], figures: &mut Figures) -> Result<()> {
 }
 
 /// Measures latency at a fixed rate, for shoal and HAProxy.
-fn latency(servers: &[Server], rate: f64, figures: &mut Figures) -> Result<()> {
+///
+/// Without `backend`, nginx answers. It and the clients nearly fill their CPU, and their wait for
+/// each other then decides the 99th percentile. Those figures therefore have no goal.
+fn latency(servers: &[Server], rate: f64, mut backend: Option<load::Responder>, figures: &mut Figures) -> Result<()> {
+    let (name, goal) = if backend.is_some() { ("latency", Some(1.0)) } else { ("latency-beside-nginx", None) };
+    let mut pacers = [pacer(&servers[0])?, pacer(&servers[1])?];
     let mut results = [Vec::new(), Vec::new()];
-    for round in 0..LATENCY_ROUNDS {
+    for round in 0..=LATENCY_ROUNDS {
         let turn = Duration::from_millis(LATENCY_TURN_MS + round * 77 % LATENCY_SPREAD_MS);
         let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
         for at in order {
-            let (server, outcomes) = (&servers[at], &mut results[at]);
-            let (outcome, ()) = while_loaded(server, rate, || std::thread::sleep(turn))?;
+            let (began, server) = (Instant::now(), &servers[at]);
+            let outcome = pacers[at].run(rate, backend.as_mut(), || began.elapsed() > turn);
+            let outcome = outcome.map_err(|error| unreachable(server, &error))?;
             if outcome.failed > 0 {
                 return Err(format!("{} failed {} requests", server.program.name(), outcome.failed));
             }
-            outcomes.push(outcome);
+            // The first round opens the connections to the backend.
+            results[at].extend((round > 0).then_some(outcome));
         }
     }
-    for (percent, goal) in [(50, None), (99, Some(1.0))] {
-        let [ours, theirs] = results.each_mut().map(|outcomes| {
-            median(&outcomes.iter_mut().map(|outcome| outcome.percentile_us(percent)).collect::<Vec<_>>())
-        });
-        figures.ratio(&format!("p{percent}-at-{rate:.0}-per-second"), "us", ours, "haproxy", theirs, goal);
+    for (percent, goal) in [(50, None), (99, goal)] {
+        let [ours, theirs] = results
+            .each_mut()
+            .map(|outcomes| outcomes.iter_mut().map(|outcome| outcome.percentile_us(percent)).collect::<Vec<_>>());
+        figures.ratio(&format!("{name}-p{percent}"), "us", median(&ours), "haproxy", median(&theirs), goal);
+        let lower = ours.iter().zip(&theirs).filter(|(ours, theirs)| ours < theirs).count();
+        println!("{name}-p{percent}: shoal's is lower in {lower} of {LATENCY_ROUNDS} rounds");
     }
     // The median of the turns ignores rare stalls, also those of a proxy. This figure has them all.
     let [ours, theirs] = results.map(|outcomes| load::Outcome::joined(outcomes).percentile_us(99));
-    figures.ratio("p99-of-all-turns", "us", ours, "haproxy", theirs, Some(1.0));
+    figures.ratio(&format!("{name}-p99-of-all-turns"), "us", ours, "haproxy", theirs, goal);
     Ok(())
 }
 
-fn while_loaded<T>(server: &Server, rate: f64, work: impl FnOnce() -> T) -> Result<(load::Outcome, T)> {
-    let (stop, port) = (AtomicBool::new(false), server.program.port());
-    std::thread::scope(|scope| {
-        let clients = scope.spawn(|| load::paced(port, rate, &stop));
-        let result = work();
-        stop.store(true, Ordering::Relaxed);
-        let outcome = clients.join().expect("the clients do not panic");
-        Ok((outcome.map_err(|error| format!("failed to reach {}: {error}", server.program.name()))?, result))
-    })
+fn pacer(server: &Server) -> Result<load::Pacer> {
+    load::Pacer::connect(server.program.port()).map_err(|error| unreachable(server, &error))
+}
+
+fn unreachable(server: &Server, error: &std::io::Error) -> String {
+    format!("failed to reach {}: {error}", server.program.name())
 }
 
 /// Counts failed requests while each snapshot replaces the route's backend and adds or removes a
 /// route.
 fn route_changes(setup: &Setup, ours: &Server, rate: f64, figures: &mut Figures) -> Result<()> {
     let change = |number: usize| setup.change_routes(number % 2, BACKEND_PORTS[number % 2]);
-    let (outcome, changed) = while_loaded(ours, rate, || (1..=ROUTE_CHANGES).try_for_each(change))?;
-    changed?;
+    let mut clients = pacer(ours)?;
+    let outcome = std::thread::scope(|scope| {
+        let changes = scope.spawn(|| (1..=ROUTE_CHANGES).try_for_each(change));
+        let outcome = clients.run(rate, None, || changes.is_finished());
+        changes.join().expect("a route change does not panic")?;
+        outcome.map_err(|error| unreachable(ours, &error))
+    })?;
     let name = format!("failed-of-{}-requests-in-{ROUTE_CHANGES}-route-changes", outcome.requests());
     figures.bound(&name, "", f64::from(outcome.failed), 0.0);
     Ok(())

@@ -4,9 +4,8 @@ use crate::shell::{self, Result};
 use nix::poll::{PollFd, PollFlags, ppoll};
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::os::fd::AsFd;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 /// The host of the route that gets the load.
@@ -95,49 +94,103 @@ impl Outcome {
     }
 }
 
-/// Sends `rate` requests a second until `stop` is set. A latency counts from the time at which the
-/// request was due, so a stall also shows in the requests that it delays.
-///
-/// One thread drives all connections. With a thread for each, they would queue for the CPU that
-/// they share with the backend, and this wait would hide the proxy's latency.
-pub(super) fn paced(port: u16, rate: f64, stop: &AtomicBool) -> io::Result<Outcome> {
-    nix::sys::prctl::set_timerslack(1)?;
-    let open = || Client::connect(port).and_then(|mut client| client.request().map(|()| client));
-    let mut idle = (0..PACED_CONNECTIONS).map(|_| open()).collect::<io::Result<VecDeque<_>>>()?;
-    let mut waiting: Vec<(Client, Instant)> = Vec::new();
-    let (mut outcome, mut due) = (Outcome::default(), Instant::now());
-    while !stop.load(Ordering::Relaxed) || !waiting.is_empty() {
-        let may_send = !stop.load(Ordering::Relaxed) && !idle.is_empty();
-        let pause = if may_send { due.saturating_duration_since(Instant::now()) } else { TIMEOUT };
-        for index in answered(&waiting, pause)?.into_iter().rev() {
-            let (mut client, was_due) = waiting.swap_remove(index);
-            if client.receive().is_err() {
-                outcome.failed += 1;
-                client = open()?;
-            }
-            outcome.latencies.push(was_due.elapsed());
-            idle.push_back(client);
-        }
-        if may_send
-            && due <= Instant::now()
-            && let Some(mut client) = idle.pop_front()
-        {
-            // After a failed write, `receive` fails too, and the request is counted there.
-            let _ = client.send();
-            waiting.push((client, due));
-            due += Duration::from_secs_f64(1.0 / rate);
-        }
-    }
-    Ok(outcome)
+/// A backend that runs in the thread of the clients, so that neither waits for the other's CPU.
+pub(super) struct Responder {
+    listener: TcpListener,
+    connections: Vec<TcpStream>,
+    response: String,
 }
 
-/// Waits up to `pause` for answers. Returns the indices of the clients that can read, ascending.
-fn answered(waiting: &[(Client, Instant)], pause: Duration) -> io::Result<Vec<usize>> {
-    if waiting.is_empty() && pause == TIMEOUT {
-        return Ok(Vec::new());
+impl Responder {
+    pub(super) fn bind(port: u16) -> io::Result<Self> {
+        let response =
+            format!("HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{BODY}", BODY.len());
+        Ok(Self { listener: TcpListener::bind(("127.0.0.1", port))?, connections: Vec::new(), response })
     }
-    let mut sockets: Vec<_> =
-        waiting.iter().map(|(client, _)| PollFd::new(client.stream.as_fd(), PollFlags::POLLIN)).collect();
+
+    /// Returns the connections, and then the listener.
+    fn sockets(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.connections.iter().map(AsFd::as_fd).chain([self.listener.as_fd()])
+    }
+
+    /// Serves the readable socket with this index in [`Responder::sockets`].
+    fn serve(&mut self, index: usize) -> io::Result<()> {
+        let Some(connection) = self.connections.get_mut(index) else {
+            self.connections.push(self.listener.accept()?.0);
+            return Ok(());
+        };
+        let mut request = [0; 2048];
+        match connection.read(&mut request) {
+            Ok(length) if request[..length].ends_with(b"\r\n\r\n") => connection.write_all(self.response.as_bytes())?,
+            // The proxy closed the connection. If it split a request instead, that request fails.
+            _ => drop(self.connections.swap_remove(index)),
+        }
+        Ok(())
+    }
+}
+
+/// The clients of one proxy for runs at a fixed rate.
+pub(super) struct Pacer {
+    port: u16,
+    idle: VecDeque<Client>,
+}
+
+impl Pacer {
+    pub(super) fn connect(port: u16) -> io::Result<Self> {
+        Ok(Self { port, idle: (0..PACED_CONNECTIONS).map(|_| Client::connect(port)).collect::<io::Result<_>>()? })
+    }
+
+    /// Sends `rate` requests a second until `is_over` returns true. A latency counts from the time
+    /// at which the request was due, so a stall also shows in the requests that it delays.
+    ///
+    /// One thread drives all connections, and `backend` if it is given. With a thread for each,
+    /// they would queue for their CPU, and this wait would hide the proxy's latency.
+    pub(super) fn run(
+        &mut self,
+        rate: f64,
+        mut backend: Option<&mut Responder>,
+        is_over: impl Fn() -> bool,
+    ) -> io::Result<Outcome> {
+        nix::sys::prctl::set_timerslack(1)?;
+        let mut waiting: Vec<(Client, Instant)> = Vec::new();
+        let (mut outcome, mut due) = (Outcome::default(), Instant::now());
+        loop {
+            let may_send = !is_over() && !self.idle.is_empty();
+            if !may_send && waiting.is_empty() {
+                return Ok(outcome);
+            }
+            let pause = if may_send { due.saturating_duration_since(Instant::now()) } else { TIMEOUT };
+            let (clients, count) = (waiting.iter().map(|(client, _)| client.stream.as_fd()), waiting.len());
+            let ready = readable(clients.chain(backend.iter().flat_map(|backend| backend.sockets())), pause)?;
+            for index in ready.into_iter().rev() {
+                if let Some((backend, index)) = backend.as_mut().zip(index.checked_sub(count)) {
+                    backend.serve(index)?;
+                    continue;
+                }
+                let (mut client, was_due) = waiting.swap_remove(index);
+                if client.receive().is_err() {
+                    outcome.failed += 1;
+                    client = Client::connect(self.port)?;
+                }
+                outcome.latencies.push(was_due.elapsed());
+                self.idle.push_back(client);
+            }
+            if may_send
+                && due <= Instant::now()
+                && let Some(mut client) = self.idle.pop_front()
+            {
+                // After a failed write, `receive` fails too, and the request is counted there.
+                let _ = client.send();
+                waiting.push((client, due));
+                due += Duration::from_secs_f64(1.0 / rate);
+            }
+        }
+    }
+}
+
+/// Waits up to `pause` for input. Returns the indices of the sockets that can read, ascending.
+fn readable<'a>(sockets: impl Iterator<Item = BorrowedFd<'a>>, pause: Duration) -> io::Result<Vec<usize>> {
+    let mut sockets: Vec<_> = sockets.map(|socket| PollFd::new(socket, PollFlags::POLLIN)).collect();
     if ppoll(&mut sockets, Some(pause.into()), None)? == 0 && pause == TIMEOUT {
         return Err(io::ErrorKind::TimedOut.into());
     }
