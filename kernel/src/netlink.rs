@@ -174,7 +174,7 @@ impl Socket {
             // SAFETY: the kernel writes at most `capacity` bytes to the vector's allocation.
             match Errno::result(unsafe { libc::recv(self.fd.as_raw_fd(), start, capacity, 0) }) {
                 Ok(length) => {
-                    // SAFETY: without `MSG_TRUNC`, recv(2) returns the number of bytes that it wrote.
+                    // SAFETY: without `MSG_TRUNC`, recv(2) returns how many bytes it wrote.
                     unsafe { self.buffer.set_len(length.cast_unsigned()) };
                     return Ok(message::split(&self.buffer));
                 }

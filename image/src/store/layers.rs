@@ -215,7 +215,7 @@ impl Store {
             return Ok(layer);
         }
         // If an EROFS index was requested but the layer is already unpacked, use the unpacked
-        // directory. Small layers, and those that EROFS cannot represent, exist only in that format.
+        // directory. Small layers and those that EROFS cannot represent have only that format.
         if form == Form::Index
             && let Some(layer) = self.layer(diff_id, Form::Directory)?
         {

@@ -190,7 +190,7 @@ impl Engine {
 /// Collects the changes in an overlayfs upper directory. A whiteout (character device 0:0) counts
 /// as deleted, a path that also exists in the image as changed, and any other path as added.
 ///
-/// Like `docker diff`, leaves out the mount points that every container has. Returns true if it did.
+/// Like `docker diff`, leaves out the standard mount points. Returns true if it left one out.
 fn walk_upper(
     upper: &std::path::Path,
     lower: &[std::path::PathBuf],
