@@ -27,7 +27,7 @@ pub(super) struct Stream {
 
 impl Stream {
     pub(super) fn new(tcp: TcpStream) -> Self {
-        Self { ahead: BytesMut::new(), tcp: Socket(tcp) }
+        Self { ahead: BytesMut::new(), tcp: Socket::new(tcp) }
     }
 
     /// Reads more bytes. A connection has no buffer until its first byte arrives.
@@ -35,7 +35,7 @@ impl Stream {
         if self.ahead.len() >= AHEAD_BYTES_MAX {
             return Err(ErrorKind::InvalidData.into());
         }
-        self.tcp.0.readable().await?;
+        self.tcp.stream.readable().await?;
         self.ahead.reserve(READ_BYTES);
         match tokio::io::AsyncReadExt::read_buf(&mut self.tcp, &mut self.ahead).await? {
             0 => Err(ErrorKind::UnexpectedEof.into()),
@@ -121,7 +121,7 @@ impl Stream {
                 Err((error, mut alert)) => {
                     let mut bytes = Vec::new();
                     let _ = alert.write_all(&mut bytes);
-                    let _ = self.tcp.0.try_write(&bytes);
+                    let _ = self.tcp.stream.try_write(&bytes);
                     return Err(io::Error::new(ErrorKind::InvalidData, error));
                 }
             }

@@ -479,7 +479,10 @@ mod tests {
                 assert_ne!(backend.read(&mut [0; 1024]).await.unwrap(), 0);
             }
         };
-        tokio::join!(Connection::new(Box::new(Socket(stream)), None).send(call, Body::Empty), read).0.err().unwrap()
+        tokio::join!(Connection::new(Box::new(Socket::new(stream)), None).send(call, Body::Empty), read)
+            .0
+            .err()
+            .unwrap()
     }
 
     #[tokio::test]

@@ -92,7 +92,7 @@ impl Destination {
     /// Opens a connection, and returns it with true if it speaks HTTP/2.
     pub(super) async fn connect(&self) -> io::Result<(Box<dyn Transport>, bool)> {
         let stream = tcp(self.address, self.preamble.as_deref()).await?;
-        let Some(peer) = &self.tls else { return Ok((Box::new(Socket(stream)), self.h2c)) };
+        let Some(peer) = &self.tls else { return Ok((Box::new(Socket::new(stream)), self.h2c)) };
         let stream = Box::pin(peer.handshake(stream)).await?;
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         Ok((Box::new(stream), http2))
@@ -101,15 +101,15 @@ impl Destination {
 
 impl Transport for Socket {
     fn socket(&self) -> &TcpStream {
-        &self.0
+        &self.stream
     }
 
     fn unacknowledged(&self) -> Option<u64> {
-        kernel::socket::unacknowledged(self.0.as_fd()).ok()
+        kernel::socket::unacknowledged(self.stream.as_fd()).ok()
     }
 
     fn is_quiet(&self) -> bool {
-        self.0.try_io(tokio::io::Interest::READABLE, || Ok(())).is_err()
+        self.stream.try_io(tokio::io::Interest::READABLE, || Ok(())).is_err()
     }
 }
 

@@ -131,7 +131,7 @@ mod tests {
             let stream = TcpStream::connect(destination.address).await.unwrap();
             let (mut backend, _) = listener.accept().await.unwrap();
             let list = pool.list(&destination).unwrap();
-            list.upgrade().unwrap().keep(Connection::new(Box::new(Socket(stream)), None));
+            list.upgrade().unwrap().keep(Connection::new(Box::new(Socket::new(stream)), None));
 
             pool.retain(&HashSet::from([destination.address]));
             list.upgrade().unwrap().keep(pool.take(&destination).unwrap());

@@ -28,6 +28,9 @@ const LATENCY_ROUNDS: u64 = 301;
 /// short that most have none, and so long that each has a write of shoal's access log.
 const LATENCY_TURN_MS: u64 = 60;
 const LATENCY_SPREAD_MS: u64 = 40;
+/// Load that is not measured, before each turn. shoal writes its log up to 50 ms after a request,
+/// which must not fall into the turn of the other proxy.
+const LEAD_IN: Duration = Duration::from_millis(60);
 const IDLE_CONNECTIONS: usize = 10_000;
 const ROUTE_CHANGES: usize = 1_000;
 
@@ -139,18 +142,22 @@ fn latency(servers: &[Server], rate: f64, mut backend: Option<load::Responder>, 
     let (name, goal) = if backend.is_some() { ("latency", Some(1.0)) } else { ("latency-beside-nginx", None) };
     let mut pacers = [pacer(&servers[0])?, pacer(&servers[1])?];
     let mut results = [Vec::new(), Vec::new()];
-    for round in 0..=LATENCY_ROUNDS {
+    for round in 0..LATENCY_ROUNDS {
         let turn = Duration::from_millis(LATENCY_TURN_MS + round * 77 % LATENCY_SPREAD_MS);
         let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
         for at in order {
-            let (began, server) = (Instant::now(), &servers[at]);
-            let outcome = pacers[at].run(rate, backend.as_mut(), || began.elapsed() > turn);
-            let outcome = outcome.map_err(|error| unreachable(server, &error))?;
+            let server = &servers[at];
+            let mut load = |time| {
+                let began = Instant::now();
+                let outcome = pacers[at].run(rate, backend.as_mut(), || began.elapsed() > time);
+                outcome.map_err(|error| unreachable(server, &error))
+            };
+            load(LEAD_IN)?;
+            let outcome = load(turn)?;
             if outcome.failed > 0 {
                 return Err(format!("{} failed {} requests", server.program.name(), outcome.failed));
             }
-            // The first round opens the connections to the backend.
-            results[at].extend((round > 0).then_some(outcome));
+            results[at].push(outcome);
         }
     }
     for (percent, goal) in [(50, None), (99, goal)] {
