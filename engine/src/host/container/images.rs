@@ -114,7 +114,7 @@ impl Engine {
         let failed = |error| image_error(&step(), error);
         let image = image_of_record(&store, record).map_err(failed)?;
         let (label, (uids, gids)) = (self.labels(container)?.files, self.id_mappings(container)?);
-        // Without this directory, the runtime creates the mount points in the writable layer.
+        // Without the shared mount points, the runtime creates its own in the writable layer.
         let shares_mount_points = record.is_ephemeral() && label.is_none() && uids.is_empty();
         let bottom = shares_mount_points.then(|| mount_points::shared(&self.roots().run).ok()).flatten();
         let request = RootfsRequest { label, bottom, ..self.rootfs_request(record) };

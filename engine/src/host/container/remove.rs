@@ -328,6 +328,7 @@ pub(super) fn remove_data(data: &Path) -> Result<(), EngineError> {
     for entry in entries.flatten() {
         if entry.file_name() != "record.json" && entry.file_name() != "lock" {
             let path = entry.path();
+            // The listing gives the type, which saves the `stat` of `remove_folder` for each file.
             let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
             let removed = if is_file { absent(fs::remove_file(&path)).map(drop) } else { remove_folder(&path) };
             removed.map_err(EngineError::io(format!("remove {}", path.display())))?;
