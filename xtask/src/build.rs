@@ -1,5 +1,6 @@
 //! Builds the `shoal` CLI and the "lean" binaries, which are static, small and quick to start.
 
+use crate::link;
 use crate::shell::{self, Result};
 use std::fs;
 use std::path::Path;
@@ -40,8 +41,25 @@ pub(crate) const HERMETIC_PACKAGES: [&str; 5] = ["--workspace", "--exclude", "in
 /// Builds all binaries that users and integration tests need, into `target/release`.
 pub(crate) fn all() -> Result<()> {
     lean()?;
-    shell::cargo(&["build", "--release", "-p", "shoal"], &[])?;
+    cli(Symbols::Strip)?;
     edge()
+}
+
+/// Whether `shoal` keeps its symbol table, which profilers need.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Symbols {
+    Strip,
+    Keep,
+}
+
+/// Builds `target/release/shoal`, with this program as the linker; see [`link`].
+pub(crate) fn cli(symbols: Symbols) -> Result<()> {
+    let strip = format!("profile.release.package.shoal.strip={}", symbols == Symbols::Strip);
+    let mut command = shell::cargo_command();
+    command.current_dir(shell::top()).args(["--config", link::RUSTFLAGS, "--config", &strip]);
+    command.args(["rustc", "--release", "-p", "shoal", "--bin", "shoal", "--"]);
+    command.args(link::rustc_arguments()?).env(link::AS_LINKER, "1");
+    shell::status(command)
 }
 
 /// Builds the HTTP proxy with link-time optimisation, and copies it to `target/release`.

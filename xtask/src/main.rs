@@ -12,6 +12,7 @@ mod dist;
 mod docs;
 mod failures;
 mod fuzz;
+mod link;
 mod measure;
 mod shell;
 mod soak;
@@ -27,7 +28,8 @@ use std::process::ExitCode;
 const HELP: &str = "cargo xtask COMMAND
 
   build [--debug]       release binaries and the lean static ones, into target/release; --debug: unoptimised, into target/debug;
-                        --checked: the faster build used by CI and the demo, into target/checked
+                        --checked: the faster build used by CI and the demo, into target/checked;
+                        --symbols: only `shoal`, with its symbol table
   test [FILTER…]        hermetic tests, then integration tests on the release binaries
   ci                    format, lints, build, every test, the demo; must pass before a push
   demo [--keep]         run the demo
@@ -49,6 +51,7 @@ const HELP: &str = "cargo xtask COMMAND
                         manifest | frame | message | peer | reader | row | certificate | admission | token | body | ask | want |
                         rows: mutates the seeds of each crate's fuzz/corpus
   vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module)
+  hot                   record the functions that `shoal run` calls, for the linker: xtask/hot-functions.txt
   measure               sizes of files and functions, documentation, unsafe blocks
   docs                  docs/cli.md from the definitions of the commands
   ui                    renew the libraries of the web page in web/page/vendor
@@ -67,6 +70,8 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let outcome = match args.first().map(String::as_str) {
+        _ if std::env::var_os(link::AS_LINKER).is_some() => link::run(&args),
+        Some("build") if args.iter().any(|arg| arg == "--symbols") => build::cli(build::Symbols::Keep),
         Some("build") if args.iter().any(|arg| arg == "--debug") => build::debug(),
         Some("build") if args.iter().any(|arg| arg == "--checked") => build::tested(),
         Some("build") => build::all(),
@@ -83,6 +88,7 @@ fn main() -> ExitCode {
         Some("docs") => docs::run(),
         Some("ui") => ui::run(),
         Some("dist") => dist::run(rest),
+        Some("hot") => link::record::run(),
         Some("measure") => measure::run(),
         Some("table") => table::run(rest),
         _ => {

@@ -24,7 +24,7 @@ pub(super) fn print() {
 /// instructions return false, so that blobs get its AVX2 routine. The other overwrites the start of
 /// `ring`'s hardware routine with a jump to its SSSE3 routine, which takes the same arguments.
 pub(super) fn copy_without_sha(program: &Path, copy: &Path) -> Result<()> {
-    const WITH_SYMBOLS: &str = "cargo build --release -p shoal --config profile.release.package.shoal.strip=false";
+    const WITH_SYMBOLS: &str = "cargo xtask build --symbols";
     const JUMP: u8 = 0xe9;
     const JUMP_BYTES: i64 = 5;
     /// `xor eax, eax` and `ret`.
