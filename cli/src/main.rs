@@ -33,16 +33,15 @@ fn program(commands: impl Iterator<Item = &'static Command>) -> clap::Command {
     let command = <Global as clap::Args>::augment_args(clap::Command::new("shoal").disable_help_subcommand(true));
     let command = command.version(env!("CARGO_PKG_VERSION")).about(ABOUT);
     let command = commands::with_commands(command, commands);
-    if has_empty_variables() { without_empty_env(command) } else { command }
+    // Make clap treat empty environment variables as unset. That copies every flag, so check first.
+    let is_empty = |name: &std::ffi::OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
+    if reads_env(&command, &is_empty) { ignore_env(command, &is_empty) } else { command }
 }
 
-fn has_empty_variables() -> bool {
-    std::env::vars_os().any(|(_, value)| value.is_empty())
-}
-
-/// Makes clap treat empty environment variables as unset.
-fn without_empty_env(command: clap::Command) -> clap::Command {
-    ignore_env(command, &|name| std::env::var_os(name).is_some_and(|value| value.is_empty()))
+/// Returns true if a flag of `command` or of a subcommand reads a variable that `matches`.
+fn reads_env(command: &clap::Command, matches: &dyn Fn(&std::ffi::OsStr) -> bool) -> bool {
+    command.get_arguments().filter_map(clap::Arg::get_env).any(matches)
+        || command.get_subcommands().any(|below| reads_env(below, matches))
 }
 
 /// Stops clap from reading flag values from certain environment variables, in `command` and all its
@@ -165,6 +164,8 @@ mod tests {
 
     #[test]
     fn empty_environment_variable_is_treated_as_unset() {
+        assert!(reads_env(&definition(), &|name| name == "SHOAL_REGISTRY_LISTEN"));
+        assert!(!reads_env(&definition(), &|name| name == "PAGER"));
         let without_empty_env =
             ignore_env(definition(), &|name| name == "SHOAL_ROOT" || name == "DOCKER_DEFAULT_PLATFORM");
         let run = without_empty_env.find_subcommand("run").expect("run");

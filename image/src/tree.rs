@@ -28,7 +28,15 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     match open_top(path) {
-        Ok(top) => clear(&top)?,
+        Ok(top) => {
+            // One pass empties the directory unless it is very deep or another process writes to it.
+            let mut remover = Remover::of(&top)?;
+            remover.pass(top.as_fd(), 0)?;
+            if gone(rustix::fs::rmdir(path)).is_ok() {
+                return Ok(());
+            }
+            remover.empty(top.as_fd(), 0)?;
+        }
         Err(Errno::NOENT) => return Ok(()),
         Err(Errno::NOTDIR | Errno::LOOP) => return std::fs::remove_file(path),
         Err(error) => return Err(error.into()),
@@ -65,8 +73,7 @@ fn open_top(path: &Path) -> Result<OwnedFd, Errno> {
 }
 
 fn clear(top: &OwnedFd) -> io::Result<()> {
-    let mut remover = Remover { top: top.as_fd(), device: rustix::fs::fstat(top)?.st_dev, moved: 0 };
-    remover.empty(top.as_fd(), 0)
+    Remover::of(top)?.empty(top.as_fd(), 0)
 }
 
 struct Remover<'a> {
@@ -77,7 +84,11 @@ struct Remover<'a> {
     moved: u64,
 }
 
-impl Remover<'_> {
+impl<'a> Remover<'a> {
+    fn of(top: &'a OwnedFd) -> io::Result<Self> {
+        Ok(Self { top: top.as_fd(), device: rustix::fs::fstat(top)?.st_dev, moved: 0 })
+    }
+
     /// Removes the contents of a directory, recursing at most `OPEN_MAX` levels.
     fn empty(&mut self, folder: BorrowedFd<'_>, depth: usize) -> io::Result<()> {
         let mut passes = 0;

@@ -78,6 +78,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Polling interval of [`Engine::await_effect`]. It is short, because `docker run` waits that long.
 const EFFECT_POLL: Duration = Duration::from_micros(500);
+/// The environment variable that names another `shoal-monitor`.
+const MONITOR_VARIABLE: &str = "SHOAL_MONITOR";
 
 /// A handle for managing the containers in one pair of data and run directories ([`Roots`]). It is
 /// cheap to open and needs no cleanup.
@@ -85,6 +87,7 @@ const EFFECT_POLL: Duration = Duration::from_micros(500);
 pub struct Engine {
     roots: Roots,
     boot_id: String,
+    last_image: images::LastImage,
 }
 
 /// An exclusive lock on one container, released on drop.
@@ -105,7 +108,8 @@ impl Engine {
     /// Opens the engine without creating its directories. A background process uses this, because
     /// it may outlive the deletion of a root.
     pub fn open_existing(roots: &Roots) -> Self {
-        Self { roots: roots.clone(), boot_id: kernel::boot::id().unwrap_or_default().to_owned() }
+        let boot_id = kernel::boot::id().unwrap_or_default().to_owned();
+        Self { roots: roots.clone(), boot_id, last_image: images::LastImage::default() }
     }
 
     /// Returns the engine's data and run directories.
@@ -191,14 +195,18 @@ impl Engine {
     /// no directory under `run/containers`. This skips the check of the monitor's lock file in that
     /// directory.
     fn load_as(&self, id: &str, has_run: bool) -> Result<Container, EngineError> {
-        let data = self.roots.container_data(id);
-        let record = match Record::load(&data.join("record.json")) {
-            Ok(record) => record,
+        match Record::load(&self.roots.container_data(id).join("record.json")) {
+            Ok(record) => self.with_state(id, record, has_run),
             Err(error) if error.is_missing() => {
-                return Err(EngineError::NoSuchContainer { name: id.to_owned(), similar: None });
+                Err(EngineError::NoSuchContainer { name: id.to_owned(), similar: None })
             }
-            Err(error) => return Err(error.into()),
-        };
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Like [`Self::load_as`], for a container whose record is already loaded.
+    fn with_state(&self, id: &str, record: Box<Record>, has_run: bool) -> Result<Container, EngineError> {
+        let data = self.roots.container_data(id);
         let read = || -> Result<State, EngineError> {
             let path = data.join("state.json");
             let is_empty = || fs::metadata(&path).is_ok_and(|file| file.len() == 0);
@@ -346,7 +354,7 @@ impl Engine {
 
     /// Returns the path of the `shoal-monitor` executable.
     pub fn monitor(&self) -> Result<PathBuf, EngineError> {
-        helper("shoal-monitor", "SHOAL_MONITOR")
+        helper("shoal-monitor", MONITOR_VARIABLE)
     }
 
     /// Returns the path of the `shoal-edge` executable.

@@ -91,7 +91,9 @@ fn supports_direct_io(tar: &Path) -> bool {
 
 /// Releases container `id`'s references to these layers and unmounts the unused ones. Idempotent.
 pub(crate) fn release(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<(), StoreError> {
-    if diff_ids.is_empty() || !layers.try_exists().map_err(StoreError::io("stat", layers))? {
+    // Unpacked layers have neither a mount point nor holders, and need no lock.
+    let is_absent = |path: PathBuf| path.try_exists().is_ok_and(|exists| !exists);
+    if diff_ids.iter().map(name).all(|name| is_absent(layers.join(&name)) && is_absent(layers.join(HELD).join(&name))) {
         return Ok(());
     }
     let _lock = lock(layers)?;
@@ -115,9 +117,6 @@ pub(crate) fn release(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<()
         // leave them alone.
         let _ = std::fs::remove_dir(&target);
     }
-    // Remove the directory that records which containers use which layers. Ignore the error that
-    // occurs if it is not empty because other layers are still in use.
-    let _ = std::fs::remove_dir(layers.join(HELD));
     Ok(())
 }
 
@@ -169,7 +168,7 @@ mod tests {
         release(&layers, &[layer], "a").unwrap();
         assert!(place.exists() && held.join("b").exists());
         release(&layers, &[layer], "b").unwrap();
-        assert!(!place.exists() && !layers.join(HELD).exists());
+        assert!(!place.exists() && !held.exists());
         release(&layers, &[layer], "b").unwrap();
     }
 

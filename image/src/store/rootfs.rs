@@ -187,6 +187,9 @@ pub fn release(store: &Path, request: &RootfsRequest) -> Result<(), StoreError> 
 /// image layers from garbage collection. `store` is the path of the image store.
 pub fn remove(store: &Path, request: &RootfsRequest) -> Result<(), StoreError> {
     release(store, request)?;
+    if request.ephemeral {
+        remove_volatile_marker(&request.dir.join("work"));
+    }
     for name in ["upper", "work"] {
         let path = request.dir.join(name);
         // Use `remove_tree`, because the container may have created directories nested deeper than
@@ -197,6 +200,15 @@ pub fn remove(store: &Path, request: &RootfsRequest) -> Result<(), StoreError> {
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(StoreError::io("remove", &path)(error)),
         _ => Ok(()),
+    }
+}
+
+/// Removes the files that a `volatile` mount leaves in its work directory. Naming them takes a tenth
+/// of the system calls of a walk, which then removes whatever is left.
+fn remove_volatile_marker(work: &Path) {
+    let marker = work.join("work/incompat/volatile/dirty");
+    if std::fs::remove_file(&marker).is_ok() {
+        marker.ancestors().skip(1).take(3).try_for_each(std::fs::remove_dir).ok();
     }
 }
 

@@ -17,6 +17,8 @@ const IFLA_LINK: u16 = 5;
 const IFLA_MASTER: u16 = 10;
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_NET_NS_FD: u16 = 28;
+const IFLA_NUM_TX_QUEUES: u16 = 31;
+const IFLA_NUM_RX_QUEUES: u16 = 32;
 const IFLA_INFO_KIND: u16 = 1;
 const IFLA_INFO_DATA: u16 = 2;
 const IFLA_INFO_SLAVE_KIND: u16 = 4;
@@ -110,6 +112,7 @@ pub fn veth_request(host: VethEnd<'_>, peer: VethEnd<'_>, namespace: BorrowedFd<
     b.text(IFLA_IFNAME, host.name);
     b.u32(IFLA_MTU, mtu);
     b.u32(IFLA_MASTER, bridge);
+    one_queue(&mut b);
     if let Some(mac) = host.mac {
         b.raw(IFLA_ADDRESS, &mac);
     }
@@ -120,6 +123,7 @@ pub fn veth_request(host: VethEnd<'_>, peer: VethEnd<'_>, namespace: BorrowedFd<
                 b.inline(&info(0, 0, 0));
                 b.text(IFLA_IFNAME, peer.name);
                 b.u32(IFLA_MTU, mtu);
+                one_queue(b);
                 if let Some(mac) = peer.mac {
                     b.raw(IFLA_ADDRESS, &mac);
                 }
@@ -128,6 +132,13 @@ pub fn veth_request(host: VethEnd<'_>, peer: VethEnd<'_>, namespace: BorrowedFd<
         });
     });
     b
+}
+
+/// Asks for one queue in each direction. By default, the veth driver creates a pair of queues for
+/// each possible CPU, with their sysfs files, and then removes all but the first.
+fn one_queue(b: &mut Buffer) {
+    b.u32(IFLA_NUM_TX_QUEUES, 1);
+    b.u32(IFLA_NUM_RX_QUEUES, 1);
 }
 
 /// Encodes a request to create a bridge-mode macvlan interface in `namespace`.
@@ -237,8 +248,9 @@ pub fn mtu(socket: &mut Socket, index: u32, mtu: u32) -> io::Result<()> {
 }
 
 /// Sets the mode of a bridge's port.
-pub fn port_mode(socket: &mut Socket, index: u32, mode: PortMode) -> io::Result<()> {
-    let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
+pub fn port_mode(socket: &mut Socket, name: &str, mode: PortMode) -> io::Result<()> {
+    let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(0, 0, 0));
+    b.text(IFLA_IFNAME, name);
     b.nest(IFLA_LINKINFO, |b| {
         b.text(IFLA_INFO_SLAVE_KIND, "bridge");
         b.nest(IFLA_INFO_SLAVE_DATA, |b| {

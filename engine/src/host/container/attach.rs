@@ -105,16 +105,15 @@ impl Engine {
     /// monitor process does the cleanup instead.
     pub fn after_end(&self, launch: Launch) -> Result<(), EngineError> {
         let _promise = CleanupGuard(launch.client);
-        let id = launch.container.id();
-        match self.load(id) {
-            // Another command has already started the container again, so its resources are in use
-            // and must not be released.
-            Ok(container) if container.state.status.is_active() => return Ok(()),
-            Ok(container) => self.settle(&container),
-            Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
-            Err(error) => return Err(error),
+        let id = launch.container.id().to_owned();
+        let container = self.with_state(&id, launch.container.record, true)?;
+        // If another command has already started the container again, its resources are in use and
+        // must not be released.
+        if container.state.status.is_active() {
+            return Ok(());
         }
-        self.cleanup(id)
+        self.settle(&container);
+        self.cleanup(&id)
     }
 }
 

@@ -1,9 +1,9 @@
 //! `create`: validates a container's configuration and stores its record. Nothing is mounted,
 //! connected or started.
 
+use super::Engine;
 use super::images::{FoundImage, StoredImage};
 use super::names::Claim;
-use super::{Engine, lock_file};
 use crate::container::check::{self, Processors};
 use crate::container::name;
 use crate::container::record::{RECORD_VERSION, Record, State};
@@ -15,6 +15,7 @@ use crate::host::random;
 use crate::network::Mode;
 use container::{ContainerConfig, MountKind};
 use image::store::label::Contexts;
+use nix::fcntl::{Flock, FlockArg};
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
@@ -102,11 +103,11 @@ impl Engine {
     ) -> Result<String, EngineError> {
         let swept =
             || EngineError::Invalid("the new container was removed by a concurrent cleanup: try again".to_owned());
-        fs::File::create(data.join("lock")).map_err(|_| swept())?;
+        let lock = crate::host::monitor::lock::open(&data.join("lock")).map_err(|_| swept())?;
         // Hold the container's lock until `record.json` is written. Other commands treat an
         // unlocked container without that file as the leftover of a killed `create`, and may delete
         // it or reuse its name.
-        let lock = lock_file(data).map_err(|_| swept())?;
+        let lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|_| swept())?;
         if lock.metadata().map_or(0, |meta| meta.nlink()) == 0 {
             return Err(swept());
         }
@@ -159,7 +160,7 @@ impl Engine {
         };
         let saved = self
             .anonymous_volumes(&mut record)
-            .and_then(|()| stored.map_or(Ok(()), |stored| self.claim_image(&record, &stored)))
+            .and_then(|()| stored.map_or(Ok(()), |stored| self.claim_image(&record, stored)))
             .and_then(|()| Ok(save_state(&record)?))
             .and_then(|()| Ok(file::save(&data.join("record.json"), &record.sparse(), durable)?));
         if let Err(error) = saved {

@@ -15,6 +15,7 @@ use oci::{Digest, Platform};
 use std::fs;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Names of the marker files that track the recursive chown of a rootfs to the ids of a user
 /// namespace. `SHIFTING` exists while the chown is in progress, and `SHIFTED` once it is complete.
@@ -31,6 +32,22 @@ pub struct FoundImage {
 
 /// An open image store and one of its images.
 pub(super) type StoredImage = (Store, ImageRecord);
+
+/// The image of the container that an engine created last, until that container starts. It saves
+/// `run` a second search of `index.json`, which grows with the number of images.
+#[derive(Debug, Clone, Default)]
+pub(super) struct LastImage(Arc<Mutex<Option<(String, StoredImage)>>>);
+
+impl LastImage {
+    fn set(&self, id: &str, image: StoredImage) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((id.to_owned(), image));
+    }
+
+    fn take(&self, id: &str) -> Option<StoredImage> {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.take_if(|(owner, _)| owner == id).map(|(_, image)| image)
+    }
+}
 
 impl Engine {
     /// Opens the image store.
@@ -109,10 +126,16 @@ impl Engine {
     /// Mounts the container's rootfs, with owners mapped for its user namespace if it has one.
     fn mounted(&self, container: &Container) -> Result<rootfs::Rootfs, EngineError> {
         let record = &container.record;
-        let store = self.images()?;
         let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
-        let image = image_of_record(&store, record).map_err(failed)?;
+        let (store, image) = match self.last_image.take(&record.id) {
+            Some(stored) => stored,
+            None => {
+                let store = self.images()?;
+                let image = image_of_record(&store, record).map_err(failed)?;
+                (store, image)
+            }
+        };
         let (label, (uids, gids)) = (self.labels(container)?.files, self.id_mappings(container)?);
         // Without the shared mount points, the runtime creates its own in the writable layer.
         let shares_mount_points = record.is_ephemeral() && label.is_none() && uids.is_empty();
@@ -169,9 +192,11 @@ impl Engine {
     }
 
     /// Marks a new container's image as in use until the container is removed.
-    pub(super) fn claim_image(&self, record: &Record, (store, image): &StoredImage) -> Result<(), EngineError> {
+    pub(super) fn claim_image(&self, record: &Record, (store, image): StoredImage) -> Result<(), EngineError> {
         let failed = |error| image_error(&format!("hold the image {}", record.image), error);
-        rootfs::claim(store, image, &self.rootfs_request(record)).map_err(failed)
+        rootfs::claim(&store, &image, &self.rootfs_request(record)).map_err(failed)?;
+        self.last_image.set(&record.id, (store, image));
+        Ok(())
     }
 
     fn rootfs_request(&self, record: &Record) -> RootfsRequest {

@@ -19,13 +19,14 @@ use crate::network::usernet::{Wanted, attachment};
 use crate::network::{self, Attach, Attachment, Mode};
 use crate::process::ProcessId;
 use container::{ContainerConfig, Endpoint, LogConfig};
+use kernel::process::spawn_orphan;
 use oci::spec::Spec;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// A container that has just been started, with the connection to its monitor.
 #[derive(Debug)]
@@ -107,7 +108,8 @@ impl Engine {
             .and_then(|spec| self.spawn_monitor(&locked.container, &spec, streams, waiting));
         match started {
             Ok(client) => {
-                locked.container = self.load(locked.container.id())?;
+                let id = locked.container.id().to_owned();
+                locked.container = self.with_state(&id, locked.container.record, true)?;
                 Ok(Launch { container: locked.unlock(), client, warnings })
             }
             Err(error) => {
@@ -178,7 +180,7 @@ impl Engine {
             process.console_size = process.terminal.then(|| console_size(size));
         }
         file::save(&run.join("config.json"), &spec, Durable::No)?;
-        file::save(&run.join("monitor.json"), &self.plan(container, streams)?, Durable::No)?;
+        file::save(&run.join("monitor.json"), &self.plan(container, streams, &attachments)?, Durable::No)?;
         Ok(spec)
     }
 
@@ -382,7 +384,12 @@ impl Engine {
         Ok(words)
     }
 
-    fn plan(&self, container: &Container, streams: Option<Streams>) -> Result<Plan, EngineError> {
+    fn plan(
+        &self,
+        container: &Container,
+        streams: Option<Streams>,
+        attachments: &[Attachment],
+    ) -> Result<Plan, EngineError> {
         let record = &container.record;
         let config = &record.config;
         let mut cleanup = self.own_command()?;
@@ -418,10 +425,11 @@ impl Engine {
             bridges: self.networks().uplink.map(|uplink| uplink.netns()).unwrap_or_default(),
             joins: self.joins(config)?,
             takes_over: container.state.status == Status::Restarting,
+            is_orphan: spawns_orphan(),
             cleanup,
             observe: self.observe_setup(),
         };
-        plan.take_ports(&self.attachments(container));
+        plan.take_ports(attachments);
         Ok(plan)
     }
 
@@ -444,7 +452,8 @@ impl Engine {
         waiting: WaitingClients,
     ) -> Result<Client, EngineError> {
         let (ours, theirs) = UnixStream::pair().map_err(EngineError::io("create a socket pair"))?;
-        fs::create_dir_all(self.roots.runtime()).map_err(EngineError::io("create the runtime's state directory"))?;
+        kernel::file::ensure_folder(&self.roots.runtime())
+            .map_err(EngineError::io("create the runtime's state directory"))?;
         let mut client = Client::over(ours).map_err(EngineError::io("connect to the monitor"))?;
         let mut ask =
             |request: &Request| client.send(request).map_err(EngineError::io("send a request to the monitor"));
@@ -462,19 +471,16 @@ impl Engine {
         let lock = lock::take(&container.run)
             .map_err(EngineError::io("take the monitor's lock"))?
             .ok_or_else(|| container.state_error("has a monitor already"))?;
-        let status = Command::new(&program)
-            .arg(&container.run)
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
-            .stdout(Stdio::from(lock))
-            .status()
-            .map_err(EngineError::io(format!("execute {}", program.display())))?;
+        // A monitor that fails at once closes its socket, so its exit status is not needed.
+        let spawned = match (spawns_orphan(), OwnedFd::from(theirs)) {
+            (true, theirs) => spawn_orphan(&program, container.run.as_os_str(), theirs, lock.into()),
+            (false, theirs) => Command::new(&program).arg(&container.run).stdin(theirs).stdout(lock).status().map(drop),
+        };
+        spawned.map_err(EngineError::io(format!("execute {}", program.display())))?;
         let gone = || EngineError::Runtime {
             step: "start the monitor".to_owned(),
             message: "it exited before the container started".to_owned(),
         };
-        if !status.success() {
-            return Err(gone());
-        }
         if !waiting.is_empty() {
             waiting.attach_and_start(&mut client).map_err(|_| gone())?;
         }
@@ -495,6 +501,12 @@ impl Engine {
     }
 }
 
+/// Returns true if the monitor is started as an orphan, which saves it a fork. A program named by
+/// `SHOAL_MONITOR` may be a wrapper script or a debugger, so it stays a child of this process.
+fn spawns_orphan() -> bool {
+    std::env::var_os(super::MONITOR_VARIABLE).is_none_or(|path| path.is_empty())
+}
+
 /// Converts (rows, columns) to the runtime spec's console size.
 pub(super) fn console_size((rows, columns): (u16, u16)) -> oci::spec::ConsoleSize {
     oci::spec::ConsoleSize { height: rows, width: columns }
@@ -509,9 +521,11 @@ pub(super) fn outward(internal: impl Iterator<Item = bool>) -> Option<usize> {
 /// Waits for the monitor to report the result of the start, skipping replies to earlier requests.
 fn start_reply(client: &mut Client) -> io::Result<Option<Reply>> {
     loop {
-        match client.reply()? {
-            Some(Reply::Done | Reply::Refused { .. }) => {}
-            other => return Ok(other),
+        match client.reply() {
+            Ok(Some(Reply::Done | Reply::Refused { .. })) => {}
+            // The monitor has exited without reading the requests.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
+            other => return other,
         }
     }
 }

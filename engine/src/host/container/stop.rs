@@ -194,8 +194,10 @@ impl Engine {
     /// Waits until the container's monitor process has finished and no longer writes the
     /// container's state files.
     pub(super) fn settle(&self, container: &Container) {
-        if lock::held(&container.run).is_some() {
-            lock::await_free(&container.run, SETTLE);
+        if let Some(is_held) = lock::held(&container.run) {
+            if is_held {
+                lock::await_free(&container.run, SETTLE);
+            }
         } else if let Some(handle) = container.state.monitor.open() {
             // The container has no `monitor.lock` because an older shoal version started it. Wait
             // for the monitor process to exit instead of waiting for the lock.

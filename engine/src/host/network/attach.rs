@@ -220,10 +220,8 @@ impl Networks {
         })?;
         let mode = PortMode { hairpin: frames_are_filtered(), isolated: !network.talks() };
         if mode != PortMode::default() {
-            let port = link::find(host, &out.host_interface)
-                .step(|| format!("look up {}", out.host_interface))?
-                .ok_or_else(|| Error::NotFound { name: out.host_interface.clone() })?;
-            link::port_mode(host, port.index, mode).step(|| format!("set the mode of bridge port {}", port.name))?;
+            let port = &out.host_interface;
+            link::port_mode(host, port, mode).step(|| format!("set the mode of bridge port {port}"))?;
         }
         Ok(())
     }
@@ -427,7 +425,7 @@ impl Networks {
         let member = Member { name: name.to_owned(), attachment: attachment.clone() };
         let path = folder.join(format!("{}.json", attachment.container));
         let write = || -> io::Result<()> {
-            fs::create_dir_all(&folder)?;
+            kernel::file::ensure_folder(&folder)?;
             kernel::file::replace(&path, &serde_json::to_vec(&member)?, Durable::No)
         };
         write().step(|| format!("write {}", path.display()))
@@ -447,8 +445,11 @@ fn refused(refusal: Refusal, network: &Network, subnet: &Subnet, wanted: Option<
     }
 }
 
+/// Maximum size of the sysctl values that this module compares, which are single numbers.
+const SYSCTL_BYTES_MAX: u64 = 64;
+
 fn is(path: &str, value: &str) -> bool {
-    fs::read_to_string(path).is_ok_and(|text| text.trim() == value)
+    crate::host::file::read(Path::new(path), SYSCTL_BYTES_MAX).is_ok_and(|text| text.trim_ascii() == value.as_bytes())
 }
 
 fn set(path: &str, value: &str) -> io::Result<()> {

@@ -52,7 +52,8 @@ impl Networks {
         let folder = self.data.join(&network.name);
         let path = folder.join("lock");
         let missing = || Error::NotFound { name: network.name.clone() };
-        let file = absent(File::create(&path)).step(|| format!("create {}", path.display()))?.ok_or_else(missing)?;
+        let file = crate::host::monitor::lock::open(&path);
+        let file = absent(file).step(|| format!("create {}", path.display()))?.ok_or_else(missing)?;
         let lock = Flock::lock(file, how)
             .map_err(|(_, errno)| Error::Io { step: format!("lock {}", path.display()), source: errno.into() })?;
         // The network may have been removed or recreated while we waited for the lock.
@@ -203,7 +204,8 @@ fn new_id() -> std::io::Result<String> {
 fn read(folder: &Path) -> Result<Option<Network>, Error> {
     let path = folder.join("network.json");
     let Some(file) = absent(File::open(&path)).step(|| format!("open {}", path.display()))? else { return Ok(None) };
-    let mut text = String::new();
+    // With room for a typical record, the first read gets all of it.
+    let mut text = String::with_capacity(1024);
     file.take(RECORD_BYTES_MAX).read_to_string(&mut text).step(|| format!("read {}", path.display()))?;
     let network: Network =
         serde_json::from_str(&text).map_err(|error| Error::Record { path: path.clone(), reason: error.to_string() })?;

@@ -229,13 +229,13 @@ fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
 /// other containers.
 pub(super) fn disable_router_advertisements(interface: &str, ipv6: bool) -> io::Result<()> {
     let folder = Path::new("/proc/sys/net/ipv6/conf").join(interface);
-    if !folder.exists() {
-        // The kernel has no IPv6 support, so there is nothing to disable.
-        return Ok(());
-    }
     let values: &[(&str, &str)] =
         if ipv6 { &[("accept_ra", "0"), ("autoconf", "0")] } else { &[("disable_ipv6", "1")] };
-    values.iter().try_for_each(|(name, value)| set(&folder.join(name).to_string_lossy(), value))
+    match values.iter().try_for_each(|(name, value)| set(&folder.join(name).to_string_lossy(), value)) {
+        // The kernel has no IPv6 support, so there is nothing to disable.
+        Err(_) if !folder.exists() => Ok(()),
+        done => done,
+    }
 }
 
 /// Changes `accept_ra` from 1 to 2 on all interfaces. Otherwise a forwarding host ignores router
