@@ -1,6 +1,6 @@
 //! Links the release build of `shoal` so that it starts quickly.
 //!
-//! The kernel maps code in pieces of 64 KiB. `shoal run` calls about 1,500 of 100,000 functions, and
+//! The kernel maps code in pieces of 64 KiB. `shoal run` calls few of the program's functions, but
 //! in the compiler's order they touch ten times as many pieces as they would fill. This module
 //! stands in for `cc` and places the functions of `xtask/hot-functions.txt` side by side. A name
 //! that no longer exists is skipped, so an outdated list costs only speed.
@@ -42,7 +42,10 @@ fn read_list() -> Result<String> {
 /// Returns the arguments that make rustc link with this program.
 pub(crate) fn rustc_arguments() -> Result<[String; 3]> {
     // `cc` ignores a macro when it links, but cargo links again if the argument changes.
-    let list = BuildHasherDefault::<DefaultHasher>::new().hash_one(read_list()?);
+    let list = BuildHasherDefault::<DefaultHasher>::new().hash_one((read_list()?, include_str!("link.rs")));
+    if std::env::var_os("RUSTFLAGS").is_some() {
+        eprintln!("warning: RUSTFLAGS replaces the flags that make shoal start quickly; add these: {RUSTFLAGS}");
+    }
     let linker = format!("-Clinker={}", shell::own_program()?.display());
     Ok([linker, "-Clinker-flavor=gcc".to_owned(), format!("-Clink-arg=-DHOT_FUNCTIONS={list}")])
 }
@@ -51,7 +54,8 @@ pub(crate) fn rustc_arguments() -> Result<[String; 3]> {
 /// arguments unchanged.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let output = args.iter().skip_while(|arg| *arg != "-o").nth(1);
-    let Some(output) = output.filter(|_| args.iter().any(|arg| arg == "-fuse-ld=lld")) else { return cc(args) };
+    let linker = args.iter().rev().find_map(|arg| arg.strip_prefix("-fuse-ld="));
+    let Some(output) = output.filter(|_| linker == Some("lld")) else { return cc(args) };
     // The mangled names contain hashes that change with every dependency, so read them from a first
     // link that keeps the symbols.
     cc(args.iter().filter(|arg| *arg != "-Wl,--strip-all"))?;
@@ -88,8 +92,8 @@ fn functions(program: &Path) -> Result<Vec<Function>> {
     Ok(parse_symbols(&shell::output("nm", &["--no-sort", "--print-size", &program.to_string_lossy()])?))
 }
 
-/// Parses the output of `nm --print-size`. Labels without a size are left out, because they may mark
-/// tables inside assembly code.
+/// Parses the output of `nm --print-size`. Labels without a size are left out, because they may
+/// mark tables inside assembly code.
 fn parse_symbols(listing: &str) -> Vec<Function> {
     let function = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
         [address, _, "t" | "T", symbol] => {

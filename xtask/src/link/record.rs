@@ -22,6 +22,9 @@ use std::process::{Command, Stdio};
 const COMMANDS: [&str; 6] =
     ["run --rm small /true", "run --rm large /true", "run -d --name one small /true", "wait one", "ps -a", "rm one"];
 
+/// The static program of the test images.
+const BUSYBOX: &str = "/bin/busybox";
+
 /// The instruction `int3`.
 const BREAKPOINT: u8 = 0xcc;
 
@@ -29,6 +32,9 @@ const BREAKPOINT: u8 = 0xcc;
 pub(crate) fn run() -> shell::Result<()> {
     if !cfg!(target_arch = "x86_64") {
         return Err("failed to record the functions: this needs an x86-64 processor".to_owned());
+    }
+    if !Path::new(BUSYBOX).exists() {
+        return Err(format!("failed to find {BUSYBOX}; run: apt-get install busybox-static"));
     }
     build::lean_in("release")?;
     build::cli(Symbols::Keep)?;
@@ -51,7 +57,7 @@ fn record(program: &Path, folder: &Path) -> Result<BTreeSet<String>, Box<dyn Err
         command
     };
     fs::create_dir_all(folder)?;
-    fs::copy("/bin/busybox", folder.join("true"))?;
+    fs::copy(BUSYBOX, folder.join("true"))?;
     fs::File::create(folder.join("large"))?.set_len(64 << 20)?;
     for (image, files) in [("small", &["true"][..]), ("large", &["true", "large"])] {
         shell::run(

@@ -226,17 +226,15 @@ impl Engine {
         // If the caller has just stopped the container, only the saved state has its exit.
         let Container { state, data, run, .. } = &locked.container;
         let exited = state.status.is_active().then(|| State::load(data, run).ok()).flatten();
-        // Every cleanup removes an exited one-off container, so its state already asks for removal.
-        let is_marked = locked.container.record.is_ephemeral() && state.status == Status::Exited;
         locked.container.state.status = Status::Removing;
-        let container = &locked.container;
-        let durable = container.record.durable(Durable::No);
-        match (!is_marked).then(|| file::save(&container.data.join("state.json"), &container.state, durable)) {
+        let durable = locked.container.record.durable(Durable::No);
+        match file::save(&locked.container.data.join("state.json"), &locked.container.state, durable) {
             // If the disk is too full to save the `Removing` status, remove the container anyway.
             // The user may be removing it to free space.
-            Some(Err(error)) if !error.is_full() => return Err(error.into()),
-            _ => {}
+            Err(error) if error.is_full() => {}
+            saved => saved?,
         }
+        let container = &locked.container;
         let mut done = self.release_resources(container);
         let removed = self.rootfs_remove(container);
         done = done.and(removed);
@@ -373,7 +371,7 @@ fn remove_folder(folder: &Path) -> io::Result<()> {
 fn unmount_below(folder: &Path, device: u64, depth: u32) -> io::Result<()> {
     for entry in fs::read_dir(folder)?.flatten() {
         let path = entry.path();
-        let Ok(meta) = entry.metadata() else { continue };
+        let Ok(meta) = fs::symlink_metadata(&path) else { continue };
         if meta.dev() != device {
             umount2(&path, MntFlags::MNT_DETACH)?;
         } else if meta.is_dir() && depth > 0 {
