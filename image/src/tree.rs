@@ -29,7 +29,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     }
     match open_top(path) {
         Ok(top) => {
-            // One pass empties the directory unless it is very deep or another process writes to it.
+            // One pass is enough unless the tree is very deep or another process writes to it.
             let mut remover = Remover::of(&top)?;
             remover.pass(top.as_fd(), 0)?;
             if gone(rustix::fs::rmdir(path)).is_ok() {

@@ -78,8 +78,6 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Polling interval of [`Engine::await_effect`]. It is short, because `docker run` waits that long.
 const EFFECT_POLL: Duration = Duration::from_micros(500);
-/// The environment variable that names another `shoal-monitor`.
-const MONITOR_VARIABLE: &str = "SHOAL_MONITOR";
 
 /// A handle for managing the containers in one pair of data and run directories ([`Roots`]). It is
 /// cheap to open and needs no cleanup.
@@ -354,7 +352,7 @@ impl Engine {
 
     /// Returns the path of the `shoal-monitor` executable.
     pub fn monitor(&self) -> Result<PathBuf, EngineError> {
-        helper("shoal-monitor", MONITOR_VARIABLE)
+        helper("shoal-monitor", "SHOAL_MONITOR")
     }
 
     /// Returns the path of the `shoal-edge` executable.

@@ -203,8 +203,8 @@ pub fn remove(store: &Path, request: &RootfsRequest) -> Result<(), StoreError> {
     }
 }
 
-/// Removes the files that a `volatile` mount leaves in its work directory. Naming them takes a tenth
-/// of the system calls of a walk, which then removes whatever is left.
+/// Removes the files that a `volatile` mount leaves in its work directory. Removing them by name is
+/// cheaper than walking the tree.
 fn remove_volatile_marker(work: &Path) {
     let marker = work.join("work/incompat/volatile/dirty");
     if std::fs::remove_file(&marker).is_ok() {

@@ -257,6 +257,16 @@ fn only_one_concurrent_run_gets_a_name() {
     assert_eq!(place.ok("ps -aq").lines().count(), 1);
 }
 
+#[test]
+fn a_wrapper_script_may_wait_for_the_monitor() {
+    let place = Place::new("wrapper");
+    let real = integration::binaries::shoal().with_file_name("shoal-monitor");
+    let script = place.file("monitor.sh", &format!("#!/bin/sh\n{} \"$@\"\nexit\n", real.display()));
+    fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("the test's own file");
+    let _ = place.cmd("run --rm BB true").env("SHOAL_MONITOR", &script).ok();
+    assert_eq!(place.ok("ps -aq"), "");
+}
+
 /// Writes a wrapper script for `shoal-monitor` that simulates the `shoal` command dying during a
 /// container start. The script kills its parent, sleeps briefly, and then executes the real
 /// monitor.

@@ -5,25 +5,29 @@
 //! vfork(2), so they make only system calls.
 
 use super::wait_child;
+use nix::sys::signal::{SigSet, SigmaskHow};
 use std::ffi::{CString, OsStr, c_char, c_int, c_void};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// Stack size of each of the two processes. They call only libc's system call wrappers, but a signal
-/// handler needs room for the processor's registers. Unused pages are never touched.
-const STACK_BYTES: usize = 48 * 1024;
+/// Stack size of each of the two processes, which call only libc's system call wrappers.
+const STACK_BYTES: usize = 32 * 1024;
 
 /// The data that the three processes share.
 struct Shared {
     argv: [*const c_char; 3],
     /// The descriptors that become 0 and 1.
     streams: [RawFd; 2],
+    /// The caller's signal mask.
+    mask: SigSet,
     /// The top of the program's stack until it calls `execve`.
     stack: *mut c_void,
     /// The error of the first call that failed, or 0.
     errno: c_int,
+    /// True once the program has stopped using the shared memory.
+    is_done: bool,
 }
 
 /// Starts `program` with one argument as an orphan, which init or the nearest subreaper adopts and
@@ -41,14 +45,21 @@ pub fn spawn_orphan(program: &Path, argument: &OsStr, stdin: OwnedFd, stdout: Ow
     let mut stacks = [(); 2].map(|()| Vec::<u128>::with_capacity(STACK_BYTES / size_of::<u128>()));
     let [first, second] = stacks.each_mut().map(|stack| stack.spare_capacity_mut().as_mut_ptr_range().end.cast());
     let argv = [program.as_ptr(), argument.as_ptr(), std::ptr::null()];
-    let mut shared = Box::new(Shared { argv, streams, stack: second, errno: 0 });
+    // A handler of the caller must not run in the other two processes.
+    let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+    let mut shared = Box::new(Shared { argv, streams, mask, stack: second, errno: 0, is_done: false });
     // SAFETY: the stacks, `shared` and its strings and descriptors outlive the call.
     let pid = unsafe { vfork(intermediate, first, libc::CLONE_FILES, &raw mut *shared) };
-    let killed = pid > 0 && matches!(wait_child(pid, 0), Ok(Some((_, 1..))));
-    if killed {
-        // The program may not have reached `execve` yet, and would then still use this memory.
-        std::mem::forget((stacks, shared, program, argument));
-        return Err(io::Error::other("the intermediate process was killed"));
+    // Setting a mask that the thread had before cannot fail.
+    mask.thread_set_mask().ok();
+    if pid > 0 {
+        // The wait fails if SIGCHLD is ignored, and the kernel has then reaped the process.
+        wait_child(pid, 0).ok();
+        if !shared.is_done {
+            // The program may not have reached `execve` yet, and would then still use this memory.
+            std::mem::forget((stacks, shared, program, argument));
+            return Err(io::Error::other("the intermediate process was killed"));
+        }
     }
     if shared.errno == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(shared.errno)) }
 }
@@ -83,6 +94,7 @@ extern "C" fn intermediate(shared: *mut c_void) -> c_int {
         if pid > 0 && (*shared).errno != 0 {
             libc::waitpid(pid, std::ptr::null_mut(), 0);
         }
+        (*shared).is_done = true;
     }
     0
 }
@@ -90,9 +102,18 @@ extern "C" fn intermediate(shared: *mut c_void) -> c_int {
 extern "C" fn execute(shared: *mut c_void) -> c_int {
     let shared = shared.cast::<Shared>();
     // SAFETY: `intermediate` passes the `Shared` of `spawn_orphan`, whose `argv` ends with a null
-    // pointer. This process has a descriptor table of its own.
+    // pointer. This process has its own descriptors and signal handlers, and all zeroes are a valid
+    // `sigaction`.
     unsafe {
-        let Shared { argv, streams: [stdin, stdout], .. } = *shared;
+        let Shared { argv, streams: [stdin, stdout], mask, .. } = *shared;
+        for signal in 1..=libc::SIGRTMAX() {
+            let mut action: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(signal, std::ptr::null(), &raw mut action);
+            if ![libc::SIG_DFL, libc::SIG_IGN].contains(&action.sa_sigaction) {
+                libc::signal(signal, libc::SIG_DFL);
+            }
+        }
+        libc::sigprocmask(libc::SIG_SETMASK, mask.as_ref(), std::ptr::null_mut());
         if libc::dup2(stdin, libc::STDIN_FILENO) >= 0 && libc::dup2(stdout, libc::STDOUT_FILENO) >= 0 {
             libc::execv(argv[0], argv.as_ptr());
         }
@@ -114,6 +135,18 @@ mod tests {
         let mut parent = String::new();
         output.read_to_string(&mut parent).unwrap();
         assert_ne!(parent.trim().parse::<u32>().unwrap(), std::process::id());
+    }
+
+    #[test]
+    fn the_program_and_the_caller_keep_the_signal_mask() {
+        let mask = SigSet::from(nix::sys::signal::Signal::SIGUSR1);
+        mask.thread_set_mask().unwrap();
+        let ((stdin, _input), (mut output, stdout)) = (io::pipe().unwrap(), io::pipe().unwrap());
+        spawn_orphan(Path::new("/bin/cat"), "/proc/self/status".as_ref(), stdin.into(), stdout.into()).unwrap();
+        let mut status = String::new();
+        output.read_to_string(&mut status).unwrap();
+        assert!(status.contains("SigBlk:\t0000000000000200\n"), "{status}");
+        assert_eq!(SigSet::thread_get_mask().unwrap(), mask);
     }
 
     #[test]

@@ -22,10 +22,11 @@ use container::{ContainerConfig, Endpoint, LogConfig};
 use kernel::process::spawn_orphan;
 use oci::spec::Spec;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A container that has just been started, with the connection to its monitor.
@@ -45,6 +46,15 @@ pub struct Streams {
     pub stderr: bool,
     /// The size of the client's terminal as (rows, columns).
     pub size: Option<(u16, u16)>,
+}
+
+/// A container whose monitor can be spawned.
+struct Bundle {
+    spec: Spec,
+    /// The path of `shoal-monitor`.
+    program: PathBuf,
+    /// See [`Plan::is_orphan`].
+    is_orphan: bool,
 }
 
 impl Engine {
@@ -105,7 +115,7 @@ impl Engine {
         let waiting = self.waiting_clients(&locked.container);
         let started = self
             .prepare(&locked.container, streams, &mut warnings)
-            .and_then(|spec| self.spawn_monitor(&locked.container, &spec, streams, waiting));
+            .and_then(|bundle| self.spawn_monitor(&locked.container, bundle, streams, waiting));
         match started {
             Ok(client) => {
                 let id = locked.container.id().to_owned();
@@ -135,14 +145,13 @@ impl Engine {
         }
     }
 
-    /// Sets up the rootfs, network and mounts, and writes `config.json` and `monitor.json`. Returns
-    /// the runtime spec.
+    /// Sets up the rootfs, network and mounts, and writes `config.json` and `monitor.json`.
     fn prepare(
         &self,
         container: &Container,
         streams: Option<Streams>,
         warnings: &mut Vec<String>,
-    ) -> Result<Spec, EngineError> {
+    ) -> Result<Bundle, EngineError> {
         let run = &container.run;
         fs::DirBuilder::new()
             .recursive(true)
@@ -166,7 +175,7 @@ impl Engine {
             // that they appear owned by the container's root. The user's bind mounts stay unmapped.
             let (uids, gids) = self.id_mappings(container)?;
             let roots = [&self.roots.data, &self.roots.run];
-            let own = |source: &String| roots.iter().any(|root| std::path::Path::new(source).starts_with(root));
+            let own = |source: &String| roots.iter().any(|root| Path::new(source).starts_with(root));
             for mount in mounts.iter_mut().filter(|mount| {
                 mount.source.as_ref().is_some_and(own) || mount.destination.starts_with("/run/secrets/")
             }) {
@@ -180,8 +189,12 @@ impl Engine {
             process.console_size = process.terminal.then(|| console_size(size));
         }
         file::save(&run.join("config.json"), &spec, Durable::No)?;
-        file::save(&run.join("monitor.json"), &self.plan(container, streams, &attachments)?, Durable::No)?;
-        Ok(spec)
+        let (plan, program) = (self.plan(container, streams, &attachments)?, self.monitor()?);
+        // A wrapper script may wait for the monitor, and would hold its lock and socket meanwhile.
+        // The monitor must then fork, so that the script ends.
+        let is_orphan = !is_script(&program);
+        file::save(&run.join("monitor.json"), &Plan { is_orphan, ..plan }, Durable::No)?;
+        Ok(Bundle { spec, program, is_orphan })
     }
 
     /// Returns a read-only bind mount for each `--secret SOURCE[:TARGET]`, by default under
@@ -194,7 +207,7 @@ impl Engine {
             .iter()
             .map(|text| {
                 let (source, target) = text.split_once(':').unwrap_or((text, ""));
-                let path = std::path::Path::new(source);
+                let path = Path::new(source);
                 if !path.is_file() {
                     return Err(EngineError::Invalid(format!("--secret {text:?}: {source} is not a file")));
                 }
@@ -313,12 +326,7 @@ impl Engine {
 
     /// Connects the container to the default rootless network. That network is provided by a pasta
     /// or slirp4netns process instead of a bridge.
-    fn connect_by_process(
-        &self,
-        container: &Container,
-        wanted: &Wanted,
-        netns: &std::path::Path,
-    ) -> Result<(), EngineError> {
+    fn connect_by_process(&self, container: &Container, wanted: &Wanted, netns: &Path) -> Result<(), EngineError> {
         let config = &container.record.config;
         let ports = settle(&self.ports(container)?, container.id())?;
         // Bind the published host ports and release them right away. This reports a port that
@@ -425,7 +433,7 @@ impl Engine {
             bridges: self.networks().uplink.map(|uplink| uplink.netns()).unwrap_or_default(),
             joins: self.joins(config)?,
             takes_over: container.state.status == Status::Restarting,
-            is_orphan: spawns_orphan(),
+            is_orphan: false,
             cleanup,
             observe: self.observe_setup(),
         };
@@ -447,7 +455,7 @@ impl Engine {
     fn spawn_monitor(
         &self,
         container: &Container,
-        spec: &Spec,
+        Bundle { spec, program, is_orphan }: Bundle,
         streams: Option<Streams>,
         waiting: WaitingClients,
     ) -> Result<Client, EngineError> {
@@ -464,7 +472,6 @@ impl Engine {
         if waiting.is_empty() {
             ask(&Request::Start)?;
         }
-        let program = self.monitor()?;
         // A container counts as monitored while its `monitor.lock` is held. Take that lock now and
         // let the new monitor process inherit it. The lock is then held during the monitor's
         // startup, even if this command is killed.
@@ -472,7 +479,7 @@ impl Engine {
             .map_err(EngineError::io("take the monitor's lock"))?
             .ok_or_else(|| container.state_error("has a monitor already"))?;
         // A monitor that fails at once closes its socket, so its exit status is not needed.
-        let spawned = match (spawns_orphan(), OwnedFd::from(theirs)) {
+        let spawned = match (is_orphan, OwnedFd::from(theirs)) {
             (true, theirs) => spawn_orphan(&program, container.run.as_os_str(), theirs, lock.into()),
             (false, theirs) => Command::new(&program).arg(&container.run).stdin(theirs).stdout(lock).status().map(drop),
         };
@@ -493,7 +500,7 @@ impl Engine {
                 // The start failed, and our caller releases the container's resources. Send
                 // `Cleaned` so that the monitor does not release them too.
                 client.send(&Request::Cleaned).ok();
-                let code = if code == 0 { self.start_code(spec) } else { code };
+                let code = if code == 0 { self.start_code(&spec) } else { code };
                 Err(EngineError::Start { code, message })
             }
             _ => Err(gone()),
@@ -501,10 +508,10 @@ impl Engine {
     }
 }
 
-/// Returns true if the monitor is started as an orphan, which saves it a fork. A program named by
-/// `SHOAL_MONITOR` may be a wrapper script or a debugger, so it stays a child of this process.
-fn spawns_orphan() -> bool {
-    std::env::var_os(super::MONITOR_VARIABLE).is_none_or(|path| path.is_empty())
+/// Returns true if `program` starts with `#!`.
+fn is_script(program: &Path) -> bool {
+    let mut start = [0; 2];
+    fs::File::open(program).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
 }
 
 /// Converts (rows, columns) to the runtime spec's console size.
