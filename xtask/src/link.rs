@@ -5,8 +5,6 @@
 //! stands in for `cc` and places the functions of `xtask/hot-functions.txt` side by side. A name
 //! that no longer exists is skipped, so an outdated list costs only speed.
 
-pub(crate) mod record;
-
 use crate::shell::{self, Result};
 use std::collections::HashSet;
 use std::fs;
@@ -31,7 +29,8 @@ pub(crate) const RUSTFLAGS: &str = concat!(
 /// locations, whose pages the dynamic linker would copy and fill in at each start.
 const FOLD: [&str; 2] = ["-Wl,--icf=all", "-Wl,--ignore-data-address-equality"];
 
-fn list() -> PathBuf {
+/// Returns the path of the list of functions.
+pub(crate) fn list() -> PathBuf {
     shell::top().join("xtask/hot-functions.txt")
 }
 
@@ -75,20 +74,20 @@ fn cc(args: impl IntoIterator<Item = impl AsRef<std::ffi::OsStr>>) -> Result<()>
 
 /// An entry of a program's symbol table.
 #[derive(Debug)]
-struct Function {
-    address: u64,
+pub(crate) struct Function {
+    pub(crate) address: u64,
     symbol: String,
 }
 
 impl Function {
     /// Returns the demangled name without hashes, which stays the same from build to build.
-    fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         format!("{:#}", rustc_demangle::demangle(&self.symbol))
     }
 }
 
 /// Lists the functions of `program`.
-fn functions(program: &Path) -> Result<Vec<Function>> {
+pub(crate) fn functions(program: &Path) -> Result<Vec<Function>> {
     Ok(parse_symbols(&shell::output("nm", &["--no-sort", "--print-size", &program.to_string_lossy()])?))
 }
 

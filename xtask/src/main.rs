@@ -12,6 +12,7 @@ mod dist;
 mod docs;
 mod failures;
 mod fuzz;
+mod hot;
 mod link;
 mod measure;
 mod shell;
@@ -88,7 +89,7 @@ fn main() -> ExitCode {
         Some("docs") => docs::run(),
         Some("ui") => ui::run(),
         Some("dist") => dist::run(rest),
-        Some("hot") => link::record::run(),
+        Some("hot") => hot::run(),
         Some("measure") => measure::run(),
         Some("table") => table::run(rest),
         _ => {

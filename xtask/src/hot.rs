@@ -3,12 +3,12 @@
 //! A command runs under ptrace(2) with a breakpoint at the start of every function. Each breakpoint
 //! is removed at its first hit. It needs root and an x86-64 processor.
 
-use super::{Function, functions, list};
 use crate::build::{self, Symbols};
+use crate::link::{Function, functions, list};
 use crate::shell;
 use nix::sys::ptrace::{self, Event, Options};
 use nix::sys::signal::Signal;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::error::Error;
@@ -109,7 +109,7 @@ fn trace(mut command: Command, functions: &[Function]) -> Result<Vec<u64>, Box<d
     let mut called = Vec::new();
     ptrace::cont(main, None)?;
     loop {
-        match waitpid(None, Some(WaitPidFlag::__WALL))? {
+        match waitpid(None, None)? {
             WaitStatus::Exited(pid, 0) if pid == main => return Ok(called),
             end @ (WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, ..)) if pid == main => {
                 return Err(format!("{end:?}").into());
