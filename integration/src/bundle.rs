@@ -59,12 +59,14 @@ pub fn fill_rootfs(rootfs: &Path) {
         std::fs::create_dir_all(rootfs.join(folder)).expect("the scratch folder is writable");
     }
     let busybox = binaries::tool("busybox", "busybox-static");
-    std::fs::copy(&busybox, rootfs.join("bin/busybox")).expect("busybox can be copied");
+    // Copy the programs in another process. A child that another test forks meanwhile would inherit
+    // a descriptor for writing, and executing the copy would fail with ETXTBSY.
+    let _ = Cmd::new("install").arg(&busybox).arg(rootfs.join("bin/busybox")).ok();
+    let _ = Cmd::new("install").arg(binaries::probe()).arg(rootfs.join("bin/probe")).ok();
     let applets = Cmd::new(&busybox).arg("--list").ok();
     for applet in applets.lines().filter(|applet| *applet != "busybox") {
         std::os::unix::fs::symlink("busybox", rootfs.join("bin").join(applet)).expect("an applet's link is new");
     }
-    std::fs::copy(binaries::probe(), rootfs.join("bin/probe")).expect("the probe can be copied");
     std::fs::write(rootfs.join("etc/passwd"), "root:x:0:0:root:/root:/bin/sh\nuser:x:1000:1000::/home:/bin/sh\n")
         .expect("etc is writable");
     std::fs::write(rootfs.join("etc/group"), "root:x:0:\nuser:x:1000:\nextra:x:2000:user\n").expect("etc is writable");

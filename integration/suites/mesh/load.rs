@@ -437,7 +437,10 @@ fn kill_one(mesh: &Mesh, victim: usize) -> Duration {
         }
         for node in &nodes {
             eventually(&format!("all replicas answer through {}", node.name), PATIENCE, || {
-                (seen.since(node.address, began).len() == REPLICAS).then_some(())
+                // A client may record the last answer of a killed container after `began`. Count
+                // only recent answers, or that container would always count as a further replica.
+                let recent = began.max(Instant::now() - Duration::from_secs(3));
+                (seen.since(node.address, recent).len() == REPLICAS).then_some(())
             });
         }
         began.elapsed()
