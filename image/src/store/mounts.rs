@@ -91,7 +91,7 @@ fn supports_direct_io(tar: &Path) -> bool {
 
 /// Releases container `id`'s references to these layers and unmounts the unused ones. Idempotent.
 pub(crate) fn release(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<(), StoreError> {
-    // Unpacked layers have neither a mount point nor holders, and need no lock.
+    // Skip the lock if no layer has a mount point or a holder, as with unpacked layers.
     let is_absent = |path: PathBuf| path.try_exists().is_ok_and(|exists| !exists);
     if diff_ids.iter().map(name).all(|name| is_absent(layers.join(&name)) && is_absent(layers.join(HELD).join(&name))) {
         return Ok(());

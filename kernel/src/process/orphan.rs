@@ -45,7 +45,7 @@ pub fn spawn_orphan(program: &Path, argument: &OsStr, stdin: OwnedFd, stdout: Ow
     let mut stacks = [(); 2].map(|()| Vec::<u128>::with_capacity(STACK_BYTES / size_of::<u128>()));
     let [first, second] = stacks.each_mut().map(|stack| stack.spare_capacity_mut().as_mut_ptr_range().end.cast());
     let argv = [program.as_ptr(), argument.as_ptr(), std::ptr::null()];
-    // A handler of the caller must not run in the other two processes.
+    // Block all signals, so that the caller's handlers cannot run in the two new processes.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
     let mut shared = Box::new(Shared { argv, streams, mask, stack: second, errno: 0, is_done: false });
     // SAFETY: the stacks, `shared` and its strings and descriptors outlive the call.

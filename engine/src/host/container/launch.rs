@@ -48,7 +48,7 @@ pub struct Streams {
     pub size: Option<(u16, u16)>,
 }
 
-/// A container whose monitor can be spawned.
+/// The values that [`Engine::prepare`] passes to [`Engine::spawn_monitor`].
 struct Bundle {
     spec: Spec,
     /// The path of `shoal-monitor`.

@@ -204,7 +204,7 @@ fn new_id() -> std::io::Result<String> {
 fn read(folder: &Path) -> Result<Option<Network>, Error> {
     let path = folder.join("network.json");
     let Some(file) = absent(File::open(&path)).step(|| format!("open {}", path.display()))? else { return Ok(None) };
-    // The first read then gets a typical record whole.
+    // Reserve enough memory to read a typical record with one system call.
     let mut text = String::with_capacity(1024);
     file.take(RECORD_BYTES_MAX).read_to_string(&mut text).step(|| format!("read {}", path.display()))?;
     let network: Network =
