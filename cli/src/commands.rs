@@ -1,7 +1,8 @@
 //! The table of all commands.
 //!
 //! The parser, the dispatch, the top-level help and `docs/cli.md` are generated from this table. To
-//! add a command, add a row here and a file under `commands/`.
+//! add a command, add a row here and a file under `commands/`. The rows of `containers!` are also
+//! linked into the small `shoal`; see [`IN_LAUNCHER`].
 
 pub(crate) mod about;
 pub(crate) mod build;
@@ -58,7 +59,7 @@ impl Global {
 
 /// Exit code that `run`, `create` and `exec` return when shoal itself fails. As in Docker, 125 lets
 /// callers distinguish this from a failure of the program in the container.
-const NOT_OF_THE_CONTAINER: u8 = 125;
+pub(crate) const NOT_OF_THE_CONTAINER: u8 = 125;
 
 /// Builds a [`Command`] from a name, `|`-separated aliases, and a handler with its argument type.
 macro_rules! command {
@@ -101,11 +102,11 @@ pub(crate) const GROUPS: &[Group] = &[
         title: "Containers",
         scope: Scope::Host,
         commands: containers![
-            command!("exec", engine::exec::run(engine::exec::Args)).with_codes_of_the_container(),
+            EXEC,
             command!("attach", engine::attach::run(&engine::attach::Args)),
             command!("logs", engine::logs::run(&engine::logs::Args)),
             command!("grep", grep::run(&grep::Args)),
-            command!("ps", engine::ps::run(&engine::ps::Args)),
+            PS,
             command!("inspect", engine::inspect::run(&engine::inspect::Args))
                 .about("Show details of containers, images, networks and volumes"),
             command!("top", engine::top::run(&engine::top::Args)),
@@ -186,9 +187,20 @@ pub(crate) const GROUPS: &[Group] = &[
     },
 ];
 
+/// The part of [`GROUPS`] that [`crate::launcher`] runs without `shoal-full`.
+pub(crate) const IN_LAUNCHER: Group = Group {
+    title: "Containers",
+    scope: Scope::Host,
+    commands: containers![EXEC, PS, Command::group("container", "Manage containers", containers![EXEC, CLEANUP])],
+};
+
+const EXEC: Command = command!("exec", engine::exec::run(engine::exec::Args)).with_codes_of_the_container();
+const PS: Command = command!("ps", engine::ps::run(&engine::ps::Args));
+const CLEANUP: Command = command!("cleanup", engine::container::cleanup(&engine::container::CleanupArgs)).hidden();
+
 const CONTAINER: &[Command] = containers![
     command!("logs", engine::logs::run(&engine::logs::Args)),
-    command!("exec", engine::exec::run(engine::exec::Args)).with_codes_of_the_container(),
+    EXEC,
     command!("attach", engine::attach::run(&engine::attach::Args)),
     command!("stats", engine::stats::run(&engine::stats::Args)),
     command!("top", engine::top::run(&engine::top::Args)),
@@ -200,7 +212,7 @@ const CONTAINER: &[Command] = containers![
     command!("ls" | "list" | "ps", engine::ps::run(&engine::ps::Args)),
     command!("inspect", engine::inspect::run(&engine::inspect::Args)),
     command!("prune", engine::container::run(&engine::container::PruneArgs)),
-    command!("cleanup", engine::container::cleanup(&engine::container::CleanupArgs)).hidden(),
+    CLEANUP,
     command!("terminal", engine::terminal::run(engine::terminal::Args)).hidden(),
     command!("scrape", engine::container::scrape(&engine::container::ScrapeArgs)).hidden(),
     command!("supervise-exec", engine::exec::supervise(&engine::exec::SuperviseArgs)).hidden(),
@@ -491,6 +503,13 @@ pub(crate) struct Group {
     pub(crate) commands: &'static [Command],
 }
 
+impl Group {
+    /// Returns the top-level command `name`, if this group has it.
+    pub(crate) fn find(&self, name: &str) -> Option<&'static Command> {
+        self.commands.iter().find(|command| command.name == name)
+    }
+}
+
 /// The kind of state that a group of commands operates on: this host's, the cluster's, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
@@ -664,17 +683,19 @@ fn find<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<&'static Command
 /// Returns the [`Scope`] (host, mesh or tool) of the top-level command `name`, or `None` if there
 /// is no such command.
 pub(crate) fn scope(name: &str) -> Option<Scope> {
-    GROUPS.iter().find(|group| group.commands.iter().any(|command| command.name == name)).map(|group| group.scope)
+    GROUPS.iter().find(|group| group.find(name).is_some()).map(|group| group.scope)
 }
 
-/// Runs the command that was parsed and returns its exit code.
-pub(crate) fn run(mut matches: ArgMatches, selection: Option<Selection>) -> Result<ExitCode, Error> {
+/// Runs the parsed command, which one of `groups` must have, and returns its exit code.
+pub(crate) fn run(groups: &[Group], mut matches: ArgMatches, selection: Option<Selection>) -> Result<ExitCode, Error> {
     let global = Global { selection, ..Global::from_arg_matches(&matches)? };
     let (name, matches) = matches.remove_subcommand().ok_or_else(no_command)?;
-    if scope(&name) == Some(Scope::Host) {
+    let found = groups.iter().find_map(|group| Some((group.scope, group.find(&name)?)));
+    let (scope, command) = found.ok_or_else(no_command)?;
+    if scope == Scope::Host {
         engine::enter_rootless(&global)?;
     }
-    all().find(|command| command.name == name).ok_or_else(no_command)?.run(&global, matches)
+    command.run(&global, matches)
 }
 
 /// Returns the error for a missing subcommand. The parser normally rejects that case first.

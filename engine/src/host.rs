@@ -22,11 +22,15 @@ pub mod monitor;
 pub mod netns;
 pub mod network;
 #[cfg(feature = "client")]
+pub(crate) mod nss;
+#[cfg(feature = "client")]
 pub mod objects;
 pub(crate) mod observe;
 #[cfg(feature = "client")]
 pub mod parallel;
 pub mod process;
+#[cfg(feature = "client")]
+pub mod program;
 pub mod random;
 pub mod record;
 pub mod rootfs;

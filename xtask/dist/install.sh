@@ -18,7 +18,7 @@ profile=/etc/apparmor.d/shoal-default
 # With DESTDIR set, as when building a package, the host's security modules are left alone.
 has_apparmor() { [ -z "$DESTDIR" ] && command -v apparmor_parser >/dev/null && grep -qs Y /sys/module/apparmor/parameters/enabled; }
 has_selinux() { [ -z "$DESTDIR" ] && [ -e /sys/fs/selinux/enforce ]; }
-runtimes="$PREFIX/bin/shoal $PREFIX/bin/shoal-runtime"
+runtimes="$PREFIX/bin/shoal $PREFIX/bin/shoal-full $PREFIX/bin/shoal-runtime"
 
 case "${1:-}" in
   '') ;;
@@ -49,7 +49,9 @@ put() { # FILE TARGET MODE: installs by renaming, because the old binary may be 
   printf '%s\n' "$2" >> "$list.new"
 }
 sed_prefix() { case "$1" in *.service|*.socket) sed "s|@PREFIX@|$PREFIX|g" "$1" ;; *) cat "$1" ;; esac; }
-for file in bin/*; do put "$file" "$PREFIX/$file" 755; done
+# shoal comes last, because it executes the other programs.
+for file in bin/*; do [ "$file" = bin/shoal ] || put "$file" "$PREFIX/$file" 755; done
+put bin/shoal "$PREFIX/bin/shoal" 755
 find share -type f | sort > "$list.files"
 while IFS= read -r file; do put "$file" "$PREFIX/$file" 644; done < "$list.files"
 for file in systemd/*; do put "$file" "$PREFIX/lib/systemd/system/${file##*/}" 644; done

@@ -32,6 +32,9 @@ const MUSL_PACKAGES: [&str; 2] = ["shoal-runtime", "shoal-monitor"];
 /// invocation, so that feature unification does not pull in features that only the others need.
 const LEAN: [&str; 3] = ["shoal-runtime", "shoal-monitor", "probe"];
 
+/// The binary with all commands, which `shoal` executes.
+pub(crate) const FULL: &str = "shoal-full";
+
 /// The package and binary of the HTTP proxy.
 const EDGE: &str = "shoal-edge";
 
@@ -52,14 +55,18 @@ pub(crate) enum Symbols {
     Keep,
 }
 
-/// Builds `target/release/shoal`, with this program as the linker; see [`link`].
+/// Builds `shoal` and `shoal-full` into `target/release`, with this program as the linker; see
+/// [`link`]. `shoal` is linked statically, but stays position-independent.
 pub(crate) fn cli(symbols: Symbols) -> Result<()> {
-    let strip = format!("profile.release.package.shoal.strip={}", symbols == Symbols::Strip);
-    let mut command = shell::cargo_command();
-    command.current_dir(shell::top()).args(["--config", link::RUSTFLAGS, "--config", &strip]);
-    command.args(["rustc", "--release", "-p", "shoal", "--bin", "shoal", "--"]);
-    command.args(link::rustc_arguments()?).env(link::AS_LINKER, "1");
-    shell::status(command)
+    let strip = if symbols == Symbols::Strip { "-Cstrip=symbols" } else { "-Cstrip=none" };
+    for (program, flags) in [(FULL, &[][..]), ("shoal", &["-Ctarget-feature=+crt-static"])] {
+        let mut command = shell::cargo_command();
+        command.current_dir(shell::top()).args(["--config", link::RUSTFLAGS]);
+        command.args(["rustc", "--release", "-p", "shoal", "--bin", program, "--"]);
+        command.args(link::rustc_arguments()?).args(flags).arg(strip).env(link::AS_LINKER, "1");
+        shell::status(command)?;
+    }
+    Ok(())
 }
 
 /// Builds the HTTP proxy with link-time optimisation, and copies it to `target/release`.
@@ -89,19 +96,19 @@ pub(crate) fn tested() -> Result<()> {
     })
 }
 
-/// Builds `shoal` and `shoal-edge` with debug assertions and copies them to `target/checked`.
+/// Builds the command line and the proxy with debug assertions, into `target/checked`.
 ///
 /// It selects the packages of the hermetic tests. With `-p shoal`, `nix` would get other features,
 /// and the tests would then compile most of the workspace a second time.
 fn checked() -> Result<()> {
-    shell::cargo(&[&["build", "--bin", "shoal", "--bin", EDGE][..], &HERMETIC_PACKAGES].concat(), &[])?;
+    shell::cargo(&[&["build", "--bin", "shoal", "--bin", FULL, "--bin", EDGE][..], &HERMETIC_PACKAGES].concat(), &[])?;
     place_checked()
 }
 
-/// Copies `shoal` and `shoal-edge` from `target/debug` to `target/checked`.
+/// Copies `shoal`, `shoal-full` and `shoal-edge` from `target/debug` to `target/checked`.
 pub(crate) fn place_checked() -> Result<()> {
     let copy = |name| place(&shell::target().join("debug").join(name), &shell::target().join(CHECKED), name);
-    ["shoal", EDGE].into_iter().try_for_each(copy)
+    [FULL, "shoal", EDGE].into_iter().try_for_each(copy)
 }
 
 /// Builds the small static binaries and copies them to `target/release`.

@@ -97,7 +97,9 @@ fn trace(mut command: Command, functions: &[Function]) -> Result<Vec<u64>, Box<d
     let shared = Options::PTRACE_O_TRACECLONE | Options::PTRACE_O_TRACEVFORK | Options::PTRACE_O_TRACEEXEC;
     ptrace::setoptions(main, shared | Options::PTRACE_O_EXITKILL)?;
     let maps = fs::read_to_string(format!("/proc/{main}/maps"))?;
-    let base = u64::from_str_radix(maps.split('-').next().unwrap_or_default(), 16)?;
+    // The vDSO may lie below a static program, so take the first mapping of a file.
+    let first = maps.lines().find(|line| line.contains('/')).unwrap_or_default();
+    let base = u64::from_str_radix(first.split('-').next().unwrap_or_default(), 16)?;
     let memory = fs::File::options().read(true).write(true).open(format!("/proc/{main}/mem"))?;
     let mut originals = HashMap::new();
     for address in functions.iter().map(|function| base + function.address).collect::<BTreeSet<_>>() {

@@ -58,13 +58,29 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     // The mangled names contain hashes that change with every dependency, so read them from a first
     // link that keeps the symbols.
     cc(args.iter().filter(|arg| *arg != "-Wl,--strip-all"))?;
+    let functions = functions(Path::new(output))?;
+    if args.iter().any(|arg| arg == "-static-pie") {
+        refuse_name_service(&functions)?;
+    }
     let order = format!("{output}.order");
-    fs::write(&order, mangled(&functions(Path::new(output))?, &read_list()?))
+    fs::write(&order, mangled(&functions, &read_list()?))
         .map_err(|error| format!("failed to write {order}: {error}"))?;
     let ordering = ["-Xlinker", "--no-warn-symbol-ordering", "-Xlinker", "--symbol-ordering-file", "-Xlinker", &order];
     // A static unwinder saves loading a library.
     let args = args.iter().map(|arg| if arg == "-lgcc_s" { "-l:libgcc_eh.a" } else { arg });
     cc(args.chain(FOLD).chain(ordering))
+}
+
+/// Fails if a static program has glibc's name service. It would load the host's modules, which
+/// work only with the host's version of glibc.
+fn refuse_name_service(functions: &[Function]) -> Result<()> {
+    let is_lookup = |symbol: &str| symbol == "getaddrinfo" || symbol.starts_with("__nss_lookup");
+    match functions.iter().find(|function| is_lookup(&function.symbol)) {
+        None => Ok(()),
+        Some(Function { symbol, .. }) => Err(format!(
+            "failed to link: a static program calls {symbol}; use engine::host::nss, or leave the command to shoal-full"
+        )),
+    }
 }
 
 fn cc(args: impl IntoIterator<Item = impl AsRef<std::ffi::OsStr>>) -> Result<()> {

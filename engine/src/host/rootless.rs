@@ -113,8 +113,8 @@ fn private(folder: &Path) -> Result<(), EngineError> {
 /// Writes the uid and gid maps of process `pid` with `newuidmap` and `newgidmap`. Id 0 maps to the
 /// calling user. Ids 1 and above map to the user's ranges in `/etc/subuid` and `/etc/subgid`.
 fn map_subordinate(pid: u32, uid: u32) -> Result<(), String> {
-    let user = nix::unistd::User::from_uid(uid.into()).ok().flatten();
-    let name = user.map(|user| user.name).unwrap_or_default();
+    // Without a name, only the numeric entries of the two files match.
+    let name = super::nss::user_name(uid).unwrap_or_default();
     let gid = nix::unistd::getegid().as_raw();
     for (program, file, own) in [("newuidmap", "/etc/subuid", uid), ("newgidmap", "/etc/subgid", gid)] {
         let text = fs::read_to_string(file).unwrap_or_default();

@@ -21,7 +21,6 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::net::{IpAddr, ToSocketAddrs};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -577,12 +576,8 @@ fn flag(word: &str) -> Option<MsFlags> {
 /// only.
 fn resolve_address(data: &str) -> String {
     data.split(',')
-        .map(|word| match word.strip_prefix("addr=") {
-            Some(host) if host.parse::<IpAddr>().is_err() => (host, 0)
-                .to_socket_addrs()
-                .ok()
-                .and_then(|mut found| found.next())
-                .map_or_else(|| word.to_owned(), |found| format!("addr={}", found.ip())),
+        .map(|word| match word.strip_prefix("addr=").map(super::nss::address) {
+            Some(Ok(found)) => format!("addr={found}"),
             _ => word.to_owned(),
         })
         .collect::<Vec<_>>()

@@ -162,7 +162,7 @@ fn a_user_without_root_copies_with_owners_from_contexts_archives_and_stages() {
     let home = root.join("home");
     fs::create_dir(&home).unwrap();
     if !user.can_execute(&shoal) {
-        for name in ["shoal", "shoal-monitor", "shoal-runtime"] {
+        for name in ["shoal", "shoal-full", "shoal-monitor", "shoal-runtime"] {
             fs::copy(binaries::built(name), home.join(name)).unwrap();
         }
         shoal = home.join("shoal");

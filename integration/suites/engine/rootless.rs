@@ -36,7 +36,7 @@ impl Place {
         if !user.can_execute(&shoal) {
             // The unprivileged test user cannot execute the binaries in the build directory, so
             // copy them into the test host's directory.
-            for name in ["shoal", "shoal-monitor", "shoal-runtime"] {
+            for name in ["shoal", "shoal-full", "shoal-monitor", "shoal-runtime"] {
                 let _ = std::fs::copy(binaries::built(name), host.root().join(name)).expect("copied");
             }
             shoal = host.root().join("shoal");

@@ -24,9 +24,9 @@ install -m 755 "$here/postinst" "$here/prerm" "$here/postrm" DEBIAN
 find usr -type f | LC_ALL=C sort | xargs md5sum > DEBIAN/md5sums
 size=$(du -skc --apparent-size etc usr | tail -n 1 | cut -f 1)
 
-# dpkg-shlibdeps requires debian/control to exist. The other two binaries are static.
+# dpkg-shlibdeps requires debian/control to exist. It skips static binaries.
 cd "$work"
 : > debian/control
-libraries=$(dpkg-shlibdeps -O debian/shoal/usr/bin/shoal debian/shoal/usr/bin/shoal-edge)
+libraries=$(dpkg-shlibdeps -O debian/shoal/usr/bin/shoal debian/shoal/usr/bin/shoal-full debian/shoal/usr/bin/shoal-edge)
 sed -e "s/@VERSION@/$version/" -e "s/@ARCHITECTURE@/$architecture/" -e "s/@SIZE@/$size/" \
   -e "s/@LIBRARIES@/${libraries#shlibs:Depends=}/" "$here/control" > "$root/DEBIAN/control"

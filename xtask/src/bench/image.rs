@@ -62,7 +62,7 @@ fn take(figures: &mut Figures, part: &str, without_sha: bool) -> Result<()> {
     let _ = shell::output(&skopeo.display().to_string(), &["copy", "-q", "--dest-tls-verify=false", &layout, &to])?;
     let mut shoal = shell::bin_dir().join("shoal");
     if without_sha {
-        super::processor::copy_without_sha(&shoal, &disk.join("shoal"))?;
+        super::processor::copy_without_sha(&shoal.with_file_name(crate::build::FULL), &disk.join("shoal"))?;
         shoal = disk.join("shoal");
     }
     let bench = Bench { disk, image, shoal, without_sha, registry: address, _registry: daemon };

@@ -58,7 +58,7 @@ pub(super) fn cargo(verb: &str) -> Command {
     command
 }
 
-/// Compiles everything, copies `shoal` and `shoal-edge` to `target/checked`, and returns the test
+/// Compiles everything, copies the dynamic binaries to `target/checked`, and returns the test
 /// executables sorted by package and name.
 pub(super) fn all() -> Result<Vec<Suite>> {
     let mut command = cargo("build");

@@ -24,7 +24,7 @@ const HANG: Duration = Duration::from_secs(60);
 /// Time allowed for the kernel to release removed resources.
 const SETTLE: Duration = Duration::from_secs(5);
 /// Names of the processes that may be killed.
-const OURS: [&str; 3] = ["shoal", "shoal-monitor", "shoal-runtime"];
+const OURS: [&str; 4] = ["shoal", "shoal-full", "shoal-monitor", "shoal-runtime"];
 
 /// Command that starts a second container next to the one under test.
 const OTHER: &str = "run -d --name other --restart always --stop-signal KILL IMAGE sleep 1000";

@@ -112,7 +112,7 @@ pub(crate) fn apparmor(_global: &Global, _args: &ApparmorArgs) -> Result<ExitCod
 
 pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let own = std::env::current_exe()?;
+    let own = engine::host::program::shoal()?;
     let Some(container) = &args.container else {
         let root = global.root.as_ref().map_or(String::new(), |root| format!(" --root {}", root.display()));
         print!("{}", node_unit(&own, &root, &engine.roots().data));

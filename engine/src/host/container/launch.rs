@@ -381,11 +381,8 @@ impl Engine {
 
     /// Returns the start of a command line that runs this program on the same directories.
     pub(super) fn own_command(&self) -> Result<Vec<String>, EngineError> {
-        let own = std::env::current_exe().map_err(EngineError::io("find this program"))?;
-        // After an upgrade has replaced the executable of a long-lived process, the kernel appends
-        // " (deleted)" to its path. The command must then run the new executable.
-        let own = own.to_string_lossy();
-        let mut words = vec![own.strip_suffix(" (deleted)").unwrap_or(&own).to_owned()];
+        let own = crate::host::program::shoal().map_err(EngineError::io("find this program"))?;
+        let mut words = vec![own.to_string_lossy().into_owned()];
         if let Some(root) = self.roots.root() {
             words.extend(["--root".to_owned(), root.to_string_lossy().into_owned()]);
         }
@@ -544,14 +541,18 @@ fn parse<T: std::str::FromStr>(text: &str, flag: &str) -> Result<T, EngineError>
 /// Returns a copy of the logging configuration in which the syslog server's host name is replaced
 /// by its IP address. The monitor process, which writes the log, cannot do DNS lookups.
 fn numeric(config: &LogConfig) -> Result<LogConfig, EngineError> {
-    use std::net::ToSocketAddrs;
     let mut config = config.clone();
     let Some(address) = config.options.get_mut("syslog-address") else { return Ok(config) };
     if let Some(target) = address.strip_prefix("udp://") {
         let port = if target.ends_with(']') || !target.contains(':') { ":514" } else { "" };
         let target = format!("{target}{port}");
-        let found = target.to_socket_addrs().ok().and_then(|mut found| found.next());
-        let found = found.ok_or_else(|| EngineError::Invalid(format!("syslog-address: cannot resolve {target}")))?;
+        let resolve = |_| {
+            let (host, port) = target.rsplit_once(':').unwrap_or_default();
+            let port = port.parse().map_err(|_| io::Error::other("invalid port"))?;
+            crate::host::nss::address(host).map(|ip| std::net::SocketAddr::new(ip, port))
+        };
+        let failed = |error| EngineError::Invalid(format!("syslog-address: cannot resolve {target}: {error}"));
+        let found = target.parse().or_else(resolve).map_err(failed)?;
         *address = format!("udp://{found}");
     }
     Ok(config)

@@ -46,7 +46,7 @@ fn a_user_without_root_builds_with_several_owners() {
     let (project, user) = (project("run-rootless"), User::new("build"));
     let (root, mut shoal) = (project.host.root(), binaries::shoal());
     if !user.can_execute(&shoal) {
-        for name in ["shoal", "shoal-monitor", "shoal-runtime"] {
+        for name in ["shoal", "shoal-full", "shoal-monitor", "shoal-runtime"] {
             fs::copy(binaries::built(name), root.join("out").join(name)).unwrap();
         }
         shoal = root.join("out/shoal");

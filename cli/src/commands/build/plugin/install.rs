@@ -18,7 +18,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn install(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let (directory, program) = (args.directory()?, std::env::current_exe()?);
+    let (directory, program) = (args.directory()?, engine::host::program::shoal()?);
     let link = directory.join(FILE_NAME);
     remove(&link)?;
     fs::create_dir_all(&directory)
@@ -35,8 +35,10 @@ pub(crate) fn uninstall(_global: &Global, args: &Args) -> Result<ExitCode, Error
 /// Returns true if `path` is a link to this program or to another installation of shoal.
 pub(super) fn is_shoal(path: &Path) -> bool {
     let target = fs::canonicalize(path).or_else(|_| fs::read_link(path));
-    let is_own = |target: &PathBuf| std::env::current_exe().is_ok_and(|own| own == *target);
-    target.is_ok_and(|target| target.ends_with("shoal") || is_own(&target))
+    let is_own = |target: &PathBuf| engine::host::program::shoal().is_ok_and(|own| own == *target);
+    target.is_ok_and(|target| {
+        target.ends_with("shoal") || target.ends_with(engine::host::program::FULL) || is_own(&target)
+    })
 }
 
 impl Args {

@@ -1,4 +1,7 @@
-//! The `shoal` binary: parses arguments, calls the library crates and prints results.
+//! The command line: parses arguments, calls the library crates and prints results.
+//!
+//! Two binaries are linked from this crate. `shoal` calls [`launcher::main`], and `shoal-full`
+//! calls [`main`].
 
 #![recursion_limit = "256"]
 
@@ -10,6 +13,7 @@ mod argv;
 mod commands;
 mod config;
 mod error;
+pub mod launcher;
 mod log;
 mod progress;
 mod remote;
@@ -56,11 +60,7 @@ fn ignore_env(command: clap::Command, is_none: &dyn Fn(&std::ffi::OsStr) -> bool
 
 /// Parses a command line. Returns the normalized arguments and clap's result.
 fn read(given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Error>) {
-    let by = |definition: clap::Command| {
-        let words = argv::normalize(&definition, given.to_vec());
-        let matches = definition.try_get_matches_from(line(&words));
-        (words, matches)
-    };
+    let by = |definition| parse(definition, given);
     // First parse with a clap definition that contains only the requested subcommand, which is ten
     // times faster than building the full definition. If that gives an error or a help request,
     // parse again with the full definition.
@@ -71,7 +71,16 @@ fn read(given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Er
     }
 }
 
-fn main() -> ExitCode {
+/// Like [`read`], but knows only the commands of `definition`.
+fn parse(definition: clap::Command, given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Error>) {
+    let words = argv::normalize(&definition, given.to_vec());
+    let matches = definition.try_get_matches_from(line(&words));
+    (words, matches)
+}
+
+/// Runs any command of shoal with this process's arguments, and returns its exit code.
+pub fn main() -> ExitCode {
+    launcher::restore_process_name();
     let mut given: Vec<OsString> = std::env::args_os().skip(1).collect();
     if commands::build::plugin::is_invoked() {
         return commands::build::plugin::run(&given).unwrap_or_else(|error| error.report());
@@ -102,12 +111,14 @@ fn main() -> ExitCode {
         Ok(Some(host)) => return commands::remote::run(&host, &given, &matches).unwrap_or_else(failed),
         Err(error) => return failed(error),
     }
-    let matches = match with_defaults(&words, matches) {
+    let is_tool = matches.subcommand_name().and_then(commands::scope) == Some(Scope::Tool);
+    let completed = if is_tool { Ok(Ok(matches)) } else { with_defaults(&words, matches, definition) };
+    let matches = match completed {
         Ok(Ok(matches)) => matches,
         Ok(Err(error)) => return refused(error),
         Err(error) => return error.code(commands::exit_code(argv::names(&given)).unwrap_or(1)).report(),
     };
-    commands::run(matches, flag).unwrap_or_else(|error| error.report())
+    commands::run(commands::GROUPS, matches, flag).unwrap_or_else(|error| error.report())
 }
 
 /// Prepends the program name to the arguments.
@@ -117,13 +128,12 @@ fn line(words: &[OsString]) -> impl Iterator<Item = OsString> {
 }
 
 /// Applies the defaults from `config.toml`, parsing the command line again if any were added.
+/// Fails if the file names a command that `definition` lacks.
 fn with_defaults(
     words: &[OsString],
     matches: clap::ArgMatches,
+    definition: fn() -> clap::Command,
 ) -> Result<Result<clap::ArgMatches, clap::Error>, error::Error> {
-    if matches.subcommand_name().and_then(commands::scope) == Some(Scope::Tool) {
-        return Ok(Ok(matches));
-    }
     let root = matches.get_one::<std::path::PathBuf>("root");
     let roots = engine::Roots::from_option(root.map(std::path::PathBuf::as_path))?;
     let files = roots.configs();

@@ -1,0 +1,102 @@
+//! Runs the commands of a container's lifecycle, and executes `shoal-full` for all others.
+//!
+//! Loading the full program costs a tenth of a `shoal run`. The linker keeps only the code that
+//! [`main`] can reach, so nothing here may refer to the table of all commands. Help, usage errors,
+//! remote hosts and a `config.toml` that names other commands are left to `shoal-full`.
+
+use crate::commands::{self, IN_LAUNCHER, NOT_OF_THE_CONTAINER};
+use crate::error::Error;
+use crate::remote::selection::Selection;
+use crate::{argv, parse, program, with_defaults};
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use engine::host::program::FULL;
+use nix::sys::prctl;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+
+/// Runs the command in this process's arguments, and returns its exit code.
+pub fn main() -> ExitCode {
+    let mut words = std::env::args_os();
+    let (name, given): (_, Vec<_>) = (words.next().unwrap_or_else(|| "shoal".into()), words.collect());
+    let result = match accept(&given) {
+        Some(matches) => commands::run(&[IN_LAUNCHER], matches, None),
+        None => Err(execute_full(name, &given)),
+    };
+    result.unwrap_or_else(|error| error.report())
+}
+
+/// Parses a valid command for this host, with its defaults from `config.toml`. Returns `None` if
+/// the command line needs `shoal-full`. Prints nothing and changes nothing.
+fn accept(given: &[OsString]) -> Option<ArgMatches> {
+    let command = IN_LAUNCHER.find(argv::names(given).next()?)?;
+    // The definition has neither `--host` nor `--context`, so these flags fail here.
+    let (words, matches) = parse(program([command].into_iter()), given);
+    let matches = matches.ok()?;
+    let is_local =
+        matches.value_source("root") == Some(ValueSource::CommandLine) || Selection::implied().ok()?.is_local();
+    if !is_local || commands::build::plugin::is_invoked() {
+        return None;
+    }
+    with_defaults(&words, matches, || program(IN_LAUNCHER.commands.iter())).ok()?.ok()
+}
+
+/// Replaces this process with the `shoal-full` in the directory of its executable. Returns only
+/// if that fails. `name` is this process's `argv[0]`.
+fn execute_full(name: OsString, given: &[OsString]) -> Error {
+    // `current_exe` fails without `/proc`. For a bare name, `exec` then searches `PATH`.
+    let resolved = || name.as_encoded_bytes().contains(&b'/').then(|| std::fs::canonicalize(&name).ok())?;
+    let own = std::env::current_exe().ok().or_else(resolved).unwrap_or_else(|| PathBuf::from(&name));
+    let full = own.with_file_name(FULL);
+    let error = match full.canonicalize() {
+        Ok(target) if target == own => io::Error::other("it is the program shoal under another name"),
+        _ => Command::new(&full).arg0(name).args(given).exec(),
+    };
+    Error::from(error)
+        .context(format!("failed to execute {}", full.display()))
+        .hint("install shoal and shoal-full in one directory, as the package and install.sh do")
+        .code(NOT_OF_THE_CONTAINER)
+}
+
+/// Renames this process from `shoal-full` to `shoal`, for tools such as `top` and `pkill`.
+pub(crate) fn restore_process_name() {
+    if prctl::get_name().is_ok_and(|name| name.to_bytes() == FULL.as_bytes()) {
+        prctl::set_name(c"shoal").ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accepted(config: &str, line: &str) -> Option<ArgMatches> {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::write(root.path().join("config.toml"), format!("version = 1\n{config}")).unwrap();
+        let words = line.split(' ').map(OsString::from);
+        accept(&["--root".into(), root.path().into()].into_iter().chain(words).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn only_valid_container_commands_for_this_host_are_accepted() {
+        for line in ["run --rm=true x --help", "container rm -f x", "container cleanup x", "ps -a", "exec x y"] {
+            assert!(accepted("", line).is_some(), "{line}");
+        }
+        for line in
+            ["run --help", "run", "pull x", "container logs x", "-Hssh://a ps", "-c ps ps", "--context=a ps", "-v"]
+        {
+            assert!(accepted("", line).is_none(), "{line}");
+        }
+    }
+
+    #[test]
+    fn defaults_apply_unless_the_full_program_must_check_them() {
+        let matches = accepted("[run]\ninit = true\n[ps]\nall = true", "container run x").unwrap();
+        assert!(matches.subcommand().unwrap().1.subcommand().unwrap().1.get_flag("init"));
+        for config in ["[run]\nnosuch = 1", "[run]\nmemory = 'much'", "[pull]\nquiet = true"] {
+            assert!(accepted(config, "run x").is_none(), "{config}");
+        }
+    }
+}
