@@ -9,7 +9,7 @@
 use crate::compress;
 use crate::registry::leftovers::{self, Leftover};
 use crate::store::record::{layer_name, names};
-use crate::store::{ImageRecord, Store, StoreError, built, layers, layout, lease, rootfs, usage};
+use crate::store::{ImageRecord, Store, StoreError, built, hot, layers, layout, lease, rootfs, usage};
 use oci::config::ImageConfig;
 use oci::digest::Algorithm;
 use oci::manifest::media;
@@ -42,6 +42,8 @@ pub struct Options {
     /// Also remove interrupted transfers and the compressed copies that pushes made, regardless of
     /// their age.
     pub partial: bool,
+    /// Also remove the unused copies of layers that were unpacked for one-off containers.
+    pub hot_copies: bool,
     /// Report the garbage without removing it.
     pub dry_run: bool,
 }
@@ -105,7 +107,9 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
         let idle = idle(store, options, &trash)?;
         let leftovers = registry_leftovers(store, options, &needed);
         let garbage = garbage.into_iter().filter(|(_, item)| !item.is_needed(&needed));
-        for (path, item) in garbage.chain(idle).chain(leftovers) {
+        let copies = if options.hot_copies { hot::unused(store, &needed)? } else { Vec::new() };
+        let copies = copies.into_iter().map(|path| (path, Item::Leftover));
+        for (path, item) in garbage.chain(idle).chain(leftovers).chain(copies) {
             if options.dry_run {
                 taken.push(path);
             } else {

@@ -19,8 +19,12 @@ mod everyday;
 mod faults;
 #[path = "engine/flags.rs"]
 mod flags;
+#[path = "engine/hot.rs"]
+mod hot;
 #[path = "engine/inspection.rs"]
 mod inspection;
+#[path = "engine/launcher.rs"]
+mod launcher;
 #[path = "engine/lifecycle.rs"]
 mod lifecycle;
 #[path = "engine/limits.rs"]

@@ -40,6 +40,11 @@ pub(crate) struct Indexed {
     pub(crate) is_small: bool,
 }
 
+/// Returns true if the user wants an index even for layers that are faster when unpacked.
+pub(crate) fn is_required() -> bool {
+    std::env::var(FORM_VARIABLE).is_ok_and(|form| form == "index")
+}
+
 impl Store {
     /// Returns the format in which this host stores layers: a tar with an EROFS index if the host
     /// can mount that, and an unpacked directory otherwise.
@@ -143,8 +148,7 @@ impl Store {
         if let Some(tar) = tar {
             tar.set_len(plain.next_multiple_of(512)).map_err(StoreError::io("set the length of", &tar_path))?;
         }
-        let is_required = std::env::var(FORM_VARIABLE).is_ok_and(|form| form == "index");
-        let is_small = plain <= SMALL_BYTES_MAX && tree.nodes.len() <= SMALL_FILES_MAX && !is_required;
+        let is_small = plain <= SMALL_BYTES_MAX && tree.nodes.len() <= SMALL_FILES_MAX && !is_required();
         let meta = LayerMeta::new(Form::Index, plain, tree.root_entry, Below::implied(tree.implied()));
         Ok(Ok(Indexed { meta, is_small }))
     }

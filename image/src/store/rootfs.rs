@@ -34,7 +34,7 @@ pub struct RootfsRequest {
     pub label: Option<String>,
     /// True for a one-off container whose changes are deleted when it exits. Its overlay is mounted
     /// with `volatile`, which skips syncing to disk. That option is not used for an idmapped
-    /// rootfs, or on old kernels that need mount(2).
+    /// rootfs, or on old kernels that need mount(2). It also uses the copies of hot layers.
     pub ephemeral: bool,
     /// A directory that shows where no layer has a file. It is left out of an idmapped rootfs, and
     /// if the kernel refuses it.
@@ -81,6 +81,9 @@ pub(crate) struct Use {
     /// The layers, base first.
     pub(crate) diff_ids: Vec<Digest>,
     pub(crate) form: Form,
+    /// True if the container is not one-off, and therefore uses no copy of a hot layer.
+    #[serde(default)]
+    pub(crate) is_persistent: bool,
 }
 
 /// Mounts the rootfs of `image` for a container, creating missing layers and directories.
@@ -135,7 +138,8 @@ fn make(
     let store = &store.using(&diff_ids);
     let layers: Vec<Layer> =
         image.layers.iter().cloned().zip(diff_ids).map(|(blob, id)| Layer::blob(blob, id)).collect();
-    let holder = mounts::Holder { layers: &request.layers, id: &request.id, ephemeral: request.ephemeral };
+    let kind = if request.ephemeral { mounts::HolderKind::OneOff } else { mounts::HolderKind::Container };
+    let holder = mounts::Holder { layers: &request.layers, id: &request.id, kind };
     let stack = stack::make(store, &layers, holder, progress)?;
     let lower = or_empty(stack::top_first(&stack.dirs), &request.dir)?;
     let upper = request.dir.join("upper");
@@ -293,6 +297,7 @@ fn write_use(
         config: image.config.digest,
         diff_ids: diff_ids.to_vec(),
         form: store.layer_form(),
+        is_persistent: !request.ephemeral,
     };
     let raw = serde_json::to_vec(&used).expect("a usage record has only string keys");
     let path = use_path(store.path(), id);

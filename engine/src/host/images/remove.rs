@@ -97,7 +97,8 @@ impl Images {
                 removed.extend(self.report(&image, &image.names, true));
             }
         }
-        Ok((removed, image::gc::run(&self.store, image::gc::Options::default())?.bytes))
+        let options = image::gc::Options { hot_copies: true, ..Default::default() };
+        Ok((removed, image::gc::run(&self.store, options)?.bytes))
     }
 
     /// Records the events of a removal and returns its effects.

@@ -299,7 +299,7 @@ fn a_compressed_copy_is_kept_for_the_next_push_and_can_be_collected() {
     drop(build);
     collect(&store);
     assert!(store.has(&gzip.digest).unwrap());
-    gc::run(&store, gc::Options { partial: true, dry_run: false }).unwrap();
+    gc::run(&store, gc::Options { partial: true, ..Default::default() }).unwrap();
     assert!(!store.has(&gzip.digest).unwrap());
 }
 
