@@ -21,6 +21,7 @@ mod machine;
 mod table;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use libc::sock_filter;
 use oci::spec::{LinuxSeccomp, LinuxSeccompArg};
@@ -333,8 +334,15 @@ impl<'a> Rules<'a> {
             }
         }
         mentions.sort_unstable_by_key(|(number, index, _)| u64::from(*number) << 32 | *index as u64);
-        let call = |same: &[(u32, usize, Option<u32>)]| (same[0].0, self.verdict(same));
-        let calls = mentions.chunk_by(|one, next| one.0 == next.0).map(call).collect();
+        // Neighbouring calls mostly share a verdict. Ranges of them take a tenth of the memory.
+        let mut calls: Vec<(Range<u32>, Verdict)> = Vec::new();
+        for same in mentions.chunk_by(|one, next| one.0 == next.0) {
+            let (number, verdict) = (same[0].0, self.verdict(same));
+            match calls.last_mut() {
+                Some((range, last)) if range.end == number && *last == verdict => range.end += 1,
+                _ => calls.push((number..number + 1, verdict)),
+            }
+        }
         let newest = Some(newest).filter(|newest| enosys_rule && *newest > 0);
         Section { arch, calls, default, newest }
     }

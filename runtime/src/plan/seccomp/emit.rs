@@ -5,6 +5,7 @@
 //! kernel's Documentation/userspace-api/seccomp_filter.rst and Documentation/networking/filter.rst.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use libc::sock_filter;
 
@@ -41,8 +42,8 @@ pub(super) enum Verdict {
 #[derive(Debug)]
 pub(super) struct Section {
     pub(super) arch: Arch,
-    /// The verdicts, sorted by call number.
-    pub(super) calls: Vec<(u32, Verdict)>,
+    /// Ranges of call numbers with their verdicts, in ascending order.
+    pub(super) calls: Vec<(Range<u32>, Verdict)>,
     pub(super) default: u32,
     /// The highest system call number in the profile. The filter returns ENOSYS for higher numbers.
     /// If `None`, they get the default action instead.
@@ -105,13 +106,13 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
         _ => found.push((start, verdict)),
     };
     let mut next = 0;
-    for (number, verdict) in &section.calls {
-        let number = number + base;
+    for (range, verdict) in &section.calls {
+        let number = range.start + base;
         if number > next {
             push(next, Verdict::Always(section.default));
         }
         push(number, verdict.clone());
-        next = number + 1;
+        next = range.end + base;
     }
     match section.newest {
         Some(newest) => {
