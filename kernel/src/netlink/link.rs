@@ -17,6 +17,8 @@ const IFLA_LINK: u16 = 5;
 const IFLA_MASTER: u16 = 10;
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_NET_NS_FD: u16 = 28;
+const IFLA_EXT_MASK: u16 = 29;
+const RTEXT_FILTER_SKIP_STATS: u32 = 8;
 const IFLA_NUM_TX_QUEUES: u16 = 31;
 const IFLA_NUM_RX_QUEUES: u16 = 32;
 const IFLA_INFO_KIND: u16 = 1;
@@ -192,6 +194,8 @@ pub fn apply(socket: &mut Socket, request: &Buffer) -> io::Result<()> {
 /// Finds a link by name.
 pub fn find(socket: &mut Socket, name: &str) -> io::Result<Option<Link>> {
     let mut b = Buffer::message(RTM_GETLINK, 0, &info(0, 0, 0));
+    // The kernel would add up the link's IPv6 counters over all CPUs.
+    b.u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
     b.text(IFLA_IFNAME, name);
     match socket.query(&b) {
         Ok(answers) => Ok(answers.iter().find_map(|answer| parse(&answer.payload))),

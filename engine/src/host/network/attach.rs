@@ -32,6 +32,9 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
 
+/// The index of `lo` in every network namespace (the kernel's `LOOPBACK_IFINDEX`).
+const LOOPBACK_INDEX: u32 = 1;
+
 /// A function that disconnects the named network interface, either by deleting it or by setting it
 /// down.
 type CutLink = fn(&mut Socket, &str) -> io::Result<()>;
@@ -484,16 +487,9 @@ fn link_macvlan(
 
 /// Sets up the container's side: loopback, the interface, addresses, default routes.
 fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Attachment) -> Result<(), Error> {
-    let links = link::list(inside).step(|| "list the container's interfaces".to_owned())?;
-    let index = |name: &str| {
-        links
-            .iter()
-            .find(|link| link.name == name)
-            .map(|link| link.index)
-            .ok_or_else(|| Error::NotFound { name: name.to_owned() })
-    };
-    link::up(inside, index("lo")?).step(|| "set lo up".to_owned())?;
-    let interface = index(&out.interface)?;
+    link::up(inside, LOOPBACK_INDEX).step(|| "set lo up".to_owned())?;
+    let found = link::find(inside, &out.interface).step(|| format!("look up {}", out.interface))?;
+    let interface = found.ok_or_else(|| Error::NotFound { name: out.interface.clone() })?.index;
     let has_ipv6 = out.ipv6().is_some();
     // Make the container ignore IPv6 router advertisements, because other containers could forge
     // them. The exception is macvlan with IPv6, where they come from the routers of the user's own
@@ -522,16 +518,19 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
 pub fn loopback(netns: &Path) -> Result<(), Error> {
     let step = || format!("set lo up in {}", netns.display());
     let mut inside = Socket::open_in(Family::Route, netns).step(step)?;
-    let lo = link::find(&mut inside, "lo").step(step)?.ok_or_else(|| Error::NotFound { name: "lo".to_owned() })?;
-    link::up(&mut inside, lo.index).step(step)
+    link::up(&mut inside, LOOPBACK_INDEX).step(step)
 }
 
 /// Returns the first free name of `eth0`, `eth1` and so on.
 fn interface_name(inside: &mut Socket) -> Result<String, Error> {
-    let links = link::list(inside).step(|| "list the container's interfaces".to_owned())?;
-    let is_free = |name: &String| links.iter().all(|link| link.name != *name);
-    let name = (0..).map(|number| format!("eth{number}")).find(is_free);
-    Ok(name.expect("a namespace's interfaces are finite"))
+    let mut number = 0;
+    loop {
+        let name = format!("eth{number}");
+        if link::find(inside, &name).step(|| format!("look up {name}"))?.is_none() {
+            return Ok(name);
+        }
+        number += 1;
+    }
 }
 
 fn mac_text(mac: link::Mac) -> String {
