@@ -10,6 +10,30 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
 use std::sync::atomic::{AtomicI32, Ordering};
 
+/// Replaces Rust's standard start-up code in a program with a C `main`. Ensures that descriptors 0,
+/// 1 and 2 are open, and ignores SIGPIPE.
+///
+/// Unlike the standard code, this installs no stack overflow handler, in order to save system
+/// calls.
+pub fn begin() {
+    let mut standard = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
+    // SAFETY: `standard` holds three entries and outlives the call.
+    let answer = unsafe { libc::poll(standard.as_mut_ptr(), 3, 0) };
+    for fd in standard.iter().filter(|one| answer < 0 || one.revents & libc::POLLNVAL != 0).map(|one| one.fd) {
+        // SAFETY: F_GETFD only reads the descriptor's flags and takes no pointers. It fails
+        // harmlessly if `fd` is not open.
+        let open = unsafe { libc::fcntl(fd, libc::F_GETFD) } >= 0;
+        // SAFETY: the path is a constant C string. `open` returns the lowest free descriptor, which
+        // is the closed stdio descriptor `fd`. It stays open for the life of the process.
+        if !open && unsafe { libc::open(c"/dev/null".as_ptr(), libc::O_RDWR) } != fd {
+            // SAFETY: `_exit` takes no pointers, and the process has done nothing yet.
+            unsafe { libc::_exit(1) };
+        }
+    }
+    // SAFETY: SIG_IGN installs no handler function, so no code runs in signal context.
+    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
+}
+
 /// Opens a process handle that is safe against PID reuse. See `pidfd_open(2)`.
 pub fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: the call takes two integers and touches no memory of ours.

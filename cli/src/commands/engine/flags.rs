@@ -71,6 +71,7 @@ impl Common {
     }
 }
 
+// Keep the groups small: clap needs 1 KiB of stack for each flag of a struct, at every start.
 /// Flags of `run` and `create`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Flags {
@@ -88,6 +89,59 @@ pub(crate) struct Flags {
     pub(crate) interactive: bool,
     #[command(flatten)]
     pub(crate) common: Common,
+    #[command(flatten)]
+    storage: StorageFlags,
+    #[command(flatten)]
+    net: NetworkFlags,
+    #[command(flatten)]
+    metadata: MetadataFlags,
+    /// Restart policy: no, on-failure[:N], always or unless-stopped
+    #[arg(long, value_name = "POLICY")]
+    restart: Option<container::RestartPolicy>,
+    #[command(flatten)]
+    limits: LimitFlags,
+    #[command(flatten)]
+    security: SecurityFlags,
+    /// Override the image's entrypoint (an empty string clears it)
+    #[arg(long, value_name = "COMMAND")]
+    entrypoint: Option<String>,
+    /// When to pull the image
+    #[arg(long, value_name = "WHEN", default_value = "missing", value_parser = ["always", "missing", "never"])]
+    pub(crate) pull: String,
+    /// Do not print progress while pulling the image
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+    /// Platform of the image, such as linux/arm64
+    #[arg(long, value_name = "OS/ARCH", env = "DOCKER_DEFAULT_PLATFORM", hide_env_values = true)]
+    platform: Option<oci::Platform>,
+    /// Write the container ID to this file, which must not exist yet
+    #[arg(long, value_name = "FILE")]
+    pub(crate) cidfile: Option<PathBuf>,
+    #[command(flatten)]
+    health: HealthFlags,
+    /// Seconds to wait for the container to stop before killing it (-1 waits indefinitely)
+    #[arg(long, value_name = "SECONDS", allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..))]
+    stop_timeout: Option<i64>,
+    /// Kill the container after it has run for this many seconds
+    #[arg(long, value_name = "SECONDS")]
+    timeout: Option<u64>,
+    /// Replace an existing container with the same name
+    #[arg(long)]
+    pub(crate) replace: bool,
+    /// Treat IMAGE as a host directory that contains the root file system
+    #[arg(long)]
+    rootfs: bool,
+    /// Image to create the container from
+    #[arg(value_name = "IMAGE")]
+    pub(crate) image: String,
+    /// Command to run in the container, with its arguments
+    #[arg(value_name = "COMMAND", trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
+}
+
+/// Flags for mounts.
+#[derive(Debug, clap::Args)]
+struct StorageFlags {
     /// Mount a volume or host path: [SOURCE:]TARGET[:OPTIONS]
     #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true, value_parser = reason_only(|text: &str| container::parse_volume(text, &here())))]
     volume: Vec<Mount>,
@@ -100,6 +154,17 @@ pub(crate) struct Flags {
     /// Mount the volumes of another container: NAME[:ro]
     #[arg(long, value_name = "NAME")]
     volumes_from: Vec<String>,
+    /// Size of /dev/shm
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    shm_size: Option<u64>,
+    /// Mount the host file FILE read-only at /run/secrets/TARGET (default: the file's name)
+    #[arg(long, value_name = "FILE[:TARGET]")]
+    secret: Vec<String>,
+}
+
+/// Flags for networks, ports and names.
+#[derive(Debug, clap::Args)]
+struct NetworkFlags {
     /// Publish a port: [[IP:]HOST:]CONTAINER[/tcp|udp]
     #[arg(short, long, value_name = "SPEC")]
     publish: Vec<String>,
@@ -109,12 +174,6 @@ pub(crate) struct Flags {
     /// Expose a port without publishing it
     #[arg(long, value_name = "PORT")]
     expose: Vec<String>,
-    /// Set an environment variable; without =VALUE, copy it from the current environment
-    #[arg(short, long, value_name = "NAME[=VALUE]")]
-    env: Vec<String>,
-    /// Read environment variables from a file
-    #[arg(long, value_name = "FILE")]
-    env_file: Vec<PathBuf>,
     /// Connect to a network: a network name, bridge, host, none or container:NAME; in rootless mode
     /// also pasta or slirp4netns. Long form: name=NAME[,alias=…][,ip=…][,ip6=…][,mac-address=…]
     #[arg(long, visible_alias = "net", value_name = "NETWORK", value_parser = reason_only(NetworkAttachment::from_str))]
@@ -131,9 +190,38 @@ pub(crate) struct Flags {
     /// MAC address of the container
     #[arg(long, value_name = "MAC")]
     mac_address: Option<String>,
-    /// Restart policy: no, on-failure[:N], always or unless-stopped
-    #[arg(long, value_name = "POLICY")]
-    restart: Option<container::RestartPolicy>,
+    /// Host name of the container
+    #[arg(short = 'h', long)]
+    hostname: Option<String>,
+    /// NIS domain name of the container
+    #[arg(long)]
+    domainname: Option<String>,
+    /// Add an entry to the container's /etc/hosts
+    #[arg(long, value_name = "NAME:IP")]
+    add_host: Vec<String>,
+    /// DNS server for the container to use
+    #[arg(long, value_name = "IP")]
+    dns: Vec<String>,
+    /// Add a DNS search domain
+    #[arg(long, value_name = "DOMAIN")]
+    dns_search: Vec<String>,
+    /// Add a resolver option to the container's /etc/resolv.conf
+    #[arg(long, visible_alias = "dns-opt", value_name = "OPTION")]
+    dns_option: Vec<String>,
+    /// Make another container reachable under an alias: NAME[:ALIAS]
+    #[arg(long, value_name = "NAME")]
+    link: Vec<String>,
+}
+
+/// Flags for environment variables, labels and annotations.
+#[derive(Debug, clap::Args)]
+struct MetadataFlags {
+    /// Set an environment variable; without =VALUE, copy it from the current environment
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// Read environment variables from a file
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
     /// Set a label
     #[arg(short, long, value_name = "KEY[=VALUE]")]
     label: Vec<String>,
@@ -143,6 +231,11 @@ pub(crate) struct Flags {
     /// Set an OCI annotation
     #[arg(long, value_name = "KEY=VALUE")]
     annotation: Vec<String>,
+}
+
+/// Flags for resource limits.
+#[derive(Debug, clap::Args)]
+struct LimitFlags {
     /// Memory limit, such as 512m
     #[arg(short, long, value_name = "BYTES", value_parser = parse_bytes)]
     memory: Option<u64>,
@@ -203,30 +296,14 @@ pub(crate) struct Flags {
     /// Parent cgroup of the container
     #[arg(long, value_name = "PATH")]
     cgroup_parent: Option<String>,
+}
+
+/// Flags for privileges, devices and namespaces.
+#[derive(Debug, clap::Args)]
+struct SecurityFlags {
     /// Add the container's user to a supplementary group
     #[arg(long, value_name = "GROUP")]
     group_add: Vec<String>,
-    /// Host name of the container
-    #[arg(short = 'h', long)]
-    hostname: Option<String>,
-    /// NIS domain name of the container
-    #[arg(long)]
-    domainname: Option<String>,
-    /// Override the image's entrypoint (an empty string clears it)
-    #[arg(long, value_name = "COMMAND")]
-    entrypoint: Option<String>,
-    /// When to pull the image
-    #[arg(long, value_name = "WHEN", default_value = "missing", value_parser = ["always", "missing", "never"])]
-    pub(crate) pull: String,
-    /// Do not print progress while pulling the image
-    #[arg(short, long)]
-    pub(crate) quiet: bool,
-    /// Platform of the image, such as linux/arm64
-    #[arg(long, value_name = "OS/ARCH", env = "DOCKER_DEFAULT_PLATFORM", hide_env_values = true)]
-    platform: Option<oci::Platform>,
-    /// Write the container ID to this file, which must not exist yet
-    #[arg(long, value_name = "FILE")]
-    pub(crate) cidfile: Option<PathBuf>,
     /// Add a Linux capability (ALL adds every capability)
     #[arg(long, value_name = "CAP")]
     cap_add: Vec<String>,
@@ -253,27 +330,29 @@ pub(crate) struct Flags {
     /// Set a ulimit: NAME=SOFT[:HARD]
     #[arg(long, value_name = "SPEC", value_parser = reason_only(container::Ulimit::from_str))]
     ulimit: Vec<container::Ulimit>,
-    /// Size of /dev/shm
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    shm_size: Option<u64>,
     /// Set a kernel parameter in the container
     #[arg(long, value_name = "NAME=VALUE")]
     sysctl: Vec<String>,
-    /// Add an entry to the container's /etc/hosts
-    #[arg(long, value_name = "NAME:IP")]
-    add_host: Vec<String>,
-    /// DNS server for the container to use
-    #[arg(long, value_name = "IP")]
-    dns: Vec<String>,
-    /// Add a DNS search domain
-    #[arg(long, value_name = "DOMAIN")]
-    dns_search: Vec<String>,
-    /// Add a resolver option to the container's /etc/resolv.conf
-    #[arg(long, visible_alias = "dns-opt", value_name = "OPTION")]
-    dns_option: Vec<String>,
-    /// Make another container reachable under an alias: NAME[:ALIAS]
-    #[arg(long, value_name = "NAME")]
-    link: Vec<String>,
+    /// PID namespace to use: host or container:NAME
+    #[arg(long, value_name = "MODE")]
+    pid: Option<String>,
+    /// IPC namespace to use: private, host, shareable or container:NAME
+    #[arg(long, value_name = "MODE")]
+    ipc: Option<String>,
+    /// UTS (host name) namespace to use: private or host
+    #[arg(long, value_name = "MODE")]
+    uts: Option<String>,
+    /// User namespace to use: host, auto or keep-id
+    #[arg(long, value_name = "MODE")]
+    userns: Option<String>,
+    /// Cgroup namespace to use: private or host
+    #[arg(long, value_name = "MODE")]
+    cgroupns: Option<String>,
+}
+
+/// Flags for the health check.
+#[derive(Debug, clap::Args)]
+struct HealthFlags {
     /// Shell command that checks the container's health
     #[arg(long, value_name = "COMMAND")]
     health_cmd: Option<String>,
@@ -295,42 +374,6 @@ pub(crate) struct Flags {
     /// Disable the image's health check
     #[arg(long)]
     no_healthcheck: bool,
-    /// Seconds to wait for the container to stop before killing it (-1 waits indefinitely)
-    #[arg(long, value_name = "SECONDS", allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..))]
-    stop_timeout: Option<i64>,
-    /// Kill the container after it has run for this many seconds
-    #[arg(long, value_name = "SECONDS")]
-    timeout: Option<u64>,
-    /// PID namespace to use: host or container:NAME
-    #[arg(long, value_name = "MODE")]
-    pid: Option<String>,
-    /// IPC namespace to use: private, host, shareable or container:NAME
-    #[arg(long, value_name = "MODE")]
-    ipc: Option<String>,
-    /// UTS (host name) namespace to use: private or host
-    #[arg(long, value_name = "MODE")]
-    uts: Option<String>,
-    /// User namespace to use: host, auto or keep-id
-    #[arg(long, value_name = "MODE")]
-    userns: Option<String>,
-    /// Cgroup namespace to use: private or host
-    #[arg(long, value_name = "MODE")]
-    cgroupns: Option<String>,
-    /// Mount the host file FILE read-only at /run/secrets/TARGET (default: the file's name)
-    #[arg(long, value_name = "FILE[:TARGET]")]
-    secret: Vec<String>,
-    /// Replace an existing container with the same name
-    #[arg(long)]
-    pub(crate) replace: bool,
-    /// Treat IMAGE as a host directory that contains the root file system
-    #[arg(long)]
-    rootfs: bool,
-    /// Image to create the container from
-    #[arg(value_name = "IMAGE")]
-    pub(crate) image: String,
-    /// Command to run in the container, with its arguments
-    #[arg(value_name = "COMMAND", trailing_var_arg = true, allow_hyphen_values = true)]
-    command: Vec<String>,
 }
 
 impl Flags {
@@ -338,39 +381,39 @@ impl Flags {
     /// such as `--ip` apply to the first network.
     fn endpoints(&self) -> Result<(Vec<String>, BTreeMap<String, Endpoint>), Error> {
         let mut endpoints = BTreeMap::new();
-        for (at, network) in self.network.iter().enumerate() {
+        for (at, network) in self.net.network.iter().enumerate() {
             let Some(mut own) = network.endpoint.clone() else { continue };
             let first = at == 0;
             let twice = [
-                ("--network-alias", "alias", !self.network_alias.is_empty() && !own.aliases.is_empty()),
-                ("--ip", "ip", self.ip.is_some() && own.ip.is_some()),
-                ("--ip6", "ip6", self.ip6.is_some() && own.ip6.is_some()),
-                ("--mac-address", "mac-address", self.mac_address.is_some() && own.mac.is_some()),
+                ("--network-alias", "alias", !self.net.network_alias.is_empty() && !own.aliases.is_empty()),
+                ("--ip", "ip", self.net.ip.is_some() && own.ip.is_some()),
+                ("--ip6", "ip6", self.net.ip6.is_some() && own.ip6.is_some()),
+                ("--mac-address", "mac-address", self.net.mac_address.is_some() && own.mac.is_some()),
             ];
             if let Some((flag, key, _)) = twice.iter().find(|(_, _, given)| first && *given) {
                 return Err(Error::new(format!("{flag} and {key}= of --network exclude each other")).code(125));
             }
             if first {
-                own.ip = own.ip.or(self.ip);
-                own.ip6 = own.ip6.or(self.ip6);
-                own.mac = own.mac.or_else(|| self.mac_address.clone());
-                own.aliases.extend(self.network_alias.iter().cloned());
+                own.ip = own.ip.or(self.net.ip);
+                own.ip6 = own.ip6.or(self.net.ip6);
+                own.mac = own.mac.or_else(|| self.net.mac_address.clone());
+                own.aliases.extend(self.net.network_alias.iter().cloned());
             }
             endpoints.insert(network.name.clone(), own);
         }
-        Ok((self.network.iter().map(|network| network.name.clone()).collect(), endpoints))
+        Ok((self.net.network.iter().map(|network| network.name.clone()).collect(), endpoints))
     }
 
     /// Builds the container's configuration, reading the files and environment variables that the
     /// flags refer to.
     pub(crate) fn config(self) -> Result<ContainerConfig, Error> {
         let (networks, endpoints) = self.endpoints()?;
-        let mounts = self.volume.into_iter().chain(self.mount).chain(self.tmpfs).collect();
+        let mounts = self.storage.volume.into_iter().chain(self.storage.mount).chain(self.storage.tmpfs).collect();
         let mut env = Vec::new();
-        for file in &self.env_file {
+        for file in &self.metadata.env_file {
             env.extend(environment(&read(file)?, file)?);
         }
-        for entry in self.env {
+        for entry in self.metadata.env {
             if entry.is_empty() || entry.starts_with('=') {
                 return Err(Error::new(format!("-e {entry:?}: NAME=VALUE is needed")).code(125));
             }
@@ -385,14 +428,14 @@ impl Flags {
             }
         }
         let mut labels = BTreeMap::new();
-        for file in &self.label_file {
+        for file in &self.metadata.label_file {
             for line in lines(&read(file)?) {
                 let (key, value) = line.split_once('=').unwrap_or((line, ""));
                 labels.insert(key.to_owned(), value.to_owned());
             }
         }
-        labels.extend(pairs(&self.label));
-        let test = match (&self.health_cmd, self.no_healthcheck) {
+        labels.extend(pairs(&self.metadata.label));
+        let test = match (&self.health.health_cmd, self.health.no_healthcheck) {
             (Some(_), true) => return Err(Error::new("--no-healthcheck and --health-cmd exclude each other").code(125)),
             (_, true) => vec!["NONE".to_owned()],
             (Some(line), _) => vec!["CMD-SHELL".to_owned(), line.clone()],
@@ -400,14 +443,14 @@ impl Flags {
         };
         let health = HealthCheck {
             test,
-            interval: self.health_interval.unwrap_or(0),
-            timeout: self.health_timeout.unwrap_or(0),
-            start_period: self.health_start_period.unwrap_or(0),
-            start_interval: self.health_start_interval.unwrap_or(0),
-            retries: self.health_retries.unwrap_or(0),
+            interval: self.health.health_interval.unwrap_or(0),
+            timeout: self.health.health_timeout.unwrap_or(0),
+            start_period: self.health.health_start_period.unwrap_or(0),
+            start_interval: self.health.health_start_interval.unwrap_or(0),
+            retries: self.health.health_retries.unwrap_or(0),
         };
-        let seccomp_profile = seccomp_profile(&self.security_opt, Path::new(""))?;
-        let (devices, cdi_devices) = DeviceOption::split(self.device);
+        let seccomp_profile = seccomp_profile(&self.security.security_opt, Path::new(""))?;
+        let (devices, cdi_devices) = DeviceOption::split(self.security.device);
         let mut common = ContainerConfig::default();
         self.common.apply(&mut common);
         Ok(ContainerConfig {
@@ -422,11 +465,11 @@ impl Flags {
             entrypoint: self.entrypoint.map(|text| if text.is_empty() { Vec::new() } else { vec![text] }),
             env,
             labels,
-            annotations: pairs(&self.annotation).collect(),
+            annotations: pairs(&self.metadata.annotation).collect(),
             workdir: common.workdir,
             user: common.user,
             umask: common.umask,
-            group_add: self.group_add,
+            group_add: self.security.group_add,
             tty: common.tty,
             interactive: self.interactive,
             detach: false,
@@ -442,65 +485,65 @@ impl Flags {
             timeout: self.timeout.unwrap_or(0),
             networks,
             endpoints,
-            network_aliases: self.network_alias,
-            publish: self.publish,
-            publish_all: self.publish_all,
-            expose: self.expose,
-            ip: self.ip.map(|address| address.to_string()),
-            ip6: self.ip6.map(|address| address.to_string()),
-            mac: self.mac_address,
-            hostname: self.hostname.unwrap_or_default(),
-            domainname: self.domainname.unwrap_or_default(),
-            hosts: self.add_host,
-            dns: self.dns,
-            dns_search: self.dns_search,
-            dns_options: self.dns_option,
-            links: self.link,
+            network_aliases: self.net.network_alias,
+            publish: self.net.publish,
+            publish_all: self.net.publish_all,
+            expose: self.net.expose,
+            ip: self.net.ip.map(|address| address.to_string()),
+            ip6: self.net.ip6.map(|address| address.to_string()),
+            mac: self.net.mac_address,
+            hostname: self.net.hostname.unwrap_or_default(),
+            domainname: self.net.domainname.unwrap_or_default(),
+            hosts: self.net.add_host,
+            dns: self.net.dns,
+            dns_search: self.net.dns_search,
+            dns_options: self.net.dns_option,
+            links: self.net.link,
             mounts,
-            volumes_from: self.volumes_from,
+            volumes_from: self.storage.volumes_from,
             read_only: common.read_only,
-            shm_size: self.shm_size.unwrap_or(0),
-            secrets: self.secret.iter().map(|text| secret(text)).collect::<Result<_, _>>()?,
-            privileged: self.privileged,
-            cap_add: split_commas(&self.cap_add),
-            cap_drop: split_commas(&self.cap_drop),
-            security_opt: self.security_opt,
+            shm_size: self.storage.shm_size.unwrap_or(0),
+            secrets: self.storage.secret.iter().map(|text| secret(text)).collect::<Result<_, _>>()?,
+            privileged: self.security.privileged,
+            cap_add: split_commas(&self.security.cap_add),
+            cap_drop: split_commas(&self.security.cap_drop),
+            security_opt: self.security.security_opt,
             seccomp_profile,
             devices,
-            device_requests: [self.gpus, cdi_devices].concat(),
-            device_cgroup_rules: self.device_cgroup_rule,
-            ulimits: self.ulimit.iter().map(ToString::to_string).collect(),
-            sysctls: pairs(&self.sysctl).collect(),
-            pid: self.pid.unwrap_or_default(),
-            ipc: self.ipc.unwrap_or_default(),
-            uts: self.uts.unwrap_or_default(),
-            userns: self.userns.unwrap_or_default(),
-            cgroupns: self.cgroupns.unwrap_or_default(),
-            cgroup_parent: self.cgroup_parent.unwrap_or_default(),
+            device_requests: [self.security.gpus, cdi_devices].concat(),
+            device_cgroup_rules: self.security.device_cgroup_rule,
+            ulimits: self.security.ulimit.iter().map(ToString::to_string).collect(),
+            sysctls: pairs(&self.security.sysctl).collect(),
+            pid: self.security.pid.unwrap_or_default(),
+            ipc: self.security.ipc.unwrap_or_default(),
+            uts: self.security.uts.unwrap_or_default(),
+            userns: self.security.userns.unwrap_or_default(),
+            cgroupns: self.security.cgroupns.unwrap_or_default(),
+            cgroup_parent: self.limits.cgroup_parent.unwrap_or_default(),
             resources: Resources {
                 reservations: Amount::default(),
                 limits: Limits {
-                    memory_bytes: self.memory.unwrap_or(0),
-                    memory_swap: given(self.memory_swap),
-                    memory_reservation: given(self.memory_reservation),
-                    memory_swappiness: self.memory_swappiness.and_then(|share| u64::try_from(share).ok()),
-                    oom_kill_disable: self.oom_kill_disable,
-                    cpu_nanos: self.cpus.unwrap_or(0),
-                    cpu_shares: given(self.cpu_shares),
-                    cpu_period: given(self.cpu_period),
-                    cpu_quota: given(self.cpu_quota),
-                    cpuset_cpus: self.cpuset_cpus.unwrap_or_default(),
-                    cpuset_mems: self.cpuset_mems.unwrap_or_default(),
-                    pids: self.pids_limit.map_or(0, pids),
-                    blkio_weight: given(self.blkio_weight),
-                    weights: self.blkio_weight_device,
-                    read_bps: self.device_read_bps,
-                    write_bps: self.device_write_bps,
-                    read_iops: self.device_read_iops,
-                    write_iops: self.device_write_iops,
+                    memory_bytes: self.limits.memory.unwrap_or(0),
+                    memory_swap: given(self.limits.memory_swap),
+                    memory_reservation: given(self.limits.memory_reservation),
+                    memory_swappiness: self.limits.memory_swappiness.and_then(|share| u64::try_from(share).ok()),
+                    oom_kill_disable: self.limits.oom_kill_disable,
+                    cpu_nanos: self.limits.cpus.unwrap_or(0),
+                    cpu_shares: given(self.limits.cpu_shares),
+                    cpu_period: given(self.limits.cpu_period),
+                    cpu_quota: given(self.limits.cpu_quota),
+                    cpuset_cpus: self.limits.cpuset_cpus.unwrap_or_default(),
+                    cpuset_mems: self.limits.cpuset_mems.unwrap_or_default(),
+                    pids: self.limits.pids_limit.map_or(0, pids),
+                    blkio_weight: given(self.limits.blkio_weight),
+                    weights: self.limits.blkio_weight_device,
+                    read_bps: self.limits.device_read_bps,
+                    write_bps: self.limits.device_write_bps,
+                    read_iops: self.limits.device_read_iops,
+                    write_iops: self.limits.device_write_iops,
                 },
             },
-            oom_score_adj: self.oom_score_adj,
+            oom_score_adj: self.limits.oom_score_adj,
             platform: self.platform.map(|platform| platform.to_string()).unwrap_or_default(),
         })
     }

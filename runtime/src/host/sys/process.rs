@@ -72,28 +72,7 @@ pub fn capget() -> nix::Result<CapSets> {
     })
 }
 
-/// Replaces Rust's standard start-up code, which the runtime bypasses. Ensures that descriptors 0,
-/// 1 and 2 are open, and ignores SIGPIPE.
-///
-/// Unlike the standard code, this installs no stack overflow handler, in order to save system
-/// calls.
-pub fn begin() {
-    let mut standard = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
-    // SAFETY: `standard` holds three entries and outlives the call.
-    let answer = unsafe { libc::poll(standard.as_mut_ptr(), 3, 0) };
-    for fd in standard.iter().filter(|one| answer < 0 || one.revents & libc::POLLNVAL != 0).map(|one| one.fd) {
-        // SAFETY: F_GETFD only reads the descriptor's flags and takes no pointers. It fails
-        // harmlessly if `fd` is not open.
-        let open = unsafe { libc::fcntl(fd, libc::F_GETFD) } >= 0;
-        // SAFETY: the path is a constant C string. `open` returns the lowest free descriptor, which
-        // is the closed stdio descriptor `fd`. It stays open for the life of the process.
-        if !open && unsafe { libc::open(c"/dev/null".as_ptr(), libc::O_RDWR) } != fd {
-            super::clone::exit_now(1);
-        }
-    }
-    // SAFETY: SIG_IGN installs no handler function, so no code runs in signal context.
-    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
-}
+pub use kernel::process::begin;
 
 /// The process's argv pointer, set by [`RawArgv::read`].
 pub(super) static WORDS: AtomicPtr<*const libc::c_char> = AtomicPtr::new(std::ptr::null_mut());
