@@ -25,8 +25,10 @@ const COPY: &str = "copy-";
 const BYTES_PER_MOUNT: u64 = 2 << 20;
 /// Disk space that a file takes besides its content.
 const FILE_BYTES: u64 = 4096;
-/// Maximum size of a copy. A container's start waits for the unpacking, about two seconds at most.
+/// Maximum size of a copy. A start waits for the unpacking, about 0.3 s for 100 MB.
 const COPY_BYTES_MAX: u64 = 512 << 20;
+/// Maximum number of files in a copy. Creating one takes about 50 µs.
+const COPY_FILES_MAX: u64 = 30_000;
 /// A copy may take one in this many of the free bytes and inodes.
 const FREE_SHARE: u64 = 10;
 /// Maximum number of attempts to make a copy. Each waits for twice as many mounts as the last.
@@ -63,7 +65,7 @@ fn is_due(layer: &LayerOnDisk) -> io::Result<bool> {
     let disk = rustix::fs::statvfs(&layer.path)?;
     let has_bytes = bytes <= COPY_BYTES_MAX.min(disk.f_bavail.saturating_mul(disk.f_frsize) / FREE_SHARE);
     // btrfs has no limit on inodes, and reports none.
-    let has_inodes = disk.f_files == 0 || files <= disk.f_favail / FREE_SHARE;
+    let has_inodes = files <= COPY_FILES_MAX && (disk.f_files == 0 || files <= disk.f_favail / FREE_SHARE);
     Ok(has_bytes && has_inodes && count(&layer.path.join(MOUNTS), bytes.div_ceil(BYTES_PER_MOUNT))?)
 }
 
