@@ -57,7 +57,7 @@ fn execute_full(name: OsString, given: &[OsString]) -> Error {
     };
     Error::from(error)
         .context(format!("failed to execute {}", full.display()))
-        .hint("install shoal and shoal-full in one directory, as the package and install.sh do")
+        .hint("install shoal and all shoal-* programs in one directory, as the package and install.sh do")
         .code(NOT_OF_THE_CONTAINER)
 }
 
