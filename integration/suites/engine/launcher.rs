@@ -24,7 +24,8 @@ fn each_program_works_alone_or_names_the_missing_one() {
 fn the_full_program_is_called_shoal_in_help_units_and_process_lists() {
     let place = Place::new("launcher-name");
     assert!(place.ok("run --help").contains("Usage: shoal run"));
-    assert!(place.ok("generate systemd --node").contains("/shoal "));
+    let _ = place.ok("create --name box BB true");
+    assert!(place.ok("generate systemd box").contains("/shoal "));
     let mut events = place.cmd("events").command().spawn().expect("shoal starts");
     let process = std::path::PathBuf::from(format!("/proc/{}", events.id()));
     eventually("shoal-full has renamed itself", PATIENCE, || {

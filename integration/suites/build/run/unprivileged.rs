@@ -65,7 +65,7 @@ fn a_user_without_root_builds_with_several_owners() {
 #[test]
 fn a_build_works_in_a_container_without_privileges() {
     let project = project("run-nested");
-    let (root, shoal) = (project.host.root().display(), binaries::shoal());
+    let (root, shoal) = (project.host.root().display(), binaries::built("shoal-full"));
     let libraries = "-v /lib:/lib:ro -v /lib64:/lib64:ro -v /usr/lib:/usr/lib:ro";
     let files = format!("-v {}:/shoal:ro -v {root}/context:/context:ro -v {root}/out:/out", shoal.display());
     let run = project.shoal(&format!("run --rm --network none {libraries} {files} -w /context base sh -c"));
