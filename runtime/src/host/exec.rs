@@ -13,7 +13,7 @@ use nix::sys::stat::Mode;
 use oci::ContainerId;
 use oci::spec::{Hooks, Process as SpecProcess, Status};
 
-use super::cgroup::Cgroup;
+use super::cgroup::{Cgroup, Entry, TaskFiles};
 use super::launch::{read_config, write_pid_file};
 use super::procfs::Procfs;
 use super::root_dir::RootDir;
@@ -144,7 +144,10 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
 pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) -> Result<Launched> {
     let console = launch::console_for(prepared.process.terminal, request.console_socket.as_deref(), relay)?;
     let cgroup = prepared.record.cgroup.as_ref().map(Cgroup::open).transpose()?;
-    let place = cgroup.as_ref().filter(|_| request.cgroup.is_none()).and_then(Cgroup::clone_fd);
+    // In a paused container, the process would freeze before it has joined all hierarchies.
+    let entry = cgroup.as_ref().filter(|_| request.cgroup.is_none() && !request.ignore_paused).and_then(Cgroup::entry);
+    let joins_itself = entry.as_ref().is_some_and(|entry| entry.unified.is_none());
+    let Entry { unified: place, tasks } = entry.unwrap_or_default();
     let (ours, theirs) = handshake::pair()?;
     let kinds = Kind::all().filter(|kind| prepared.namespaces.has(*kind)).fold(0, |kinds, kind| kinds | kind.flag());
     let join =
@@ -152,7 +155,7 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
     // Check that the caller really passed the `--preserve-fds` descriptors. Unlike the init
     // process, an `exec` process gets nothing from `LISTEN_FDS` or `NOTIFY_SOCKET`.
     launch::inherits(request.preserve_fds)?;
-    let mut ends = Some((theirs, console));
+    let mut ends = Some((theirs, console, tasks));
     // Write the OOM score and security label to `/proc/self` first, and only then become
     // non-dumpable. The procfs files of a non-dumpable process belong to the host's root, so the
     // writes could fail afterwards. Child processes inherit both settings.
@@ -161,12 +164,12 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
         parent::hide()
     };
     let (spawned, placed) = parent::spawn_into(&join, conceal, |left| {
-        let (channel, console) = ends.take().expect("only the child runs this, once");
+        let (channel, console, tasks) = ends.take().expect("only the child runs this, once");
         // In the child, close the inherited copy of the parent's end of the setup socket. While
         // that copy is open, the child would not see EOF if the parent dies.
         parent::close_parent_fds(&[ours.as_fd()]);
         let mut joiner =
-            Joiner { prepared, channel, console, preserved: request.preserve_fds, id: request.id.as_str() };
+            Joiner { prepared, channel, console, tasks, preserved: request.preserve_fds, id: request.id.as_str() };
         let code = joiner.run(left);
         // Do not drop `joiner`. `close_host_fds` may already have closed descriptors that it owns,
         // and dropping it would close them a second time.
@@ -175,7 +178,7 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
     })?;
     drop(ends);
     let served = (|| {
-        if let Some(cgroup) = cgroup.filter(|_| !placed) {
+        if let Some(cgroup) = cgroup.filter(|_| !placed && !joins_itself) {
             cgroup.add_process(spawned.pid, request.cgroup.as_deref())?;
         }
         ours.send(&ToChild::Placed(spawned.pid)).or_else(|error| launch::explain(&ours, error))?;
@@ -211,6 +214,7 @@ struct Joiner<'a> {
     prepared: &'a Prepared,
     channel: Channel,
     console: Option<OwnedFd>,
+    tasks: TaskFiles,
     preserved: u32,
     id: &'a str,
 }
@@ -240,9 +244,10 @@ impl Joiner<'_> {
         if let Some(mask) = &process.affinity.0 {
             schedule::set_affinity(mask).during(|| "set the CPU affinity (initial)")?;
         }
-        // Wait until the parent has moved this process into the container's cgroup, so that the
-        // container's limits apply to all following steps.
+        // Enter the container's cgroups now, so that its limits apply to all following steps. The
+        // parent handles the hierarchies that have no file in `tasks`.
         self.channel.expect(|message| matches!(message, ToChild::Placed(_)).then_some(()))?;
+        std::mem::take(&mut self.tasks).join()?;
         match &process.affinity.1 {
             Some(mask) => schedule::set_affinity(mask).during(|| "set the CPU affinity (final)")?,
             None => schedule::reset_affinity(),

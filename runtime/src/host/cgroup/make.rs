@@ -114,16 +114,6 @@ impl Cgroup {
         self.rootless && !self.path_given && error.is_permission()
     }
 
-    /// Opens the container's cgroup directory, so that clone3(2) can create a process directly in
-    /// it (`CLONE_INTO_CGROUP`). Returns `None` if the host has v1 hierarchies or systemd manages
-    /// the cgroup.
-    pub fn clone_fd(&self) -> Option<OwnedFd> {
-        if self.manager != Manager::Cgroupfs || !self.is_pure_v2() {
-            return None;
-        }
-        File::open(&self.locations.first()?.dir).ok().map(OwnedFd::from)
-    }
-
     /// Opens the v2 directory and the v1 `tasks` files, so that a new process can enter the cgroup
     /// without a slow write to `cgroup.procs`.
     ///
