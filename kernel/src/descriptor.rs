@@ -42,6 +42,16 @@ pub fn own_files(keep: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// Sends file descriptors over a unix socket (`SCM_RIGHTS`), with one byte of payload. Fails
+/// instead of blocking, and raises no SIGPIPE.
+pub fn send_descriptors(socket: BorrowedFd<'_>, descriptors: &[OwnedFd]) -> io::Result<()> {
+    use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+    let raw: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
+    let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
+    sendmsg::<()>(socket.as_raw_fd(), &[io::IoSlice::new(&[0])], &[ControlMessage::ScmRights(&raw)], flags, None)?;
+    Ok(())
+}
+
 /// Receives one file descriptor over a unix socket (`SCM_RIGHTS`), such as the pty that an OCI
 /// runtime sends to its `--console-socket`. Returns `None` if the message carries no descriptor.
 pub fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {

@@ -110,6 +110,9 @@ pub fn ended_child() -> io::Result<Option<i32>> {
 /// Forks and continues in the child, in a new session. The parent exits with status 0. Must be
 /// called before any thread is started.
 pub fn daemonize() -> io::Result<()> {
+    // The parent may exit before the child runs. Leave the caller's process group first, so that a
+    // signal to that group cannot kill the child then. This fails only for the leader of a group.
+    nix::unistd::setsid().ok();
     // SAFETY: callers invoke this before starting any thread, so the forked child may run arbitrary
     // code.
     match unsafe { libc::fork() } {

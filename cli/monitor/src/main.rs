@@ -6,7 +6,7 @@
 //! - `resolver FOLDER`: serve DNS for one network ([`engine::host::network`]).
 //! - `--init`: act as the init process inside a container (`run --init`).
 //! - `hold-namespaces`: keep a user namespace alive.
-//! - `hold-terminal`: keep the terminal of an exec open after its client has exited.
+//! - `hold-console`: keep the terminal of an exec open after its client has exited.
 
 #![cfg_attr(not(test), no_main)]
 

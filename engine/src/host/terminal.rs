@@ -1,8 +1,14 @@
 //! Terminal handling: raw mode, window size, and keeping an exec's pty open.
 
+use kernel::descriptor::{receive_descriptor, send_descriptors};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::{Shutdown, shutdown};
 use nix::sys::termios::{LocalFlags, OutputFlags, SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use std::io::{self, IsTerminal};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::process::Command;
 
 /// A guard that keeps the terminal in raw mode and restores the previous mode on drop.
 #[derive(Debug)]
@@ -35,25 +41,57 @@ impl Drop for Raw {
 }
 
 /// The `shoal-monitor` subcommand that runs [`hold`].
-pub const HOLD: &str = "hold-terminal";
+pub const HOLD: &str = "hold-console";
 
-/// Keeps an exec's pty master (descriptor 0) open so that the program gets no SIGHUP when the
-/// client exits.
-///
-/// Descriptor 1 is a pipe that reaches EOF when the client exits. From then on, the program's
-/// output is read and discarded.
+/// The connection to a background process that keeps an exec's pty master open, so that the program
+/// gets no SIGHUP when the client exits. Once this is dropped, the process discards the output.
+#[derive(Debug)]
+pub struct Holder(UnixStream);
+
+impl Holder {
+    /// Starts the program `monitor` as the holder, which takes over the console socket `console`.
+    /// Call this before the runtime: the client may be killed as soon as the program runs.
+    pub fn spawn(monitor: &Path, console: UnixListener) -> io::Result<Self> {
+        let (ours, theirs) = UnixStream::pair()?;
+        let status =
+            Command::new(monitor).arg(HOLD).stdin(OwnedFd::from(console)).stdout(OwnedFd::from(theirs)).status()?;
+        if !status.success() {
+            return Err(io::Error::other(format!("{} {HOLD} ended with {status}", monitor.display())));
+        }
+        Ok(Self(ours))
+    }
+
+    /// Waits for the pty master. Fails if the holder exits without one.
+    pub fn receive(&self) -> io::Result<OwnedFd> {
+        receive_descriptor(self.0.as_fd())?
+            .ok_or_else(|| io::Error::other("the runtime sent no terminal, or shoal-monitor was killed"))
+    }
+}
+
+/// Runs the process behind a [`Holder`]. Descriptor 0 is the listening console socket, and
+/// descriptor 1 a socket connected to the client.
 pub fn hold() -> io::Result<()> {
     kernel::descriptor::close_inherited();
-    kernel::process::daemonize()?;
-    std::env::set_current_dir("/")?;
+    let console = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let null = std::fs::File::options().write(true).open("/dev/null")?;
+    std::env::set_current_dir("/")?;
+    kernel::process::daemonize()?;
     nix::unistd::dup2_stderr(&null)?;
-    wait(io::stdout().as_fd())?;
-    let stdin = io::stdin();
+    let client = io::stdout();
+    wait([console.as_fd(), client.as_fd()])?;
+    // A runtime can outlive the client. After the shutdown, it has either connected already, or it
+    // is refused and starts no program. `accept` then fails instead of waiting.
+    shutdown(console.as_raw_fd(), Shutdown::Both)?;
+    let Some(master) = receive_descriptor(console.accept()?.0.as_fd())? else { return Ok(()) };
+    match send_descriptors(client.as_fd(), std::slice::from_ref(&master)) {
+        Ok(()) => wait([client.as_fd()])?,
+        // Usually the client has exited. Otherwise it must stop waiting for the terminal.
+        Err(_) => shutdown(client.as_raw_fd(), Shutdown::Both)?,
+    }
     let mut bytes = [0u8; 16 * 1024];
     loop {
-        wait(stdin.as_fd())?;
-        match nix::unistd::read(&stdin, &mut bytes) {
+        wait([master.as_fd()])?;
+        match nix::unistd::read(&master, &mut bytes) {
             Err(nix::Error::EAGAIN | nix::Error::EINTR) => {}
             Ok(count) if count > 0 => {}
             // Reading from the pty master fails or returns 0 once the program has closed its
@@ -63,11 +101,10 @@ pub fn hold() -> io::Result<()> {
     }
 }
 
-/// Blocks until `fd` is readable or hung up.
-fn wait(fd: std::os::fd::BorrowedFd<'_>) -> io::Result<()> {
-    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+/// Blocks until one of `fds` is readable or hung up.
+fn wait<const N: usize>(fds: [BorrowedFd<'_>; N]) -> io::Result<()> {
     loop {
-        match poll(&mut [PollFd::new(fd, PollFlags::POLLIN)], PollTimeout::NONE) {
+        match poll(&mut fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)), PollTimeout::NONE) {
             Err(nix::Error::EINTR) => {}
             other => return other.map(drop).map_err(io::Error::from),
         }

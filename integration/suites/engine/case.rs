@@ -154,6 +154,13 @@ impl Place {
         std::fs::write(&path, text).expect("the scratch folder is writable");
         path
     }
+
+    /// Writes an executable shell script below the root folder and returns its path.
+    pub(crate) fn script(&self, name: &str, commands: &str) -> PathBuf {
+        let path = self.file(name, &format!("#!/bin/sh\n{commands}"));
+        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("our own file");
+        path
+    }
 }
 
 /// Podman on a test host, with private directories. It runs in a mount namespace that hides the

@@ -261,8 +261,7 @@ fn only_one_concurrent_run_gets_a_name() {
 fn a_wrapper_script_may_wait_for_the_monitor() {
     let place = Place::new("wrapper");
     let real = integration::binaries::shoal().with_file_name("shoal-monitor");
-    let script = place.file("monitor.sh", &format!("#!/bin/sh\n{} \"$@\"\nexit\n", real.display()));
-    fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("the test's own file");
+    let script = place.script("monitor.sh", &format!("{} \"$@\"\nexit\n", real.display()));
     let _ = place.cmd("run --rm BB true").env("SHOAL_MONITOR", &script).ok();
     assert_eq!(place.ok("ps -aq"), "");
 }
@@ -272,16 +271,13 @@ fn a_wrapper_script_may_wait_for_the_monitor() {
 /// monitor.
 fn orphaning(place: &Place) -> std::path::PathBuf {
     let real = integration::binaries::shoal().with_file_name("shoal-monitor");
-    let script = place.file(
+    place.script(
         "monitor.sh",
         &format!(
-            "#!/bin/sh\n[ \"$1\" = resolver ] && exec {0} \"$@\"\nkill -9 $PPID; sleep 0.3; exec {0} \"$@\"\n",
+            "[ \"$1\" = resolver ] && exec {0} \"$@\"\nkill -9 $PPID; sleep 0.3; exec {0} \"$@\"\n",
             real.display()
         ),
-    );
-    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))
-        .expect("the test has permission");
-    script
+    )
 }
 
 #[test]

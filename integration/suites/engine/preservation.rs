@@ -133,7 +133,7 @@ fn stop_handles_created_paused_and_orphaned_containers() {
     let id = place.ok("run -d --name deaf BB sh -c 'trap : TERM; while :; do sleep 0.1; done'");
     let process = place.pid("deaf");
     std::thread::scope(|scope| {
-        let stopped = scope.spawn(|| place.ok("stop -t 100 deaf"));
+        let stopped = scope.spawn(|| place.ok(&format!("stop -t {} deaf", PATIENCE.as_secs())));
         let folder = place.host.root().join("run/containers").join(&id);
         let monitor = crate::faults::monitor(&place, &id);
         // Wait until the `stop` client has connected to the monitor.
@@ -203,6 +203,30 @@ fn exec_keeps_its_terminal_after_the_client_exits() {
         eventually(&format!("{name} goes on"), PATIENCE, || there(name).then_some(()));
     }
     let _ = place.ok("rm -f box");
+}
+
+#[test]
+fn exec_keeps_its_terminal_if_the_client_dies_during_the_start() {
+    let place = Place::new("exec-early");
+    let _ = place.ok("run -d --name box BB sleep 1000");
+    let real = integration::binaries::shoal().with_file_name("shoal-runtime");
+    let kill_client = |script: &str, command: &str| {
+        let runtime = place.script("runtime.sh", script);
+        let _ = place.cmd(&format!("exec -t box {command}")).env("SHOAL_RUNTIME", runtime).run().expect_failure();
+    };
+    // The output is larger than the buffer of a pty, so the program also needs a reader.
+    let command = "sh -c 'until [ -e /go ]; do sleep 0.05; done; seq 50000 && touch /alone'";
+    kill_client(&format!("{} \"$@\"; kill -9 $PPID", real.display()), command);
+    let _ = place.ok("exec box touch /go");
+    eventually("the program goes on", PATIENCE, || place.run("exec box test -e /alone").status.success().then_some(()));
+    kill_client("kill -9 $PPID", "true");
+    place.refused("exec -t box nosuch", 127, "nosuch");
+    eventually("no holder of a terminal is left", PATIENCE, || {
+        let pids = integration::Cmd::new("ip").args(["netns", "pids", &place.host.netns]).ok();
+        let is_holder =
+            |pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("hold-"));
+        (!pids.split_whitespace().any(is_holder)).then_some(())
+    });
 }
 
 #[test]

@@ -226,13 +226,11 @@ fn slow_exec_does_not_block_other_commands() {
     // Wrap `shoal-runtime` in a script that blocks `exec` until the file `go` exists. This
     // simulates an exec that hangs because the container was paused at that moment.
     let script = format!(
-        "#!/bin/sh\ncase \" $* \" in *' exec '*) for i in $(seq 600); do [ -e {0}/go ] && break; sleep 0.1; done;; esac\nexec {1} \"$@\"\n",
+        "case \" $* \" in *' exec '*) for i in $(seq 600); do [ -e {0}/go ] && break; sleep 0.1; done;; esac\nexec {1} \"$@\"\n",
         place.host.root().display(),
         real.display()
     );
-    let runtime = place.file("runtime.sh", &script);
-    fs::set_permissions(&runtime, std::os::unix::fs::PermissionsExt::from_mode(0o755))
-        .expect("the test has permission");
+    let runtime = place.script("runtime.sh", &script);
     let _ = place.cmd("run -d --name box BB sleep 1000").env("SHOAL_RUNTIME", &runtime).ok();
     std::thread::scope(|scope| {
         let exec = scope.spawn(|| place.run("exec -d box touch /late"));

@@ -17,6 +17,7 @@ use crate::error::EngineError;
 use crate::host::monitor::client::{Client, ReplyOutcome};
 use crate::host::random;
 use crate::host::rootfs::{Program, Rootfs};
+use crate::host::terminal::Holder;
 use crate::monitor::protocol::{Reply, Request};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use oci::spec::{Process, Spec};
@@ -210,33 +211,16 @@ impl Engine {
         let handle = fs::File::open(folder).map_err(EngineError::io("open the exec directory"))?;
         let short = format!("/proc/self/fd/{}/console", std::os::fd::AsRawFd::as_raw_fd(&handle));
         let listener = UnixListener::bind(short).map_err(EngineError::io("listen for the terminal"))?;
-        let ended = if options.detach {
+        let holder = Holder::spawn(&self.monitor()?, listener).map_err(EngineError::io("hold the terminal"))?;
+        let receive = || holder.receive().map_err(EngineError::io("receive the terminal"));
+        if options.detach {
             self.exec_detached(container, folder, true, id)?;
-            None
-        } else {
-            self.exec_unwatched(container, folder, true)?;
-            let pid = read_pid(folder)?;
-            Some((pid, kernel::process::pidfd_open(pid).map_err(EngineError::io("watch the process"))?))
-        };
-        let (stream, _) = listener.accept().map_err(EngineError::io("receive the terminal"))?;
-        let terminal = kernel::descriptor::receive_descriptor(stream.as_fd())
-            .map_err(EngineError::io("receive the terminal"))?
-            .ok_or_else(|| EngineError::Runtime {
-                step: "exec".into(),
-                message: "the runtime sent no terminal".into(),
-            })?;
-        // Start a background process that keeps the pty master open. Otherwise the program in the
-        // container would get SIGHUP when this command exits.
-        let (gone, here) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)
-            .map_err(io::Error::from)
-            .map_err(EngineError::io("create a pipe"))?;
-        let copy = terminal.try_clone().map_err(EngineError::io("hold the terminal"))?;
-        let mut holder = Command::new(self.monitor()?);
-        holder.arg(crate::host::terminal::HOLD).stdin(Stdio::from(copy)).stdout(Stdio::from(gone));
-        holder.status().map_err(EngineError::io("hold the terminal"))?;
-        drop(holder);
-        let _here = here;
-        let Some((pid, ended)) = ended else { return Ok(0) };
+            return receive().map(|_| 0);
+        }
+        self.exec_unwatched(container, folder, true)?;
+        let pid = read_pid(folder)?;
+        let ended = kernel::process::pidfd_open(pid).map_err(EngineError::io("watch the process"))?;
+        let terminal = receive()?;
         let detached = attach::terminal(terminal, &ended, options).map_err(EngineError::io("relay terminal data"))?;
         if detached {
             return Ok(0);

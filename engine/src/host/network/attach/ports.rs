@@ -8,11 +8,10 @@ use crate::host::network::resolver::redirect::only_resolvers_have;
 use crate::host::trace::timed;
 use crate::network::{Attachment, Error, PortMapping, PublishedPort, Step, plan, services};
 use container::HostPort;
-use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 /// Maximum number of ports in one nftables transaction. Each port takes about 130 bytes, and the
@@ -306,9 +305,7 @@ pub struct Reservation {
 impl Reservation {
     fn keep(&mut self, sockets: &[OwnedFd]) -> io::Result<()> {
         let pair = UnixStream::pair()?;
-        let raw: Vec<RawFd> = sockets.iter().map(AsRawFd::as_raw_fd).collect();
-        let rights = [ControlMessage::ScmRights(&raw)];
-        sendmsg::<()>(pair.0.as_raw_fd(), &[io::IoSlice::new(b"p")], &rights, MsgFlags::MSG_DONTWAIT, None)?;
+        kernel::descriptor::send_descriptors(pair.0.as_fd(), sockets)?;
         self.pairs.push(pair);
         Ok(())
     }
