@@ -1,4 +1,4 @@
-//! Helpers for closing and receiving file descriptors, and for inotify and eventfd.
+//! Helpers for closing, sending and receiving file descriptors, and for inotify and eventfd.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 use std::io;

@@ -12,6 +12,7 @@
 
 use engine::host::monitor::OwnRuntime;
 use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
+use engine::host::terminal;
 use runtime::host::state::Root;
 #[cfg(not(test))]
 use runtime::host::sys::{memory::FewThreads, process::RawArgv};
@@ -46,8 +47,8 @@ fn command(words: &[OsString]) -> u8 {
         protect_from_oom(MONITOR_OOM_SCORE);
         return end(engine::host::network::resolver_main(&arguments[1..]));
     }
-    if arguments.first().is_some_and(|first| first == engine::host::terminal::HOLD) {
-        return end(engine::host::terminal::hold());
+    if arguments.first().is_some_and(|first| first == terminal::HOLD || first == terminal::HOLD_MASTER) {
+        return end(terminal::hold());
     }
     if arguments.first().is_some_and(|first| first == engine::host::userns::VERB) {
         return end(engine::host::userns::main(&arguments[1..]));

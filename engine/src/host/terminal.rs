@@ -3,7 +3,7 @@
 use kernel::descriptor::{receive_descriptor, send_descriptors};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{Shutdown, shutdown};
-use nix::sys::termios::{LocalFlags, OutputFlags, SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+use nix::sys::termios::{LocalFlags, OutputFlags, SetArg, Termios, cfmakeraw, tcgetattr, tcgetsid, tcsetattr};
 use std::io::{self, IsTerminal};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -42,6 +42,12 @@ impl Drop for Raw {
 
 /// The `shoal-monitor` subcommand that runs [`hold`].
 pub const HOLD: &str = "hold-console";
+/// The name under which version 0.2.0 runs [`hold`], with the pty master as descriptor 0. A node
+/// uses it between an upgrade and its restart.
+pub const HOLD_MASTER: &str = "hold-terminal";
+
+/// Interval at which a pty is read after the program has closed it. No event reports a reopening.
+const REOPEN_POLL_MS: u16 = 1000;
 
 /// The connection to a background process that keeps an exec's pty master open, so that the program
 /// gets no SIGHUP when the client exits. Once this is dropped, the process discards the output.
@@ -72,31 +78,43 @@ impl Holder {
 /// descriptor 1 a socket connected to the client.
 pub fn hold() -> io::Result<()> {
     kernel::descriptor::close_inherited();
-    let console = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let (given, client) = (io::stdin().as_fd().try_clone_to_owned()?, io::stdout());
     let null = std::fs::File::options().write(true).open("/dev/null")?;
     std::env::set_current_dir("/")?;
     kernel::process::daemonize()?;
     nix::unistd::dup2_stderr(&null)?;
-    let client = io::stdout();
-    wait([console.as_fd(), client.as_fd()])?;
+    let master = if given.is_terminal() { given } else { pass_master(&given.into(), client.as_fd())? };
+    wait([client.as_fd()])?;
+    discard_output(&master)
+}
+
+/// Receives the pty master from the runtime, and sends a copy to the client.
+fn pass_master(console: &UnixListener, client: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    wait([console.as_fd(), client])?;
     // A runtime can outlive the client. After the shutdown, it has either connected already, or it
     // is refused and starts no program. `accept` then fails instead of waiting.
     shutdown(console.as_raw_fd(), Shutdown::Both)?;
-    let Some(master) = receive_descriptor(console.accept()?.0.as_fd())? else { return Ok(()) };
-    match send_descriptors(client.as_fd(), std::slice::from_ref(&master)) {
-        Ok(()) => wait([client.as_fd()])?,
+    let master = receive_descriptor(console.accept()?.0.as_fd())?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    if send_descriptors(client, std::slice::from_ref(&master)).is_err() {
         // Usually the client has exited. Otherwise it must stop waiting for the terminal.
-        Err(_) => shutdown(client.as_raw_fd(), Shutdown::Both)?,
+        shutdown(client.as_raw_fd(), Shutdown::Both)?;
     }
+    Ok(master)
+}
+
+/// Reads the pty until no process has it open and the leader of its session has exited.
+fn discard_output(master: &OwnedFd) -> io::Result<()> {
     let mut bytes = [0u8; 16 * 1024];
     loop {
         wait([master.as_fd()])?;
-        match nix::unistd::read(&master, &mut bytes) {
-            Err(nix::Error::EAGAIN | nix::Error::EINTR) => {}
-            Ok(count) if count > 0 => {}
-            // Reading from the pty master fails or returns 0 once the program has closed its
-            // terminal, so there is nothing left to keep open.
-            _ => return Ok(()),
+        if let Ok(1..) | Err(nix::Error::EAGAIN | nix::Error::EINTR) = nix::unistd::read(master, &mut bytes) {
+            continue;
+        }
+        // A program that has redirected all its streams would still get SIGHUP.
+        let Ok(leader) = tcgetsid(master) else { return Ok(()) };
+        let leader = kernel::process::pidfd_open(leader.as_raw())?;
+        if poll(&mut [PollFd::new(leader.as_fd(), PollFlags::POLLIN)], REOPEN_POLL_MS) == Ok(1) {
+            return Ok(());
         }
     }
 }

@@ -157,8 +157,10 @@ impl Place {
 
     /// Writes an executable shell script below the root folder and returns its path.
     pub(crate) fn script(&self, name: &str, commands: &str) -> PathBuf {
-        let path = self.file(name, &format!("#!/bin/sh\n{commands}"));
-        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("our own file");
+        let (text, path) = (self.file("script", &format!("#!/bin/sh\n{commands}")), self.host.root().join(name));
+        // A child of another test may have inherited the descriptor that wrote `text`. Executing
+        // that file would then fail with ETXTBSY.
+        let _ = Cmd::new("install").arg(text).arg(&path).ok();
         path
     }
 }

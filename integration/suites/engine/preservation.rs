@@ -4,6 +4,7 @@
 use crate::case::{PATIENCE, Place};
 use integration::{eventually, scratch};
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 
 /// Runs a bash script on the test host. `SHOAL` expands to the binary and `~` to the root
 /// directory.
@@ -187,19 +188,23 @@ fn containers_do_not_inherit_the_callers_umask_or_open_files() {
 fn exec_keeps_its_terminal_after_the_client_exits() {
     let place = Place::new("exec-held");
     let _ = place.ok("run -d --name box BB sleep 1000");
-    let _ = place.ok("exec -dt box sh -c 'sleep 0.3; echo said; touch /tmp/background'");
+    let wait = "until [ -e /go ]; do sleep 0.05; done";
+    let _ = place.ok(&format!("exec -dt box sh -c '{wait}; echo said; touch /tmp/background'"));
+    let _ =
+        place.ok(&format!("exec -dt box sh -c 'exec <&- >&- 2>&-; {wait}; seq 50000 >/dev/tty; touch /tmp/closed'"));
     // Start an interactive `shoal exec` and then kill it, as if the user's login session had
     // closed. The command in the container must keep running.
     let program = integration::binaries::shoal();
-    let inside = "touch /tmp/begun; sleep 1; echo said; touch /tmp/alone; sleep 1000";
+    let inside = format!("touch /tmp/begun; {wait}; echo said; touch /tmp/alone; sleep 1000");
     let line = format!("{} exec -it box sh -c '{inside}'", program.display());
-    let client = place.host.cmd("script").args(["-qec", &line, "/dev/null"]).command().spawn();
-    let mut client = client.expect("script is installed");
+    let client = place.host.cmd("script").args(["-qec", &line, "/dev/null"]);
+    let mut client = client.command().stdin(std::process::Stdio::piped()).spawn().expect("script is installed");
     let there = |name: &str| place.run(&format!("exec box test -e /tmp/{name}")).status.success();
     eventually("it has begun", PATIENCE, || there("begun").then_some(()));
     client.kill().expect("the process is running");
     let _ = client.wait();
-    for name in ["background", "alone"] {
+    let _ = place.ok("exec box touch /go");
+    for name in ["background", "alone", "closed"] {
         eventually(&format!("{name} goes on"), PATIENCE, || there(name).then_some(()));
     }
     let _ = place.ok("rm -f box");
@@ -212,7 +217,8 @@ fn exec_keeps_its_terminal_if_the_client_dies_during_the_start() {
     let real = integration::binaries::shoal().with_file_name("shoal-runtime");
     let kill_client = |script: &str, command: &str| {
         let runtime = place.script("runtime.sh", script);
-        let _ = place.cmd(&format!("exec -t box {command}")).env("SHOAL_RUNTIME", runtime).run().expect_failure();
+        let outcome = place.cmd(&format!("exec -t box {command}")).env("SHOAL_RUNTIME", runtime).run();
+        assert_eq!(outcome.status.signal(), Some(9), "{}", outcome.stderr);
     };
     // The output is larger than the buffer of a pty, so the program also needs a reader.
     let command = "sh -c 'until [ -e /go ]; do sleep 0.05; done; seq 50000 && touch /alone'";
@@ -220,13 +226,24 @@ fn exec_keeps_its_terminal_if_the_client_dies_during_the_start() {
     let _ = place.ok("exec box touch /go");
     eventually("the program goes on", PATIENCE, || place.run("exec box test -e /alone").status.success().then_some(()));
     kill_client("kill -9 $PPID", "true");
+    kill_client(&format!("kill -9 $PPID; exec {} \"$@\"", real.display()), "true");
     place.refused("exec -t box nosuch", 127, "nosuch");
     eventually("no holder of a terminal is left", PATIENCE, || {
         let pids = integration::Cmd::new("ip").args(["netns", "pids", &place.host.netns]).ok();
         let is_holder =
-            |pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("hold-"));
+            |pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("hold-console"));
         (!pids.split_whitespace().any(is_holder)).then_some(())
     });
+}
+
+#[test]
+fn web_terminal_that_is_closed_during_its_start_leaves_no_process() {
+    let place = Place::new("early-hang-up");
+    let _ = place.ok("run -d --name box BB sleep 1000");
+    // The end of the file on stderr means that the browser has gone.
+    let _ = shell(&place, "for i in 1 2 3 4 5; do SHOAL container terminal box sleep 777 2</dev/null; done");
+    assert!(place.ok("events --since 1h --until 0s").contains("exec_start"));
+    eventually("the programs have ended", PATIENCE, || (!place.ok("top box").contains("sleep 777")).then_some(()));
 }
 
 #[test]

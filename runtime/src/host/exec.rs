@@ -244,8 +244,8 @@ impl Joiner<'_> {
         if let Some(mask) = &process.affinity.0 {
             schedule::set_affinity(mask).during(|| "set the CPU affinity (initial)")?;
         }
-        // Enter the container's cgroups now, so that its limits apply to all following steps. The
-        // parent handles the hierarchies that have no file in `tasks`.
+        // Enter the container's cgroups now, so that its limits apply to all following steps. If
+        // `tasks` is empty, the parent has already placed this process.
         self.channel.expect(|message| matches!(message, ToChild::Placed(_)).then_some(()))?;
         std::mem::take(&mut self.tasks).join()?;
         match &process.affinity.1 {

@@ -48,10 +48,16 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
         while nix::unistd::read(std::io::stderr(), &mut [0]) == Err(nix::Error::EINTR) {}
         sender.send(None).is_ok()
     });
-    let result = events.recv().ok().flatten();
+    let mut result = events.recv().ok().flatten();
     end_children();
-    // After a hang-up, give the first thread time to record the exit.
-    result.or_else(|| events.recv_timeout(END_WITHIN).ok().flatten()).unwrap_or(Ok(ExitCode::FAILURE))
+    // After a hang-up, give the first thread time to record the exit. It may also still be starting
+    // the process.
+    let deadline = Instant::now() + END_WITHIN;
+    while result.is_none() && Instant::now() < deadline {
+        result = events.recv_timeout(LIST_EVERY).ok().flatten();
+        end_children();
+    }
+    result.unwrap_or(Ok(ExitCode::FAILURE))
 }
 
 /// Ends the process in the container and the helper that holds its terminal open. This process has
