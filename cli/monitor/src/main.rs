@@ -12,7 +12,7 @@
 
 use engine::host::monitor::OwnRuntime;
 use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
-use engine::host::terminal;
+use engine::host::terminal::holder;
 use runtime::host::state::Root;
 #[cfg(not(test))]
 use runtime::host::sys::{memory::FewThreads, process::RawArgv};
@@ -47,8 +47,8 @@ fn command(words: &[OsString]) -> u8 {
         protect_from_oom(MONITOR_OOM_SCORE);
         return end(engine::host::network::resolver_main(&arguments[1..]));
     }
-    if arguments.first().is_some_and(|first| first == terminal::HOLD || first == terminal::HOLD_MASTER) {
-        return end(terminal::hold());
+    if arguments.first().is_some_and(|first| first == holder::HOLD || first == holder::HOLD_MASTER) {
+        return end(holder::hold());
     }
     if arguments.first().is_some_and(|first| first == engine::host::userns::VERB) {
         return end(engine::host::userns::main(&arguments[1..]));

@@ -1,14 +1,10 @@
 //! Terminal handling: raw mode, window size, and keeping an exec's pty open.
 
-use kernel::descriptor::{receive_descriptor, send_descriptors};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::socket::{Shutdown, shutdown};
-use nix::sys::termios::{LocalFlags, OutputFlags, SetArg, Termios, cfmakeraw, tcgetattr, tcgetsid, tcsetattr};
+pub mod holder;
+
+use nix::sys::termios::{LocalFlags, OutputFlags, SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use std::io::{self, IsTerminal};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
-use std::process::Command;
+use std::os::fd::AsFd;
 
 /// A guard that keeps the terminal in raw mode and restores the previous mode on drop.
 #[derive(Debug)]
@@ -37,95 +33,6 @@ impl Drop for Raw {
     fn drop(&mut self) {
         // Ignore errors: the terminal may be gone.
         tcsetattr(io::stdin(), SetArg::TCSANOW, &self.former).ok();
-    }
-}
-
-/// The `shoal-monitor` subcommand that runs [`hold`].
-pub const HOLD: &str = "hold-console";
-/// The name under which version 0.2.0 runs [`hold`], with the pty master as descriptor 0. A node
-/// uses it between an upgrade and its restart.
-pub const HOLD_MASTER: &str = "hold-terminal";
-
-/// Interval at which a pty is read after the program has closed it. No event reports a reopening.
-const REOPEN_POLL_MS: u16 = 1000;
-
-/// The connection to a background process that keeps an exec's pty master open, so that the program
-/// gets no SIGHUP when the client exits. Once this is dropped, the process discards the output.
-#[derive(Debug)]
-pub struct Holder(UnixStream);
-
-impl Holder {
-    /// Starts the program `monitor` as the holder, which takes over the console socket `console`.
-    /// Call this before the runtime: the client may be killed as soon as the program runs.
-    pub fn spawn(monitor: &Path, console: UnixListener) -> io::Result<Self> {
-        let (ours, theirs) = UnixStream::pair()?;
-        let status =
-            Command::new(monitor).arg(HOLD).stdin(OwnedFd::from(console)).stdout(OwnedFd::from(theirs)).status()?;
-        if !status.success() {
-            return Err(io::Error::other(format!("{} {HOLD} ended with {status}", monitor.display())));
-        }
-        Ok(Self(ours))
-    }
-
-    /// Waits for the pty master. Fails if the holder exits without one.
-    pub fn receive(&self) -> io::Result<OwnedFd> {
-        receive_descriptor(self.0.as_fd())?
-            .ok_or_else(|| io::Error::other("the runtime sent no terminal, or shoal-monitor was killed"))
-    }
-}
-
-/// Runs the process behind a [`Holder`]. Descriptor 0 is the listening console socket, and
-/// descriptor 1 a socket connected to the client.
-pub fn hold() -> io::Result<()> {
-    kernel::descriptor::close_inherited();
-    let (given, client) = (io::stdin().as_fd().try_clone_to_owned()?, io::stdout());
-    let null = std::fs::File::options().write(true).open("/dev/null")?;
-    std::env::set_current_dir("/")?;
-    kernel::process::daemonize()?;
-    nix::unistd::dup2_stderr(&null)?;
-    let master = if given.is_terminal() { given } else { pass_master(&given.into(), client.as_fd())? };
-    wait([client.as_fd()])?;
-    discard_output(&master)
-}
-
-/// Receives the pty master from the runtime, and sends a copy to the client.
-fn pass_master(console: &UnixListener, client: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    wait([console.as_fd(), client])?;
-    // A runtime can outlive the client. After the shutdown, it has either connected already, or it
-    // is refused and starts no program. `accept` then fails instead of waiting.
-    shutdown(console.as_raw_fd(), Shutdown::Both)?;
-    let master = receive_descriptor(console.accept()?.0.as_fd())?.ok_or(io::ErrorKind::UnexpectedEof)?;
-    if send_descriptors(client, std::slice::from_ref(&master)).is_err() {
-        // Usually the client has exited. Otherwise it must stop waiting for the terminal.
-        shutdown(client.as_raw_fd(), Shutdown::Both)?;
-    }
-    Ok(master)
-}
-
-/// Reads the pty until no process has it open and the leader of its session has exited.
-fn discard_output(master: &OwnedFd) -> io::Result<()> {
-    let mut bytes = [0u8; 16 * 1024];
-    loop {
-        wait([master.as_fd()])?;
-        if let Ok(1..) | Err(nix::Error::EAGAIN | nix::Error::EINTR) = nix::unistd::read(master, &mut bytes) {
-            continue;
-        }
-        // A program that has redirected all its streams would still get SIGHUP.
-        let Ok(leader) = tcgetsid(master) else { return Ok(()) };
-        let leader = kernel::process::pidfd_open(leader.as_raw())?;
-        if poll(&mut [PollFd::new(leader.as_fd(), PollFlags::POLLIN)], REOPEN_POLL_MS) == Ok(1) {
-            return Ok(());
-        }
-    }
-}
-
-/// Blocks until one of `fds` is readable or hung up.
-fn wait<const N: usize>(fds: [BorrowedFd<'_>; N]) -> io::Result<()> {
-    loop {
-        match poll(&mut fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)), PollTimeout::NONE) {
-            Err(nix::Error::EINTR) => {}
-            other => return other.map(drop).map_err(io::Error::from),
-        }
     }
 }
 

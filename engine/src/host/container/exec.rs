@@ -17,7 +17,7 @@ use crate::error::EngineError;
 use crate::host::monitor::client::{Client, ReplyOutcome};
 use crate::host::random;
 use crate::host::rootfs::{Program, Rootfs};
-use crate::host::terminal::Holder;
+use crate::host::terminal::holder::Holder;
 use crate::monitor::protocol::{Reply, Request};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use oci::spec::{Process, Spec};
