@@ -16,7 +16,8 @@ pub const HOLD: &str = "hold-console";
 /// uses it between an upgrade and its restart.
 pub const HOLD_MASTER: &str = "hold-terminal";
 
-/// Interval at which a pty is read after the program has closed it. No event reports a reopening.
+/// Interval at which a pty is read after the program has closed it. `poll` cannot wait for the
+/// program to open it again.
 const REOPEN_POLL_MS: u16 = 1000;
 
 /// The connection to a background process that keeps an exec's pty master open, so that the program
@@ -61,12 +62,13 @@ pub fn hold() -> io::Result<()> {
 /// Receives the pty master from the runtime, and sends a copy to the client.
 fn pass_master(console: &UnixListener, client: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     wait([console.as_fd(), client])?;
-    // A runtime can outlive the client. After the shutdown, it has either connected already, or it
-    // is refused and starts no program. `accept` then fails instead of waiting.
+    // The runtime may still be starting although the client has exited. Refuse new connections, so
+    // that a late runtime starts no program. `accept` still returns a connection that is already
+    // queued, and fails at once if there is none.
     shutdown(console.as_raw_fd(), Shutdown::Both)?;
     let master = receive_descriptor(console.accept()?.0.as_fd())?.ok_or(io::ErrorKind::UnexpectedEof)?;
     if send_descriptors(client, std::slice::from_ref(&master)).is_err() {
-        // Usually the client has exited. Otherwise it must stop waiting for the terminal.
+        // The client has probably exited. If it has not, the shutdown ends its wait with an error.
         shutdown(client.as_raw_fd(), Shutdown::Both)?;
     }
     Ok(master)
@@ -80,7 +82,8 @@ fn discard_output(master: &OwnedFd) -> io::Result<()> {
         if let Ok(1..) | Err(nix::Error::EAGAIN | nix::Error::EINTR) = nix::unistd::read(master, &mut bytes) {
             continue;
         }
-        // A program that has redirected all its streams would still get SIGHUP.
+        // No process has the pty open, but the program may only have redirected its streams.
+        // Closing the master would send it SIGHUP, so wait for it to exit.
         let Ok(leader) = tcgetsid(master) else { return Ok(()) };
         let leader = kernel::process::pidfd_open(leader.as_raw())?;
         if poll(&mut [PollFd::new(leader.as_fd(), PollFlags::POLLIN)], REOPEN_POLL_MS) == Ok(1) {
