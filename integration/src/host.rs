@@ -1,7 +1,10 @@
 //! Simulated hosts, each with its own network namespace and `SHOAL_ROOT`. A [`Lan`] connects them.
 
+mod power;
+
 use crate::overlay::OverlayRoot;
 use crate::{Cmd, Scratch, binaries};
+use power::Machine;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,6 +17,7 @@ pub struct Host {
     /// Name of the network namespace, unique on this machine.
     pub netns: String,
     overlay: Option<OverlayRoot>,
+    machine: Option<Machine>,
     scratch: Scratch,
     shoal: PathBuf,
 }
@@ -23,7 +27,13 @@ impl Host {
     pub fn new(what: &str) -> Self {
         let netns = format!("sh{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let _ = Cmd::new("ip").args(["netns", "add", &netns]).ok();
-        let host = Self { netns, overlay: None, scratch: Scratch::new(what), shoal: binaries::folder().join("shoal") };
+        let host = Self {
+            netns,
+            overlay: None,
+            machine: None,
+            scratch: Scratch::new(what),
+            shoal: binaries::folder().join("shoal"),
+        };
         let _ = host.cmd("ip").args(["link", "set", "lo", "up"]).ok();
         host
     }
@@ -61,6 +71,7 @@ impl Host {
         Cmd::new("nsenter")
             .arg(format!("--net={}", self.netns_path().display()))
             .args(self.overlay.as_ref().map(OverlayRoot::nsenter_flag))
+            .args(self.machine.as_ref().map(Machine::nsenter_flag))
             .arg("--")
             .arg(program)
             .env("SHOAL_ROOT", self.root())
@@ -76,6 +87,9 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
+        if let Some(machine) = &self.machine {
+            machine.disk.thaw();
+        }
         // Remove the host's containers and kill its processes before deleting the namespace.
         if self.shoal.exists() && self.root().join("data").exists() {
             let list = self.cmd(&self.shoal).args(["ps", "-aq", "--no-trunc"]).attempt().ok();

@@ -8,6 +8,7 @@ pub mod binaries;
 pub mod bundle;
 pub mod command;
 pub mod deadline;
+mod disk;
 pub mod host;
 pub mod image;
 mod overlay;
@@ -16,5 +17,6 @@ pub mod user;
 
 pub use command::{Cmd, Outcome};
 pub use deadline::{eventually, pace, soon, unchanged};
+pub use disk::Disk;
 pub use host::Host;
 pub use scratch::Scratch;
