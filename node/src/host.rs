@@ -33,6 +33,8 @@ pub fn facts(options: &Options) -> NodeFacts {
         devices: container::DeviceCatalog::default(),
         volumes: None,
         absence: None,
+        disk_fault: None,
+        table_repair: None,
         host_addresses: BTreeSet::new(),
         proxy: Some(scheduler::model::ProxyFacts::default()),
         extra: BTreeMap::new(),

@@ -6,6 +6,7 @@
 
 pub mod conflict;
 pub mod core;
+pub mod disk;
 pub mod exec;
 pub mod health;
 pub mod home;

@@ -3,6 +3,7 @@
 //! Rows are plain data stored as JSON: version 1 of the tables `service`, `instance`, `rollout`,
 //! `node-policy` and `node-facts`. `row_version.rs` describes version 2 of a service row.
 
+use crate::disk::{DiskFault, TableRepair};
 use crate::service::{Mode, ServiceSpec};
 use container::{Amount, DeviceCatalog, HealthStatus};
 use ingress::declared::Readiness;
@@ -585,6 +586,12 @@ pub struct NodeFacts {
     /// again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
+    /// Present while the node cannot write to its disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_fault: Option<DiskFault>,
+    /// Present if the node found its table damaged at its last start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub table_repair: Option<TableRepair>,
     /// Addresses of the host's interfaces, one of which is the source of its overlay packets. A
     /// very long list is truncated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

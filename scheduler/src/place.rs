@@ -276,7 +276,8 @@ pub fn eligible(service: &Service, node: &Node) -> Result<(), Obstacle> {
     if let Some(network) = lacks_network(&service.spec.template.container.networks, node) {
         return Err(Obstacle::Network(network.to_owned()));
     }
-    allowed(service, node)
+    allowed(service, node)?;
+    node.disk_fault().map_or(Ok(()), |fault| Err(Obstacle::Disk(fault.kind)))
 }
 
 /// Checks that a node meets all constraints of a service and knows its features, regardless of the

@@ -249,6 +249,10 @@ impl Core {
                      node drain --move-volumes {name}`)"
                 ),
             ),
+            (_, Obstacle::Disk(kind)) => (
+                format!("has a {kind} disk"),
+                format!("make the disk writable, or move the volume (`shoal node drain --move-volumes {name}`)"),
+            ),
             (_, Obstacle::Older) => (format!("runs {why}"), "upgrade it".to_owned()),
             (_, Obstacle::Refused) => ("refused it a moment ago".to_owned(), "retrying".to_owned()),
             _ => (

@@ -1,5 +1,6 @@
 //! Evaluates placement constraints for a node, and describes why a node cannot run a service.
 
+use crate::disk::DiskFaultKind;
 use crate::model::Node;
 use crate::service::{Constraint, Feature, Field, Preference, Test};
 use container::DeviceShortage;
@@ -97,6 +98,8 @@ pub enum Obstacle {
     HostPort,
     /// The node has no network with this name.
     Network(String),
+    /// The node cannot write to its disk.
+    Disk(DiskFaultKind),
     /// An operator paused the node.
     Paused,
     /// The node is being drained.
@@ -140,6 +143,7 @@ impl fmt::Display for Obstacle {
             Self::MaxReplicas(most) => write!(f, "already run {most} of it (max_replicas_per_node)"),
             Self::HostPort => f.write_str("have the host port taken"),
             Self::Network(name) => write!(f, "have no network {name}"),
+            Self::Disk(kind) => write!(f, "have a {kind} disk"),
             Self::Paused => f.write_str("paused"),
             Self::Draining => f.write_str("draining"),
             Self::Leaving => f.write_str("about to stop"),

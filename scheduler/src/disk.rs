@@ -1,0 +1,77 @@
+//! The disk faults and table repairs that a node publishes in its facts.
+
+use crate::model::{Ms, Node};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The reason why a node cannot write to its disk. The node gets no new instances.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct DiskFault {
+    pub kind: DiskFaultKind,
+    /// The path and the error.
+    pub message: String,
+    /// The start of the fault in Unix milliseconds, by the node's clock.
+    pub since_ms: Ms,
+}
+
+/// The kind of a [`DiskFault`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DiskFaultKind {
+    /// The file system has almost no free blocks, or no free inodes.
+    Full,
+    ReadOnly,
+    /// A write has not finished for several seconds.
+    Stalled,
+    /// Writes fail for another reason.
+    #[serde(other)]
+    Failing,
+}
+
+impl fmt::Display for DiskFaultKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Full => "full",
+            Self::ReadOnly => "read-only",
+            Self::Stalled => "stalled",
+            Self::Failing => "failing",
+        })
+    }
+}
+
+/// Damage that a node found in its copy of the replicated table when it started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct TableRepair {
+    pub damage: TableDamage,
+    /// The damage and, while the repair is unfinished, the operator's choices.
+    pub message: String,
+    /// The start of the node in Unix milliseconds, by the node's clock.
+    pub since_ms: Ms,
+    /// The end of the repair. Absent while the node waits for a peer or a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repaired_ms: Option<Ms>,
+}
+
+/// The extent of the damage to a node's table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum TableDamage {
+    /// The node kept only the rows that match their checksums.
+    Rows,
+    /// The file did not exist.
+    Missing,
+    /// The file could not be read.
+    #[serde(other)]
+    File,
+}
+
+impl Node {
+    /// Returns the reason why the node cannot write to its disk, if it has reported one.
+    #[must_use]
+    pub fn disk_fault(&self) -> Option<&DiskFault> {
+        self.facts.disk_fault.as_ref()
+    }
+}
