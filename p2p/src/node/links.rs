@@ -324,7 +324,7 @@ impl Node {
             self.bumps.push_back(now.ms);
         }
         if self.bumps.len() >= CLONE_BUMPS {
-            let why = "this node's key is in use on another machine at the same time; give one of them a new identity (remove its mesh folder and join again) and evict this one";
+            let why = "this node's key is in use on another machine at the same time; switch the copy off, then restart the node on the original (`shoal mesh down`, `shoal mesh up`)";
             self.expel(now, "cloned-key", why.to_owned());
             return;
         }
@@ -344,7 +344,7 @@ impl Node {
         let lives = |(former, since): (u64, u64)| beat.instance == short(former) && beat.echo_ms >= since;
         if beat.echo_ms > 0 && link.former.is_some_and(lives) {
             let why = format!(
-                "the key of node {peer} is in use on two machines at once; refused on both; evict it and join again with a new identity"
+                "the key of node {peer} is in use on two machines at once; refused on both; switch the copy off, and the original is accepted again within a minute; evict the node only if its key was stolen"
             );
             self.alarm(now, "cloned-key", why.clone());
             self.bar(now, peer, "its key is in use on two machines");
