@@ -332,6 +332,7 @@ const VOLUME: &[Command] = &[
     command!("export", network::volume::mesh::export(&network::volume::Export)),
     command!("import", network::volume::mesh::import(&network::volume::Import)),
     command!("copy", network::volume::mesh::copy(&network::volume::Copy)),
+    command!("adopt", network::volume::mesh::adopt(&network::volume::Adopt)),
 ];
 
 const SYSTEM: &[Command] = &[
@@ -390,7 +391,7 @@ const NODE: &[Command] = &[
     command!("ps", service::node::ps(&service::node::Ps)),
     command!("stats", service::stats::nodes(&service::stats::Nodes)),
     command!("update", service::node::update(service::node::Update)),
-    command!("drain", service::node::drain(&service::node::Drain)),
+    command!("drain", service::node::drain::run(&service::node::drain::Drain)),
     command!("activate", service::node::activate(&service::node::Names))
         .about("Resume scheduling on paused or drained nodes"),
     command!("pause", service::node::pause(&service::node::Names))

@@ -76,7 +76,7 @@ impl Bars {
     fn event(&mut self, event: &Event<'_>) {
         match event {
             Event::Queued { digest, size, content } => {
-                let style = "{prefix} {bar:28} {bytes:>10}/{total_bytes:<10} {bytes_per_sec:>12} {eta:>4} {msg}";
+                let style = "{prefix} {bar:28} {bytes:>10}/{total_bytes:<10} {bytes_per_sec:>12} {eta:>4}";
                 let style = ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar());
                 let bar = self.all.add(ProgressBar::new(*size).with_style(style).with_prefix(digest.short()));
                 bar.set_message(match content {
@@ -181,11 +181,6 @@ impl Transfer {
         self.begun.set(true);
         self.bar.set_length(total);
         self.bar.set_position(done);
-    }
-
-    /// Sets the status message next to the bar.
-    pub(crate) fn say(&self, text: &str) {
-        self.bar.set_message(text.to_owned());
     }
 
     /// Returns `true` once any progress has been reported.

@@ -31,6 +31,8 @@ mod openapi;
 mod options;
 #[path = "mesh/paths.rs"]
 mod paths;
+#[path = "mesh/recovery.rs"]
+mod recovery;
 #[path = "mesh/rig.rs"]
 mod rig;
 #[path = "mesh/secrets.rs"]

@@ -404,6 +404,7 @@ async fn dispatch(
         Op::ServiceRemove => services::remove(context, &call).await,
         Op::ServiceRollback => services::rollback(context, &call).await,
         Op::ServiceNewVolumes => homes::give_up(context, &call).await,
+        Op::HomeAdopt => homes::adopt(context, &call).await,
         Op::HomeForget => homes::forget(context, &call).await,
         Op::ServiceLogs => services::logs(context, &call).await,
         Op::ServiceDeployments => services::deployments(context, &call).await,

@@ -6,6 +6,8 @@
 #[cfg(feature = "engine")]
 mod cleanups;
 #[cfg(feature = "engine")]
+mod contents;
+#[cfg(feature = "engine")]
 pub mod engine;
 #[cfg(feature = "engine")]
 pub(crate) mod exec;
@@ -407,8 +409,8 @@ impl Worker {
             match self.claim_homes(&request).await {
                 Ok(true) if !self.waits_for_volume(&request).await => break,
                 // The instance cannot use its volumes yet, so keep waiting. Either a volume is
-                // being transferred, or another node has claimed it. In the second case the
-                // scheduler will cancel this start.
+                // being transferred, its data is missing, or another node has claimed it. In the
+                // last two cases the scheduler will cancel this start.
                 Ok(_) => {}
                 // Recording this node as the owner of the instance's volumes failed. Retry, because
                 // the cause may be temporary, such as a full disk.
@@ -444,7 +446,8 @@ impl Worker {
         let Ok(permit) = self.permits.acquire().await else { return None };
         self.send(id, Observed::Starting).await;
         let port = Arc::clone(&self.port);
-        let started = blocking(move || port.start(&request, &files)).await;
+        let config = Arc::clone(&request);
+        let started = blocking(move || port.start(&config, &files)).await;
         drop(permit);
         match started {
             // The container has started. The scheduler learns its state only from listings of the
@@ -457,6 +460,8 @@ impl Worker {
                     state.act(id);
                 }
                 self.started.notify_one();
+                // The volumes exist now. Checking them again records that.
+                let _ = self.claim_homes(&request).await;
                 self.list_once().await;
             }
             Err(StartError { kind, cause }) => {
@@ -480,6 +485,17 @@ impl Worker {
             self.handle.event(Event::Container { id, seen }).await;
         }
         Some(count)
+    }
+
+    /// Fetches an image unless this host has it.
+    pub(crate) async fn ensure_image(&self, image: &str) -> Result<(), ImageError> {
+        let _permit = self.pulls.acquire().await;
+        let port = self.port();
+        let name = image.to_owned();
+        if crate::spawn_blocking(move || port.has_image(&name)).await.unwrap_or(false) {
+            return Ok(());
+        }
+        self.obtain(image).await
     }
 
     /// Gets an image from the peers that hold it, else from its registry.
@@ -563,7 +579,7 @@ impl Worker {
 
 /// Failure to get an image from other nodes and from its registry.
 #[derive(Debug, Error)]
-enum ImageError {
+pub(crate) enum ImageError {
     /// No peer sent the image, and it has no registry.
     #[error("{peers}, and the image names no registry")]
     NoRegistry {

@@ -32,6 +32,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         networks: None,
         devices: container::DeviceCatalog::default(),
         volumes: None,
+        missing_volumes: BTreeMap::new(),
         absence: None,
         disk_fault: None,
         table_repair: None,

@@ -2,7 +2,7 @@
 
 use crate::error::{HostError, StartError};
 use crate::port::{
-    Containers, Engine, FileContent, Images, LocalContainer, Network, Proxy, ReadPart, Running, Volumes,
+    Containers, Engine, FileContent, Images, LocalContainer, Network, Proxy, ReadPart, Running, VolumeStatus, Volumes,
 };
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -134,6 +134,13 @@ impl Volumes for Idle {
     }
     fn volumes(&self) -> Result<Vec<VolumeSeen>, HostError> {
         Ok(Vec::new())
+    }
+    fn is_data_missing(&self, _: &str) -> bool {
+        false
+    }
+    fn expect_new_volume(&self, _: &str) {}
+    fn volume_status(&self, _: &str, _: &str) -> VolumeStatus {
+        VolumeStatus::default()
     }
     fn has_volume(&self, _: &str) -> Result<bool, HostError> {
         Ok(false)

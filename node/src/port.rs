@@ -15,6 +15,7 @@ use scheduler::mirror::{Policy, Report};
 use scheduler::model::VolumeFacts;
 use scheduler::port::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
 use scheduler::service::FileRef;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -96,6 +97,12 @@ pub trait Volumes: Send + Sync + 'static {
     /// Returns the volumes of this host. Measures them for a few seconds at most, so the size of a
     /// large volume may be a lower bound.
     fn volumes(&self) -> Result<Vec<VolumeSeen>, HostError>;
+    /// Returns true if a volume or host folder that has its home here has lost its data.
+    fn is_data_missing(&self, volume: &str) -> bool;
+    /// Records that a volume has no data yet, so that its absence is no loss.
+    fn expect_new_volume(&self, volume: &str);
+    /// Describes a volume or host folder. `copy` is the id of a planned transfer to this host.
+    fn volume_status(&self, volume: &str, copy: &str) -> VolumeStatus;
     /// Returns whether this host has a volume.
     fn has_volume(&self, volume: &str) -> Result<bool, HostError>;
     /// Removes a volume that no container uses. Succeeds if the volume does not exist.
@@ -136,6 +143,30 @@ pub trait Volumes: Send + Sync + 'static {
     /// Serves one request of the volume protocol on a stream, see
     /// [`protocol`](crate::volumes::protocol).
     fn serve_volume(&self, stream: UnixStream);
+}
+
+/// The state of a volume's folder, ordered by the amount of data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Content {
+    #[default]
+    Absent,
+    Empty,
+    Filled,
+}
+
+/// The facts that decide whether a volume can move from or to a host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeStatus {
+    pub content: Content,
+    /// Bytes on disk. For a volume with very many files, this is a lower bound.
+    pub bytes: u64,
+    /// True if the volume mounts a file system of its own, which cannot be sent.
+    pub is_mount: bool,
+    /// True if the host has a volume of this name that the transfer must not replace.
+    pub is_taken: bool,
+    /// The number of bytes that the host can receive; 0 if its disk cannot be written.
+    pub free_bytes: u64,
 }
 
 /// Operations on this host's part of the overlay network that connects service containers.

@@ -122,6 +122,7 @@ impl Process {
             mesh: mesh.clone(),
             port: Arc::<dyn Engine>::clone(&port),
             copies: Arc::default(),
+            fetches: volumes::fetches::Fetches::new(worker.clone()),
             tasks: tasks.spawner(),
         };
         volumes::serve(&volumes, &mut tasks).await?;
@@ -195,7 +196,9 @@ impl Process {
             pushes: Arc::clone(&pushes),
         };
         tasks.spawn("mirror", mirror::follow(context));
-        let context = volumes::moves::Context { volumes: volumes.clone(), clock, me: me.clone() };
+        let context =
+            volumes::moves::Context { volumes: volumes.clone(), handle: handle.clone(), clock, me: me.clone() };
+        tasks.spawn("volume checker", volumes::missing::follow(context.clone()));
         tasks.spawn("volume mover", volumes::moves::follow(context));
         tasks.spawn("certificates", certificates::follow(certificates.clone(), handle.clone()));
         let (site, folder) = (options.mesh.site.clone(), options.mesh.dir.clone());

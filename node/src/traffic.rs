@@ -544,7 +544,8 @@ fn publish_facts(context: &Context) {
             // Replace this node's published record, but keep its stored `absence` (planned stop),
             // `name` and `proxy` fields. Other tasks write those, so our copies may be out of date.
             let (absence, name) = (facts.absence, std::mem::take(&mut facts.name));
-            *facts = NodeFacts { absence, name, proxy: facts.proxy.take(), ..told };
+            let missing_volumes = std::mem::take(&mut facts.missing_volumes);
+            *facts = NodeFacts { absence, name, missing_volumes, proxy: facts.proxy.take(), ..told };
         };
         if let Err(error) = cluster::change_facts(&mesh, change).await {
             journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));

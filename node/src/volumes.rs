@@ -2,8 +2,10 @@
 //! volume becomes visible on the target node only once it is complete.
 
 mod error;
+pub(crate) mod fetches;
 pub(crate) mod homes;
 mod link;
+pub(crate) mod missing;
 pub(crate) mod moves;
 pub mod protocol;
 
@@ -12,8 +14,9 @@ pub(crate) use error::VolumeError;
 use super::blocking;
 use super::calls::{self, CallError};
 use super::error::HostError;
-use super::port;
+use super::port::{self, VolumeStatus};
 use super::streams::Peer;
+use fetches::{Fetches, ImageState};
 use link::Stream;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Role};
@@ -75,6 +78,10 @@ enum Ask {
     },
     /// Open a TCP port for a single volume transfer.
     Listen,
+    /// Return the [`VolumeStatus`] for the planned transfer `copy`.
+    Status { volume: String, copy: String },
+    /// Fetch an image in the background, and return its [`ImageState`].
+    Fetch { image: String },
 }
 
 /// A request to copy a volume.
@@ -389,6 +396,7 @@ pub(crate) struct Volumes {
     pub(crate) mesh: Mesh,
     pub(crate) port: Arc<dyn port::Volumes>,
     pub(crate) copies: Arc<Copies>,
+    pub(crate) fetches: Fetches,
     pub(crate) tasks: Spawner,
 }
 
@@ -416,6 +424,11 @@ impl Volumes {
             }
             Ask::Copy(copy) => serde_json::to_vec(&self.copies.ask(self, copy)?),
             Ask::Copies => serde_json::to_vec(&self.copies.all()),
+            Ask::Status { volume, copy } => {
+                let status = crate::spawn_blocking(move || port.volume_status(&volume, &copy)).await;
+                serde_json::to_vec(&status.map_err(HostError::from)?)
+            }
+            Ask::Fetch { image } => serde_json::to_vec(&self.fetches.poll(&self.tasks, image).await),
             Ask::Listen => return Err(VolumeError::Itself),
         })
     }
@@ -456,6 +469,21 @@ impl Volumes {
             (node, answer)
         });
         futures::future::join_all(each).await.into_iter().collect()
+    }
+
+    /// Describes a volume of `node` that may move there from the node `source`.
+    pub(crate) async fn status(
+        &self,
+        node: &NodeId,
+        volume: &str,
+        source: &NodeId,
+    ) -> Result<VolumeStatus, VolumeError> {
+        self.ask(node, Ask::Status { volume: volume.to_owned(), copy: moves::copy_id(volume, source) }).await
+    }
+
+    /// Asks a node to fetch an image. Repeat the request to get the result.
+    pub(crate) async fn fetch(&self, node: &NodeId, image: &str) -> Result<ImageState, VolumeError> {
+        self.ask(node, Ask::Fetch { image: image.to_owned() }).await
     }
 
     /// Removes a volume of a node.

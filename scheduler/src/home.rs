@@ -72,6 +72,7 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             slot,
             node: me.clone(),
             moving_to: None,
+            move_failure: None,
             left: BTreeSet::new(),
             given_up: None,
             since_ms: now,
@@ -100,8 +101,17 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
 /// replica.
 #[must_use]
 pub fn give_up(row: &VolumeHome, change: ServiceChange) -> VolumeHome {
-    let mut row = VolumeHome { moving_to: None, given_up: Some(change), ..row.clone() };
+    let mut row = VolumeHome { moving_to: None, move_failure: None, given_up: Some(change), ..row.clone() };
     row.left.insert(row.node.clone());
+    row
+}
+
+/// Returns a copy of `row` that names `node` as the home. The former home's copy is abandoned.
+#[must_use]
+pub fn adopt(row: &VolumeHome, node: &NodeId, now: Ms) -> VolumeHome {
+    let mut row = VolumeHome { moving_to: None, move_failure: None, given_up: None, since_ms: now, ..row.clone() };
+    row.left.insert(std::mem::replace(&mut row.node, node.clone()));
+    row.left.remove(node);
     row
 }
 

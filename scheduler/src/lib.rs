@@ -26,3 +26,4 @@ mod row_version;
 pub mod service;
 pub mod stack;
 pub mod steward;
+pub mod volume_wait;

@@ -397,8 +397,11 @@ pub struct VolumeHome {
     /// The node to which the volume is being moved. The replica does not run during the move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<NodeId>,
+    /// The failure of the latest move. The next change of the node's availability clears it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_failure: Option<MoveFailure>,
     /// Nodes that hold a copy of the volume that an operator abandoned with `--force-new-volume`.
-    /// These copies are never used again.
+    /// Only `volume adopt` puts such a copy to use again.
     ///
     /// If `node` is in this set, the volume has no owner, and the next node to start the replica
     /// becomes the owner.
@@ -432,6 +435,17 @@ impl VolumeHome {
     pub fn home(&self) -> Option<&NodeId> {
         Some(&self.node).filter(|node| !self.left.contains(*node))
     }
+}
+
+/// A move of a volume that its home gave up. The data stayed at the home.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct MoveFailure {
+    /// The name of the target node.
+    pub to: String,
+    pub message: String,
+    /// Time of the failure in Unix milliseconds, by the home's clock.
+    pub at_ms: Ms,
 }
 
 /// Identifies one change of a service.
@@ -582,6 +596,10 @@ pub struct NodeFacts {
     /// volumes are not scheduled on them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<BTreeMap<String, VolumeFacts>>,
+    /// The volumes and host folders that have their home on this node but whose data is absent,
+    /// each with the Unix time in milliseconds at which the node noticed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub missing_volumes: BTreeMap<String, Ms>,
     /// The node's announcement of a planned stop or reboot. Cleared when its shoal process starts
     /// again.
     #[serde(default, skip_serializing_if = "Option::is_none")]

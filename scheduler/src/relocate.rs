@@ -19,18 +19,20 @@ pub struct SlotWithData<'a> {
 
 /// The error returned when no node can take over a replica and its volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("volume {volumes} cannot move: {source}; nodes with a volume of this name do not count")]
+#[error("volume {volumes} cannot move: {source}{}", .refusals.iter().flat_map(|refusal| ["; ", refusal.as_str()]).collect::<String>())]
 pub struct RelocateError {
     /// Names of the volumes, separated by commas.
     pub volumes: String,
     /// The reasons why the nodes were rejected.
     pub source: NoFit,
+    /// The reasons why nodes that fit the replicas cannot take the volumes.
+    pub refusals: Vec<String>,
 }
 
 /// Chooses the node to which each volume of a drained node moves.
 ///
-/// Volumes that are mounted by the same replica go to the same node. Nodes that already have a
-/// volume of the same name are skipped. Bind mounts cannot move, so the volumes of a replica with a
+/// Volumes that are mounted by the same replica go to the same node. `refusal` returns the reason
+/// why a node cannot take a volume. Bind mounts cannot move, so the volumes of a replica with a
 /// writable bind mount stay too.
 ///
 /// # Errors
@@ -39,7 +41,7 @@ pub fn plan<'a>(
     tied: &[SlotWithData<'_>],
     nodes: impl Iterator<Item = &'a Node> + Clone,
     used: &mut BTreeMap<NodeId, Used>,
-    has: impl Fn(&Node, &str) -> bool,
+    refusal: impl Fn(&Node, &str) -> Option<String>,
 ) -> Result<BTreeMap<String, NodeId>, RelocateError> {
     let mut plan = BTreeMap::new();
     for group in groups(tied) {
@@ -50,19 +52,22 @@ pub fn plan<'a>(
         let names: BTreeSet<&str> = group.iter().map(|slot| slot.service.spec.name.as_str()).collect();
         let names = names.into_iter().collect::<Vec<_>>().join(", ");
         let mut no_fit = NoFit::new(&names);
+        let mut refusals = Vec::new();
         let mut best: Option<(u64, &Node)> = None;
         for node in nodes.clone() {
             no_fit.total += 1;
             match free_memory_after(&group, node, used.get(&node.id)) {
                 Err(obstacle) => no_fit.count(obstacle),
-                Ok(_) if volumes.iter().any(|volume| has(node, volume)) => {}
-                Ok(free) if best.is_none_or(|(most, _)| free > most) => best = Some((free, node)),
-                Ok(_) => {}
+                Ok(free) => match volumes.iter().find_map(|volume| refusal(node, volume)) {
+                    Some(reason) => refusals.push(format!("{}: {reason}", node.name())),
+                    None if best.is_none_or(|(largest, _)| free > largest) => best = Some((free, node)),
+                    None => {}
+                },
             }
         }
         let Some((_, node)) = best else {
             let volumes = volumes.into_iter().cloned().collect::<Vec<_>>().join(", ");
-            return Err(RelocateError { volumes, source: no_fit });
+            return Err(RelocateError { volumes, source: no_fit, refusals });
         };
         let on_node = used.entry(node.id.clone()).or_default();
         group.iter().for_each(|slot| take(on_node, slot));
@@ -72,7 +77,8 @@ pub fn plan<'a>(
 }
 
 /// Groups the replicas that share volumes and must therefore move to the same node.
-fn groups<'s, 'a>(tied: &'s [SlotWithData<'a>]) -> Vec<Vec<&'s SlotWithData<'a>>> {
+#[must_use]
+pub fn groups<'s, 'a>(tied: &'s [SlotWithData<'a>]) -> Vec<Vec<&'s SlotWithData<'a>>> {
     let mut groups: Vec<Vec<&SlotWithData<'_>>> = Vec::new();
     for slot in tied {
         let meets =
@@ -136,12 +142,12 @@ mod tests {
             tie(&backup, "3", &["log", "tapes"]),
             tie(&web, "4", &["cache", "/srv/web"]),
         ];
-        let has = |node: &Node, volume: &str| node.id == "a" && volume == "tapes";
+        let has = |node: &Node, volume: &str| (node.id == "a" && volume == "tapes").then(|| "taken".to_owned());
         let moves = plan(&tied, nodes.iter(), &mut BTreeMap::new(), has).unwrap();
         assert!(!moves.contains_key("cache") && !moves.contains_key("/srv/web"));
         let to = |volume: &str| moves[volume].as_str();
         assert_eq!([to("data"), to("log"), to("tapes"), to("assets")], ["b", "b", "b", "a"]);
-        let none = plan(&tied, nodes[..1].iter(), &mut BTreeMap::new(), has).unwrap_err().to_string();
-        assert!(none.contains("cannot move") && none.contains("draining"), "{none}");
+        let none = plan(&tied, nodes[..2].iter(), &mut BTreeMap::new(), has).unwrap_err().to_string();
+        assert!(none.contains("cannot move") && none.ends_with("1 draining; a: taken"), "{none}");
     }
 }

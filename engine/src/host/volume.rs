@@ -40,12 +40,18 @@ const PART_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 pub struct Volumes {
     data: PathBuf,
     containers: PathBuf,
+    /// The directory for the move markers that a full or read-only data disk cannot store.
+    markers: PathBuf,
 }
 
 impl Volumes {
     /// Creates a handle for the volumes under `roots`, without any I/O.
     pub fn new(roots: &Roots) -> Self {
-        Self { data: roots.data.join("volumes"), containers: roots.data.join("containers") }
+        Self {
+            data: roots.data.join("volumes"),
+            containers: roots.data.join("containers"),
+            markers: roots.run.join("leaving-volumes"),
+        }
     }
 
     /// Creates a volume, or returns the existing one with that name. An empty name creates an
@@ -145,7 +151,7 @@ impl Volumes {
             // a leftover directory only wastes space.
             let _ = remove_tree(&draft);
         }
-        written.step(|| format!("write the record of volume {}", volume.name))
+        written.step(|| format!("create volume {}", volume.name))
     }
 
     /// Finds a volume by name.
@@ -415,6 +421,7 @@ impl Volumes {
         if let Some(error) = self.in_transfer(name) {
             return Err(error);
         }
+        let _ = fs::remove_file(self.markers.join(name));
         self.unmount(&volume)?;
         let gone = self.data.join(format!(".old-{}", random_name().step(|| "read random bytes".to_owned())?));
         fs::rename(self.data.join(name), &gone)
@@ -473,7 +480,8 @@ impl Volumes {
         check_name(name)?;
         let path = self.data.join(name).join("lock");
         loop {
-            let file = match File::create(&path) {
+            // Fall back to reading, so that a volume can leave a read-only disk.
+            let file = match File::create(&path).or_else(|error| File::open(&path).map_err(|_| error)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     return Err(Error::NotFound { name: name.to_owned() });
                 }

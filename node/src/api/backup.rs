@@ -4,11 +4,13 @@
 //! [`BACKUP_KEYS`], which holds the encrypted keys for secrets and configs.
 
 use super::reply::{Body, Problem, build, json};
-use super::view::{BACKUP_KEYS, BackupAsk, Done};
-use super::{Call, Context};
+use super::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
+use super::{Call, Context, services};
 use crate::journal::{self, Subject};
 use crate::secrets::LockedKeys;
 use hyper::Response;
+use p2p::table::Table;
+use scheduler::core::Core;
 use serde::Deserialize;
 
 type Answer = Result<Response<Body>, Problem>;
@@ -56,5 +58,17 @@ pub(super) async fn restore(context: &Context, call: &Call) -> Answer {
         context.worker.secrets().import_keys(keys, passphrase).await?;
     }
     let count = context.mesh.restore(document, call.actor.clone()).await?;
-    Ok(json(200, &Done { subject: "backup".to_owned(), durability: None, count: Some(count) }))
+    let done = Done { subject: "backup".to_owned(), durability: None, count: Some(count) };
+    Ok(json(200, &Restored { done, waiting: waiting_volumes(context).await? }))
+}
+
+/// Describes the volumes that replicas wait for, once the scheduler has seen the restored rows.
+async fn waiting_volumes(context: &Context) -> Result<Vec<String>, Problem> {
+    let homes = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?.iter().filter(|row| !row.deleted).count();
+    let specs = context.mesh.rows_with(Table::SERVICE, "", true).await?.iter().filter(|row| !row.deleted).count();
+    services::shown(context, move |core| core.homes().count() >= homes && core.services().count() >= specs).await;
+    let query = |core: &Core, _| -> Vec<String> {
+        core.services().flat_map(|(row, _)| core.lost_volumes(&row.spec.name)).map(|wait| wait.to_string()).collect()
+    };
+    context.handle.look(query).await.ok_or_else(Problem::ending)
 }

@@ -143,6 +143,10 @@ fn parameter(op: Op, name: &str) -> Value {
         "after" if observes => ("string", "Only lines after the line with this `id`"),
         "service" if observes => ("string", "Only these services (`web`) or replicas (`web.2`), separated by commas"),
         "since" if observes => ("string", "The start: a duration before now (`15m`), seconds since 1970, or RFC 3339"),
+        "force" if op == Op::HomeAdopt => ("boolean", "Also replace a home that is down or lacks the data"),
+        "replica" => ("integer", "The number of the replica, counted from 1"),
+        "volumes" => ("string", "`move` or `leave` (default) the volumes of services"),
+        "wait_ms" => ("integer", "Answer 425 if the targets of volumes need longer to fetch images (at most 40 s)"),
         "until" => ("string", "The end: a duration before now (`15m`), seconds since 1970, or RFC 3339"),
         "at" => ("string", "The time: a duration before now (`15m`), seconds since 1970, or RFC 3339"),
         "aggregate" => ("string", "Combine the series with `sum`, `avg` or `max`"),
@@ -219,6 +223,7 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         Op::KvPut => json_of::<KvView>,
         Op::NodeList => json_of::<Vec<NodeView>>,
         Op::NodeGet => json_of::<NodeView>,
+        Op::Restore => json_of::<super::view::Restored>,
         Op::NodeMoves => json_of::<Vec<Move>>,
         Op::ServiceList => json_of::<Vec<ServiceView>>,
         Op::ServiceCreate | Op::ServiceGet | Op::ServiceUpdate | Op::ServiceRollback | Op::ServiceNewVolumes => {
@@ -267,7 +272,6 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         | Op::TokenRevoke
         | Op::ApiTokenRevoke
         | Op::ConflictResolve
-        | Op::Restore
         | Op::KvDelete
         | Op::NodePatch
         | Op::ServiceRemove
@@ -276,6 +280,7 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         | Op::CertificateRemove
         | Op::MirrorRemove
         | Op::HomeForget
+        | Op::HomeAdopt
         | Op::VolumeRemove
         | Op::Pushed => json_of::<Done>,
         Op::ObserveTargets => json_of::<Vec<crate::fleet::targets::TargetGroup>>,

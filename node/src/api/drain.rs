@@ -1,17 +1,33 @@
 //! Moves service volumes off a node that is being drained.
 //!
-//! This module chooses a target node for each volume. It starts the move by writing the target into
-//! the volume's replicated location record, [`VolumeHome`].
+//! This module chooses a target node for each volume, checks it, and has it fetch the images. Only
+//! then does it write the target into the volume's [`VolumeHome`], which stops the replica.
 
 use super::reply::Problem;
+use super::view::STILL_PREPARING;
 use super::{Call, Context};
+use crate::port::Content;
+use crate::volumes::VolumeError;
+use crate::volumes::fetches::ImageState;
+use oci::quantity::show_total;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
 use scheduler::model::{Node, NodeId, NodeLiveness, Slot, VolumeHome};
 use scheduler::place::Used;
-use scheduler::relocate::{self, SlotWithData};
-use std::collections::BTreeMap;
+use scheduler::relocate::{self, RelocateError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// Maximum time that a request waits for images. Clients give up after 60 s.
+pub(super) const PREPARE_WITHIN: Duration = Duration::from_secs(40);
+/// Pause between two polls of the targets' image fetches.
+const POLL_EVERY: Duration = Duration::from_millis(200);
+
+/// The target node of each volume.
+pub(super) type Targets = BTreeMap<String, NodeId>;
+/// The reason why a node cannot take a volume, by node and volume.
+type Refusals = BTreeMap<(NodeId, String), String>;
 
 /// Maps each volume name or writable bind-mount path to the service replicas that use it.
 pub(super) type LocalData = BTreeMap<String, Vec<String>>;
@@ -40,7 +56,6 @@ pub(super) fn kept(core: &Core) -> BTreeMap<NodeId, LocalData> {
 /// replica's volumes.
 struct Holder<'a> {
     service: &'a scheduler::service::Service,
-    service_id: &'a str,
     slot: Slot,
     homes: Vec<&'a VolumeHome>,
 }
@@ -52,57 +67,158 @@ fn slots(core: &Core) -> impl Iterator<Item = Holder<'_>> {
             let slot = Slot::Number(number);
             let mounts = home::kept(&row.spec, &row.id, &slot);
             let homes = mounts.iter().filter_map(|kept| core.home(&kept.volume, number)).collect();
-            Holder { service, service_id: &row.id, slot, homes }
+            Holder { service, slot, homes }
         })
     })
 }
 
-/// Chooses target nodes for the service volumes that have their data on `node`. Skips volumes that
-/// are already moving to a living node.
-pub(super) async fn plan(context: &Context, node: &NodeId) -> Result<BTreeMap<String, NodeId>, Problem> {
-    let node = node.clone();
-    let look = move |core: &Core, _| {
-        let lives = |id: &NodeId| {
-            let mut nodes = core.nodes();
-            nodes.any(|node| node.id == *id && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
-        };
-        let waits = |row: &&&VolumeHome| row.home() == Some(&node) && !row.moving_to.as_ref().is_some_and(lives);
-        let tied: Vec<SlotWithData<'_>> = slots(core)
-            .map(|holder| SlotWithData {
-                service: holder.service,
-                service_id: holder.service_id,
-                volumes: holder.homes.iter().filter(waits).map(|row| row.volume.clone()).collect(),
-            })
-            .filter(|tied| !tied.volumes.is_empty())
-            .collect();
-        let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
-        for row in core.instances().filter(|row| !row.phase.ended()) {
-            used.entry(row.node.clone()).or_default().add(row);
+/// The planned move of one volume.
+struct Step {
+    volume: String,
+    to: NodeId,
+    to_name: String,
+    /// The images of the replicas that use the volume.
+    images: BTreeSet<String>,
+}
+
+/// The result of checking the target of a [`Step`].
+enum Readiness {
+    Ready,
+    Fetching(String),
+    Refused(String),
+}
+
+/// Chooses and checks targets for the service volumes on `node`, and changes nothing in the table.
+/// With a `deadline`, also has the targets fetch the images, and waits for them until then.
+pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Instant>) -> Result<Targets, Problem> {
+    let mut refusals = Refusals::new();
+    'plan: loop {
+        let source = node.clone();
+        let known = refusals.clone();
+        let steps = context.handle.look(move |core, _| choose(core, &source, &known)).await;
+        let steps = steps.ok_or_else(Problem::ending)?.map_err(|error| refused(&error.to_string()))?;
+        let mut incoming: BTreeMap<&NodeId, u64> = BTreeMap::new();
+        let mut fetching = None;
+        for step in &steps {
+            let size = size_at_source(context, node, &step.volume).await?;
+            let bytes = *incoming.entry(&step.to).and_modify(|sum| *sum = sum.saturating_add(size)).or_insert(size);
+            let reason = match check_target(context, node, step, bytes, deadline.is_some()).await {
+                Ok(Readiness::Refused(reason)) => reason,
+                Err(error) if error.is_silence() => error.to_string(),
+                Ok(Readiness::Fetching(image)) => {
+                    fetching = Some(format!("{} is fetching the image {image}", step.to_name));
+                    continue;
+                }
+                // Release 0.2.0 rejects these requests. It checks when the copy starts.
+                Ok(Readiness::Ready) | Err(_) => continue,
+            };
+            refusals.insert((step.to.clone(), step.volume.clone()), reason);
+            continue 'plan;
         }
-        let others = core.nodes().filter(|other| other.id != node && !core.is_reader(&other.id));
-        let others: Vec<&Node> = others.collect();
-        // A volume cannot move to a node that already has a volume of the same name; `has` checks
-        // for that. Nodes with an older shoal version do not report their volumes, so `has` always
-        // returns true for them.
-        let names = |home: &VolumeHome, node: &Node| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
-        let has = |node: &Node, volume: &str| {
-            node.facts.volumes.as_ref().is_none_or(|volumes| volumes.contains_key(volume))
-                || core.homes().any(|home| home.volume == volume && names(home, node))
-        };
-        relocate::plan(&tied, others.iter().copied(), &mut used, has)
+        match fetching {
+            None => return Ok(steps.into_iter().map(|step| (step.volume, step.to)).collect()),
+            Some(text) if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
+                return Err(Problem::new(STILL_PREPARING, "try again", format!("{text}; nothing was stopped yet")));
+            }
+            Some(_) => tokio::time::sleep(POLL_EVERY).await,
+        }
+    }
+}
+
+fn refused(reason: &str) -> Problem {
+    Problem::new(422, "refused", format!("{reason}. Nothing was changed"))
+}
+
+/// Chooses targets from the replicated state. Skips volumes that already move to a living node.
+fn choose(core: &Core, source: &NodeId, refusals: &Refusals) -> Result<Vec<Step>, RelocateError> {
+    let lives = |id: &NodeId| {
+        core.nodes().any(|node| node.id == *id && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
     };
-    let planned = context.handle.look(look).await.ok_or_else(Problem::ending)?;
-    planned.map_err(|why| Problem::new(422, "refused", format!("{why}. Nothing was changed")))
+    let mut slots = core.slots_with_data(source);
+    for row in core.homes().filter(|row| row.node == *source && row.moving_to.as_ref().is_some_and(lives)) {
+        slots.iter_mut().for_each(|slot| slot.volumes.retain(|volume| *volume != row.volume));
+    }
+    slots.retain(|slot| !slot.volumes.is_empty());
+    let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
+    for row in core.instances().filter(|row| !row.phase.ended()) {
+        used.entry(row.node.clone()).or_default().add(row);
+    }
+    let others: Vec<&Node> = core.placeable().filter(|node| node.id != *source).collect();
+    let refusal = |node: &Node, volume: &str| {
+        let names = |home: &VolumeHome| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
+        match &node.facts.volumes {
+            None => Some("its version of shoal is too old".to_owned()),
+            Some(_) if core.homes().any(|home| home.volume == volume && names(home)) => {
+                Some(format!("another replica has its volume {volume} there"))
+            }
+            Some(volumes) if volumes.contains_key(volume) => Some(taken(node.name(), volume)),
+            Some(_) => refusals.get(&(node.id.clone(), volume.to_owned())).cloned(),
+        }
+    };
+    let targets = relocate::plan(&slots, others.iter().copied(), &mut used, refusal)?;
+    let step = |(volume, to): (String, NodeId)| {
+        let users = slots.iter().filter(|slot| slot.volumes.contains(&volume));
+        let images = users.map(|slot| slot.service.spec.template.container.image.clone()).collect();
+        Step { to_name: core.name_of(&to), volume, to, images }
+    };
+    Ok(targets.into_iter().map(step).collect())
+}
+
+fn taken(node: &str, volume: &str) -> String {
+    format!("it has another volume {volume} (if that is a leftover copy: `shoal volume rm {node}:{volume}`)")
+}
+
+/// Returns the size of a volume, or an error if its home cannot send it.
+async fn size_at_source(context: &Context, source: &NodeId, volume: &str) -> Result<u64, Problem> {
+    let reason = match context.volumes.status(source, volume, source).await {
+        Ok(status) if status.content == Content::Absent => "its data is missing on its node".to_owned(),
+        Ok(status) if status.is_mount => "it mounts a file system of its own".to_owned(),
+        Ok(status) => return Ok(status.bytes),
+        Err(error) if error.is_silence() => format!("its node does not answer: {error}"),
+        // Release 0.2.0 rejects the request.
+        Err(_) => return Ok(0),
+    };
+    Err(refused(&format!("volume {volume} cannot move: {reason}")))
+}
+
+/// Asks a target whether it can take a volume, and `bytes` in all.
+async fn check_target(
+    context: &Context,
+    source: &NodeId,
+    step: &Step,
+    bytes: u64,
+    fetch: bool,
+) -> Result<Readiness, VolumeError> {
+    let status = context.volumes.status(&step.to, &step.volume, source).await?;
+    if status.is_taken {
+        return Ok(Readiness::Refused(taken(&step.to_name, &step.volume)));
+    }
+    if bytes >= status.free_bytes {
+        let free = show_total(status.free_bytes);
+        return Ok(Readiness::Refused(format!("its disk has space for {free}, not for {}", show_total(bytes))));
+    }
+    if fetch {
+        for image in &step.images {
+            match context.volumes.fetch(&step.to, image).await? {
+                ImageState::Present => {}
+                ImageState::Fetching => return Ok(Readiness::Fetching(image.clone())),
+                ImageState::Failed(cause) => {
+                    return Ok(Readiness::Refused(format!("failed to fetch {image}: {cause}")));
+                }
+            }
+        }
+    }
+    Ok(Readiness::Ready)
 }
 
 /// Starts the moves in `plan` by writing each target node into the volume's replicated location
 /// record. `node` sees the change and transfers the data. If `plan` is `None`, cancels all moves
-/// away from `node`.
+/// away from `node`. Always clears the failures of earlier moves.
 pub(super) async fn write(
     context: &Context,
     call: &Call,
     node: &NodeId,
-    plan: Option<&BTreeMap<String, NodeId>>,
+    plan: Option<&Targets>,
 ) -> Result<(), Problem> {
     let rows = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
     for row in rows.into_iter().filter(|row| !row.deleted) {
@@ -111,10 +227,11 @@ pub(super) async fn write(
             Some(plan) => plan.get(&home.volume).cloned().or_else(|| home.moving_to.clone()),
             None => None,
         };
-        if home.home() != Some(node) || home.moving_to == to {
+        if home.home() != Some(node) || (home.moving_to == to && home.move_failure.is_none()) {
             continue;
         }
-        let body = Body::json(&VolumeHome { moving_to: to, ..home }).expect("the value serializes to JSON");
+        let body = Body::json(&VolumeHome { moving_to: to, move_failure: None, ..home })
+            .expect("the value serializes to JSON");
         let (key, actor) = (row.key.clone(), call.actor.clone());
         let stands = move |get: &dyn Fn(&Key) -> Option<Row>| get(&row.key).as_ref() == Some(&row);
         let _ = context.mesh.put_if(Some(actor), key, body, stands).await?;

@@ -1,5 +1,5 @@
 //! Endpoints that update the replicated records of which node stores each service volume
-//! ([`VolumeHome`]). They abandon the volumes on a failed node, or record that a volume was
+//! ([`VolumeHome`]). They abandon lost volumes, adopt another copy, or record that a volume was
 //! removed.
 
 use super::kv::{soon, word};
@@ -7,11 +7,13 @@ use super::reply::{Body, Problem, json};
 use super::view::Done;
 use super::{Call, Context, nodes, services};
 use crate::journal::{self, Subject};
+use crate::port::Content;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
 use scheduler::model::{NodeId, ServiceChange, VolumeHome};
+use scheduler::service::Service;
 
 type Answer = Result<Response<Body>, Problem>;
 
@@ -25,34 +27,27 @@ fn is_still(row: &VolumeHome, get: &dyn Fn(&Key) -> Option<Row>) -> bool {
     get(&key(row)).and_then(|found| found.body.parse::<VolumeHome>().ok()).as_ref() == Some(row)
 }
 
-/// Abandons a service's volumes that are stored on nodes that are down, so that the affected
-/// replicas can start elsewhere with new volumes.
+/// Abandons a service's volumes whose home is down, is gone or lacks the data, so that the
+/// affected replicas can start with new volumes.
 pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
     let mut view = services::find(context, call.part("name")).await?;
     let name = view.service.spec.name.clone();
     let asked = name.clone();
     let look = move |core: &Core, _| -> Vec<(VolumeHome, String)> {
-        let name_of = |row: &VolumeHome| {
-            let node = core.nodes().find(|node| node.id == row.node);
-            node.map_or_else(|| row.node.clone(), |node| node.name().to_owned())
-        };
-        core.homes_away(&asked).map(|row| (row.clone(), name_of(row))).collect()
+        core.homes_away(&asked).map(|row| (row.clone(), new_volume_warning(core, &asked, row))).collect()
     };
     let away = context.handle.look(look).await.ok_or_else(Problem::ending)?;
     let change = ServiceChange { service_id: view.service.id.clone(), generation: view.service.generation };
     if away.is_empty() {
         let text = format!(
-            "no volume of service {name} is on a node that is down: nothing is given up. If only a node's process is stopped, \
+            "no volume of service {name} is missing or on a node that is down: nothing is given up. If only a node's process is stopped, \
              its containers keep running: start the process with `shoal mesh up`, or switch the host off. To move a volume from a living node: shoal node drain \
              --move-volumes NODE"
         );
         return Err(Problem::conflict(text));
     }
-    for (row, node) in away {
-        let (volume, task) = (&row.volume, u64::from(row.slot) + 1);
-        view.warnings.push(format!(
-            "{name}.{task} starts with a new volume {volume}; the one on node {node} stays there and is not used any more"
-        ));
+    for (row, warning) in away {
+        view.warnings.push(warning);
         if call.flag("dry_run") {
             continue;
         }
@@ -68,6 +63,110 @@ pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
         }
     }
     Ok(json(200, &view))
+}
+
+fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
+    let volume = &row.volume;
+    let mut parts = vec![format!(
+        "{service}.{} starts with a new, empty volume {volume}; the one on node {} is not used any more",
+        u64::from(row.slot) + 1,
+        core.name_of(&row.node)
+    )];
+    let copies = core.unused_copies(volume);
+    parts.extend(
+        copies.iter().map(|copy| format!("the copy on {copy} is not used either, so the replica avoids that node")),
+    );
+    parts.join("; ")
+}
+
+/// Makes a node the home of a volume that it has a copy of. The count is 0 if no replica needs it.
+pub(super) async fn adopt(context: &Context, call: &Call) -> Answer {
+    let volume = call.part("volume");
+    let node = nodes::find(context, call.text("node").unwrap_or("self")).await?;
+    let request = Adoption {
+        volume: volume.to_owned(),
+        node: node.id.clone(),
+        replica: call.number("replica")?,
+        force: call.flag("force"),
+    };
+    let rows = context.handle.look(move |core, _| request.rows(core)).await.ok_or_else(Problem::ending)??;
+    let subject = format!("{}:{volume}", node.name);
+    let status = context.volumes.status(&node.id, volume, &node.id).await;
+    if !rows.is_empty() && status.map_err(|error| Problem::of_volumes(&node.name, &error))?.content == Content::Absent {
+        return Err(Problem::not_found(format!("there is no volume {subject}; `shoal volume ls` lists them")));
+    }
+    let count = Some(rows.len());
+    let mut durability = None;
+    for row in rows {
+        let adopted = home::adopt(&row, &node.id, context.clock.unix_ms());
+        let body = RowBody::json(&adopted).expect("the value serializes to JSON");
+        let mesh = context.mesh.clone();
+        let actor = Some(call.actor.clone());
+        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
+        let written = soon(context, async move { mesh.put_if(actor, key(&adopted), body, is_unchanged).await }).await?;
+        durability = Some(word(written.durability));
+        journal::note("volume", Subject::Volume(volume), &format!("adopted on {} by {}", node.name, call.actor.who));
+    }
+    Ok(json(200, &Done { subject, durability, count }))
+}
+
+/// A request to use a node's copy of a volume.
+struct Adoption {
+    volume: String,
+    node: NodeId,
+    /// The replica's number, counted from 1.
+    replica: Option<u64>,
+    /// Also replace a home that is a member and may get its data back.
+    force: bool,
+}
+
+impl Adoption {
+    /// Returns the records that the request changes.
+    fn rows(&self, core: &Core) -> Result<Vec<VolumeHome>, Problem> {
+        let volume = &self.volume;
+        let is_selected = |row: &&VolumeHome| {
+            row.volume == *volume && self.replica.is_none_or(|replica| replica == u64::from(row.slot) + 1)
+        };
+        let selected: Vec<&VolumeHome> = core.homes().filter(is_selected).collect();
+        if selected.iter().any(|row| row.home() == Some(&self.node)) {
+            return Ok(Vec::new());
+        }
+        let is_lost = |row: &&VolumeHome| match self.force {
+            true => row.home().is_none() || core.is_data_lost(row),
+            false => row.home().is_some_and(|home| core.is_gone(home)),
+        };
+        let lost: Vec<VolumeHome> = selected.iter().copied().filter(is_lost).cloned().collect();
+        if let Some(row) = selected.first().filter(|_| self.force && lost.is_empty()) {
+            let home = core.name_of(&row.node);
+            return Err(Problem::conflict(format!(
+                "volume {volume} has its data on {home}, whose host is running; to discard that data, scale its services \
+                 to 0 and run `shoal volume rm {home}:{volume}`"
+            )));
+        }
+        if lost.iter().any(|row| row.node != lost[0].node) {
+            return Err(Problem::conflict(format!(
+                "several replicas had their own volume {volume}; name one: shoal volume adopt --replica N {}:{volume}",
+                core.name_of(&self.node)
+            )));
+        }
+        Ok(lost)
+    }
+}
+
+/// Fails if the new spec of a service has a new constraint that excludes a node with its data.
+pub(super) async fn check_constraints(context: &Context, service: &Service) -> Result<(), Problem> {
+    let service = service.clone();
+    let query = move |core: &Core, _| {
+        let (row, constraint) = core.excluded_home(&service)?;
+        let home = core.name_of(row.moving_to.as_ref().unwrap_or(&row.node));
+        Some(format!(
+            "the constraint {constraint} excludes node {home}, which has the volume {} of service {}; move the data first \
+             (`shoal node drain --move-volumes {home}`, or `shoal volume copy` and `shoal volume rm`). Nothing was changed",
+            row.volume, service.spec.name
+        ))
+    };
+    let refusal = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    refusal.map_or(Ok(()), |text| Err(Problem::new(422, "refused", text)))
 }
 
 /// Records in the replicated table that a volume no longer exists on the given node.

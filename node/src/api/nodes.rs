@@ -14,6 +14,7 @@ use p2p::table::{Body as RowBody, Key, Row};
 use scheduler::core::Core;
 use scheduler::model::{Availability, Node, NodePolicy};
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 type Answer = Result<Response<Body>, Problem>;
 
@@ -28,7 +29,12 @@ pub(super) async fn get(context: &Context, call: &Call) -> Answer {
 /// Returns where the instances of a node would go if the node were drained.
 pub(super) async fn moves(context: &Context, call: &Call) -> Answer {
     let id = find(context, call.part("node")).await?.id;
-    let moves = context.handle.look(move |core, _| core.moves(&id)).await.ok_or_else(Problem::ending)?;
+    let targets = match call.text("volumes") {
+        Some("move") => drain::plan(context, &id, None).await?,
+        Some("leave") | None => drain::Targets::new(),
+        Some(other) => return Err(Problem::bad_request(format!("volumes={other}: expected move or leave"))),
+    };
+    let moves = context.handle.look(move |core, _| core.moves(&id, &targets)).await.ok_or_else(Problem::ending)?;
     Ok(json(200, &moves))
 }
 
@@ -47,9 +53,11 @@ pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
     }
     // Plan the volume moves before writing anything. If no node can take a volume, the request then
     // fails without having changed the node.
+    let wait = call.number("wait_ms")?.map_or(Duration::MAX, Duration::from_millis).min(drain::PREPARE_WITHIN);
     let plan = match request.volumes {
-        Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id).await?),
-        _ => None,
+        Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id, Some(Instant::now() + wait)).await?),
+        Some(VolumesAtDrain::Leave) => None,
+        None => Some(drain::Targets::new()),
     };
     let mut durability = None;
     if !request.label_add.is_empty() || !request.label_rm.is_empty() {
@@ -76,9 +84,7 @@ pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
             Ok(())
         };
         durability = Some(write(context, call, policy::availability_key(&node.id), set).await?);
-        if request.volumes.is_some() {
-            drain::write(context, call, &node.id, plan.as_ref()).await?;
-        }
+        drain::write(context, call, &node.id, plan.as_ref()).await?;
     }
     let said = policy::read(&context.mesh, &node.id).await.1.unwrap_or_default();
     let id = node.id.clone();

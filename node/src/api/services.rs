@@ -276,6 +276,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     row.updated_ms = context.clock.unix_ms();
     row.set_version();
     warnings.extend(features::check_members(context, &row, Some(&before)).await?);
+    super::homes::check_constraints(context, &service).await?;
     warnings.extend(features::widened_ports(&before.spec.ports, &row.spec.ports));
     if call.flag("dry_run") {
         let look = move |core: &Core, now: Ms| ServiceView { warnings, ..view(core, &row, &service, now) };

@@ -44,14 +44,15 @@ impl Bench {
         let journal = Arc::new(Journal::new(clock));
         let facts = NodeFacts { v: 1, name: "n1".to_owned(), ..NodeFacts::default() };
         let port: Arc<dyn Engine> = Arc::new(Idle::default());
-        let volumes = Volumes {
-            mesh: mesh.clone(),
-            port: Arc::<dyn Engine>::clone(&port),
-            copies: Arc::default(),
-            tasks: tasks.spawner(),
-        };
         let secrets = crate::secrets::Secrets::start(&mesh, folder.path()).await.unwrap();
         let worker = Worker::new(me.clone(), facts.clone(), port, handle.clone(), mesh.clone(), secrets);
+        let volumes = Volumes {
+            mesh: mesh.clone(),
+            port: worker.port(),
+            copies: Arc::default(),
+            fetches: crate::volumes::fetches::Fetches::new(worker.clone()),
+            tasks: tasks.spawner(),
+        };
         let driver = Driver {
             core: Core::new(Config { me: me.clone(), seed: 1 }, clock.now()),
             clock,

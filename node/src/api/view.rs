@@ -354,6 +354,19 @@ pub struct RoutesView {
     pub services: BTreeMap<String, Vec<Backend>>,
 }
 
+/// The HTTP status of a drain that has not begun, because a target is still fetching an image.
+pub const STILL_PREPARING: u16 = 425;
+
+/// The result of a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Restored {
+    #[serde(flatten)]
+    pub done: Done,
+    /// One line for each volume whose data a replica waits for, with the next command.
+    #[serde(default)]
+    pub waiting: Vec<String>,
+}
+
 /// Specifies what happens to a service when the node that stores its volume is drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]

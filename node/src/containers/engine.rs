@@ -4,6 +4,7 @@
 //! Images, volumes and networking are in sibling modules.
 
 use super::cleanups::Cleanups;
+use super::contents::Contents;
 use super::files::Files;
 use super::network::NetworkState;
 use super::{exec, listening, volumes};
@@ -43,7 +44,8 @@ pub struct Host {
     pub(super) options: PullOptions,
     network_state: Mutex<NetworkState>,
     /// Names of the volumes that contained data when [`port::Engine::inventory`] was last called.
-    filled: Mutex<BTreeSet<String>>,
+    pub(super) filled: Mutex<BTreeSet<String>>,
+    pub(super) contents: Mutex<Contents>,
     cleanups: Cleanups,
     files: Files,
     /// The service ports that HTTP routes use.
@@ -77,6 +79,7 @@ impl Host {
         };
         let engine = Engine::open(roots).map_err(HostError::of)?;
         let host = Self {
+            contents: Mutex::new(Contents::load(&engine)),
             engine,
             roots: roots.clone(),
             options,

@@ -1,9 +1,10 @@
 //! Implements the node's volume operations, including sending and receiving volumes between nodes.
 //! A received volume becomes visible only once it is complete.
 
+use super::contents;
 use super::engine::Host;
 use crate::error::HostError;
-use crate::port;
+use crate::port::{self, Content, VolumeStatus};
 use crate::volumes::moves::MOVE;
 use crate::volumes::protocol::{Adder, Control, SILENCE_MAX, Sum, Transfer};
 use ::engine::host::volume::Volumes;
@@ -223,8 +224,7 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>) -> Result<(), Failur
             let _ = io::copy(&mut talk.receive(), &mut part)?;
             part.rewind()?;
             refuse_running()?;
-            let _ = volumes.create(&volume, &BTreeMap::new(), &BTreeMap::new())?;
-            let imported = volumes.import(&volume, Unpacked::new(part, talk, None));
+            let imported = volumes.import_or_create(&volume, Unpacked::new(part, talk, None));
             volumes.drop_part(&volume);
             imported?;
             Ok(talk.say(&Control::Done)?)
@@ -262,9 +262,8 @@ fn receive(
         Some(sum) => sum.clone(),
         None => sum_of(&mut part, talk)?,
     };
-    let space = rustix::fs::fstatvfs(&part)?;
-    let (free, all) = (space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize);
-    if whole.is_none() && about.saturating_sub(have.bytes) > free.saturating_sub(all / FREE_SHARE) {
+    let free = receivable_bytes(&rustix::fs::fstatvfs(&part)?);
+    if whole.is_none() && about.saturating_sub(have.bytes) > free {
         return Err(format!("volume {volume} has {about} bytes, and its disk here has {free} bytes free").into());
     }
     talk.say(&Control::Have(have.clone()))?;
@@ -306,6 +305,31 @@ fn receive(
     volumes.drop_part(volume);
     let _ = made?;
     Ok(talk.say(&Control::Done)?)
+}
+
+fn receivable_bytes(space: &rustix::fs::StatVfs) -> u64 {
+    if space.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
+        return 0;
+    }
+    space.f_bavail.saturating_sub(space.f_blocks / FREE_SHARE) * space.f_frsize
+}
+
+fn status(engine: &Engine, volume: &str, copy: &str) -> VolumeStatus {
+    let volumes = engine.volumes();
+    let found = volumes.find(volume).ok();
+    let is_taken = found.as_ref().is_some_and(|found| match arrival(&volumes, volume) {
+        Some(arrival) => arrival.copy != copy,
+        None => !volumes.is_unused(found).unwrap_or(false),
+    });
+    let data = &engine.roots().data;
+    let space = rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(data));
+    VolumeStatus {
+        content: contents::inspect(engine, volume).0,
+        bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + LOOK_EACH).bytes),
+        is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
+        is_taken,
+        free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
+    }
 }
 
 fn sum_of(part: &mut File, talk: &mut Transfer<UnixStream>) -> io::Result<Sum> {
@@ -386,6 +410,22 @@ impl port::Volumes for Host {
         seen(&self.engine).map_err(HostError::of)
     }
 
+    fn is_data_missing(&self, volume: &str) -> bool {
+        let is_missing = self.contents.lock().expect("the lock is not poisoned").is_missing(&self.engine, volume);
+        if is_missing {
+            self.filled.lock().expect("the lock is not poisoned").remove(volume);
+        }
+        is_missing
+    }
+
+    fn expect_new_volume(&self, volume: &str) {
+        self.contents.lock().expect("the lock is not poisoned").record(&self.engine, volume, Content::Absent);
+    }
+
+    fn volume_status(&self, volume: &str, copy: &str) -> VolumeStatus {
+        status(&self.engine, volume, copy)
+    }
+
     fn has_volume(&self, volume: &str) -> Result<bool, HostError> {
         match self.engine.volumes().find(volume) {
             Err(::engine::volume::Error::NotFound { .. }) => Ok(false),
@@ -413,6 +453,8 @@ impl port::Volumes for Host {
     }
 
     fn retire_volume(&self, volume: &str, to: &str) -> Result<String, HostError> {
+        // The volume may be empty when it moves back.
+        self.contents.lock().expect("the lock is not poisoned").record(&self.engine, volume, Content::Empty);
         self.engine.volumes().retire(volume, to).map_err(HostError::of)
     }
 

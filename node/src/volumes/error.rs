@@ -22,6 +22,15 @@ pub(crate) enum VolumeError {
     /// this node.
     #[error("cannot discard volume {volume}: its data now belongs on this node")]
     Needed { volume: String },
+    /// The volume has its home on this node, but its data is not there.
+    #[error("the data of volume {volume} is missing on its node")]
+    Missing { volume: String },
+    /// A replica must start with a new volume, but this node has old data under that name.
+    #[error("volume {volume} has old data on this node: remove it, or use it with `shoal volume adopt`")]
+    Stale { volume: String },
+    /// The target of a move is down or has left.
+    #[error("the target node is down")]
+    TargetDown,
     /// The last attempt to copy the volume failed.
     #[error("{problem}")]
     Copy { problem: String },

@@ -2,7 +2,8 @@
 //! each service volume.
 
 use super::VolumeError;
-use crate::{blocking, port};
+use crate::blocking;
+use crate::port::{self, Content};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Body, Key, Row, Table};
@@ -11,8 +12,8 @@ use scheduler::model::{Ms, NodeId, VolumeHome};
 use std::sync::Arc;
 
 /// Registers this node as the owner of `volume` for replica number `slot`, unless the volume
-/// already has an owner. Returns true if this node is the owner and that fact is stored on its
-/// disk.
+/// already has an owner. Returns true if this node is the owner, that fact is stored on its disk,
+/// and the volume has not lost its data.
 pub(crate) async fn claim(
     mesh: &Mesh,
     port: &Arc<dyn port::Volumes>,
@@ -28,9 +29,10 @@ pub(crate) async fn claim(
     let row = match home::claim(before.clone(), volume, slot, &me, now) {
         Claim::Refused => return Ok(false),
         Claim::Write(row) => row,
+        Claim::Held if !is_data_missing(port, volume).await? => return Ok(true),
         Claim::Held => {
-            let Some(row) = before.clone().filter(|row| !row.volume.starts_with('/')) else { return Ok(true) };
-            let Some(node) = gone_to(mesh, port, volume, row.since_ms).await? else { return Ok(true) };
+            let Some(row) = before.clone() else { return Ok(false) };
+            let Some(node) = gone_to(mesh, port, volume, row.since_ms).await? else { return Ok(false) };
             let body = Body::json(&VolumeHome { node, ..row }).expect("the value serializes to JSON");
             let wanted = key.clone();
             let written = mesh.put_if(None, key, body, move |get| read(get(&wanted)) == before).await;
@@ -38,11 +40,22 @@ pub(crate) async fn claim(
         }
     };
     let rows = mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
-    if !is_named(rows, volume, &me) {
+    if !is_named(rows.clone(), volume, &me) {
         // Set aside any copy that a cancelled move left on this node, so that the service does not
         // start with stale data.
         let (port, volume) = (Arc::clone(port), volume.to_owned());
         blocking(move || port.discard_arrival(&volume, None)).await?;
+    }
+    if homes(rows).any(|(_, home)| home.volume == volume && home.home() == Some(&me)) {
+        // The replica would create the volume, and so hide that another replica's data is missing.
+        if is_data_missing(port, volume).await? {
+            return Err(VolumeError::Missing { volume: volume.to_owned() });
+        }
+    } else {
+        // A host folder is prepared by the operator, so only an abandoned one counts as old.
+        let is_abandoned =
+            |row: &VolumeHome| row.left.contains(&me) || (row.given_up.is_some() && !volume.starts_with('/'));
+        prepare_new(Arc::clone(port), volume.to_owned(), before.as_ref().is_some_and(is_abandoned)).await?;
     }
     let (body, wanted) = (Body::json(&row).expect("the value serializes to JSON"), key.clone());
     match mesh.claim_if(key, body, now, move |get| read(get(&wanted)) == before).await {
@@ -52,6 +65,24 @@ pub(crate) async fn claim(
         Err(Error::Changed { .. }) => Ok(false),
         Err(error) => Err(failed(error)),
     }
+}
+
+async fn prepare_new(port: Arc<dyn port::Volumes>, volume: String, must_be_empty: bool) -> Result<(), VolumeError> {
+    blocking(move || {
+        if must_be_empty && port.volume_status(&volume, "").content == Content::Filled {
+            return Err(VolumeError::Stale { volume });
+        }
+        port.expect_new_volume(&volume);
+        Ok(())
+    })
+    .await
+}
+
+/// Returns true if a volume that has its home on this node has lost its data.
+pub(super) async fn is_data_missing(port: &Arc<dyn port::Volumes>, volume: &str) -> Result<bool, VolumeError> {
+    let port = Arc::clone(port);
+    let volume = volume.to_owned();
+    blocking(move || Ok(port.is_data_missing(&volume))).await
 }
 
 /// Returns true if any of the ownership records in `rows` says that `volume` is stored on `node` or
@@ -77,6 +108,9 @@ pub(super) async fn gone_to(
     volume: &str,
     since: u64,
 ) -> Result<Option<NodeId>, VolumeError> {
+    if volume.starts_with('/') {
+        return Ok(None);
+    }
     let (port, volume) = (Arc::clone(port), volume.to_owned());
     let Some((name, _)) = blocking(move || port.volume_moved_to(&volume)).await?.filter(|(_, at)| *at > since) else {
         return Ok(None);

@@ -5,15 +5,19 @@
 //! renames its old local copy. This order ensures that the recorded owner always has the complete
 //! volume.
 //!
-//! Each step is derived from the records and the disk, so a move resumes after a crash.
+//! Each step is derived from the records and the disk, so a move resumes after a crash. A move that
+//! keeps failing ends the drain, so that the replica runs here again.
 
 use super::error::VolumeError;
-use super::homes::{gone_to, homes, is_named};
+use super::homes::{gone_to, homes, is_data_missing, is_named};
 use super::{COPIED_TO, Copy, CopyState, Volumes, hold};
 use crate::journal::{self, Subject};
-use crate::{Clock, blocking, policy};
+use crate::{Clock, Handle, blocking, policy};
+use p2p::membership::Liveness;
 use p2p::table::{Body, Key, Row, Table};
-use scheduler::model::{Availability, NodeId, VolumeHome};
+use scheduler::core::Core;
+use scheduler::model::{Availability, MoveFailure, NodeId, NodePolicy, VolumeHome};
+use scheduler::relocate;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +26,8 @@ use std::time::Duration;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed step of a volume move.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
+/// Number of failed attempts after which a move is given up. The replica is down meanwhile.
+const ATTEMPTS_MAX: u32 = 3;
 /// How long to wait before cancelling a volume move because this node is not marked as draining.
 /// The move request and the drain setting are replicated separately, and the request may arrive
 /// first.
@@ -32,8 +38,10 @@ const RETIRED: &str = ".moved-";
 /// Prefix of a copy operation's id if the copy is part of a volume move.
 pub(crate) const MOVE: &str = "move/";
 
-/// The node components used by [`follow`], the task that moves volumes.
+/// The node components used by the tasks that move and check volumes.
+#[derive(Clone)]
 pub(crate) struct Context {
+    pub(crate) handle: Handle,
     pub(crate) volumes: Volumes,
     pub(crate) clock: Clock,
     pub(crate) me: NodeId,
@@ -43,6 +51,11 @@ pub(crate) struct Context {
 /// one record per service replica that uses the volume.
 type Homes = Vec<(Row, VolumeHome)>;
 
+/// Returns the id of the copy operation that moves a volume away from the node `source`.
+pub(super) fn copy_id(volume: &str, source: &NodeId) -> String {
+    format!("{MOVE}{volume}/{source}")
+}
+
 /// Watches the replicated table for requests to move volumes off this node and carries them out,
 /// until the node stops.
 pub(crate) async fn follow(context: Context) {
@@ -51,6 +64,7 @@ pub(crate) async fn follow(context: Context) {
     // Start with `true`, so that the first iteration cleans up any volume move that was interrupted
     // when the node process last exited.
     let mut unsettled = true;
+    let mut failures = BTreeMap::new();
     loop {
         let Ok(rows) = mesh.rows_with(Table::VOLUME_HOME, "", true).await else { return };
         let moving = leaving(rows.clone(), &context.me);
@@ -64,14 +78,18 @@ pub(crate) async fn follow(context: Context) {
                 context.volumes.tasks.spawn("volume discard", discard);
             }
         }
-        for (volume, (to, homes)) in &moving {
-            if let Err(why) = step(&context, volume, to, homes).await {
-                journal::fault(
-                    "volume",
-                    Subject::Volume(volume),
-                    &format!("failed to move the volume, will retry: {why}"),
-                );
-                pause = AGAIN_AFTER;
+        failures.retain(|volume: &String, _| moving.contains_key(volume));
+        for group in groups(&context, &moving).await {
+            let Err((volume, error)) = advance(&context, &group).await else { continue };
+            journal::fault("volume", Subject::Volume(volume), &format!("failed to move the volume: {error}"));
+            pause = AGAIN_AFTER;
+            let count = failures.entry(volume.to_owned()).or_insert(0);
+            // A failed write may have changed the home of some volumes. The rest must follow.
+            *count += u32::from(!matches!(error, VolumeError::Home { .. }));
+            if *count >= ATTEMPTS_MAX
+                && let Err(error) = give_up(&context, &group, &error).await
+            {
+                journal::fault("volume", Subject::Volume(volume), &format!("failed to cancel the move: {error}"));
             }
         }
         let is_quiet = !unsettled && moving.is_empty();
@@ -119,69 +137,140 @@ fn has_moved(rows: Vec<Row>, volume: &str, me: &NodeId) -> bool {
     !of_it.iter().any(is_here) && of_it.iter().any(|home| home.home().is_some())
 }
 
-/// Advances the move of one volume to node `to`. Called repeatedly until the move has finished or
-/// been cancelled.
-async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Result<(), VolumeError> {
+/// A volume that is moving off this node.
+struct Departure<'a> {
+    volume: &'a str,
+    to: &'a NodeId,
+    homes: &'a Homes,
+}
+
+/// Groups the moving volumes that replicas use together.
+async fn groups<'a>(context: &Context, moving: &'a BTreeMap<String, (NodeId, Homes)>) -> Vec<Vec<Departure<'a>>> {
+    if moving.is_empty() {
+        return Vec::new();
+    }
+    let me = context.me.clone();
+    let query = move |core: &Core, _| -> Vec<BTreeSet<String>> {
+        let slots = core.slots_with_data(&me);
+        let groups = relocate::groups(&slots);
+        groups.iter().map(|group| group.iter().flat_map(|slot| slot.volumes.clone()).collect()).collect()
+    };
+    let sets = context.handle.look(query).await.unwrap_or_default();
+    let mut groups: BTreeMap<Option<usize>, Vec<Departure<'a>>> = BTreeMap::new();
+    for (volume, (to, homes)) in moving {
+        groups.entry(sets.iter().position(|set| set.contains(volume))).or_default().push(Departure {
+            volume,
+            to,
+            homes,
+        });
+    }
+    groups.into_values().collect()
+}
+
+/// Advances the moves of volumes that are used together. Their homes change only when all have
+/// been copied, so that a failure does not leave them on two nodes.
+async fn advance<'a>(context: &Context, group: &[Departure<'a>]) -> Result<(), (&'a str, VolumeError)> {
+    let mut are_copied = true;
+    for departure in group {
+        are_copied &= step(context, departure).await.map_err(|error| (departure.volume, error))?;
+    }
+    if are_copied {
+        for &Departure { volume, to, homes } in group {
+            let now = context.clock.unix_ms();
+            write(context, homes, |home| arrived(home, Some(to), now)).await.map_err(|error| (volume, error))?;
+            context.volumes.copies.forget(&copy_id(volume, &context.me));
+            // `settle` repeats this and reports a failure.
+            let _ = retire(context, volume, &name_of(context, to).await).await;
+        }
+    }
+    Ok(())
+}
+
+/// Advances the copy of one volume. Returns true if the target has all of it.
+async fn step(context: &Context, departure: &Departure<'_>) -> Result<bool, VolumeError> {
+    let &Departure { volume, to, homes } = departure;
     let Volumes { mesh, port, copies, .. } = &context.volumes;
-    let (id, waits) = (format!("{MOVE}{volume}/{}", context.me), format!("wait/{volume}"));
-    let (asked, name) = (Arc::clone(port), volume.to_owned());
-    let is_here = blocking(move || asked.has_volume(&name)).await?;
+    let id = copy_id(volume, &context.me);
+    let waits = format!("wait/{volume}");
+    let host = Arc::clone(port);
+    let name = volume.to_owned();
+    if !blocking(move || host.has_volume(&name)).await? || is_data_missing(port, volume).await? {
+        let since = homes.iter().map(|(_, home)| home.since_ms).max().unwrap_or(0);
+        let node = gone_to(mesh, port, volume, since).await?;
+        let node = node.ok_or_else(|| VolumeError::Missing { volume: volume.to_owned() })?;
+        let now = context.clock.unix_ms();
+        return write(context, homes, |home| arrived(home, Some(&node), now)).await.map(|()| false);
+    }
+    if !is_draining(context).await {
+        tokio::time::sleep(ROWS_WITHIN).await;
+        if !is_draining(context).await {
+            copies.forget(&waits);
+            journal::note("volume", Subject::Volume(volume), "its data stays on this node");
+            return write(context, homes, |home| arrived(home, None, 0)).await.map(|()| false);
+        }
+    }
     let members = mesh.members().await?;
     let target = members.iter().find(|member| member.id.to_string() == *to);
-    let mut availability = policy::read(mesh, &context.me).await.1.unwrap_or_default().availability;
-    if is_here && availability != Availability::Drain {
-        tokio::time::sleep(ROWS_WITHIN).await;
-        availability = policy::read(mesh, &context.me).await.1.unwrap_or_default().availability;
-    }
-    if is_here && (availability != Availability::Drain || target.is_none()) {
-        // Cancel the move, because this node is no longer being drained or the target node has left
-        // the mesh.
+    let target = target.filter(|member| matches!(member.liveness, Liveness::Alive | Liveness::Suspect));
+    let target = target.ok_or(VolumeError::TargetDown)?;
+    let waits_for = match copies.is_read(volume).await {
+        true => Some("waits until another copy of it has finished"),
+        false => hold(port, volume, Some(&target.name)).await?.then_some("waits until its containers have stopped"),
+    };
+    if let Some(why) = waits_for {
+        // Cancel any transfer that has already started, because the data may still change.
         copies.forget(&id);
-        copies.forget(&waits);
-        hold(port, volume, None).await?;
-        journal::note("volume", Subject::Volume(volume), "its data stays on this node");
-        return write(context, homes, None).await;
+        let problem = Some(why.to_owned());
+        copies.waits(&waits, CopyState { volume: volume.to_owned(), to: to.clone(), problem, ..CopyState::default() });
+        return Ok(false);
     }
-    let to_name = target.map_or(to.as_str(), |member| member.name.as_str()).to_owned();
-    if is_here {
-        let waits_for = match copies.is_read(volume).await {
-            true => Some("waits until another copy of it has finished"),
-            false => hold(port, volume, Some(&to_name)).await?.then_some("waits until its containers have stopped"),
-        };
-        if let Some(why) = waits_for {
-            // The move must wait, because a container or another copy still uses the volume. Cancel
-            // any transfer that has already started for this move, because the data may still
-            // change.
+    copies.forget(&waits);
+    let copy = Copy { id: id.clone(), volume: volume.to_owned(), to: to.clone(), new: volume.to_owned(), moves: true };
+    match copies.ask(&context.volumes, copy)? {
+        // This transfer belongs to an earlier move. The next call starts one to the right node.
+        state if state.to != *to => {
             copies.forget(&id);
-            let problem = Some(why.to_owned());
-            let state = CopyState { volume: volume.to_owned(), to: to.clone(), problem, ..CopyState::default() };
-            copies.waits(&waits, state);
-            return Ok(());
+            Ok(false)
         }
-        copies.forget(&waits);
-        let new = volume.to_owned();
-        let copy = Copy { id: id.clone(), volume: volume.to_owned(), to: to.clone(), new, moves: true };
-        match copies.ask(&context.volumes, copy)? {
-            // The existing transfer of this volume goes to a different node, so it belongs to an
-            // earlier move. Cancel it. The next call of this function starts a transfer to the
-            // right node.
-            state if state.to != *to => {
-                copies.forget(&id);
-                return Ok(());
-            }
-            CopyState { ended: false, .. } => return Ok(()),
-            CopyState { problem: Some(problem), .. } => {
-                copies.forget(&id);
-                return Err(VolumeError::Copy { problem });
-            }
-            CopyState { .. } => {}
+        CopyState { ended: true, problem: Some(problem), .. } => {
+            copies.forget(&id);
+            Err(VolumeError::Copy { problem })
         }
+        CopyState { ended, .. } => Ok(ended),
     }
-    let since = homes.iter().map(|(_, home)| home.since_ms).max().unwrap_or(0);
-    let gone_to = if is_here { None } else { gone_to(mesh, port, volume, since).await? };
-    write(context, homes, Some(gone_to.as_ref().unwrap_or(to))).await?;
-    copies.forget(&id);
-    if is_here { retire(context, volume, &to_name).await } else { Ok(()) }
+}
+
+async fn is_draining(context: &Context) -> bool {
+    let (_, policy) = policy::read(&context.volumes.mesh, &context.me).await;
+    policy.is_some_and(|policy| policy.availability == Availability::Drain)
+}
+
+async fn name_of(context: &Context, node: &NodeId) -> String {
+    let id = node.clone();
+    context.handle.look(move |core, _| core.name_of(&id)).await.unwrap_or_else(|| node.clone())
+}
+
+/// Ends this node's drain and records the cause, so that the replicas start here again.
+async fn give_up(context: &Context, group: &[Departure<'_>], cause: &VolumeError) -> Result<(), VolumeError> {
+    let mesh = &context.volumes.mesh;
+    let key = policy::availability_key(&context.me);
+    let policy = mesh.get(key.clone()).await?.and_then(|row| row.body.parse::<NodePolicy>().ok());
+    if let Some(policy) = policy.filter(|policy| policy.availability == Availability::Drain) {
+        let active = NodePolicy { availability: Availability::Active, ..policy };
+        mesh.put(key, Body::json(&active).expect("the value serializes to JSON")).await?;
+    }
+    for &Departure { volume, to, homes } in group {
+        let to = name_of(context, to).await;
+        let failure = MoveFailure { to, message: cause.to_string(), at_ms: context.clock.unix_ms() };
+        write(context, homes, |home| VolumeHome {
+            moving_to: None,
+            move_failure: Some(failure.clone()),
+            ..home.clone()
+        })
+        .await?;
+        journal::fault("volume", Subject::Volume(volume), "gave up the move and made this node active again");
+    }
+    Ok(())
 }
 
 /// Renames this node's old copy of a volume that has moved to node `to`. If the replicated table
@@ -198,15 +287,19 @@ async fn retire(context: &Context, volume: &str, to: &str) -> Result<(), VolumeE
     Ok(())
 }
 
-/// Records the end of a volume move in the replicated table. `to` is the volume's new owner, or
-/// `None` if the move was cancelled.
-async fn write(context: &Context, homes: &Homes, to: Option<&NodeId>) -> Result<(), VolumeError> {
+/// Applies `change` to a volume's ownership records, unless they have changed since they were read.
+async fn write(
+    context: &Context,
+    homes: &Homes,
+    change: impl Fn(&VolumeHome) -> VolumeHome,
+) -> Result<(), VolumeError> {
     for (row, home) in homes {
-        let home = arrived(home, to, context.clock.unix_ms());
+        let home = change(home);
         let (key, before) = (row.key.clone(), row.clone());
         let body = Body::json(&home).expect("the value serializes to JSON");
         let stands = move |get: &dyn Fn(&Key) -> Option<Row>| get(&before.key).as_ref() == Some(&before);
-        context.volumes.mesh.put_if(None, key, body, stands).await?;
+        let written = context.volumes.mesh.put_if(None, key, body, stands).await;
+        written.map_err(|source| VolumeError::Home { volume: home.volume, source })?;
     }
     Ok(())
 }

@@ -58,11 +58,13 @@ impl Task {
     }
 
     /// Queues the rows of a backup for restoring.
-    pub(crate) fn restore(&mut self, rows: Vec<Row>, actor: Actor, answer: oneshot::Sender<Result<usize, Error>>) {
+    pub(crate) fn restore(&mut self, mut rows: Vec<Row>, actor: Actor, answer: oneshot::Sender<Result<usize, Error>>) {
         if self.restores.waiting.len() >= RESTORES_MAX {
             drop(answer.send(Err(refused(format!("{RESTORES_MAX} restores are already in progress")))));
             return;
         }
+        // Write the homes of volumes first. Without them, a service would start on a new volume.
+        rows.sort_by_key(|row| row.key.table != Table::VOLUME_HOME);
         self.restores.waiting.push_back(Restoring { rows: rows.into_iter(), written: 0, actor, answer });
         self.restores.due.get_or_insert_with(Instant::now);
     }
@@ -76,10 +78,8 @@ impl Task {
         let until = Instant::now() + PIECE;
         let done = loop {
             let Some(row) = restoring.rows.next() else { break Some(Ok(())) };
-            // Do not restore the rows that record which node stores each volume. A backup contains
-            // no volume data. If a restored row pointed at a node that no longer has the data, the
-            // service would start there with an empty volume.
-            if row.key.table == Table::VOLUME_HOME {
+            // Keep a volume's current home, because the data may have moved since the backup.
+            if row.key.table == Table::VOLUME_HOME && self.node.get(&row.key).is_some_and(|held| !held.deleted) {
                 continue;
             }
             if self.node.get(&row.key).is_some_and(|held| held.body == row.body) {

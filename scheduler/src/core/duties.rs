@@ -82,7 +82,7 @@ impl Core {
             Affinity::Free(but) => but.get(&me).map_or(Ok(()), |obstacle| Err(obstacle.to_string()))?,
             Affinity::At(node, volume) if node != me => return Err(format!("volume {volume} is on another node")),
             Affinity::At(..) => {}
-            Affinity::Nowhere(why) => return Err(why),
+            Affinity::Nowhere(why) => return Err(why.to_string()),
         }
         let service = &known.service;
         let here = |row: &&InstanceRow| row.node == me && row.slot == reserve.slot && !row.phase.ended();

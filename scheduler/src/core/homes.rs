@@ -12,8 +12,9 @@ use crate::model::{
     VolumeHome,
 };
 use crate::place::{Used, allowed, eligible, filter::Obstacle};
+use crate::service::Service;
+use crate::volume_wait::{NamedNode, VolumeCause, VolumeCopy, VolumeWait};
 use container::MountKind;
-use oci::quantity::show_memory;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The nodes on which a replica can run, given where its volumes are stored.
@@ -24,8 +25,8 @@ pub(super) enum Affinity {
     Free(BTreeMap<NodeId, Obstacle>),
     /// The replica can run only on the given node, because that node stores the named volume.
     At(NodeId, String),
-    /// The replica cannot run on any node. The string explains why.
-    Nowhere(String),
+    /// The replica cannot run on any node.
+    Nowhere(Box<VolumeWait>),
 }
 
 impl Core {
@@ -41,21 +42,92 @@ impl Core {
         self.homes.get(&(volume.to_owned(), slot))
     }
 
-    /// Returns the location records of the service's volumes that are on a node that is down or has
-    /// left the mesh. A host that still answers network probes does not count as down, because its
-    /// containers may still be using the volume.
+    /// Returns the records of the service's volumes whose data [is lost](Self::is_data_lost).
     pub fn homes_away(&self, service: &str) -> impl Iterator<Item = &VolumeHome> {
-        let known = self.services.get(service);
-        let slots = 0..known.and_then(|known| known.service.spec.replicas()).unwrap_or(0);
-        let of = move |slot: u32| {
-            let mounts = known.map(|known| kept(known, &Slot::Number(slot))).unwrap_or_default();
+        let rows =
+            self.services.get(service).into_iter().flat_map(|known| self.homes_of(&known.service, &known.row.id));
+        rows.filter(|row| self.is_data_lost(row))
+    }
+
+    /// Describes each of [`Self::homes_away`], also if a replica has lost several volumes.
+    #[must_use]
+    pub fn lost_volumes(&self, service: &str) -> Vec<VolumeWait> {
+        let Some(known) = self.services.get(service) else { return Vec::new() };
+        let cause = |row: &VolumeHome| {
+            self.missing_data(row).unwrap_or_else(|| self.cause_at_home(&row.node, &row.volume, Obstacle::Down))
+        };
+        self.homes_away(service).map(|row| wait(known, &Slot::Number(row.slot), &row.volume, cause(row))).collect()
+    }
+
+    fn homes_of(&self, service: &Service, service_id: &str) -> Vec<&VolumeHome> {
+        let of_slot = |slot: u32| {
+            let mounts = home::kept(&service.spec, service_id, &Slot::Number(slot));
             mounts.into_iter().filter_map(move |kept| self.home(&kept.volume, slot))
         };
-        let is_away = move |row: &&VolumeHome| {
-            let node = row.home().map(|home| self.nodes.get(home));
-            node.is_some_and(|node| node.is_none_or(is_lost))
+        (0..service.spec.replicas().unwrap_or(0)).flat_map(of_slot).collect()
+    }
+
+    /// Returns true if the volume's home is down, has left the mesh or lacks the data. A host that
+    /// still answers network probes does not count as down, because its containers may still be
+    /// using the volume.
+    #[must_use]
+    pub fn is_data_lost(&self, row: &VolumeHome) -> bool {
+        row.home().is_some_and(|home| self.nodes.get(home).is_none_or(is_lost)) || self.missing_data(row).is_some()
+    }
+
+    /// Returns true if the node has left this mesh or was never a member.
+    #[must_use]
+    pub fn is_gone(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_none_or(|node| node.liveness == NodeLiveness::Left && !node.away)
+    }
+
+    fn missing_data(&self, row: &VolumeHome) -> Option<VolumeCause> {
+        let home = self.nodes.get(row.home()?).filter(|node| node.liveness == NodeLiveness::Alive)?;
+        let since_ms = *home.facts.missing_volumes.get(&row.volume)?;
+        Some(VolumeCause::DataMissing { home: self.named(&home.id), since_ms, copies: self.unused_copies(&row.volume) })
+    }
+
+    /// Returns the members' non-empty volumes of this name that belong to no replica.
+    #[must_use]
+    pub fn unused_copies(&self, volume: &str) -> Vec<VolumeCopy> {
+        let is_home = |node: &Node| self.rows_of(volume).any(|row| row.home() == Some(&node.id));
+        let nodes = self.placeable().filter(|node| !self.is_gone(&node.id) && !is_home(node));
+        nodes
+            .filter_map(|node| Some(VolumeCopy { node: self.named(&node.id), facts: has(node, volume)?.clone() }))
+            .collect()
+    }
+
+    fn rows_of<'a>(&'a self, volume: &str) -> impl Iterator<Item = &'a VolumeHome> + use<'a> {
+        self.homes.range((volume.to_owned(), 0)..=(volume.to_owned(), u32::MAX)).map(|(_, row)| row)
+    }
+
+    /// Returns a volume whose home fails a constraint that `next` adds to its service, with that
+    /// constraint. A home whose data is lost does not count.
+    #[must_use]
+    pub fn excluded_home(&self, next: &Service) -> Option<(&VolumeHome, String)> {
+        let known = self.services.get(&next.spec.name)?;
+        let current: BTreeSet<String> = known.service.constraints.iter().map(ToString::to_string).collect();
+        self.homes_of(next, &known.row.id).into_iter().filter(|row| !self.is_data_lost(row)).find_map(|row| {
+            let node = self.nodes.get(row.moving_to.as_ref().or_else(|| row.home())?)?;
+            let mut failed =
+                next.constraints.iter().filter(|constraint| !constraint.holds(node)).map(ToString::to_string);
+            Some((row, failed.find(|constraint| !current.contains(constraint))?))
+        })
+    }
+
+    /// Returns the replicas of a service that cannot start because of a volume.
+    #[must_use]
+    pub fn volume_waits(&self, service: &str) -> Vec<VolumeWait> {
+        let has_mounts = |known: &&Known| !known.service.spec.template.container.mounts.is_empty();
+        let Some(known) = self.services.get(service).filter(has_mounts) else { return Vec::new() };
+        let is_active = |row: &&InstanceRow| {
+            row.phase < Phase::Stopping && self.nodes.get(&row.node).is_some_and(|node| !is_lost(node))
         };
-        slots.flat_map(of).filter(is_away)
+        let mut occupied = self.finished(service);
+        occupied.extend(self.instances_of(&known.row.id).filter(is_active).map(|row| row.slot.clone()));
+        let used = self.used();
+        let empty = self.open_slots(known).into_iter().filter(|slot| !occupied.contains(slot));
+        empty.filter_map(|slot| self.volume_wait(known, &slot, &used, &BTreeSet::new())).collect()
     }
 
     pub(super) fn home_changed(&mut self, row: VolumeHome) {
@@ -84,7 +156,13 @@ impl Core {
         self.own_dirty = true;
     }
 
-    fn name_of(&self, node: &NodeId) -> String {
+    fn named(&self, node: &NodeId) -> NamedNode {
+        NamedNode { id: node.clone(), name: self.name_of(node) }
+    }
+
+    /// Returns a node's name, or its id if the node is unknown.
+    #[must_use]
+    pub fn name_of(&self, node: &NodeId) -> String {
         self.nodes.get(node).map_or_else(|| node.clone(), |node| node.name().to_owned())
     }
 
@@ -94,27 +172,34 @@ impl Core {
         let (Slot::Number(number), Some(first)) = (slot, mounts.first()) else {
             return Affinity::Free(BTreeMap::new());
         };
-        let task = slot.task_name(&known.row.spec.name);
+        let nowhere = |volume: &str, cause| Affinity::Nowhere(Box::new(wait(known, slot, volume, cause)));
         let mut at: Option<(&NodeId, &str)> = None;
         let mut but = BTreeMap::new();
         if let Some(row) = mounts.iter().find_map(|kept| self.moving(&kept.volume, *number)) {
-            return Affinity::Nowhere(self.waits_for_move(&task, known, row));
+            return nowhere(&row.volume, self.cause_of_move(row));
         }
         for row in mounts.iter().filter_map(|kept| self.home(&kept.volume, *number)) {
             let volume = row.volume.as_str();
             let unseen =
                 |change: &ServiceChange| change.service_id == known.row.id && change.generation > known.row.generation;
             if row.given_up.as_ref().is_some_and(unseen) {
-                return Affinity::Nowhere(format!("{task} waits for the latest service update to be replicated"));
+                return nowhere(volume, VolumeCause::UpdatePending);
+            }
+            if let Some(cause) = self.missing_data(row) {
+                return nowhere(volume, cause);
             }
             match (row.home(), at) {
                 (Some(node), None) => at = Some((node, volume)),
                 (Some(node), Some((other, first))) if node != other => {
-                    let (node, other) = (self.name_of(node), self.name_of(other));
-                    return Affinity::Nowhere(format!(
-                        "{task} waits: its volume {first} is on node {other} and its volume {volume} on node {node}: copy one \
-                         of them to the other's node (`shoal volume copy`), then remove it where it was"
-                    ));
+                    // The volumes of a lost node are restored one by one, which is no split.
+                    let mut homes = [(other, first), (node, volume)].into_iter();
+                    if let Some((home, volume)) = homes.find(|(home, _)| self.nodes.get(*home).is_none_or(is_lost)) {
+                        return nowhere(volume, self.cause_at_home(home, volume, Obstacle::Down));
+                    }
+                    let other_volume = volume.to_owned();
+                    let cause =
+                        VolumeCause::Split { home: self.named(other), other_volume, other_home: self.named(node) };
+                    return nowhere(first, cause);
                 }
                 (Some(_), _) => {}
                 (None, _) => but.extend(self.old_copies(known, row)),
@@ -129,9 +214,9 @@ impl Core {
         for kept in &mounts {
             match self.unclaimed(known, kept).as_slice() {
                 [] => {}
-                [(node, _)] if *number == 0 => return Affinity::At(node.id.clone(), kept.volume.clone()),
+                [copy] if *number == 0 => return Affinity::At(copy.node.id.clone(), kept.volume.clone()),
                 [_] => {}
-                several => return Affinity::Nowhere(which_copy(&task, &known.row.spec.name, &kept.volume, several)),
+                several => return nowhere(&kept.volume, VolumeCause::SeveralCopies { copies: several.to_vec() }),
             }
         }
         let older = self.nodes.values().filter(|node| is_older(node));
@@ -147,33 +232,36 @@ impl Core {
     fn moving(&self, volume: &str, slot: u32) -> Option<&VolumeHome> {
         let home = self.home(volume, slot).and_then(VolumeHome::home);
         let shares = |row: &VolumeHome, to| row.slot == slot || home.is_none_or(|home| *home == row.node || home == to);
-        let rows = self.homes.range((volume.to_owned(), 0)..=(volume.to_owned(), u32::MAX));
-        rows.map(|(_, row)| row).find(|row| row.moving_to.as_ref().is_some_and(|to| shares(row, to)))
+        self.rows_of(volume).find(|row| row.moving_to.as_ref().is_some_and(|to| shares(row, to)))
     }
 
-    fn waits_for_move(&self, task: &str, known: &Known, row: &VolumeHome) -> String {
-        let to = row.moving_to.as_ref().map(|to| self.name_of(to)).unwrap_or_default();
-        let (volume, from) = (&row.volume, self.name_of(&row.node));
-        let waits = format!("{task} waits: its volume {volume} is being moved from {from} to {to}");
-        if self.nodes.get(&row.node).is_some_and(|node| !is_lost(node)) {
-            return waits;
+    fn cause_of_move(&self, row: &VolumeHome) -> VolumeCause {
+        match (&row.moving_to, self.nodes.get(&row.node).map(|node| node.liveness)) {
+            (Some(to), Some(NodeLiveness::Alive | NodeLiveness::Suspect)) => {
+                VolumeCause::Moving { home: self.named(&row.node), to: self.named(to) }
+            }
+            _ => self.cause_at_home(&row.node, &row.volume, Obstacle::Down),
         }
-        let service = &known.row.spec.name;
-        format!(
-            "{waits}, and {from} is down: wait until it is back, or start with a new volume (`shoal service update \
-             --force-new-volume {service}`)"
-        )
     }
 
     /// Returns the nodes that must not run a replica because they hold an old copy of its volume.
     /// This applies after an operator has abandoned the volume's data.
     ///
-    /// Nodes that used to own the volume (`row.left`) are always returned. Other nodes with a copy
-    /// are returned only if the replica could instead run on a node without a copy.
+    /// After `--force-new-volume`, these are all nodes with a copy, except the new home of a
+    /// replica that shared the abandoned volume. After `volume rm`, a copy that was never abandoned
+    /// is used if the replica fits on no other node.
     fn old_copies(&self, known: &Known, row: &VolumeHome) -> BTreeMap<NodeId, Obstacle> {
         let has_it = |node: &Node| has(node, &row.volume).is_some();
         let has_new = self.placeable().any(|node| !has_it(node) && eligible(&known.service, node).is_ok());
-        let barred = self.placeable().filter(|node| has_it(node) && (has_new || row.left.contains(&node.id)));
+        let is_renewed = |node: &Node| {
+            let shared = |other: &VolumeHome| other.node == row.node || other.left.contains(&row.node);
+            self.rows_of(&row.volume).any(|other| other.home() == Some(&node.id) && shared(other))
+        };
+        let is_old = |node: &Node| match row.given_up {
+            Some(_) => !is_renewed(node),
+            None => has_new || row.left.contains(&node.id),
+        };
+        let barred = self.placeable().filter(|node| has_it(node) && is_old(node));
         barred.map(|node| (node.id.clone(), Obstacle::GivenUp(row.volume.clone()))).collect()
     }
 
@@ -191,20 +279,21 @@ impl Core {
 
     /// Returns the nodes that have a copy of the volume, if no [`VolumeHome`] records its location.
     /// This happens when the volume was created by an older shoal release or outside of a service.
-    fn unclaimed(&self, known: &Known, kept: &PersistentMount<'_>) -> Vec<(&Node, &VolumeFacts)> {
-        let of_it = (kept.volume.clone(), 0)..=(kept.volume.clone(), u32::MAX);
-        if kept.mount.read_only || kept.mount.kind != MountKind::Volume || self.homes.range(of_it).next().is_some() {
+    fn unclaimed(&self, known: &Known, kept: &PersistentMount<'_>) -> Vec<VolumeCopy> {
+        if kept.mount.read_only || kept.mount.kind != MountKind::Volume || self.rows_of(&kept.volume).next().is_some() {
             return Vec::new();
         }
-        let may = self.placeable().filter(|node| allowed(&known.service, node).is_ok());
-        may.filter_map(|node| Some((node, has(node, &kept.volume)?))).collect()
+        let mut copies = self.unused_copies(&kept.volume);
+        copies.retain(|copy| self.nodes.get(&copy.node.id).is_some_and(|node| allowed(&known.service, node).is_ok()));
+        copies
     }
 
-    /// Returns the volumes that exist on several nodes with no record of which copy to use.
-    /// Services that mount such a volume wait until an operator picks a copy.
+    /// Returns the volumes for which an operator must pick a copy: those that exist on several
+    /// nodes without a home, and those whose home is gone.
     #[must_use]
     pub fn disputed(&self) -> Vec<String> {
-        let mut disputed = Vec::new();
+        let orphans = self.homes().filter(|row| row.home().is_some_and(|home| self.is_gone(home)));
+        let mut disputed: Vec<String> = orphans.map(|row| row.volume.clone()).collect();
         for known in self.services.values() {
             for kept in kept(known, &Slot::Number(0)) {
                 if self.unclaimed(known, &kept).len() > 1 && !disputed.contains(&kept.volume) {
@@ -218,53 +307,27 @@ impl Core {
     /// Returns a message that explains why a replica cannot start on the node that stores its
     /// volume, and what the operator can do about it.
     pub(super) fn waits_for(&self, known: &Known, slot: &Slot, node: &NodeId, volume: &str, why: &Obstacle) -> String {
-        let (name, service) = (self.name_of(node), &known.row.spec.name);
-        let task = slot.task_name(service);
-        let anew = format!("start with a new volume (`shoal service update --force-new-volume {service}`)");
-        let back = format!("wait until {name} is back, {anew}, or restore a backup");
-        let known_node = self.nodes.get(node);
-        if known_node.is_some_and(|node| node.away || (node.liveness == NodeLiveness::Down && node.answers())) {
-            return format!(
-                "{task} waits for node {name}, which has its volume {volume} but whose node process is stopped: start it \
-                 there (`shoal mesh up`), or switch the host off"
-            );
-        }
-        let reboots = known_node.is_some_and(|node| node.announces(AbsenceKind::Reboot));
-        let (state, choices) = match (known_node.map(|node| node.liveness), why) {
-            (None | Some(NodeLiveness::Left), _) => {
-                ("is no longer a member".to_owned(), format!("{anew}, or restore a backup"))
-            }
-            (_, Obstacle::Leaving) => {
-                let what = if reboots { "is about to reboot" } else { "is about to stop" };
-                (what.to_owned(), format!("it starts there again when {name} is back"))
-            }
-            (_, Obstacle::Down | Obstacle::Suspect | Obstacle::Unknown) => {
-                let what = if reboots { " for a reboot" } else { "" };
-                (format!("is {why}{what}"), back)
-            }
-            (_, Obstacle::Draining | Obstacle::Paused) => (
-                format!("is {why}"),
-                format!(
-                    "make it active again (`shoal node update --availability active {name}`), or move the volume (`shoal \
-                     node drain --move-volumes {name}`)"
-                ),
-            ),
-            (_, Obstacle::Disk(kind)) => (
-                format!("has a {kind} disk"),
-                format!("make the disk writable, or move the volume (`shoal node drain --move-volumes {name}`)"),
-            ),
-            (_, Obstacle::Older) => (format!("runs {why}"), "upgrade it".to_owned()),
-            (_, Obstacle::Refused) => ("refused it a moment ago".to_owned(), "retrying".to_owned()),
-            _ => (
-                format!("does not fit ({why})"),
-                "free resources there, or change the service's requirements".to_owned(),
-            ),
+        wait(known, slot, volume, self.cause_at_home(node, volume, why.clone())).to_string()
+    }
+
+    fn cause_at_home(&self, id: &NodeId, volume: &str, obstacle: Obstacle) -> VolumeCause {
+        let Some(node) = self.nodes.get(id).filter(|_| !self.is_gone(id)) else {
+            return VolumeCause::HomeGone { copies: self.unused_copies(volume) };
         };
-        format!("{task} waits for node {name}, which has its volume {volume} and {state}: {choices}")
+        let home = self.named(id);
+        match obstacle {
+            _ if node.away || (node.liveness == NodeLiveness::Down && node.answers()) => {
+                VolumeCause::HomeStopped { home }
+            }
+            Obstacle::Down | Obstacle::Suspect | Obstacle::Unknown => {
+                VolumeCause::HomeDown { home, obstacle, reboots: node.announces(AbsenceKind::Reboot) }
+            }
+            _ => VolumeCause::HomeUnfit { home, obstacle },
+        }
     }
 
     /// Returns the reason why a local instance must stop because of one of its volumes: the volume
-    /// belongs to another node, is being moved, or was abandoned by the operator.
+    /// belongs to another node, is being moved, is missing, or was abandoned by the operator.
     pub(super) fn away(&self, known: &Known, row: &InstanceRow) -> Option<String> {
         let Slot::Number(number) = row.slot else { return None };
         let made_from = self.known_for(row).or_else(|| self.former(row));
@@ -277,7 +340,13 @@ impl Core {
                 Some(node) if *node != self.me => {
                     Some(format!("the data of its volume {volume} is on node {}", self.name_of(node)))
                 }
-                None if home.left.contains(&self.me) => Some(format!("its volume {volume} was given up")),
+                Some(_) if row.phase < Phase::Running && self.missing_data(home).is_some() => {
+                    Some(format!("the data of its volume {volume} is missing"))
+                }
+                // A new instance may start on the former home. Its claim fails on old data.
+                None if home.left.contains(&self.me) && row.phase >= Phase::Running => {
+                    Some(format!("its volume {volume} was given up"))
+                }
                 _ => None,
             }
         })
@@ -301,12 +370,22 @@ impl Core {
         used: &BTreeMap<NodeId, Used>,
         avoid: &BTreeSet<NodeId>,
     ) -> Option<String> {
+        self.volume_wait(known, slot, used, avoid).map(|wait| wait.to_string())
+    }
+
+    fn volume_wait(
+        &self,
+        known: &Known,
+        slot: &Slot,
+        used: &BTreeMap<NodeId, Used>,
+        avoid: &BTreeSet<NodeId>,
+    ) -> Option<VolumeWait> {
         match self.affinity(known, slot) {
             Affinity::Free(_) => None,
-            Affinity::Nowhere(why) => Some(why),
+            Affinity::Nowhere(wait) => Some(*wait),
             Affinity::At(node, volume) => {
                 let obstacle = self.obstacle_at_home(known, &node, used, avoid)?;
-                Some(self.waits_for(known, slot, &node, &volume, &obstacle))
+                Some(wait(known, slot, &volume, self.cause_at_home(&node, &volume, obstacle)))
             }
         }
     }
@@ -377,18 +456,6 @@ fn has<'a>(node: &'a Node, volume: &str) -> Option<&'a VolumeFacts> {
     node.facts.volumes.as_ref()?.get(volume)
 }
 
-/// Returns a message that lists the nodes with a copy of a volume and tells how to choose one.
-fn which_copy(task: &str, service: &str, volume: &str, copies: &[(&Node, &VolumeFacts)]) -> String {
-    let each = copies.iter().map(|(node, facts)| {
-        let bytes = facts.bytes.map(show_memory);
-        let changed = facts.changed.as_ref().map(|changed| format!("changed {changed}"));
-        let more: Vec<String> = bytes.into_iter().chain(changed).collect();
-        if more.is_empty() { node.name().to_owned() } else { format!("{} ({})", node.name(), more.join(", ")) }
-    });
-    let each: Vec<String> = each.collect();
-    format!(
-        "{task} waits: several nodes have a volume {volume} with data: {}; choose one with `shoal service update \
-         --constraint-add node.name==NODE {service}`, or remove the others with `shoal volume rm {volume}` there",
-        each.join(", ")
-    )
+fn wait(known: &Known, slot: &Slot, volume: &str, cause: VolumeCause) -> VolumeWait {
+    VolumeWait { service: known.row.spec.name.clone(), slot: slot.clone(), volume: volume.to_owned(), cause }
 }

@@ -1,12 +1,14 @@
 //! Predicts where a node's instances would go if the node were drained, without changing any state.
 
-use super::Core;
 use super::homes::Affinity;
-use crate::model::{Availability, InstanceRow, Node, NodeId, Phase, Slot};
+use super::{Core, Known};
+use crate::home;
+use crate::model::{Availability, InstanceRow, Node, NodeId, NodeLiveness, Phase, Slot};
 use crate::place::Placer;
+use crate::relocate::SlotWithData;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The predicted effect of a drain on one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -20,43 +22,91 @@ pub struct Move {
     /// The reason why no node would take the instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
+    /// Name of the instance's service.
+    #[serde(default)]
+    pub service: String,
+    /// True if the instance keeps running until a replacement is ready.
+    #[serde(default)]
+    pub awaits_replacement: bool,
+    /// True if the drain leaves the service without a serving replica, at least for a while.
+    #[serde(default)]
+    pub interrupts_service: bool,
 }
 
 impl Core {
-    /// Simulates draining a node and returns the outcome for each of its instances.
+    /// Simulates draining a node and returns the outcome for each of its instances. `targets` maps
+    /// the volumes that would move to their new nodes.
     #[must_use]
-    pub fn moves(&self, from: &NodeId) -> Vec<Move> {
+    pub fn moves(&self, from: &NodeId, targets: &BTreeMap<String, NodeId>) -> Vec<Move> {
         let mut nodes: Vec<Node> = self.placeable().cloned().collect();
         for node in nodes.iter_mut().filter(|node| node.id == *from) {
             node.policy.availability = Availability::Drain;
         }
-        let (mut used, mut rng, nowhere) = (self.used(), self.rng.clone(), BTreeSet::new());
-        let runs = |row: &&InstanceRow| row.node == *from && !row.phase.ended() && row.phase != Phase::Stopping;
+        let mut used = self.used();
+        let mut rng = self.rng.clone();
+        let avoid = BTreeSet::new();
+        let mut destination = |known: &Known, row: &InstanceRow| match self.affinity(known, &row.slot) {
+            _ if matches!(row.slot, Slot::Node(_)) => {
+                Err("its service runs once on each node, and every other node has its own".to_owned())
+            }
+            Affinity::At(_, volume) => {
+                targets.get(&volume).cloned().ok_or_else(|| format!("its volume {volume} has its data on this node"))
+            }
+            Affinity::Nowhere(wait) => Err(wait.problem()),
+            Affinity::Free(but) => {
+                let mut placer = Placer::new(&known.service, &known.row.id, nodes.iter(), &used, &avoid);
+                let to = placer.place_but(&mut rng, &but).map_err(|no_fit| no_fit.to_string())?;
+                used.entry(to.clone()).or_default().add(row);
+                Ok(to)
+            }
+        };
+        let runs = |row: &&InstanceRow| row.node == *from && row.phase < Phase::Stopping;
         let mut rows: Vec<&InstanceRow> = self.instances().filter(runs).collect();
         rows.sort_by(|a, b| (&a.service, &a.slot).cmp(&(&b.service, &b.slot)));
         let each = rows.into_iter().map(|row| {
-            let instance = row.slot.task_name(&row.service);
-            let stays_away = |why: String| Move { instance: instance.clone(), to: None, why: Some(why) };
             let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
-            let Some(known) = known else { return stays_away("its service was removed".to_owned()) };
-            if matches!(row.slot, Slot::Node(_)) {
-                return stays_away("its service runs once on each node, and every other node has its own".to_owned());
-            }
-            match self.affinity(known, &row.slot) {
-                Affinity::At(_, volume) => return stays_away(format!("its volume {volume} has its data on this node")),
-                Affinity::Nowhere(why) => return stays_away(why),
-                Affinity::Free(_) => {}
-            }
-            let mut placer = Placer::new(&known.service, &known.row.id, nodes.iter(), &used, &nowhere);
-            match placer.place(&mut rng) {
-                Ok(to) => {
-                    used.entry(to.clone()).or_default().add(row);
-                    let name = nodes.iter().find(|node| node.id == to).map_or(to.as_str(), Node::name).to_owned();
-                    Move { instance, to: Some(name), why: None }
-                }
-                Err(no_fit) => stays_away(no_fit.to_string()),
+            let outcome =
+                known.ok_or_else(|| "its service was removed".to_owned()).and_then(|known| destination(known, row));
+            Move {
+                instance: row.slot.task_name(&row.service),
+                to: outcome.as_ref().ok().map(|to| self.name_of(to)),
+                why: outcome.err(),
+                service: row.service.clone(),
+                awaits_replacement: known.is_some_and(|known| self.awaits_replacement(known, row)),
+                interrupts_service: row.works() && known.is_some_and(|known| self.is_interrupted(known, from)),
             }
         });
         each.collect()
+    }
+
+    /// Returns the replicas that have volumes at home on `node`.
+    #[must_use]
+    pub fn slots_with_data(&self, node: &NodeId) -> Vec<SlotWithData<'_>> {
+        let mut slots = Vec::new();
+        for (row, service) in self.services().filter(|(row, _)| !row.spec.template.container.mounts.is_empty()) {
+            for number in 0..service.spec.replicas().unwrap_or(0) {
+                let is_here = |volume: &String| self.home(volume, number).is_some_and(|row| row.home() == Some(node));
+                let mounts = home::kept(&row.spec, &row.id, &Slot::Number(number));
+                let volumes = mounts.into_iter().map(|kept| kept.volume).filter(is_here).collect();
+                slots.push(SlotWithData { service, service_id: &row.id, volumes });
+            }
+        }
+        slots.retain(|slot| !slot.volumes.is_empty());
+        slots
+    }
+
+    fn awaits_replacement(&self, known: &Known, row: &InstanceRow) -> bool {
+        let is_free = matches!((&row.slot, self.affinity(known, &row.slot)), (Slot::Number(_), Affinity::Free(_)));
+        row.works() && is_free && !known.service.spec.excludes_overlap()
+    }
+
+    /// Returns true if no replica of the service keeps serving while `drained` is drained.
+    fn is_interrupted(&self, known: &Known, drained: &NodeId) -> bool {
+        let keeps_serving = |row: &InstanceRow| {
+            let node = self.nodes.get(&row.node).filter(|node| node.liveness == NodeLiveness::Alive || node.away);
+            let stays = |node: &Node| node.id != *drained && node.policy.availability != Availability::Drain;
+            row.works() && node.is_some_and(|node| stays(node) || self.awaits_replacement(known, row))
+        };
+        !known.service.spec.mode.is_job() && !self.instances_of(&known.row.id).any(keeps_serving)
     }
 }

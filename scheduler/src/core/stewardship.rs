@@ -391,7 +391,7 @@ impl Core {
                         }
                         Some(obstacle) => Err(self.waits_for(known, &slot, &node, &volume, &obstacle)),
                     },
-                    (Affinity::Nowhere(why), _) => Err(why),
+                    (Affinity::Nowhere(why), _) => Err(why.to_string()),
                     (Affinity::Free(_), Slot::Node(node)) => {
                         self.fits(known, node, used, &avoid).map_err(|why| why.to_string())
                     }

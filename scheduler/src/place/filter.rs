@@ -154,7 +154,10 @@ impl fmt::Display for Obstacle {
             Self::Older => f.write_str("too old a version of shoal for services with volumes"),
             Self::Feature(feature) => write!(f, "run a version of shoal without the feature {feature} (upgrade them)"),
             Self::GivenUp(volume) => {
-                write!(f, "have old data in volume {volume} (remove it there with `shoal volume rm {volume}`)")
+                write!(
+                    f,
+                    "have old data in volume {volume} (`shoal volume rm` removes it, `shoal volume adopt` uses it)"
+                )
             }
         }
     }

@@ -51,10 +51,12 @@ export function availabilityAction(node) {
 function Moves({ node }) {
   /** @type {Api.Move[]} */
   const moves = useQuery(`/v1/nodes/${encodeURIComponent(node.id)}/moves`, Infinity).data ?? [];
+  const interrupted = new Set(moves.filter((move) => move.interrupts_service).map((move) => move.service));
   return html`<p>The node's tasks move to other nodes, and it gets no new ones.</p>
     ${moves.map(
       ({ instance, to, why }) => html`<p><b>${instance}</b> ${to ? `moves to ${to}` : `cannot move: ${why}`}</p>`,
-    )}`;
+    )}
+    ${[...interrupted].map((service) => html`<p>Service <b>${service}</b> will be unavailable.</p>`)}`;
 }
 
 /** @param {Api.NodeView} node */

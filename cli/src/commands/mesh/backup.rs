@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::remote::caller;
 use clap::Args;
-use node::api::view::{BACKUP_KEYS, BackupAsk, Done, FileView};
+use node::api::view::{BACKUP_KEYS, BackupAsk, FileView, Restored};
 use scheduler::service::FileKind;
 use serde_json::{Map, Value};
 use std::io::{IsTerminal, Read, Write};
@@ -75,7 +75,9 @@ pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Er
     if answer.status() == PASSPHRASE_REQUIRED {
         answer = send(Some(prompt("Passphrase of the backup: ")?))?;
     }
-    println!("{} rows written", answer.json::<Done>()?.count.unwrap_or(0));
+    let Restored { done, waiting } = answer.json()?;
+    println!("{} rows written", done.count.unwrap_or(0));
+    waiting.iter().for_each(|line| eprintln!("WARNING: {line}"));
     for (kind, FileView { name, .. }) in stored(&client)?.into_iter().filter(|(_, view)| !view.has_key) {
         eprintln!("WARNING: this node has no key for {kind} {name}; set it again: shoal {kind} update {name} FILE");
     }

@@ -127,6 +127,19 @@ pub(crate) struct Copy {
     at: HostFlag,
 }
 
+/// Start the replicas that wait for a lost volume with another copy of that volume
+#[derive(Debug, Args)]
+pub(crate) struct Adopt {
+    /// Number of the replica that gets the copy, if several replicas had their own volume
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    replica: Option<u32>,
+    /// Copy to use: a volume, or the absolute path of a host folder
+    #[arg(value_name = "[NODE:]VOLUME", value_parser = mesh::place)]
+    volume: mesh::Place,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
 pub(crate) fn create(global: &Global, args: Create) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let (options, labels) = (args.opt.into_iter().collect(), args.label.into_iter().collect());

@@ -39,9 +39,9 @@ pub(crate) struct Update {
     /// Replace all instances even if nothing has changed, or run a job again
     #[arg(long)]
     force: bool,
-    /// Abandon the volumes on a node that is down and restart its replicas elsewhere with empty
-    /// volumes. The old data is not reused even if the node returns. To start from a backup, import
-    /// it on a node first and add --constraint-add node.name==NODE
+    /// Abandon the volumes that are missing or on a node that is down, and start their replicas
+    /// with empty volumes. The old data is not reused even if the node returns. To start from a
+    /// backup or another copy, use `shoal volume adopt` instead
     #[arg(long)]
     force_new_volume: bool,
     /// Do not resolve the image tag to a digest

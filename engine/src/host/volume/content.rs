@@ -59,8 +59,9 @@ impl Volumes {
     pub fn export<W: Write>(&self, name: &str, out: W) -> Result<W, Error> {
         let volume = self.find(name)?;
         let step = || format!("export volume {name}");
-        let reading = File::create(self.data.join(name).join(READING)).step(step)?;
-        reading.lock_shared().step(step)?;
+        // The lock only protects against `volume rm`. Do without it if the disk cannot be written.
+        let reading = File::create(self.data.join(name).join(READING)).ok();
+        reading.as_ref().map_or(Ok(()), File::lock_shared).step(step)?;
         let path = self.prepare(&volume)?.canonicalize().step(step)?;
         let (Some(parent), Some(last)) = (path.parent(), path.file_name()) else {
             return Err(Error::Invalid {
@@ -89,6 +90,19 @@ impl Volumes {
             .step(|| format!("unpack the archive into volume {name}, which may now hold a part of it"));
         self.unmount_unused(&volume)?;
         unpacked
+    }
+
+    /// Like [`Self::import`], but creates the volume if it does not exist. A new volume appears
+    /// only when it is complete, because a service may be waiting to start with it.
+    pub fn import_or_create(&self, name: &str, input: impl Read + Send) -> Result<(), Error> {
+        match self.find(name) {
+            Err(Error::NotFound { .. }) => self.install(name, &BTreeMap::new(), "", input).map(drop),
+            found => {
+                let folder = self.data.join(found?.name).join("_data");
+                fs::create_dir_all(&folder).step(|| format!("create {}", folder.display()))?;
+                self.import(name, input)
+            }
+        }
     }
 
     /// Returns an error to report if the volume is being imported or exported.
@@ -176,19 +190,21 @@ impl Volumes {
     pub fn set_leaving(&self, name: &str, to: Option<&str>) -> Result<(), Error> {
         let _lock = self.lock(name)?;
         let path = self.data.join(name).join(LEAVING);
+        let spare = self.markers.join(name);
         let done = match to {
-            Some(to) => fs::write(&path, to),
-            None => match fs::remove_file(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                done => done,
-            },
+            Some(to) if self.leaving(name).as_deref() == Some(to) => Ok(()),
+            Some(to) => kernel::file::replace(&path, to.as_bytes(), kernel::file::Durable::Yes)
+                .or_else(|_| fs::create_dir_all(&self.markers).and_then(|()| fs::write(&spare, to))),
+            None => [&spare, &path].into_iter().filter(|marker| marker.exists()).try_for_each(fs::remove_file),
         };
         done.step(|| format!("update the move marker {} of volume {name}", path.display()))
     }
 
     /// Returns the node that a volume's content is being moved to.
     pub fn leaving(&self, name: &str) -> Option<String> {
-        fs::read_to_string(self.data.join(name).join(LEAVING)).ok()
+        fs::read_to_string(self.data.join(name).join(LEAVING))
+            .or_else(|_| fs::read_to_string(self.markers.join(name)))
+            .ok()
     }
 
     /// Records that a volume is about to be used, by deleting the marker file that flags it as
@@ -222,17 +238,19 @@ impl Volumes {
         let new = free.ok_or_else(|| Error::Invalid { reason: format!("too many volumes are called {first}") })?;
         check_name(&new)?;
         fs::rename(self.data.join(name), self.data.join(&new)).step(|| format!("rename volume {name} to {new}"))?;
+        // This marker exists only if the data disk could not store it.
+        let _ = fs::rename(self.markers.join(name), self.markers.join(&new));
         drop(lock);
         self.finish_retiring(&new, to)?;
         Ok(new)
     }
 
     fn finish_retiring(&self, name: &str, to: &str) -> Result<(), Error> {
-        self.label(name, MOVED_AT, &(crate::host::clock::now() / 1_000_000).to_string())?;
-        self.label(name, MOVED, to)?;
         // Clear the list of containers that use this volume. They refer to it by its old name, so
         // they no longer use the renamed copy.
         let _ = fs::remove_dir_all(self.data.join(name).join("users"));
+        self.label(name, MOVED_AT, &(crate::host::clock::now() / 1_000_000).to_string())?;
+        self.label(name, MOVED, to)?;
         self.set_leaving(name, None)
     }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::model::{Absence, AbsenceKind, ServiceChange, VolumeFacts};
+use crate::volume_wait::VolumeCause;
 use container::{Mount, MountKind};
 
 fn with_volume(image: &str, replicas: u32) -> ServiceSpec {
@@ -386,5 +387,57 @@ fn operator_must_choose_between_several_copies_of_a_volume() {
         sim.run(1_000);
         tell_volumes(&mut sim, 3, Some(&["data"]));
         assert_eq!(settled(&mut sim), 3, "seed {seed}");
+    }
+}
+
+fn any_core(sim: &Sim) -> &Core {
+    sim.cores.iter().flatten().next().unwrap()
+}
+
+#[test]
+fn a_replica_waits_while_its_home_lacks_the_data() {
+    let mut sim = Sim::new(3, 1);
+    let home = settled(&mut sim);
+    let facts = any_core(&sim).nodes[&id(home)].facts.clone();
+    let missing = NodeFacts { missing_volumes: [("data".to_owned(), 7)].into(), ..facts.clone() };
+    sim.broadcast(|_| Event::Facts(id(home), missing.clone()));
+    sim.run(5_000);
+    let (node, instance) = sim.running.keys().next().cloned().expect("a running replica keeps its mount");
+    sim.at(sim.now, Due::Ended(node, instance, Some(1)));
+    sim.run(30_000);
+    assert!(sim.running.is_empty());
+    assert!(matches!(any_core(&sim).volume_waits("web")[0].cause, VolumeCause::DataMissing { since_ms: 7, .. }));
+    sim.broadcast(|_| Event::Facts(id(home), facts.clone()));
+    sim.run(10_000);
+    assert_eq!((sim.on_node(home), any_core(&sim).volume_waits("web").len()), (1, 0));
+}
+
+#[test]
+fn a_copy_of_a_lost_volume_is_used_only_when_it_is_adopted() {
+    let mut sim = Sim::new(2, 1);
+    let home = settled(&mut sim);
+    let other = 1 - home;
+    tell_volumes(&mut sim, other, Some(&["data"]));
+    sim.kill(home);
+    sim.broadcast(|_| Event::MemberGone(id(home)));
+    sim.run(30_000);
+    assert!(no_fit(&sim).contains(&format!("shoal volume adopt n{other}:data")), "{}", no_fit(&sim));
+    let change = ServiceChange { service_id: "sid".to_owned(), generation: 1 };
+    sim.put_home(crate::home::give_up(&sim.homes["data/0"], change));
+    sim.run(30_000);
+    assert!(sim.running.is_empty() && no_fit(&sim).contains("old data"), "{}", no_fit(&sim));
+    sim.put_home(crate::home::adopt(&sim.homes["data/0"], &id(other), 1));
+    sim.run(10_000);
+    assert_eq!(sim.on_node(other), 1);
+}
+
+#[test]
+fn drain_preview_tells_whether_the_last_replica_stops() {
+    for (spec, interrupts) in [(with_volume("a:1", 1), true), (with_volume("a:1", 2), false), (spec("a:1", 1), false)] {
+        let mut sim = Sim::new(3, 1);
+        sim.put_service(spec, 1, None);
+        sim.run(10_000);
+        let (node, _) = sim.running.keys().next().unwrap();
+        assert_eq!(any_core(&sim).moves(&id(*node), &BTreeMap::new())[0].interrupts_service, interrupts);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::super::open;
 use super::super::prune::agreed;
-use super::{Copy, Export, Import};
+use super::{Adopt, Copy, Export, Import};
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
@@ -148,7 +148,7 @@ pub(super) fn remove(global: &Global, node: &str, volume: &str) -> Result<String
 pub(super) fn forget(global: &Global, volume: &str) {
     if !Client::new(global, &HostFlag::default()).is_ok_and(|client| client.0.forget_volume(volume).is_ok()) {
         eprintln!(
-            "shoal: warning: the mesh was not told that volume {volume} is gone: services that used it start on this host only"
+            "shoal: warning: the mesh was not told that volume {volume} is gone: services that used it wait for its data; once the node runs: shoal volume rm self:{volume}"
         );
     }
 }
@@ -236,6 +236,11 @@ impl Write for Duplex {
 pub(crate) fn export(global: &Global, export: &Export) -> Result<ExitCode, Error> {
     let engine = &open(global)?;
     let Place { node, volume } = &export.volume;
+    if is_in_use(global, engine, &export.volume).unwrap_or(false) {
+        eprintln!(
+            "shoal: warning: volume {volume} is in use, so the copy may be inconsistent; stop its containers first"
+        );
+    }
     match export.output.as_deref().filter(|file| *file != Path::new("-")) {
         None => {
             if io::stdout().is_terminal() {
@@ -250,6 +255,13 @@ pub(crate) fn export(global: &Global, export: &Export) -> Result<ExitCode, Error
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn is_in_use(global: &Global, engine: &Engine, place: &Place) -> Result<bool, Error> {
+    let Some(node) = &place.node else { return Ok(engine.running_with(&place.volume)?.is_some()) };
+    let view: VolumesView =
+        Client::new(global, &HostFlag::default())?.get(&format!("/v1/volumes?node={}", encode(node)))?;
+    Ok(view.volumes.iter().any(|view| view.volume.name == place.volume && view.volume.running))
 }
 
 fn content(
@@ -293,10 +305,7 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
             {
                 return Err(volume::Error::Running { name: volume.clone(), container }.into());
             }
-            if volumes.find(volume).is_err() {
-                engine.create_volume(volume, &Default::default(), &Default::default())?;
-            }
-            volumes.import(volume, input)?;
+            volumes.import_or_create(volume, input)?;
         }
         Some(node) => {
             let mut talk = conversation(global, node)?;
@@ -314,8 +323,33 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
                 .map_err(|error| Error::new(format!("failed to import into volume {volume} of {node}: {error}")))?;
         }
     }
+    // A host without a node, or with an older one, has no replicas to release.
+    let client = Client::new(global, &HostFlag::default())?;
+    match request_adoption(&client, &import.volume, "") {
+        Ok(Done { subject, count: Some(1..), .. }) => {
+            eprintln!("the replicas that waited for {volume} now use {subject}")
+        }
+        Err(error) if error.is_conflict() => eprintln!("shoal: warning: {}", error.message()),
+        Ok(_) | Err(_) => {}
+    }
     println!("{volume}");
     Ok(ExitCode::SUCCESS)
+}
+
+/// Makes a node the home of a lost volume.
+pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<ExitCode, Error> {
+    let replica = adopt.replica.map(|replica| format!("&replica={replica}")).unwrap_or_default();
+    let done = request_adoption(&Client::new(global, &adopt.at)?, &adopt.volume, &format!("&force=1{replica}"))?;
+    if done.count == Some(0) {
+        eprintln!("nothing was changed: {} already belongs to a replica, or no replica had that volume", done.subject);
+    }
+    println!("{}", done.subject);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn request_adoption(client: &Client, place: &Place, query: &str) -> Result<Done, Error> {
+    let node = encode(place.node.as_deref().unwrap_or("self"));
+    client.send("POST", &format!("/v1/volume-homes/{}?node={node}{query}", encode(&place.volume)), &[])?.json()
 }
 
 #[cfg(test)]

@@ -1,0 +1,313 @@
+//! `shoal node drain`: announces the outages that a drain causes, starts it and follows it.
+
+use super::{Names, would};
+use crate::commands::Global;
+use crate::commands::mesh::client::{Client, encode};
+use crate::commands::service::each;
+use crate::commands::service::wait::{Wait, wait_for};
+use crate::error::Error;
+use clap::Args;
+use node::api::view::{Done, InstanceView, NodePatch, NodeView, RowView, STILL_PREPARING, VolumesAtDrain};
+use node::volumes::CopyState;
+use oci::quantity::{parse_duration_ms, show_duration, show_total};
+use scheduler::core::moves::Move;
+use scheduler::model::{Availability, MoveFailure, VolumeHome};
+use std::collections::BTreeSet;
+use std::io::{IsTerminal, Write};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// The default of `--wait-timeout`.
+const STUCK_AFTER: Duration = Duration::from_secs(600);
+/// Interval for polling the state of the drain.
+const POLL_EVERY: Duration = Duration::from_millis(200);
+/// Minimum interval between two progress lines.
+const PRINT_EVERY: Duration = Duration::from_secs(2);
+/// Time limit for asking the drained node for its progress. It may be down.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(2);
+
+/// Move all service instances off nodes and stop scheduling new ones there
+#[derive(Debug, Args)]
+pub(crate) struct Drain {
+    #[command(flatten)]
+    names: Names,
+    /// Wait until no service instances are running on the nodes
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
+    /// Maximum time for the whole drain, including moves of volumes [default: 10m, extended while
+    /// a copy makes progress]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+    wait_timeout: Option<u64>,
+    #[command(flatten)]
+    volumes: Volumes,
+}
+
+/// Flags that choose how a drain handles services with volumes on the node.
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct Volumes {
+    /// When draining, stop services with volumes, copy the volumes to other nodes and restart the
+    /// services there
+    #[arg(long, conflicts_with = "leave_volumes")]
+    move_volumes: bool,
+    /// When draining, stop services with volumes until the node is activated again
+    #[arg(long)]
+    leave_volumes: bool,
+}
+
+impl Volumes {
+    pub(super) fn choice(self) -> Option<VolumesAtDrain> {
+        match (self.move_volumes, self.leave_volumes) {
+            (true, _) => Some(VolumesAtDrain::Move),
+            (_, true) => Some(VolumesAtDrain::Leave),
+            _ => None,
+        }
+    }
+}
+
+pub(crate) fn run(global: &Global, args: &Drain) -> Result<ExitCode, Error> {
+    drain(global, args, &NodePatch { availability: Some(Availability::Drain), ..NodePatch::default() })
+}
+
+/// Runs `node update --availability drain`.
+pub(super) fn update(global: &Global, names: Names, volumes: Volumes, patch: &NodePatch) -> Result<ExitCode, Error> {
+    drain(global, &Drain { names, wait: false, wait_timeout: None, volumes }, patch)
+}
+
+fn drain(global: &Global, args: &Drain, patch: &NodePatch) -> Result<ExitCode, Error> {
+    let client = &Client::new(global, &args.names.at)?;
+    let limit = args.wait_timeout.map(Duration::from_millis);
+    let mut progress = Progress { limit, since: Instant::now(), printed: None };
+    let mut restarting = BTreeSet::new();
+    let code = each(&args.names.nodes, |node| {
+        let node: NodeView = client.get(&format!("/v1/nodes/{}", encode(node)))?;
+        if args.names.dry_run {
+            return preview(client, &node, patch, args.volumes.choice());
+        }
+        let used: Vec<String> = used_volumes(&node).collect();
+        let volumes = match args.volumes.choice() {
+            None if !used.is_empty() => Some(ask(&node.name, &used)?),
+            choice => choice,
+        };
+        let moves = start(client, &node, &NodePatch { volumes, ..patch.clone() }, &mut progress)?;
+        let stopped = moves.into_iter().filter(|step| step.interrupts_service && step.to.is_some());
+        restarting.extend(stopped.map(|step| step.service));
+        if volumes == Some(VolumesAtDrain::Move) {
+            restarting.extend(follow_volumes(client, &node, &mut progress)?);
+        }
+        Ok(node.name)
+    })?;
+    if !args.wait {
+        return Ok(code);
+    }
+    for node in &args.names.nodes {
+        wait_until_empty(client, node, &mut progress)?;
+    }
+    let wait_timeout = u64::try_from(progress.remaining().as_millis()).unwrap_or(u64::MAX);
+    wait_for(client, &Vec::from_iter(restarting), &Wait { wait_timeout, ..Wait::default() })
+}
+
+/// The time limit and the progress output that all phases of a drain share.
+struct Progress {
+    /// The value of `--wait-timeout`.
+    limit: Option<Duration>,
+    since: Instant,
+    printed: Option<(String, Instant)>,
+}
+
+impl Progress {
+    fn remaining(&self) -> Duration {
+        self.limit.unwrap_or(STUCK_AFTER).saturating_sub(self.since.elapsed())
+    }
+
+    /// Prints `state` if it is new, and sleeps until the next poll. Fails with exit code 4, `state`
+    /// and `hint` when the time is up.
+    fn wait(&mut self, node: &str, state: &str, hint: &str) -> Result<(), Error> {
+        if self.remaining().is_zero() {
+            let limit = show_duration(self.limit.unwrap_or(STUCK_AFTER));
+            return Err(Error::new(format!("failed to drain {node} within {limit}: {state}")).hint(hint).code(4));
+        }
+        if self.printed.as_ref().is_none_or(|(line, at)| line != state && at.elapsed() >= PRINT_EVERY) {
+            eprintln!("{node}: {state}");
+            self.printed = Some((state.to_owned(), Instant::now()));
+        }
+        std::thread::sleep(POLL_EVERY);
+        Ok(())
+    }
+}
+
+fn predict(client: &Client, node: &str, volumes: Option<VolumesAtDrain>) -> Result<Vec<Move>, Error> {
+    let query = if volumes == Some(VolumesAtDrain::Move) { "?volumes=move" } else { "" };
+    client.get(&format!("/v1/nodes/{}/moves{query}", encode(node)))
+}
+
+/// Returns the text of `--dry-run`. Fails if the drain would be refused.
+fn preview(
+    client: &Client,
+    node: &NodeView,
+    patch: &NodePatch,
+    volumes: Option<VolumesAtDrain>,
+) -> Result<String, Error> {
+    let moves = predict(client, &node.id, volumes)?;
+    let describe = |step: &Move| {
+        let instance = &step.instance;
+        let why = step.why.as_deref().unwrap_or_default();
+        match (&step.to, step.awaits_replacement) {
+            (Some(to), true) => format!("{instance} would move to {to}"),
+            (Some(to), false) => format!("{instance} would stop, then move to {to}"),
+            (None, true) => format!("{instance} would stay, and the drain would wait: {why}"),
+            (None, false) => format!("{instance} would stop and start nowhere else: {why}"),
+        }
+    };
+    let mut effects: Vec<String> = moves.iter().map(describe).collect();
+    effects.extend(moves.iter().filter_map(|step| outage(step, "would")).collect::<BTreeSet<_>>());
+    if volumes.is_none() {
+        let advice = "is the only data of its services: pass --move-volumes or --leave-volumes";
+        effects.extend(used_volumes(node).map(|volume| format!("volume {volume} {advice}")));
+    }
+    let mut lines = would(node, patch);
+    lines.extend(effects.iter().map(|effect| format!("{}: {effect}", node.name)));
+    Ok(lines.join("\n"))
+}
+
+fn outage(step: &Move, verb: &str) -> Option<String> {
+    let end =
+        step.to.as_ref().map_or_else(|| "the node is active again".to_owned(), |to| format!("it has moved to {to}"));
+    step.interrupts_service.then(|| format!("service {} {verb} be unavailable until {end}", step.service))
+}
+
+/// Warns of the drain's effects and starts it, once the targets of volumes have their images.
+fn start(client: &Client, node: &NodeView, patch: &NodePatch, progress: &mut Progress) -> Result<Vec<Move>, Error> {
+    let query = if patch.volumes == Some(VolumesAtDrain::Move) { "?wait_ms=0" } else { "" };
+    let path = format!("/v1/nodes/{}{query}", encode(&node.id));
+    let mut warned = BTreeSet::new();
+    loop {
+        let moves = predict(client, &node.id, patch.volumes)?;
+        for warning in moves.iter().filter_map(|step| outage(step, "will").or_else(|| blockage(step))) {
+            if warned.insert(warning.clone()) {
+                eprintln!("{}: {warning}", node.name);
+            }
+        }
+        let answer = client.send("PATCH", &path, &serde_json::to_vec(patch)?)?;
+        let is_preparing = answer.status() == STILL_PREPARING;
+        match answer.json::<Done>() {
+            Err(error) if is_preparing => progress.wait(&node.name, error.message(), "run the command again")?,
+            done => return done.map(|_| moves),
+        }
+    }
+}
+
+fn blockage(step: &Move) -> Option<String> {
+    let why = step.why.as_ref().filter(|_| step.awaits_replacement)?;
+    Some(format!("{} keeps running here until it is replaced: {why}", step.instance))
+}
+
+/// Waits until the node's volumes have moved, and returns the services that use them. The moves
+/// continue if this command exits.
+fn follow_volumes(client: &Client, node: &NodeView, progress: &mut Progress) -> Result<Vec<String>, Error> {
+    let name = &node.name;
+    let impatient = Client(client.0.clone().with_timeout(PROGRESS_WITHIN));
+    let hint =
+        format!("the move continues; to cancel it and run the replicas on {name} again: shoal node activate {name}");
+    let mut copied = 0;
+    let mut started = BTreeSet::new();
+    progress.printed = None;
+    loop {
+        let rows: Vec<RowView> = client.get("/v1/rows/volume-home")?;
+        let homes = rows.into_iter().filter_map(|row| serde_json::from_value::<VolumeHome>(row.body?).ok());
+        let here: Vec<VolumeHome> = homes.filter(|home| home.node == node.id).collect();
+        for VolumeHome { volume, moving_to, move_failure, .. } in &here {
+            if let Some(MoveFailure { to, message, .. }) = move_failure {
+                let error = Error::new(format!("failed to move volume {volume} from {name} to {to}: {message}"));
+                return Err(error.hint(format!(
+                    "the data stays on {name}, which is active again; fix the cause and repeat the drain"
+                )));
+            }
+            started.extend(moving_to.as_ref().map(|_| volume.clone()));
+        }
+        let moving: BTreeSet<&String> =
+            here.iter().filter(|home| home.moving_to.is_some()).map(|home| &home.volume).collect();
+        if moving.is_empty() {
+            return moved_services(node, &here, &started);
+        }
+        let copies = impatient.get::<Vec<CopyState>>(&format!("/v1/volumes/{}/copies", encode(&node.id))).ok();
+        let done = copies.iter().flatten().fold(0, |sum: u64, copy| sum.saturating_add(copy.done));
+        if std::mem::replace(&mut copied, done) < done && progress.limit.is_none() {
+            progress.since = Instant::now();
+        }
+        let states: Vec<String> = moving.iter().map(|volume| copy_state(node, volume, copies.as_deref())).collect();
+        progress.wait(name, &states.join("; "), &hint)?;
+    }
+}
+
+fn copy_state(node: &NodeView, volume: &str, copies: Option<&[CopyState]>) -> String {
+    let state =
+        match copies.map(|copies| copies.iter().filter(|copy| copy.volume == volume).min_by_key(|copy| copy.ended)) {
+            None => format!("{} does not answer", node.name),
+            Some(None) => "the copy has not started".to_owned(),
+            Some(Some(CopyState { problem: Some(problem), .. })) => problem.clone(),
+            Some(Some(copy)) => format!("{} of {} copied", show_total(copy.done), show_total(copy.total)),
+        };
+    let replicas = node.volumes.get(volume).map(|replicas| replicas.join(", ")).unwrap_or_default();
+    format!("{replicas} is down while volume {volume} moves: {state}")
+}
+
+/// Returns the services whose volumes have left the node. Fails if a started move was cancelled.
+fn moved_services(node: &NodeView, remaining: &[VolumeHome], started: &BTreeSet<String>) -> Result<Vec<String>, Error> {
+    let mut services = Vec::new();
+    for (volume, replicas) in node.volumes.iter().filter(|(_, replicas)| !replicas.is_empty()) {
+        if remaining.iter().all(|home| home.volume != *volume) {
+            eprintln!("{}: volume {volume} has moved", node.name);
+            services.extend(replicas.iter().filter_map(|replica| Some(replica.rsplit_once('.')?.0.to_owned())));
+        } else if started.contains(volume) {
+            return Err(Error::new(format!("the move of volume {volume} was cancelled; it stays on {}", node.name)));
+        } else {
+            eprintln!("{}: {volume} stays: host folders, and volumes used with one, are not moved", node.name);
+        }
+    }
+    Ok(services)
+}
+
+/// Waits until all instances on the node have exited.
+fn wait_until_empty(client: &Client, node: &str, progress: &mut Progress) -> Result<(), Error> {
+    let hint = format!("the drain continues; to cancel it: shoal node activate {node}");
+    loop {
+        let mut instances: Vec<InstanceView> = client.get(&format!("/v1/instances?node={}", encode(node)))?;
+        instances.retain(|view| !view.instance.phase.ended());
+        if instances.is_empty() {
+            return Ok(());
+        }
+        let names: Vec<String> = instances.into_iter().map(|view| view.name).collect();
+        let mut states = vec![format!("still there: {}", names.join(", "))];
+        states.extend(predict(client, node, None)?.iter().filter_map(blockage));
+        progress.wait(node, &states.join("; "), &hint)?;
+    }
+}
+
+/// Lists the node's volumes that are in use by services. Each is formatted as `VOLUME (REPLICAS)`,
+/// such as `data (db.1)`.
+fn used_volumes(view: &NodeView) -> impl Iterator<Item = String> {
+    let used = view.volumes.iter().filter(|(_, tasks)| !tasks.is_empty());
+    used.map(|(volume, tasks)| format!("{volume} ({})", tasks.join(", ")))
+}
+
+/// Prompts whether to move or leave the volumes. Fails if stdin is not a terminal.
+fn ask(node: &str, used: &[String]) -> Result<VolumesAtDrain, Error> {
+    let text = format!("services have their only data on {node}: {}", used.join(", "));
+    if !std::io::stdin().is_terminal() {
+        return Err(Error::new(text).hint(
+            "--move-volumes copies it to other nodes and starts them there; --leave-volumes stops them until the node is active again",
+        ));
+    }
+    eprintln!("{text}");
+    eprint!(
+        "Move it to other nodes, or leave it and stop these services until {node} is active again? [move/leave/N] "
+    );
+    std::io::stderr().flush()?;
+    let mut line = String::new();
+    let _ = std::io::stdin().read_line(&mut line)?;
+    match line.trim() {
+        "m" | "move" => Ok(VolumesAtDrain::Move),
+        "l" | "leave" => Ok(VolumesAtDrain::Leave),
+        _ => Err(Error::new("nothing was done")),
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests that a replica never starts without its data, and that a drain does not leave it stopped.
+
+use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use integration::{Cmd, Host, eventually};
+use std::fs;
+use std::time::Duration;
+
+const ROW: &str = "precious";
+
+fn shoal(node: &Node, line: &str) -> Cmd {
+    node.shoal(line.split(' ')).deadline(Duration::from_secs(90))
+}
+
+fn container(node: &Node) -> Option<String> {
+    shoal(node, "ps -q --filter label=shoal.service=db").run().stdout.lines().next().map(str::to_owned)
+}
+
+/// Starts the service `db` on `n1`, with a file in its volume `data`.
+fn create_database(node: &Node) {
+    let flags = "--mount src=data,dst=/data --stop-grace-period 0s --constraint node.name==n1";
+    let _ = shoal(node, &format!("service create -d --name db {flags} {IMAGE} sleep 1000")).ok();
+    let id = eventually("the database runs", PATIENCE, || container(node));
+    let _ = node.shoal(["exec", &id, "touch", &format!("/data/{ROW}")]).ok();
+    let _ = shoal(node, "service update -d --constraint-rm node.name==n1 db").ok();
+}
+
+/// Waits until the database runs on the node, and returns the names of its files.
+fn files(node: &Node) -> String {
+    eventually("the database runs", PATIENCE, || {
+        let listed = node.shoal(["exec", &container(node)?, "ls", "/data"]).run();
+        listed.status.success().then(|| listed.stdout.trim().to_owned())
+    })
+}
+
+fn expect_wait(node: &Node, reason: &str) {
+    eventually(reason, PATIENCE, || {
+        assert_eq!(container(node), None, "the database started without its data");
+        shoal(node, "service explain db").run().stdout.contains(reason).then_some(())
+    });
+}
+
+#[track_caller]
+fn expect_text(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
+
+#[test]
+fn a_replica_waits_for_a_volume_that_is_missing_at_its_home() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    create_database(node);
+    let volumes = node.host.root().join("data/volumes");
+    let unmounted = node.host.root().join("data/unmounted");
+    let boot_without_volumes = || {
+        node.kill();
+        eventually("the host is off", PATIENCE, || container(node).is_none().then_some(()));
+        fs::rename(&volumes, &unmounted).expect("the folder exists");
+        node.up(None);
+        expect_wait(node, "volume data is missing on node n1");
+    };
+    boot_without_volumes();
+    fs::rename(&unmounted, &volumes).expect("no volume was created");
+    assert_eq!(files(node), ROW);
+
+    boot_without_volumes();
+    let _ = shoal(node, "service update -d --force-new-volume db").ok();
+    assert_eq!(files(node), "");
+}
+
+#[test]
+fn a_restored_service_waits_until_its_volume_is_imported() {
+    let old = Mesh::with(&[&[]]);
+    let old = &old.nodes[0];
+    create_database(old);
+    let backup = old.host.root().join("mesh.backup");
+    let tar = old.host.root().join("data.tar");
+    let _ = shoal(old, "mesh backup").arg(&backup).ok();
+    let exports = ["data", "n1:data"].map(|volume| shoal(old, "volume export -o").arg(&tar).arg(volume).run());
+
+    let new = Mesh::with(&[&[]]);
+    let new = &new.nodes[0];
+    let restored = shoal(new, "mesh restore").arg(&backup).run().expect_success();
+    expect_wait(new, "no longer a member");
+    expect_text(&restored.stderr, "shoal volume import NODE:data");
+    let _ = shoal(new, "volume import data").input("not an archive").run().expect_failure();
+    assert_eq!(shoal(new, "volume ls -q").ok().trim(), "");
+    let _ = shoal(new, "volume import data").arg(&tar).ok();
+    assert_eq!(files(new), ROW);
+    exports.iter().for_each(|export| expect_text(&export.stderr, "in use"));
+}
+
+#[test]
+fn a_host_that_rejoined_can_adopt_its_volume() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [home, other] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_database(home);
+    let _ = shoal(home, "mesh leave --yes").ok();
+    home.up(shoal(other, "mesh token create").ok().split_whitespace().last());
+    expect_wait(other, "shoal volume adopt n1:data");
+    let _ = shoal(other, "volume adopt n2:data").run().expect_failure();
+    let _ = shoal(other, "volume adopt n1:data").ok();
+    assert_eq!(files(home), ROW);
+}
+
+#[test]
+fn a_move_that_cannot_succeed_stops_nothing() {
+    let mesh = Mesh::of(vec![(Host::new("node"), &[]), (Host::new("node").with_disk(96), &[])]);
+    let [home, target] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_database(home);
+    let running = container(home);
+    let refusal = |line: &str| shoal(home, line).deadline(PATIENCE).run().expect_code(1).stderr;
+
+    // A copy that no container has used is not in its node's published facts if it is empty.
+    let _ = shoal(home, "volume create empty").ok();
+    let _ = shoal(home, "volume copy n1:empty n2:data").ok();
+    expect_text(&refusal("node drain --move-volumes n1"), "shoal volume rm n2:data");
+    let _ = shoal(target, "volume rm data").ok();
+
+    let _ = Cmd::new("fallocate").args(["-l", "100M"]).arg(home.host.root().join("data/volumes/data/_data/big")).ok();
+    expect_text(&refusal("node drain --dry-run --move-volumes n1"), "its disk has space for");
+    expect_text(&refusal("service update -d --constraint-add node.name==n2 db"), "excludes node n1");
+    assert_eq!(container(home), running);
+}
+
+#[test]
+fn a_failed_move_lets_the_replica_run_at_its_source() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [home, target] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_database(home);
+    // The target cannot open the file that receives the copy.
+    fs::create_dir_all(target.host.root().join("data/volumes/.part-data")).expect("the folder is writable");
+    let late = shoal(home, "node drain --move-volumes --wait-timeout 3s n1").deadline(PATIENCE).run().expect_code(4);
+    expect_text(&late.stderr, "service db will be unavailable");
+    let failed = shoal(home, "node drain --move-volumes n1").run().expect_code(1);
+    expect_text(&failed.stderr, "db.1 is down");
+    expect_text(&failed.stderr, "failed to move volume data from n1 to n2");
+    assert_ne!(shoal(target, "images -q").ok().trim(), "", "the image is fetched before the copy");
+    assert_eq!(files(home), ROW);
+}
+
+#[test]
+fn a_volume_moves_off_a_full_disk() {
+    let mesh = Mesh::of(vec![(Host::new("node").with_disk(96), &[]), (Host::new("node"), &[])]);
+    let [home, target] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_database(home);
+    home.host.disk().fill();
+    let _ = shoal(target, "node drain --move-volumes --wait --wait-timeout 60s n1").ok();
+    assert_eq!(files(target), ROW);
+}
