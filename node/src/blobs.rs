@@ -1,7 +1,8 @@
 //! Fetches images from peers, and serves them to peers.
 //!
 //! Blobs are requested in parts, round-robin from all peers that have the image, and are verified
-//! by the local store. A peer that fails is not asked again during that fetch.
+//! by the local store. A peer that fails is not asked again during that fetch, unless it is the
+//! last one and only slow.
 
 use super::error::{HolderError, HostError};
 use super::port::Images;
@@ -36,8 +37,9 @@ const PART_BYTES: u64 = 1 << 20;
 /// Timeout for downloading one chunk of a blob when other peers also have the image. A peer that
 /// exceeds it is not used for the rest of the download.
 const OTHERS_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum number of attempts to download one chunk of a blob. Each attempt uses a different peer.
-const TRIES: usize = 4;
+/// Maximum number of attempts to download one chunk of a blob. They give the last peer two
+/// minutes, because it may first have to write the blob of a layer that it built.
+const TRIES: usize = 12;
 
 /// An image request from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,13 +128,18 @@ impl Holders {
                 let Some(count) = std::num::NonZero::new(peers.len()) else { return Err(failed) };
                 (peers[self.turn.fetch_add(1, Ordering::Relaxed) % count], count.get() > 1)
             };
-            failed = match self.part(peer, others, want.clone()).await {
+            let answer = self.part(peer, others, want.clone()).await;
+            let is_slow = matches!(answer, Err(Error::Call { .. })) && !self.is_down(peer).await;
+            failed = match answer {
                 Ok(part) if !part.is_empty() && part.len() as u64 <= asked => return Ok(part),
                 Ok(part) => HolderError::Length { peer, sent: part.len(), asked },
                 Err(error) => error.into(),
             };
-            debug!(%peer, "dropping a peer as image source: {failed}");
-            self.peers.lock().expect("the lock is not poisoned").retain(|other| *other != peer);
+            let mut peers = self.peers.lock().expect("the lock is not poisoned");
+            if !is_slow || peers.len() > 1 {
+                debug!(%peer, "dropping a peer as image source: {failed}");
+                peers.retain(|other| *other != peer);
+            }
         }
         Err(failed)
     }

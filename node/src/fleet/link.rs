@@ -8,7 +8,7 @@ use super::error::{ErrorKind, FleetError};
 use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use observe::series::Millis;
 use p2p::Mesh;
-use p2p::membership::Member;
+use p2p::membership::{Liveness, Member};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,6 +25,8 @@ const ERROR: u8 = 3;
 
 /// A node that sends nothing for this long, plus a few round trips, counts as silent.
 const SILENCE: Duration = Duration::from_secs(1);
+/// The silence allowed to a node whose heartbeats arrive. It is more likely busy than frozen.
+const SILENCE_OF_LIVE_NODES: Duration = Duration::from_secs(3);
 /// The silence allowed during a change, whose outcome is unknown if the caller gives up.
 const SILENCE_OF_CHANGES: Duration = Duration::from_secs(10);
 /// Interval between the frames that show that a node is still working.
@@ -104,7 +106,8 @@ pub(super) async fn ask<T: DeserializeOwned + Send + 'static>(
     budget: &Budget,
 ) -> Result<T, FleetError> {
     let round_trip = Duration::from_micros(peer.rtt_us.unwrap_or(0)).min(SILENCE);
-    let silence = if changes { SILENCE_OF_CHANGES } else { SILENCE + 3 * round_trip };
+    let of_reads = if peer.liveness == Liveness::Alive { SILENCE_OF_LIVE_NODES } else { SILENCE };
+    let silence = if changes { SILENCE_OF_CHANGES } else { of_reads + 3 * round_trip };
     let opened = timeout(silence, mesh.open(peer.id, PROTOCOL)).await.map_err(|_| silent())?;
     let mut stream = opened.map_err(|error| match error {
         // The mesh reports libp2p's `UnsupportedProtocol` only as text.
