@@ -644,20 +644,15 @@ fn full_disk_affects_only_its_node_which_recovers() {
     assert!(node.put("before", "1").contains("before"));
     // Fill the disk.
     let _ = Cmd::new("dd").args(["if=/dev/zero", "bs=64k"]).arg(format!("of={}/ballast", folder.display())).run();
-    let refusal = eventually("a write is refused", PATIENCE, || {
-        let outcome = node.shoal(["kv", "put", "full", &"x".repeat(100_000)]).run();
-        (!outcome.status.success()).then_some(outcome.stderr)
+    eventually("only the peers store a write", PATIENCE, || {
+        node.put("full", &"x".repeat(100_000)).contains("(remote)").then_some(())
     });
-    assert!(refusal.contains("No space left") || refusal.contains("disk"), "{refusal}");
-    assert!(!refusal.contains("local"), "{refusal}");
     eventually("status shows a store alarm", PATIENCE, || node.alarms().contains("store").then_some(()));
     let _ = mesh.nodes[0].put("others", "go on");
     eventually("the node still replicates", PATIENCE, || node.get("others"));
     eventually("it is alive for the others", PATIENCE, || (mesh.nodes[0].status()["alive"] == 3).then_some(()));
     std::fs::remove_file(folder.join("ballast")).expect("the file can be removed");
-    eventually("it takes writes again", PATIENCE, || {
-        node.shoal(["kv", "put", "after", "2"]).run().status.success().then_some(())
-    });
+    eventually("it takes writes again", PATIENCE, || (!node.put("after", "2").contains("(remote)")).then_some(()));
     // Check that data replicated to this node while its disk was full has since been saved. Kill
     // all nodes and restart only this one, so that it cannot fetch the data from a peer.
     node.kill();

@@ -7,6 +7,8 @@
 mod corpus;
 #[path = "mesh/data.rs"]
 mod data;
+#[path = "mesh/disks.rs"]
+mod disks;
 #[path = "mesh/faults.rs"]
 mod faults;
 #[path = "mesh/homes.rs"]

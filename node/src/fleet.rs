@@ -5,6 +5,7 @@
 //! the answers and names the nodes that gave none. The module `requests` lists the questions that
 //! a node accepts from its peers.
 
+pub(crate) mod backfill;
 pub(crate) mod containers;
 mod error;
 pub(crate) mod exposition;
@@ -100,10 +101,12 @@ pub(crate) enum Work {
     Action,
     /// Evaluations and merges of metrics, which take up to 12 MiB each.
     Metrics,
+    /// Writes of samples. On a stalled disk they must not hold the threads for reads.
+    Write,
 }
 
 /// The maximum number of threads for each class of [`Work`].
-const THREADS: [usize; 5] = [3, 2, 2, 8, 1];
+const THREADS: [usize; 6] = [3, 2, 2, 8, 1, 1];
 
 /// This host and, if a node runs, the other members of its mesh.
 #[derive(Debug, Clone)]
@@ -113,7 +116,7 @@ pub struct Fleet(Arc<Shared>);
 struct Shared {
     host: Option<Arc<Host>>,
     process: Option<NodeProcess>,
-    threads: [Arc<Semaphore>; 5],
+    threads: [Arc<Semaphore>; THREADS.len()],
     graphs: Semaphore,
     questions: Semaphore,
     followers: Arc<Semaphore>,
@@ -269,8 +272,8 @@ impl Fleet {
         self.ask_within(node, request, &link::Budget::default()).await
     }
 
-    /// Asks several nodes at once. A node that is down or silent delays the result by about a
-    /// second at most.
+    /// Asks several nodes at once. A node that is down or silent delays the result by a few
+    /// seconds at most.
     pub(crate) async fn ask_all<R: Request>(
         &self,
         nodes: Vec<Node>,

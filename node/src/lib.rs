@@ -17,6 +17,7 @@ pub mod certificates;
 mod checks;
 pub mod cluster;
 pub mod containers;
+mod disk;
 pub mod edge;
 pub mod error;
 pub(crate) mod exec;

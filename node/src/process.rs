@@ -14,7 +14,7 @@ use crate::volumes::Volumes;
 use crate::{
     Clock, Driver, End, Handle, INPUTS_MAX, NodeError, Options, absence, api, blobs, cluster, containers, exec,
 };
-use crate::{capacity, edge, host, mirror, paths, sites, socket, traffic, volumes};
+use crate::{capacity, disk, edge, host, mirror, paths, sites, socket, traffic, volumes};
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
 use scheduler::core::{Config, Core};
@@ -129,6 +129,7 @@ impl Process {
         let address = secure.as_ref().and_then(api::tls::Listener::address);
         let fleet = Fleet::new(observed, Some(NodeProcess::new(mesh.clone(), handle.clone(), edge.clone(), address)));
         fleet::requests::serve(&fleet, &mesh, &mut tasks).await?;
+        let disk = disk::Monitor::new(&mesh, &handle, clock, &options.mesh.dir, port.roots()).await?;
         tasks.spawn("table watcher", cluster::follow(mesh.clone(), handle.clone()));
         tasks.spawn("container watcher", worker.clone().watch());
         let seed = scheduler::random::mix(&me, &clock.now().to_string());
@@ -157,6 +158,7 @@ impl Process {
         // Peers distrust a restarted node's instance records until they see its announcement.
         writer.settled().await;
         cluster::announce(&mesh, &handle, &me, &facts).await?;
+        tasks.spawn("disk monitor", disk.run());
 
         let (told_targets, targets) = tokio::sync::watch::channel(paths::Targets::default());
         let context = paths::Context { handle: handle.clone(), clock, targets };
@@ -205,6 +207,7 @@ impl Process {
         tasks.spawn("site summary", sites::follow(mesh.clone(), site.clone()));
         tasks.spawn("capacity", capacity::follow(mesh.clone(), site, folder));
         tasks.spawn("summaries", fleet::summaries::sample(fleet.clone()));
+        handle.tasks.spawn("metrics backfill", fleet::backfill::run(fleet.clone()));
         tasks.spawn("task history", fleet::history::record(fleet.clone()));
 
         let (told_end, ended) = oneshot::channel();
@@ -271,6 +274,9 @@ impl Process {
         if end.is_some() {
             // Flush the scheduler's queued writes before stopping the tasks.
             let _ = tokio::time::timeout(SETTLE_WITHIN, self.writer.settled()).await;
+        }
+        if let Some(roots) = self.port.roots().filter(|_| end == Some(End::Reboot)) {
+            fleet::backfill::save(roots).await;
         }
         self.tasks.stop().await;
         let _ = std::fs::remove_file(&self.socket);

@@ -291,7 +291,11 @@ impl Secrets {
             move |get: &dyn Fn(&Key) -> Option<Row>| get(&checked).map(|row| Record::parse(&row)) == before.map(Some);
         let body = Body::json(record).expect("the value serializes to JSON");
         let written = self.mesh.put_if(Some(actor.clone()), key, body, is_unchanged).await?;
-        Ok(if is_replicated { written.durability } else { Durability::Local })
+        Ok(if is_replicated || written.durability == Durability::Remote {
+            written.durability
+        } else {
+            Durability::Local
+        })
     }
 
     /// Deletes a record and all its versions.

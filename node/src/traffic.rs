@@ -541,11 +541,17 @@ fn publish_facts(context: &Context) {
     let (mesh, me, told) = (context.mesh.clone(), context.me.clone(), context.facts.clone());
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
-            // Replace this node's published record, but keep its stored `absence` (planned stop),
-            // `name` and `proxy` fields. Other tasks write those, so our copies may be out of date.
+            // Keep the fields that other tasks write, because our copies may be out of date.
             let (absence, name) = (facts.absence, std::mem::take(&mut facts.name));
-            let missing_volumes = std::mem::take(&mut facts.missing_volumes);
-            *facts = NodeFacts { absence, name, missing_volumes, proxy: facts.proxy.take(), ..told };
+            *facts = NodeFacts {
+                absence,
+                name,
+                missing_volumes: std::mem::take(&mut facts.missing_volumes),
+                proxy: facts.proxy.take(),
+                disk_fault: facts.disk_fault.take(),
+                table_repair: facts.table_repair.take(),
+                ..told
+            };
         };
         if let Err(error) = cluster::change_facts(&mesh, change).await {
             journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));

@@ -80,6 +80,20 @@ impl Host {
     /// # Errors
     /// [`QueryError`] if the query exceeds a limit.
     pub fn samples(&self, selector: &Selector, since: Millis, until: Millis) -> Result<Vec<Series>, QueryError> {
+        self.samples_of(None, selector, since, until)
+    }
+
+    /// Like [`Self::samples`], but reads the summaries of `node` if one is given.
+    ///
+    /// # Errors
+    /// [`QueryError`] if the query exceeds a limit.
+    pub fn samples_of(
+        &self,
+        node: Option<&str>,
+        selector: &Selector,
+        since: Millis,
+        until: Millis,
+    ) -> Result<Vec<Series>, QueryError> {
         type Found = (BTreeMap<Key, Vec<(Millis, f64)>>, usize);
         let add = |(series, count): &mut Found, track: &Track| {
             let within = track.samples.iter().filter(|sample| (since..=until).contains(&sample.time));
@@ -94,10 +108,12 @@ impl Host {
             }
             Ok(())
         };
-        let wanted = |parts: &[&str]| Scope::default().selects(selector, parts);
+        let scope = Scope { node: node.map(str::to_owned), clock_offset_ms: 0, summaries: node.is_some() };
+        let wanted = |parts: &[&str]| scope.selects(selector, parts);
         let range = (since.clamp(0, END_OF_TIME), until.clamp(0, END_OF_TIME));
         let ((series, _), _) = self.fold(&wanted, range, Limits::QUERY, Found::default, add)?;
-        Ok(series.into_iter().map(|(key, samples)| Series { labels: key.labels(), samples }).collect())
+        let labels = |key: Key| key.labels().into_iter().filter(|(name, _)| name != SUMMARY_OF).collect();
+        Ok(series.into_iter().map(|(key, samples)| Series { labels: labels(key), samples }).collect())
     }
 
     /// Returns the writer of the head file `name`, for samples at the configured interval. Keep

@@ -61,6 +61,7 @@ fn linked(role: Role) -> &'static (Node, NodeId) {
         let facts = Facts {
             name: "n1".into(),
             name_is_new: false,
+            is_incomplete: false,
             site: "s".into(),
             key: String::new(),
             addresses: vec![],

@@ -6,7 +6,7 @@ pub mod store;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use kernel::file::{Durable, replace_private};
+use kernel::file::{Durable, replace_private, sync_folder};
 use libp2p::identity::ed25519;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +35,10 @@ pub struct ClusterFile {
     /// milliseconds. Periods in which this node itself was stopped are not counted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub away: BTreeMap<NodeId, u64>,
+    /// A copy of the node's epoch. After the loss of the table, the node's new rows must still
+    /// supersede its old ones.
+    #[serde(default)]
+    pub epoch: u64,
     /// Unknown fields written by newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: serde_json::Map<String, serde_json::Value>,
@@ -112,6 +116,8 @@ impl Folder {
             let secret = ed25519::SecretKey::try_from_bytes(bytes).map_err(|_| bad())?;
             return Ok(ed25519::Keypair::from(secret));
         }
+        // The directory and its parent may be new too. Not every parent is readable.
+        self.dir.ancestors().skip(1).take(2).for_each(|parent| drop(sync_folder(parent)));
         let pair = fresh();
         self.write("identity.key", &format!("{IDENTITY_HEAD}\n{}\n", hex::encode(pair.secret().as_ref())))?;
         Ok(pair)
@@ -152,7 +158,7 @@ impl Folder {
     /// # Errors
     /// [`Error::Disk`].
     pub fn forget(&self) -> Result<(), Error> {
-        for name in ["cluster.json", "table.redb", "identity.key"] {
+        for name in ["cluster.json", "table.redb", "table.redb.damaged", "identity.key"] {
             let path = self.dir.join(name);
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -161,7 +167,7 @@ impl Folder {
                 _ => {}
             }
         }
-        Ok(())
+        sync_folder(&self.dir).map_err(|error| failed("sync", &self.dir, error))
     }
 }
 
@@ -197,6 +203,7 @@ mod tests {
             chain: vec![],
             bootstrap: vec![],
             away: [(NodeId(3), 7)].into(),
+            epoch: 1,
             other,
         };
         folder.keep_cluster(&file).unwrap();

@@ -20,7 +20,7 @@ pub use crate::node::event::{Alarm, Durability};
 use crate::id::{ClusterId, NodeId};
 use crate::membership::{Liveness, Member, Role};
 use crate::supervisor::Exit;
-use crate::table::{Body, Key, Row, Table};
+use crate::table::{Body, Damage, Key, Row, Table};
 
 /// Resolves member addresses to socket addresses, skipping relayed ones.
 pub async fn sockets(addresses: &[String]) -> Vec<std::net::SocketAddr> {
@@ -33,6 +33,27 @@ pub const COMMANDS_MAX: usize = 256;
 pub const WATCH_LAG_MAX: usize = 4096;
 /// Maximum size in bytes of a [`Mesh::call`] request or response. Use [`Mesh::open`] for more.
 pub const CALL_MAX: usize = 4 * 1024 * 1024;
+/// A disk counts as stalled if a write takes this long. A sync on a busy disk can take seconds.
+pub const STALL_AFTER: std::time::Duration = std::time::Duration::from_secs(6);
+
+/// The state of this node's copy of the table on disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreStatus {
+    pub fault: Option<StoreFault>,
+    /// The damage that the node found when it started.
+    pub damage: Option<Damage>,
+    /// `true` until a peer or a backup has replaced the lost rows.
+    pub is_incomplete: bool,
+}
+
+/// The reason why the table on disk is behind the table in memory.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StoreFault {
+    #[error("{0}")]
+    Failed(String),
+    #[error("failed to store the table on disk: a write has not finished for {} s", STALL_AFTER.as_secs())]
+    Stalled,
+}
 
 /// Selects whether a starting node creates, resumes or joins a cluster.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -248,6 +269,9 @@ pub(crate) enum Command {
     Evict(NodeId, Actor, oneshot::Sender<Result<(), Error>>),
     Leave(Actor, oneshot::Sender<Result<(), Error>>),
     Status(oneshot::Sender<Status>),
+    StoreStatus(oneshot::Sender<StoreStatus>),
+    Flush(oneshot::Sender<Result<(), Error>>),
+    EndRepair,
     Conflicts(oneshot::Sender<Vec<Conflict>>),
     ResolveConflict(String, Resolve, Actor, oneshot::Sender<Result<(), Error>>),
     Quarantine(Key, String),
@@ -314,6 +338,13 @@ impl Mesh {
         wait.await.map_err(|_| Error::Stopped)
     }
 
+    /// Sends a command that writes rows, and waits until they are on a disk.
+    async fn change<T>(&self, make: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Command) -> Result<T, Error> {
+        let result = self.ask(make).await??;
+        self.ask(Command::Flush).await??;
+        Ok(result)
+    }
+
     /// Writes or replaces a row of the replicated table. In tables where each row is owned by one
     /// node, a node may write only its own rows.
     ///
@@ -324,7 +355,7 @@ impl Mesh {
     /// # Errors
     /// Returns [`Error::Refused`] if another node owns the key, the key or body is too large, or
     /// some member is too old to support the table. Returns [`Error::Disk`] if the local disk
-    /// fails.
+    /// fails and no peer stores the row.
     pub async fn put(&self, key: Key, body: impl Into<Body>) -> Result<Written, Error> {
         let body = body.into();
         self.ask(|answer| Command::Put(key, Some(body), None, answer)).await?
@@ -560,7 +591,7 @@ impl Mesh {
     /// # Errors
     /// Returns [`Error::Token`] if this node's role does not allow admitting nodes.
     pub async fn token_create(&self, options: TokenOptions, actor: Actor) -> Result<String, Error> {
-        self.ask(|answer| Command::TokenCreate(options, actor, answer)).await?
+        self.change(|answer| Command::TokenCreate(options, actor, answer)).await
     }
 
     /// Revokes the join token with this id. The ids of all tokens are listed in [`Table::TOKEN`].
@@ -568,7 +599,7 @@ impl Mesh {
     /// # Errors
     /// [`Error::Token`] when there is no such token.
     pub async fn token_revoke(&self, id: &str, actor: Actor) -> Result<(), Error> {
-        self.ask(|answer| Command::TokenRevoke(id.to_owned(), actor, answer)).await?
+        self.change(|answer| Command::TokenRevoke(id.to_owned(), actor, answer)).await
     }
 
     /// Permanently evicts a node. Its rows are removed, and peers disconnect it within seconds.
@@ -576,7 +607,7 @@ impl Mesh {
     /// # Errors
     /// Returns [`Error::Node`] if the node is not a member or this node's role forbids evicting.
     pub async fn evict(&self, node: NodeId, actor: Actor) -> Result<(), Error> {
-        self.ask(|answer| Command::Evict(node, actor, answer)).await?
+        self.change(|answer| Command::Evict(node, actor, answer)).await
     }
 
     /// Leaves the cluster: notifies the other members, deletes this node's membership file, table
@@ -596,6 +627,14 @@ impl Mesh {
         self.ask(Command::Status).await
     }
 
+    /// Returns the state of the table on disk.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn store_status(&self) -> Result<StoreStatus, Error> {
+        self.ask(Command::StoreStatus).await
+    }
+
     /// Returns the unresolved conflicts between concurrent writes.
     ///
     /// # Errors
@@ -610,7 +649,7 @@ impl Mesh {
     /// # Errors
     /// [`Error::NoConflict`].
     pub async fn resolve_conflict(&self, id: &str, how: Resolve, actor: Actor) -> Result<(), Error> {
-        self.ask(|answer| Command::ResolveConflict(id.to_owned(), how, actor, answer)).await?
+        self.change(|answer| Command::ResolveConflict(id.to_owned(), how, actor, answer)).await
     }
 
     /// Reports a row whose body cannot be parsed, so that `mesh status` lists it.
@@ -649,7 +688,9 @@ impl Mesh {
     pub async fn restore(&self, document: Vec<u8>, actor: Actor) -> Result<usize, Error> {
         let rows =
             tokio::task::spawn_blocking(move || crate::backup::read(&document)).await.map_err(|_| Error::Stopped)??;
-        self.ask(|answer| Command::Restore(rows, actor, answer)).await?
+        let written = self.change(|answer| Command::Restore(rows, actor, answer)).await?;
+        self.commands.send(Command::EndRepair).await.map_err(|_| Error::Stopped)?;
+        Ok(written)
     }
 
     /// Shuts down this node once all its writes are on disk. The node stays a member of the mesh.

@@ -4,6 +4,7 @@
 //! [`Node`] consumes [`Input`]s and emits [`Output`]s. It is deterministic and does no I/O, so the
 //! real network task and the simulator drive the same code.
 
+mod damage;
 pub mod event;
 pub mod gossip;
 pub mod links;
@@ -20,7 +21,7 @@ use crate::membership::Role;
 use crate::membership::view::{Verdict, View};
 use crate::node::event::Alarm;
 use crate::table::tombstone::ClosedDay;
-use crate::table::{Body, Key, Position, Replica, Row, Table, Version, rows};
+use crate::table::{Body, Damage, Key, Position, Replica, Row, Table, Version, rows};
 use crate::wire::Message;
 use links::Link;
 use write::Pending;
@@ -110,6 +111,9 @@ pub struct Node {
     unsaved: BTreeMap<Position, Option<Vec<u8>>>,
     batch: u64,
     durable: u64,
+    is_writable: bool,
+    /// Set while rows that were lost from the disk have not been fetched again.
+    damage: Option<Damage>,
     writes: BTreeMap<u64, Pending>,
     next_write: u64,
     next_ack: u64,
@@ -182,6 +186,8 @@ impl Node {
             unsaved: BTreeMap::new(),
             batch: 0,
             durable: 0,
+            is_writable: true,
+            damage: None,
             writes: BTreeMap::new(),
             next_write: 0,
             next_ack: 0,
@@ -385,11 +391,7 @@ impl Node {
             Input::Message(peer, message) => self.message(now, peer, message),
             Input::Bad(peer, reason) => self.bad(now, peer, &reason),
             Input::Durable(batch) => self.durable = self.durable.max(batch),
-            Input::StoreFailed => {
-                self.writes.clear();
-                self.owed.clear();
-                self.closing = None;
-            }
+            Input::Writable(is_writable) => self.is_writable = is_writable,
             Input::Addresses(addresses) => {
                 if self.setup.facts.addresses != addresses {
                     self.setup.facts.addresses = addresses;

@@ -9,9 +9,11 @@ pub(crate) mod backup;
 pub mod behaviour;
 pub mod calls;
 pub mod commands;
+pub mod inbound;
 pub mod lanes;
 pub(crate) mod relays;
 pub mod start;
+mod storage;
 pub(crate) mod stream_limits;
 pub mod unknown_peers;
 pub mod watch;
@@ -30,7 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch as latest};
 use tracing::{debug, error, info, warn};
 
 use crate::address;
-use crate::disk::store::{Batch, Found, Store, StoreError, StoreEvent};
+use crate::disk::store::{Found, Store, StoreEvent};
 use crate::disk::{ClusterFile, Folder};
 use crate::id::NodeId;
 use crate::membership::Role;
@@ -47,16 +49,12 @@ use stream_limits::{Admitted, StreamLimiter};
 pub const EVENTS_MAX: usize = 2_048;
 /// Capacity of the high-priority queue for incoming heartbeats and handshake messages.
 pub const BEATS_MAX: usize = 1_024;
-/// Interval between attempts to reopen the database after a disk error.
-const STORE_AGAIN: Duration = Duration::from_secs(2);
 /// Interval at which a node that has no peer connections dials its bootstrap addresses.
 const BOOTSTRAP_EVERY: Duration = Duration::from_secs(2);
 /// When a peer reconnects, its old connection is dropped if it has been silent this long.
 const STALE_MS: u64 = 2_000;
 /// Maximum number of member addresses saved for finding the cluster after a restart.
 const BOOTSTRAP_MAX: usize = 64;
-/// Interval at which bootstrap addresses and member downtimes are saved, in case of a crash.
-const REMEMBER_EVERY: Duration = Duration::from_secs(3_600);
 
 /// A message from a helper task to the mesh task.
 #[derive(Debug)]
@@ -124,8 +122,7 @@ pub(crate) struct Task {
     pub(crate) node: Node,
     pub(crate) store: Option<Store>,
     pub(crate) progress: latest::Sender<Progress>,
-    /// Set while the store is failing: the error, and the time of the next attempt to reopen it.
-    pub(crate) broken: Option<(String, Option<Instant>)>,
+    pub(crate) storage: storage::Storage,
     /// Write batches that did not fit into the database thread's queue, merged into one: (number of
     /// the newest batch, rows).
     pub(crate) backlog: Option<(u64, Backlog)>,
@@ -212,11 +209,8 @@ impl Task {
                     let now = self.clock.now();
                     self.node.handle(now, Input::Tick);
                     self.try_bootstrap();
-                    self.try_store();
+                    self.check_storage();
                     self.forget_absent();
-                    if self.remembered_at.elapsed() >= REMEMBER_EVERY {
-                        self.remember();
-                    }
                     self.watchers.tell_lagged();
                 }
                 Ok(()) = inbox.progress.changed() => {
@@ -264,142 +258,6 @@ impl Task {
         self.node.handle(now, Input::Message(peer, message));
     }
 
-    /// Flushes pending rows and closes the store. Closing waits for the disk, so it runs on a
-    /// blocking thread.
-    pub(crate) async fn close_store(&mut self) {
-        if let (Some(store), Some((number, rows))) = (&self.store, self.backlog.take()) {
-            let mut rest: Option<Batch> = Some(rows.into_iter().collect());
-            while let Some(rows) = rest.take() {
-                rest = store.put(number, rows).ok().flatten();
-                if rest.is_some() {
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-            }
-        }
-        let store = self.store.take();
-        let _ = tokio::task::spawn_blocking(move || drop(store)).await;
-    }
-
-    /// Flushes the store and saves the bootstrap addresses.
-    async fn close(&mut self) {
-        self.close_store().await;
-        self.remember();
-    }
-
-    /// Saves member addresses and downtimes to `cluster.json`.
-    fn remember(&mut self) {
-        self.remembered_at = Instant::now();
-        let mut known: Vec<String> = self.cluster.bootstrap.clone();
-        for member in self.node.members().into_iter().filter(|member| !member.is_self) {
-            known.extend(member.addresses.into_iter().take(2));
-        }
-        known.sort_unstable();
-        known.dedup();
-        known.truncate(BOOTSTRAP_MAX);
-        let away = self.absent.away(self.remembered_at);
-        if known != self.cluster.bootstrap || away != self.cluster.away {
-            (self.cluster.bootstrap, self.cluster.away) = (known, away);
-            // Ignore a write error, because the next start can also find member addresses in the
-            // stored `node` table.
-            let _ = self.folder.keep_cluster(&self.cluster);
-        }
-    }
-
-    /// Queues rows for the database thread to write. If its queue is full, keeps them in `backlog`
-    /// for later.
-    fn keep(&mut self, number: u64, rows: Batch) {
-        let Some(store) = &self.store else { return };
-        if let Some((upto, backlog)) = &mut self.backlog {
-            *upto = number;
-            backlog.extend(rows);
-            return;
-        }
-        match store.put(number, rows) {
-            Ok(None) => {}
-            Ok(Some(rows)) => self.backlog = Some((number, rows.into_iter().collect())),
-            // Raise no alarm here, because the store thread reported its error before it stopped.
-            Err(StoreError::Stopped) => {}
-            Err(error) => self.watchers.alarm(&error.to_string()),
-        }
-    }
-
-    /// Handles a progress or failure report from the store.
-    pub(crate) fn stored(&mut self, progress: &Progress) {
-        let now = self.clock.now();
-        if let Some(why) = &progress.failed
-            && self.broken.is_none()
-        {
-            self.store_failed(why.clone());
-        }
-        if self.epoch_awaited.is_some_and(|(_, epoch)| progress.epoch >= epoch) {
-            self.epoch_awaited = None;
-        }
-        if let Some((number, rows)) = self.backlog.take() {
-            self.keep(number, rows.into_iter().collect());
-        }
-        if let Some((false, epoch)) = self.epoch_awaited {
-            self.keep_epoch(epoch);
-        }
-        self.node.handle(now, Input::Durable(progress.durable));
-    }
-
-    fn keep_epoch(&mut self, epoch: u64) {
-        let handed = self.store.as_ref().and_then(|store| store.try_keep_epoch(epoch).ok());
-        // Hold back outgoing messages until the new epoch (restart counter) is on disk. If the
-        // database has failed, `handed` is `None` and nothing is held back, because the write would
-        // never complete. The database failure is reported elsewhere.
-        self.epoch_awaited = handed.map(|handed| (handed, epoch));
-    }
-
-    /// Handles a store failure: fails pending writes, rejects new ones and schedules a retry.
-    fn store_failed(&mut self, why: String) {
-        let reason = format!("{why}; the node keeps running but rejects writes until its disk is writable again");
-        self.watchers.alarm(&reason);
-        for (_, (row, done)) in std::mem::take(&mut self.writes) {
-            let error = Error::Disk {
-                step: "store",
-                path: row.key.to_string(),
-                reason: format!("{why}; the write is not durable here, but peers may have it: check before retrying"),
-            };
-            let _ = done.send(Err(error));
-        }
-        self.broken = Some((why, Some(Instant::now() + STORE_AGAIN)));
-        (self.backlog, self.epoch_awaited) = (None, None);
-        let store = self.store.take();
-        tokio::task::spawn_blocking(move || drop(store));
-        self.node.handle(self.clock.now(), Input::StoreFailed);
-    }
-
-    /// Reopens a failed store once the retry delay has passed.
-    fn try_store(&mut self) {
-        let Some((_, at)) = &mut self.broken else { return };
-        if at.is_none_or(|at| Instant::now() < at) {
-            return;
-        }
-        *at = None;
-        self.progress.send_modify(|progress| progress.failed = None);
-        let (path, events, progress) = (self.folder.table(), self.events.clone(), self.progress.clone());
-        tokio::task::spawn_blocking(move || {
-            let opened = Store::open(&path, move |it| Progress::told(&progress, it)).map_err(|error| error.to_string());
-            // Sending fails only if the mesh task has already exited.
-            let _ = events.blocking_send(Event::StoreOpened(opened));
-        });
-    }
-
-    fn store_opened(&mut self, opened: Result<(Store, Found), String>) {
-        match opened {
-            Ok((store, found)) => {
-                info!("the table on disk is writable again");
-                self.store = Some(store);
-                self.broken = None;
-                self.watchers.clear_store_alarms();
-                self.node.store_again(&found.positions);
-                self.keep_epoch(self.node.replica().epoch().max(found.epoch));
-            }
-            Err(why) => self.broken = Some((why, Some(Instant::now() + STORE_AGAIN))),
-        }
-    }
-
     /// Performs the pending outputs of the node state machine.
     pub(crate) fn act(&mut self) {
         // Send nothing while a new epoch (restart counter) is still being saved to disk. If this
@@ -433,6 +291,7 @@ impl Task {
                         let _ = done.send(Ok(Written { row, durability }));
                     }
                 }
+                Output::Unconfirmed(write) => self.fail_write(write),
                 Output::Alarm(alarm) => warn!(kind = alarm.kind, "{}", alarm.text),
                 Output::Expelled(why) => {
                     error!("this node no longer participates in the mesh: {why}");
@@ -450,6 +309,7 @@ impl Task {
                 }
             }
         }
+        self.answer_flushes();
         let linked: BTreeMap<NodeId, Role> = self.node.linked().map(|node| (node, self.node.role(node))).collect();
         let certified = self.node.replica().rows().sum(Class::of(Table::CERTIFICATE, false));
         let told = self.admitted.read().expect("the lock is not poisoned").linked == linked;
@@ -550,7 +410,15 @@ impl Task {
                 let _ = answer.send(self.offer(&ask));
             }
             Event::Grant(ask, answer) => {
-                let _ = answer.send(self.grant(&ask));
+                let granted = self.grant(&ask);
+                // Store the use of the token first, or a power cut would make it valid again.
+                let (done, flushed) = oneshot::channel();
+                self.flush(done);
+                tokio::spawn(async move {
+                    if granted.is_err() || matches!(flushed.await, Ok(Ok(()))) {
+                        let _ = answer.send(granted);
+                    }
+                });
             }
             Event::Dial(options) => {
                 let peer = options.get_peer_id();

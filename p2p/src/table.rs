@@ -14,6 +14,17 @@ pub use replica::{Refusal, Replica};
 pub use row::{Body, Key, Row, Scope, Table, Version};
 pub use rows::{Class, Position, Rows, Sum};
 
+/// The extent of the damage to a node's copy of the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Damage {
+    /// Only the rows that match their checksums were kept.
+    Rows = 1,
+    /// No row of the file could be kept.
+    File = 2,
+    /// The file did not exist.
+    Missing = 3,
+}
+
 /// The constant from which [`earlier_first`] subtracts a timestamp to reverse its order. It is a
 /// Unix time in milliseconds, in late 2080.
 ///

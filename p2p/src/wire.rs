@@ -3,12 +3,14 @@
 //! A frame consists of a LEB128 length, one byte for the message kind, and a body encoded with
 //! postcard. Table rows within a body are encoded by [`crate::table::codec`]. Unknown kinds and
 //! trailing bytes are ignored, so that newer builds can extend the protocol.
+//!
+//! A list of rows is followed by the checksum of each row. Older builds send none.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::id::{ClusterId, NodeId};
-use crate::table::codec::{Reader, put_varint};
+use crate::table::codec::{Reader, checksum, put_varint};
 use crate::table::row::BODY_MAX;
 
 /// The protocol for handshake messages and heartbeats.
@@ -309,12 +311,14 @@ impl Message {
             Self::Hello(hello) => with(out, postcard::to_allocvec(hello)),
             Self::Beat(beat) => with(out, postcard::to_allocvec(beat)),
             Self::Ask | Self::Alive | Self::Unknown(_) => out,
-            Self::Push { until, ack, rows } => with(out, postcard::to_allocvec(&(until, ack, rows))),
+            Self::Push { until, ack, rows } => {
+                with_checksums(with(out, postcard::to_allocvec(&(until, ack, rows))), rows)
+            }
             Self::Stored(ack) => with(out, postcard::to_allocvec(ack)),
             Self::Root(global, site) => with(out, postcard::to_allocvec(&(global, site))),
             Self::Sums(sums) => with(out, postcard::to_allocvec(sums)),
             Self::Spans(spans) => with(out, postcard::to_allocvec(spans)),
-            Self::Rows(rows) => with(out, postcard::to_allocvec(rows)),
+            Self::Rows(rows) => with_checksums(with(out, postcard::to_allocvec(rows)), rows),
             Self::Want(wants) => with(out, postcard::to_allocvec(wants)),
         }
     }
@@ -336,7 +340,10 @@ impl Message {
             2 => Self::Beat(read(kind, body)?),
             3 => Self::Ask,
             4 => {
-                let (until, ack, Packed(rows)) = read(kind, body)?;
+                let ((until, ack, Packed(mut rows)), checksums) =
+                    postcard::take_from_bytes(body).map_err(|_| WireError::Malformed(kind))?;
+                // An acknowledgement would also confirm the dropped rows.
+                let ack = if drop_damaged(&mut rows, checksums) { 0 } else { ack };
                 Self::Push { until, ack, rows }
             }
             5 => Self::Stored(read(kind, body)?),
@@ -346,7 +353,12 @@ impl Message {
             }
             7 => Self::Sums(read(kind, body)?),
             8 => Self::Spans(read(kind, body)?),
-            9 => Self::Rows(read::<Packed>(kind, body)?.0),
+            9 => {
+                let (Packed(mut rows), checksums) =
+                    postcard::take_from_bytes(body).map_err(|_| WireError::Malformed(kind))?;
+                drop_damaged(&mut rows, checksums);
+                Self::Rows(rows)
+            }
             10 => Self::Want(read(kind, body)?),
             11 => Self::Alive,
             _ => Self::Unknown(kind),
@@ -357,7 +369,8 @@ impl Message {
     #[must_use]
     pub fn framed_len(&self) -> usize {
         let packed = |rows: &[Vec<u8>]| {
-            varint_len(rows.len()) + rows.iter().map(|row| varint_len(row.len()) + row.len()).sum::<usize>()
+            varint_len(rows.len())
+                + rows.iter().map(|row| varint_len(row.len()) + row.len() + size_of::<u64>()).sum::<usize>()
         };
         let content = match self {
             // Compute the size of large messages without encoding them.
@@ -369,6 +382,20 @@ impl Message {
         };
         varint_len(content) + content
     }
+}
+
+fn with_checksums(mut message: Vec<u8>, rows: &[Vec<u8>]) -> Vec<u8> {
+    message.extend(rows.iter().flat_map(|row| checksum(row).to_be_bytes()));
+    message
+}
+
+/// Removes the rows that do not match their checksums, and returns `true` if there were any. The
+/// next table sync fetches them again.
+fn drop_damaged(rows: &mut Vec<Vec<u8>>, checksums: &[u8]) -> bool {
+    let count = rows.len();
+    let mut checksums = Reader::new(checksums);
+    rows.retain(|row| checksums.word().ok().is_none_or(|sent| sent == checksum(row)));
+    rows.len() < count
 }
 
 /// Returns the size in bytes of `value` encoded as LEB128.
@@ -442,6 +469,19 @@ mod tests {
         }
         assert_eq!(Message::decode(&[200, 1, 2]).unwrap(), Message::Unknown(200));
         assert_eq!(Message::decode(&[]), Err(WireError::Empty));
+    }
+
+    #[test]
+    fn a_damaged_row_is_dropped_and_rows_of_older_builds_are_kept() {
+        let push = |ack, rows: &[u8]| Message::Push {
+            until: NodeId(1),
+            ack,
+            rows: rows.iter().map(|byte| vec![*byte; 40]).collect(),
+        };
+        let mut bytes = push(7, &[2, 4]).encode();
+        assert_eq!(Message::decode(&bytes[..bytes.len() - 16]), Ok(push(7, &[2, 4])));
+        bytes[30] |= 1;
+        assert_eq!(Message::decode(&bytes), Ok(push(0, &[4])));
     }
 
     #[test]

@@ -17,6 +17,7 @@ pub mod jobs;
 pub mod moves;
 mod nodes;
 mod readiness;
+mod repair;
 mod sources;
 mod stewardship;
 
@@ -134,6 +135,9 @@ pub enum Event {
     /// scheduler removes no containers, because it cannot tell which ones still belong to a
     /// service.
     TablesRead,
+    /// This node's table lacks rows that were lost from its disk (`true`, before any row), or is
+    /// complete again (`false`).
+    Repairing(bool),
     /// A container could not be stopped; it still runs.
     StopFailed {
         /// The instance id.
@@ -311,6 +315,7 @@ pub struct Core {
     own_dirty: bool,
     own_wake: Option<Ms>,
     gate: gate::Gate,
+    repair: repair::Repair,
     /// Names of services whose stored definition this version of shoal cannot parse or validate.
     unclear: BTreeSet<String>,
     /// True after [`Event::Retire`]: this node is leaving the mesh, so it neither runs nor
@@ -362,6 +367,7 @@ impl Core {
             own_dirty: false,
             own_wake: None,
             gate: gate::Gate::default(),
+            repair: repair::Repair::default(),
             unclear: BTreeSet::new(),
             retired: false,
             readers: BTreeSet::new(),
@@ -393,6 +399,7 @@ impl Core {
             }
             Event::ServiceGone(name) => {
                 self.unclear.remove(&name);
+                self.repair.missing.remove(&name);
                 self.services.remove(&name);
                 self.watches.remove(&name);
                 self.own_dirty = true;
@@ -430,6 +437,7 @@ impl Core {
             Event::CheckedServices(services) => self.checked = services,
             Event::ContainersListed => self.containers_listed(),
             Event::TablesRead => self.tables_read(),
+            Event::Repairing(is_pending) => self.repair_changed(is_pending),
             Event::StopFailed { id, message } => self.stop_failed(&id, &message),
             Event::Readers(readers) if readers == self.readers => {}
             Event::Readers(readers) => {
@@ -462,7 +470,7 @@ impl Core {
         let pending = self.pending.values().map(|pending| pending.deadline);
         services
             .chain(pending)
-            .chain(self.own_wake)
+            .chain(self.repair.paused_until.filter(|_| self.ready()).or(self.own_wake))
             .chain(self.gate.wake)
             .chain(self.unheard_until.values().copied())
             .chain(self.unnamed.wake())
@@ -570,6 +578,7 @@ impl Core {
             return;
         }
         self.index(row.clone());
+        self.note_missing_service(&row);
         self.late_row(&row);
     }
 
@@ -642,6 +651,9 @@ impl Core {
             return;
         }
         self.settle();
+        if self.repair.paused_until.is_some() {
+            return;
+        }
         if std::mem::take(&mut self.own_dirty) {
             self.do_duties();
         }

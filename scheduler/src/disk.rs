@@ -1,6 +1,5 @@
 //! The disk faults and table repairs that a node publishes in its facts.
 
-use crate::model::{Ms, Node};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -13,7 +12,7 @@ pub struct DiskFault {
     /// The path and the error.
     pub message: String,
     /// The start of the fault in Unix milliseconds, by the node's clock.
-    pub since_ms: Ms,
+    pub since_ms: u64,
 }
 
 /// The kind of a [`DiskFault`].
@@ -49,10 +48,10 @@ pub struct TableRepair {
     /// The damage and, while the repair is unfinished, the operator's choices.
     pub message: String,
     /// The start of the node in Unix milliseconds, by the node's clock.
-    pub since_ms: Ms,
+    pub since_ms: u64,
     /// The end of the repair. Absent while the node waits for a peer or a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub repaired_ms: Option<Ms>,
+    pub repaired_ms: Option<u64>,
 }
 
 /// The extent of the damage to a node's table.
@@ -66,12 +65,4 @@ pub enum TableDamage {
     /// The file could not be read.
     #[serde(other)]
     File,
-}
-
-impl Node {
-    /// Returns the reason why the node cannot write to its disk, if it has reported one.
-    #[must_use]
-    pub fn disk_fault(&self) -> Option<&DiskFault> {
-        self.facts.disk_fault.as_ref()
-    }
 }

@@ -756,6 +756,12 @@ impl Node {
         self.facts.labels.get(key).map(String::as_str)
     }
 
+    /// Returns the reason why the node cannot write to its disk, if it has reported one.
+    #[must_use]
+    pub fn disk_fault(&self) -> Option<&DiskFault> {
+        self.facts.disk_fault.as_ref()
+    }
+
     /// Returns whether the node's host answers pings over the overlay network. If so, its
     /// containers may still be running even if its shoal process does not respond.
     #[must_use]

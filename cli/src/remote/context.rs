@@ -84,7 +84,7 @@ impl Store {
         let written = match name {
             DEFAULT if !path.exists() => Ok(()),
             DEFAULT => fs::remove_file(&path),
-            _ => kernel::file::replace_private(&path, format!("{name}\n").as_bytes(), Durable::Yes),
+            _ => kernel::file::replace_private(&path, format!("{name}\n").as_bytes(), Durable::Named),
         };
         written.map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
     }
@@ -110,7 +110,7 @@ impl Store {
         let (path, text) = (self.path(name)?, serde_json::to_vec_pretty(context)?);
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join("contexts"));
         created
-            .and_then(|()| kernel::file::replace_private(&path, &text, Durable::Yes))
+            .and_then(|()| kernel::file::replace_private(&path, &text, Durable::Named))
             .map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
     }
 

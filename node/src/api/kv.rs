@@ -121,6 +121,7 @@ pub(super) fn word(durability: Durability) -> String {
     match durability {
         Durability::Replicated => "replicated",
         Durability::Local => "local",
+        Durability::Remote => "remote",
     }
     .to_owned()
 }

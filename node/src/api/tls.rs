@@ -147,7 +147,7 @@ fn key(folder: &Path) -> Result<KeyPair, TlsError> {
     let write = || {
         std::fs::create_dir_all(folder)?;
         // Write atomically: a truncated key would make every later start fail.
-        kernel::file::replace_private(&path, key.serialize_pem().as_bytes(), Durable::Yes)
+        kernel::file::replace_private(&path, key.serialize_pem().as_bytes(), Durable::Named)
     };
     write().map_err(|error: std::io::Error| failed("write")(error.to_string()))?;
     Ok(key)

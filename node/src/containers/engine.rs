@@ -110,6 +110,8 @@ impl Host {
             Status::Running | Status::Paused => Observed::Running {
                 container: container.record.id.clone(),
                 health: match state.health.as_ref().map(|health| health.status) {
+                    // On a stalled disk, the monitor cannot record the exit. Keep traffic away.
+                    _ if !state.process.alive() => HealthStatus::Starting,
                     None if begins(container) => HealthStatus::Starting,
                     None => HealthStatus::None,
                     Some(status) => status,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Number of living peers that are asked for the summaries of a silent node. It exceeds the number
 /// that keep them, because nodes may have joined since.
-const KEEPERS_ASKED: usize = 4;
+pub(super) const KEEPERS_ASKED: usize = 4;
 /// Maximum number of silent nodes whose summaries one query reads.
 const SILENT_MAX: usize = 16;
 

@@ -26,6 +26,7 @@ async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Resul
         history::MapAt::KIND => run::<history::MapAt>(fleet, caller, body).await,
         metrics::Evaluate::KIND => run::<metrics::Evaluate>(fleet, caller, body).await,
         summaries::Keep::KIND => run::<summaries::Keep>(fleet, caller, body).await,
+        super::backfill::Recall::KIND => run::<super::backfill::Recall>(fleet, caller, body).await,
         logs::Find::KIND => run::<logs::Find>(fleet, caller, body).await,
         logs::Continue::KIND => run::<logs::Continue>(fleet, caller, body).await,
         exposition::Expose::KIND => run::<exposition::Expose>(fleet, caller, body).await,

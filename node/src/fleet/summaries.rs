@@ -32,7 +32,7 @@ const INTERVALS_MAX: Millis = 30;
 /// fill the store quickly.
 const SAMPLES_PER_MINUTE_MAX: usize = 100_000;
 /// Samples are accepted only if their time is this close to the present.
-const AGE_MAX_MS: Millis = 24 * 3_600_000;
+pub(super) const AGE_MAX_MS: Millis = 24 * 3_600_000;
 const AHEAD_MAX_MS: Millis = 10_000;
 
 /// Takes part in sampling the host and sends summaries, for as long as the node runs.
@@ -78,7 +78,7 @@ impl Sender {
         let earliest = until.saturating_sub(self.interval.saturating_mul(INTERVALS_MAX)).max(0);
         let since = |node: &Node| self.sent.get(&node.id).map_or(earliest, |sent| earliest.max(sent + 1));
         let Some(first) = keepers.iter().map(since).min() else { return Ok(()) };
-        let series = self.fleet.blocking(Work::Read, move |host| read(host, first, until)).await?;
+        let series = self.fleet.blocking(Work::Read, move |host| read(host, None, first, until)).await?;
         let requests = keepers
             .iter()
             .map(|node| (node.clone(), Keep { interval_ms: self.interval, series: after(&series, since(node)) }));
@@ -105,13 +105,14 @@ fn epoch(node: &Node) -> (String, Option<u64>) {
     (node.id.clone(), node.peer.as_ref().map(|member| member.epoch))
 }
 
-fn read(host: &Host, since: Millis, until: Millis) -> Result<Vec<Series>, FleetError> {
+/// Returns this host's own summary, or the one that it keeps of the node `of`.
+pub(super) fn read(host: &Host, of: Option<&str>, since: Millis, until: Millis) -> Result<Vec<Series>, FleetError> {
     let [own, services] = &*SELECTORS;
     // A host with hundreds of containers exceeds the limit of a query. Its own series still count.
-    let mut containers = host.samples(services, since, until).unwrap_or_default();
+    let mut containers = host.samples_of(of, services, since, until).unwrap_or_default();
     // If there are too many series, the same containers are left out each time.
     containers.sort_by(|one, other| one.labels.get("name").cmp(&other.labels.get("name")));
-    Ok(host.samples(own, since, until)?.into_iter().chain(containers).filter(belongs).take(SERIES_MAX).collect())
+    Ok(host.samples_of(of, own, since, until)?.into_iter().chain(containers).filter(belongs).take(SERIES_MAX).collect())
 }
 
 /// Returns true if a summary may hold this series.
@@ -156,7 +157,7 @@ impl Request for Keep {
             return Err(FleetError::new(ErrorKind::Busy, "too many samples in one minute"));
         }
         fleet
-            .blocking(Work::Read, move |host| {
+            .blocking(Work::Write, move |host| {
                 host.append_summaries(&name, self.interval_ms, &series).map_err(FleetError::failed)
             })
             .await
@@ -164,7 +165,7 @@ impl Request for Keep {
 }
 
 /// Returns the valid part of a peer's summary, with times by this host's clock.
-fn accepted(series: Vec<Series>, offset_ms: Millis, now: Millis) -> Vec<Series> {
+pub(super) fn accepted(series: Vec<Series>, offset_ms: Millis, now: Millis) -> Vec<Series> {
     let checked = |mut series: Series| {
         series.samples.iter_mut().for_each(|(time, _)| *time = time.saturating_add(offset_ms));
         series.samples.retain(|(time, _)| (now - AGE_MAX_MS..=now + AHEAD_MAX_MS).contains(time));

@@ -82,7 +82,7 @@ struct KeyFile {
 /// [`SecretError::WriteKeys`] if the file exists and cannot be deleted.
 pub fn forget_keys(folder: &Path) -> Result<(), SecretError> {
     let path = folder.join(FILE);
-    match std::fs::remove_file(&path) {
+    match std::fs::remove_file(&path).and_then(|()| kernel::file::sync_folder(folder)) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(SecretError::WriteKeys { path, cause }),
         _ => Ok(()),
     }

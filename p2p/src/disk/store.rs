@@ -2,7 +2,12 @@
 //!
 //! One thread groups queued batches of rows into fsynced commits and reports the last durable
 //! batch. After a power failure, the database holds the last complete commit.
+//!
+//! The checksums of the rows are in a table of their own, which older releases ignore.
 
+mod recovery;
+
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
@@ -11,10 +16,14 @@ use std::thread::JoinHandle;
 use redb::{Database, Durability, ReadableDatabase as _, ReadableTable as _, StorageBackend, TableDefinition};
 
 use crate::supervisor::message;
-use crate::table::Position;
+use crate::table::{Damage, Position, codec};
 
 const ROWS: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("rows");
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
+const CHECKSUMS: TableDefinition<'_, u128, u64> = TableDefinition::new("checksums");
+/// The key of a copy of the epoch. The two differ after an older release has used the file, which
+/// changes rows without updating their checksums.
+const CHECKSUMS_EPOCH: &str = "checksums-epoch";
 const FORMAT: u64 = 1;
 /// Maximum number of write batches queued for the store thread. When the queue is full,
 /// [`Store::put`] hands the batch back to the caller.
@@ -33,6 +42,9 @@ pub enum StoreError {
     /// The database has an unsupported format version.
     #[error("failed to open the table on disk: its format is {0}, this build supports {FORMAT}; upgrade this node")]
     Format(u64),
+    /// Some of the file does not match its checksums. The value holds the intact rows.
+    #[error("failed to read the table on disk: it does not match its checksums")]
+    Damaged(Box<Found>),
     /// The store thread panicked.
     #[error("failed to store the table on disk: the store panicked: {0}")]
     Panicked(String),
@@ -55,6 +67,7 @@ pub enum StoreEvent {
 enum Job {
     Batch(u64, Batch),
     Epoch(u64),
+    Damage(Option<Damage>),
 }
 
 /// A handle to the store thread.
@@ -69,13 +82,16 @@ impl std::fmt::Debug for Job {
         match self {
             Self::Batch(number, rows) => write!(f, "Batch({number}, {} rows)", rows.len()),
             Self::Epoch(epoch) => write!(f, "Epoch({epoch})"),
+            Self::Damage(_) => f.write_str("Damage"),
         }
     }
 }
 
 /// The contents of the database when it was opened.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Found {
+    /// Set from the loss of rows until they have been fetched again, also across restarts.
+    pub damage: Option<Damage>,
     /// The stored value of the node's epoch (its restart counter).
     pub epoch: u64,
     /// Encoded rows.
@@ -88,81 +104,148 @@ fn any<E: Into<redb::Error>>(error: E) -> StoreError {
     StoreError::Redb(error.into())
 }
 
-fn load(db: &Database) -> Result<Found, StoreError> {
-    let write = db.begin_write().map_err(any)?;
-    {
-        write.open_table(ROWS).map_err(any)?;
-        let mut meta = write.open_table(META).map_err(any)?;
-        let format = meta.get("format").map_err(any)?.map(|value| value.value());
-        match format {
-            None => drop(meta.insert("format", FORMAT).map_err(any)?),
-            Some(FORMAT) => {}
-            Some(other) => return Err(StoreError::Format(other)),
-        }
+impl Found {
+    fn batch(&self) -> Batch {
+        self.positions.iter().copied().zip(self.rows.iter().cloned().map(Some)).collect()
     }
-    write.commit().map_err(any)?;
-    let read = db.begin_read().map_err(any)?;
-    let epoch = read.open_table(META).map_err(any)?.get("epoch").map_err(any)?.map_or(0, |value| value.value());
-    let (mut rows, mut positions) = (Vec::new(), Vec::new());
-    for entry in read.open_table(ROWS).map_err(any)?.iter().map_err(any)? {
-        let (at, packed) = entry.map_err(any)?;
-        positions.push(at.value());
-        rows.push(packed.value().to_vec());
-    }
-    Ok(Found { epoch, rows, positions })
 }
 
-/// Writes the batches in one fsynced transaction, together with the node's epoch (restart counter)
-/// if one is given.
-fn commit(db: &Database, batches: &[Batch], epoch: Option<u64>) -> Result<(), StoreError> {
+/// The unverified contents of a database.
+#[derive(Default, PartialEq, Eq)]
+struct Contents {
+    meta: BTreeMap<String, u64>,
+    rows: BTreeMap<Position, Vec<u8>>,
+    checksums: BTreeMap<Position, u64>,
+}
+
+impl Contents {
+    fn read(db: &Database) -> Result<Self, StoreError> {
+        let read = db.begin_read().map_err(any)?;
+        let meta = read_table(&read, META, |key, value| (key.to_owned(), value))?;
+        if meta.get("format") != Some(&FORMAT) {
+            return Ok(Self { meta, ..Self::default() });
+        }
+        let rows = read_table(&read, ROWS, |at, packed| (at, packed.to_vec()))?;
+        Ok(Self { meta, rows, checksums: read_table(&read, CHECKSUMS, |at, checksum| (at, checksum))? })
+    }
+}
+
+fn read_table<K: redb::Key + 'static, V: redb::Value + 'static, A: Ord, B>(
+    read: &redb::ReadTransaction,
+    table: TableDefinition<'_, K, V>,
+    convert: impl Fn(K::SelfType<'_>, V::SelfType<'_>) -> (A, B),
+) -> Result<BTreeMap<A, B>, StoreError> {
+    let mut entries = BTreeMap::new();
+    let table = match read.open_table(table) {
+        Err(redb::TableError::TableDoesNotExist(_)) => return Ok(entries),
+        table => table.map_err(any)?,
+    };
+    for entry in table.iter().map_err(any)? {
+        let (key, value) = entry.map_err(any)?;
+        let (key, value) = convert(key.value(), value.value());
+        // Only a damaged tree repeats a key, and it may do so without end.
+        if entries.insert(key, value).is_some() {
+            break;
+        }
+    }
+    Ok(entries)
+}
+
+/// Reads and verifies the database. Adds the checksums if an older release wrote it.
+fn load(db: &mut Database) -> Result<Found, StoreError> {
+    let contents = Contents::read(db)?;
+    // redb verifies its pages only on request. They also cover lost rows and files without
+    // checksums. Its repair may return to an earlier commit, which counts as damage.
+    let is_intact = match db.check_integrity().map_err(any) {
+        Ok(was_clean) => was_clean || Contents::read(db)? == contents,
+        Err(error) if error.is_damage() => false,
+        Err(error) => return Err(error),
+    };
+    let Contents { meta, mut rows, checksums } = contents;
+    if let Some(&format) = meta.get("format").filter(|format| is_intact && **format != FORMAT) {
+        return Err(StoreError::Format(format));
+    }
+    let epoch = meta.get("epoch").copied().unwrap_or(0);
+    let has_checksums = meta.get(CHECKSUMS_EPOCH) == Some(&epoch);
+    let count = rows.len();
+    if has_checksums || !is_intact {
+        rows.retain(|at, packed| checksums.get(at) == Some(&codec::checksum(packed)));
+    }
+    let is_stored = |damage: &Damage| meta.get("damage") == Some(&(*damage as u64));
+    let found = Found {
+        damage: [Damage::Rows, Damage::File, Damage::Missing].into_iter().find(is_stored),
+        epoch: if is_intact || has_checksums { epoch } else { 0 },
+        positions: rows.keys().copied().collect(),
+        rows: rows.into_values().collect(),
+    };
+    if !is_intact || found.rows.len() < count {
+        return Err(StoreError::Damaged(Box::new(found)));
+    }
+    if !has_checksums {
+        commit(db, &[Job::Batch(0, found.batch()), Job::Epoch(epoch)])?;
+    }
+    Ok(found)
+}
+
+/// Carries out the jobs in one fsynced transaction.
+fn commit(db: &Database, jobs: &[Job]) -> Result<(), StoreError> {
     let mut write = db.begin_write().map_err(any)?;
-    write.set_durability(Durability::Immediate).map_err(|error| StoreError::Redb(redb::Error::from(error)))?;
+    write.set_durability(Durability::Immediate).map_err(any)?;
     write.set_quick_repair(true);
     {
         let mut rows = write.open_table(ROWS).map_err(any)?;
-        for (at, packed) in batches.iter().flatten() {
-            match packed {
-                Some(packed) => drop(rows.insert(at, packed.as_slice()).map_err(any)?),
-                None => drop(rows.remove(at).map_err(any)?),
+        let mut checksums = write.open_table(CHECKSUMS).map_err(any)?;
+        let mut meta = write.open_table(META).map_err(any)?;
+        for job in jobs {
+            match job {
+                Job::Batch(_, batch) => {
+                    for (at, packed) in batch {
+                        if let Some(packed) = packed {
+                            rows.insert(at, packed.as_slice()).map_err(any)?;
+                            checksums.insert(at, codec::checksum(packed)).map_err(any)?;
+                        } else {
+                            rows.remove(at).map_err(any)?;
+                            checksums.remove(at).map_err(any)?;
+                        }
+                    }
+                }
+                Job::Epoch(epoch) => {
+                    for (key, value) in [("format", FORMAT), ("epoch", *epoch), (CHECKSUMS_EPOCH, *epoch)] {
+                        meta.insert(key, value).map_err(any)?;
+                    }
+                }
+                Job::Damage(damage) => {
+                    meta.insert("damage", damage.map_or(0, |damage| damage as u64)).map_err(any)?;
+                }
             }
-        }
-        if let Some(epoch) = epoch {
-            write.open_table(META).map_err(any)?.insert("epoch", epoch).map_err(any)?;
         }
     }
     write.commit().map_err(any)
 }
 
-fn run(db: &Database, jobs: &Receiver<Job>, tell: &dyn Fn(StoreEvent)) {
-    while let Ok(first) = jobs.recv() {
-        let (mut batches, mut upto, mut epoch) = (Vec::new(), None, None);
-        let mut next = Some(first);
-        while let Some(job) = next {
+fn run(db: &Database, inbox: &Receiver<Job>, tell: &dyn Fn(StoreEvent)) {
+    while let Ok(first) = inbox.recv() {
+        let jobs: Vec<Job> = std::iter::once(first).chain(inbox.try_iter()).take(BATCHES_MAX).collect();
+        let is_empty = jobs.iter().all(|job| matches!(job, Job::Batch(_, rows) if rows.is_empty()));
+        if !is_empty && let Err(error) = commit(db, &jobs) {
+            tell(StoreEvent::Failed(error));
+            return;
+        }
+        let mut last = None;
+        for job in jobs {
             match job {
-                Job::Batch(number, rows) => {
-                    batches.push(rows);
-                    upto = Some(number);
-                }
-                Job::Epoch(number) => epoch = Some(number),
-            }
-            next = if batches.len() < BATCHES_MAX { jobs.try_recv().ok() } else { None };
-        }
-        let empty = batches.iter().all(Vec::is_empty) && epoch.is_none();
-        match if empty { Ok(()) } else { commit(db, &batches, epoch) } {
-            Ok(()) => {
-                epoch.into_iter().for_each(|epoch| tell(StoreEvent::Epoch(epoch)));
-                upto.into_iter().for_each(|upto| tell(StoreEvent::Batch(upto)));
-            }
-            Err(error) => {
-                tell(StoreEvent::Failed(error));
-                return;
+                Job::Batch(number, _) => last = Some(number),
+                Job::Epoch(epoch) => tell(StoreEvent::Epoch(epoch)),
+                Job::Damage(_) => {}
             }
         }
+        last.into_iter().for_each(|number| tell(StoreEvent::Batch(number)));
     }
 }
 
 impl Store {
-    /// Opens the database at `path` and loads its contents.
+    /// Opens the database at `path` and loads its contents. A damaged or missing file is replaced
+    /// with one that holds the intact rows, and [`Found::damage`] says so.
     ///
     /// The callback `tell` receives progress notifications on the store thread. It must not wait
     /// for the task that submits batches, because that could deadlock.
@@ -170,8 +253,16 @@ impl Store {
     /// # Errors
     /// See [`StoreError`].
     pub fn open(path: &Path, tell: impl Fn(StoreEvent) + Send + 'static) -> Result<(Self, Found), StoreError> {
-        let db = Database::builder().set_cache_size(CACHE_BYTES).create(path).map_err(any)?;
-        Self::with(db, tell)
+        let (db, found) = recovery::open(path)?;
+        Self::with(db, found, tell)
+    }
+
+    /// Creates the empty database of a new member, unless the file exists.
+    ///
+    /// # Errors
+    /// See [`StoreError`].
+    pub fn create(path: &Path) -> Result<(), StoreError> {
+        if path.exists() { Ok(()) } else { recovery::replace(path, &Found::default()).map(drop) }
     }
 
     /// Like [`Store::open`], but with a custom backend. Tests use it to simulate torn writes.
@@ -182,12 +273,16 @@ impl Store {
         backend: impl StorageBackend,
         tell: impl Fn(StoreEvent) + Send + 'static,
     ) -> Result<(Self, Found), StoreError> {
-        let db = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(any)?;
-        Self::with(db, tell)
+        let mut db = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(any)?;
+        let found = load(&mut db)?;
+        Self::with(db, found, tell)
     }
 
-    fn with(db: Database, tell: impl Fn(StoreEvent) + Send + 'static) -> Result<(Self, Found), StoreError> {
-        let found = load(&db)?;
+    fn with(
+        db: Database,
+        found: Found,
+        tell: impl Fn(StoreEvent) + Send + 'static,
+    ) -> Result<(Self, Found), StoreError> {
         let (jobs, inbox) = sync_channel(BATCHES_MAX);
         let thread = std::thread::Builder::new()
             .name("mesh-store".into())
@@ -211,7 +306,7 @@ impl Store {
         match jobs.try_send(Job::Batch(number, rows)) {
             Ok(()) => Ok(None),
             Err(TrySendError::Full(Job::Batch(_, rows))) => Ok(Some(rows)),
-            Err(TrySendError::Full(Job::Epoch(_)) | TrySendError::Disconnected(_)) => Err(StoreError::Stopped),
+            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => Err(StoreError::Stopped),
         }
     }
 
@@ -226,6 +321,12 @@ impl Store {
     pub fn keep_epoch(&self, epoch: u64) -> Result<(), StoreError> {
         let jobs = self.jobs.as_ref().ok_or(StoreError::Stopped)?;
         jobs.send(Job::Epoch(epoch)).map_err(|_| StoreError::Stopped)
+    }
+
+    /// Queues a change of [`Found::damage`]. Returns `false` if the store cannot take it now.
+    #[must_use]
+    pub fn try_set_damage(&self, damage: Option<Damage>) -> bool {
+        self.jobs.as_ref().is_some_and(|jobs| jobs.try_send(Job::Damage(damage)).is_ok())
     }
 
     /// Non-blocking version of [`Store::keep_epoch`]. Returns `false` if the queue is full.

@@ -62,6 +62,9 @@ pub struct Facts {
     /// the node that has this flag set renames itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub name_is_new: bool,
+    /// `true` while the node's table may lack rows that were lost from its disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
     pub site: String,
     /// The node's public key, as hex.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -667,6 +670,7 @@ mod tests {
         Facts {
             name: "n".into(),
             name_is_new: false,
+            is_incomplete: false,
             site: site.into(),
             key: String::new(),
             addresses: vec![],

@@ -17,6 +17,8 @@ pub enum Durability {
     Replicated,
     /// On this node's disk only: too few peers answered in time.
     Local,
+    /// Stored by at least one peer, but not on this node's disk, which takes no writes.
+    Remote,
 }
 
 /// A condition that an operator should look at.
@@ -74,8 +76,8 @@ pub enum Input {
     Bad(NodeId, String),
     /// All [`Output::Store`] batches up to and including this number are on disk.
     Durable(u64),
-    /// The disk failed, so pending writes will never be confirmed.
-    StoreFailed,
+    /// The disk has stopped (`false`) or resumed (`true`) taking writes.
+    Writable(bool),
     /// This node's own addresses have changed.
     Addresses(Vec<String>),
 }
@@ -104,6 +106,8 @@ pub enum Output {
     LivenessChange(NodeId, Liveness),
     /// The write with this id completed with the given durability.
     Acked(u64, Durability),
+    /// Neither this node's disk nor a peer has confirmed the write with this id.
+    Unconfirmed(u64),
     /// Report an alarm to the operator.
     Alarm(Alarm),
     /// This node must stop participating: it was evicted, or another machine uses its key.

@@ -86,6 +86,7 @@ impl Node {
             Message::Sums(sums) => {
                 let answers = sync::on_sums(self.replica.rows(), &sums, same_site);
                 self.answer(peer, answers);
+                self.check_repair(now, peer, &sums);
             }
             Message::Spans(spans) => {
                 let answers = sync::on_spans(self.replica.rows(), &spans, same_site);
@@ -375,6 +376,7 @@ impl Node {
                 link.catch_up = None;
             }
             self.ripple_wait = RIPPLE_MS;
+            self.end_repair(now, peer);
             return;
         };
         let free_at = self.compare_at.saturating_sub((COMPARES - 1) * COMPARE_MS);

@@ -56,8 +56,8 @@ impl Node {
 
     /// Writes all persistent rows to disk again after the disk has recovered from a failure.
     /// `found` lists the database keys that are on disk; those that no longer exist in memory are
-    /// deleted.
-    pub fn store_again(&mut self, found: &[Position]) {
+    /// deleted. Returns the number of the batch.
+    pub fn store_again(&mut self, found: &[Position]) -> u64 {
         let rows = self.replica.rows();
         let gone: Vec<Position> = found.iter().copied().filter(|at| rows.packed(*at).is_none()).collect();
         let kept: Vec<(Position, Option<Vec<u8>>)> = rows
@@ -76,6 +76,7 @@ impl Node {
         self.unsaved.extend(gone.into_iter().map(|at| (at, None)));
         self.unsaved.extend(kept);
         self.flush_store();
+        self.batch
     }
 
     pub(super) fn forgotten(&mut self, keys: Vec<Key>) {

@@ -35,6 +35,7 @@ fn node(n: u8, role: Role) -> Node {
     let facts = Facts {
         name: format!("n{n}"),
         name_is_new: true,
+        is_incomplete: false,
         site: "s".into(),
         key: String::new(),
         addresses: vec![],
@@ -259,7 +260,11 @@ fn a_write_waits_for_the_local_disk_without_busy_looping() {
     }
     assert_eq!(lab.acked(1), [], "acknowledged before it was stored");
     let now = lab.now;
-    lab.of(1).handle(now, Input::StoreFailed);
+    lab.of(1).handle(now, Input::Writable(false));
+    for _ in 0..70 {
+        lab.pass(100, |_, _, _| true);
+    }
+    assert_eq!(lab.of(1).unconfirmed_writes().next(), None, "no disk has the write, so it fails");
     lab.disks = true;
     lab.pass(2_000, |_, _, _| true);
     assert_eq!(lab.acked(1), [], "a failed write must not be acknowledged");
@@ -946,5 +951,19 @@ fn a_malformed_verdict_is_quarantined_until_deleted() {
         };
         lab.of(1).handle(now, Input::Message(id(2), Message::Rows(vec![codec::encode(&row)])));
         assert_eq!(lab.of(1).replica().quarantined().count(), named);
+    }
+}
+
+#[test]
+fn only_a_peer_with_a_complete_table_ends_a_repair() {
+    let mut lab = Lab::new(&[1, 2]);
+    for (of_peer, expected) in [(Some(Damage::File), Some(Damage::File)), (None, None)] {
+        let now = lab.now;
+        lab.of(1).set_damage(now, Some(Damage::File));
+        lab.of(2).set_damage(now, of_peer);
+        for _ in 0..60 {
+            lab.pass(100, |_, _, _| true);
+        }
+        assert_eq!(lab.of(1).damage(), expected);
     }
 }

@@ -13,6 +13,8 @@ use crate::wire::Message;
 /// Time that a write waits for acknowledgements from two peers. After that, it is reported as
 /// stored only locally.
 pub const ACK_MS: u64 = 800;
+/// Further time that a write waits for any confirmation while the local disk takes no writes.
+const UNCONFIRMED_MS: u64 = 8_000;
 /// Maximum number of acknowledgements that wait to be sent to peers until the acknowledged rows are
 /// on the local disk. Above this limit, the oldest is dropped, and the peer that waits for it may
 /// report its write as not replicated.
@@ -138,6 +140,11 @@ impl Node {
         }
     }
 
+    /// Returns the ids of the local writes that no disk has confirmed yet, in ascending order.
+    pub fn unconfirmed_writes(&self) -> impl DoubleEndedIterator<Item = u64> + '_ {
+        self.writes.iter().filter(|(_, pending)| !pending.stored).map(|(write, _)| *write)
+    }
+
     /// Sends acknowledgements for peers' rows that have reached the local disk, and completes the
     /// local writes that have been replicated or have timed out.
     pub(super) fn settle(&mut self, now: Now) {
@@ -162,17 +169,22 @@ impl Node {
         for (write, pending) in &mut self.writes {
             pending.stored |= pending.durable_at <= durable;
             if !pending.stored {
-                continue;
-            }
-            if pending.confirmed >= need {
-                done.push((*write, Durability::Replicated));
+                if !self.is_writable && pending.confirmed > 0 {
+                    done.push((*write, Some(Durability::Remote)));
+                } else if !self.is_writable && now.ms >= pending.until_ms + UNCONFIRMED_MS {
+                    done.push((*write, None));
+                }
+            } else if pending.confirmed >= need {
+                done.push((*write, Some(Durability::Replicated)));
             } else if reachable < need || now.ms >= pending.until_ms {
-                done.push((*write, Durability::Local));
+                done.push((*write, Some(Durability::Local)));
             }
         }
         for (write, durability) in done {
             self.writes.remove(&write);
-            self.out.push_back(Output::Acked(write, durability));
+            self.out.push_back(
+                durability.map_or(Output::Unconfirmed(write), |durability| Output::Acked(write, durability)),
+            );
         }
     }
 }

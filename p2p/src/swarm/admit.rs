@@ -262,7 +262,7 @@ impl Task {
     }
 
     pub(crate) fn grant(&mut self, ask: &Ask) -> Result<Vec<Vec<u8>>, String> {
-        if let Some((why, _)) = &self.broken {
+        if let Some(why) = &self.storage.fault {
             // Admit no nodes while the database cannot be written. Otherwise a restart could lose
             // the record of this admission, and a single-use token would be valid again.
             return Err(format!("it admits nobody any more until its disk takes writes: {why}"));

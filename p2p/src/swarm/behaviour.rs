@@ -6,6 +6,7 @@ use std::time::Duration;
 use libp2p::identity::Keypair;
 use libp2p::{Swarm, SwarmBuilder, dcutr, identify, noise, relay, tcp, yamux};
 
+use super::inbound::Inbound;
 use super::stream_limits::Admitted;
 use super::unknown_peers::UnknownPeerLimits;
 
@@ -18,6 +19,7 @@ pub struct Behaviour {
     strangers: UnknownPeerLimits,
     /// Raw streams for shoal's own protocols.
     pub streams: libp2p_stream::Behaviour,
+    pub(super) inbound: Inbound,
     identify: identify::Behaviour,
     relay_client: relay::client::Behaviour,
     relay: relay::Behaviour,
@@ -118,6 +120,7 @@ pub(crate) fn swarm(key: Keypair, admitted: Admitted) -> Result<Swarm<Behaviour>
             Behaviour {
                 strangers: UnknownPeerLimits::new(admitted),
                 streams: libp2p_stream::Behaviour::new(),
+                inbound: Inbound::default(),
                 identify: identify::Behaviour::new(
                     identify::Config::new("/shoal/1".into(), key.public()).with_interval(IDENTIFY_EVERY),
                 ),

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{AsyncWriteExt as _, StreamExt as _};
+use futures::AsyncWriteExt as _;
 use libp2p::{PeerId, Stream, StreamProtocol};
 use libp2p_stream::OpenStreamError;
 use tokio::sync::Semaphore;
 use tracing::{Instrument as _, info_span};
 
+use super::inbound::Inbound;
 use super::lanes::read_frame;
 use super::node_of;
 use super::stream_limits::{Admitted, StreamLimiter};
@@ -119,21 +120,21 @@ pub(crate) async fn role_of(admitted: &Admitted, node: NodeId) -> Option<Role> {
 
 /// Starts serving a protocol.
 pub(crate) fn serve(
-    control: &mut libp2p_stream::Control,
+    inbound: &Inbound,
     protocol: StreamProtocol,
     serve: Serve,
     admitted: Admitted,
     acceptors: &mut Supervisor,
 ) -> Result<(), String> {
     let name = protocol.to_string();
-    let mut streams = control.accept(protocol).map_err(|_| format!("protocol {name} is served already"))?;
+    let mut streams = inbound.accept(protocol).ok_or_else(|| format!("protocol {name} is served already"))?;
     let limiter = StreamLimiter::new(admitted.clone(), CALLS_EACH_MAX);
     let serve = Arc::new(serve);
     // Use `spawn_finite`, so that the supervisor does not treat a normal exit of this task as a
     // failure. The task exits normally when the receiver of the incoming streams is dropped.
     acceptors.spawn_finite(&name, async move {
         let (slots, readers) = (Arc::new(Semaphore::new(CALLS_MAX)), Arc::new(Semaphore::new(READERS_CALLS_MAX)));
-        while let Some((peer, stream)) = streams.next().await {
+        while let Some((peer, stream)) = streams.recv().await {
             let Some((node, _)) = node_of(&peer) else { continue };
             if let Serve::Streams(sender) = &*serve
                 && sender.is_closed()

@@ -10,7 +10,9 @@ use super::{Task, calls};
 use crate::admission::{Revocation, Token, TokenRow, token_key};
 use crate::id::NodeId;
 use crate::membership::{Liveness, Role};
-use crate::mesh::{Actor, Command, Conflict, Durability, Error, Resolve, Serve, Status, TokenOptions, Written};
+use crate::mesh::{
+    Actor, Command, Conflict, Durability, Error, Resolve, Serve, Status, StoreFault, StoreStatus, TokenOptions, Written,
+};
 use crate::table::{Body, Key, Row, Table, codec};
 
 fn refused(key: &Key, reason: impl std::fmt::Display) -> Error {
@@ -70,6 +72,13 @@ impl Task {
             Command::TokenRevoke(id, actor, answer) => drop(answer.send(self.token_revoke(&id, &actor))),
             Command::Evict(node, actor, answer) => drop(answer.send(self.evict(node, false, &actor))),
             Command::Status(answer) => drop(answer.send(self.status())),
+            Command::StoreStatus(answer) => drop(answer.send(StoreStatus {
+                fault: self.storage.fault.clone(),
+                damage: self.storage.found_damage,
+                is_incomplete: self.node.damage().is_some(),
+            })),
+            Command::Flush(answer) => self.flush(answer),
+            Command::EndRepair => self.node.set_damage(self.clock.now(), None),
             Command::Conflicts(answer) => drop(answer.send(self.conflicts())),
             Command::ResolveConflict(id, how, actor, answer) => {
                 drop(answer.send(self.resolve_conflict(&id, how, &actor)));
@@ -108,13 +117,18 @@ impl Task {
     }
 
     /// Checks that a caller may write `key`. Fails if this node has been expelled from the mesh, if
-    /// its disk has failed, or if the table is reserved for the mesh's internal use.
+    /// no disk can store the row, or if the table is reserved for the mesh's internal use.
     fn writable(&self, key: &Key) -> Result<(), Error> {
         if let Some(why) = &self.expelled {
             return Err(refused(key, why));
         }
-        if let Some((why, _)) = &self.broken {
-            return Err(Error::Disk { step: "store", path: key.to_string(), reason: why.clone() });
+        let has_peer = || self.node.linked().any(|peer| self.node.role(peer) > Role::Reader);
+        // The node's own rows describe facts, so they change even if nobody can store them.
+        if let Some(StoreFault::Failed(cause)) = &self.storage.fault
+            && !key.table.is_owned()
+            && !has_peer()
+        {
+            return Err(Error::Disk { step: "store", path: key.to_string(), reason: cause.clone() });
         }
         if matches!(
             key.table,
@@ -237,7 +251,8 @@ impl Task {
 
     fn serve(&mut self, protocol: String, serve: Serve) -> Result<(), Error> {
         let named = StreamProtocol::try_from_owned(protocol).map_err(|error| Error::Start(error.to_string()))?;
-        calls::serve(&mut self.control, named, serve, self.admitted.clone(), &mut self.acceptors).map_err(Error::Start)
+        calls::serve(&self.swarm.behaviour().inbound, named, serve, self.admitted.clone(), &mut self.acceptors)
+            .map_err(Error::Start)
     }
 
     fn token_create(&mut self, options: &TokenOptions, actor: &Actor) -> Result<String, Error> {

@@ -106,11 +106,15 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
     }
     let listening = listen(&mut swarm, &wanted).await?;
     let joined = known.is_none() && token.is_some();
+    if known.is_none() {
+        // The table comes before `cluster.json`, so a member without a table has lost it.
+        Store::create(&folder.table()).map_err(wrong)?;
+    }
     let given = token.is_some();
     let cluster = match (known, token) {
         (Some(known), Some(token)) if is_reader_by_another(&known, &token) => {
             let file = join(&mut swarm, &token, public, &config.name).await?;
-            let file = ClusterFile { away: known.away, other: known.other, ..file };
+            let file = ClusterFile { away: known.away, epoch: known.epoch, other: known.other, ..file };
             folder.keep_cluster(&file)?;
             file
         }
@@ -169,6 +173,7 @@ fn create(public: [u8; 32]) -> ClusterFile {
         chain: vec![hex::encode(certificate.to_bytes())],
         bootstrap: Vec::new(),
         away: BTreeMap::new(),
+        epoch: 0,
         other: serde_json::Map::new(),
     }
 }
@@ -415,6 +420,7 @@ async fn ask_round(
                     chain: chain.iter().map(hex::encode).collect(),
                     bootstrap,
                     away: BTreeMap::new(),
+                    epoch: 0,
                     other: serde_json::Map::new(),
                 });
             }
@@ -443,8 +449,10 @@ async fn task(
     let (progress, stored) = latest::channel(Progress::default());
     let open = {
         let (path, progress) = (path.clone(), progress.clone());
+        let last_epoch = cluster.epoch;
         move || {
-            let (store, found) = Store::open(&path, move |it| Progress::told(&progress, it))?;
+            let (store, mut found) = Store::open(&path, move |it| Progress::told(&progress, it))?;
+            found.epoch = found.epoch.max(last_epoch);
             store.keep_epoch(found.epoch + 1)?;
             Ok::<_, StoreError>((store, found))
         }
@@ -484,6 +492,7 @@ async fn task(
         // the marked node renames itself. So if another node took the name while this node was
         // down, the other node keeps it.
         name_is_new: true,
+        is_incomplete: false,
         site,
         key: hex::encode(public),
         addresses: address::told(&config.advertise, &listening, &address::Bridges::here()),
@@ -503,7 +512,8 @@ async fn task(
         seed: rand::random(),
     };
     let away = cluster.away.clone();
-    let node = Node::new(setup, found.rows, clock.now());
+    let mut node = Node::new(setup, found.rows, clock.now());
+    node.set_damage(clock.now(), found.damage);
     let mut control = swarm.behaviour().streams.new_control();
     let (events, event_inbox) = mpsc::channel(super::EVENTS_MAX);
     let (beats, beat_inbox) = mpsc::channel(super::BEATS_MAX);
@@ -523,7 +533,7 @@ async fn task(
         node,
         store: Some(store),
         progress,
-        broken: None,
+        storage: super::storage::Storage::new(found.damage),
         backlog: None,
         epoch_awaited: None,
         folder,
@@ -552,6 +562,7 @@ async fn task(
         expelled: None,
         swarm,
     };
+    task.remember();
     let told = task.advertise.iter().filter_map(|text| address::parse(text).ok());
     for address in task.listening.iter().cloned().chain(told).collect::<Vec<_>>() {
         task.tell_relayed(&address);

@@ -242,6 +242,18 @@ async fn calls_and_watches_work_between_nodes() {
     assert_eq!(row.key, kv("w"));
 }
 
+#[tokio::test]
+async fn streams_that_arrive_together_are_all_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b, c] = three(dir.path()).await;
+    let mut accepted = a.accept("/shoal/burst/1").await.unwrap();
+    let opening = [&b, &c].repeat(20).into_iter().map(|node| node.open(a.id(), "/shoal/burst/1"));
+    let opened = futures::future::try_join_all(opening).await.unwrap();
+    for count in 0..opened.len() {
+        assert!(tokio::time::timeout(PATIENCE, accepted.recv()).await.is_ok(), "only {count} streams arrived");
+    }
+}
+
 /// Ordinary members are still served while two read-only nodes hold many unfinished requests open.
 #[tokio::test]
 async fn readers_cannot_exhaust_the_call_slots_of_members() {

@@ -179,6 +179,13 @@ pub fn encode(row: &Row) -> Vec<u8> {
     out
 }
 
+/// Returns the checksum of an encoded row, which covers its key, version and body. A row keeps the
+/// bytes that its writer encoded, so every intact copy has the writer's checksum.
+#[must_use]
+pub fn checksum(packed: &[u8]) -> u64 {
+    u64::from_be_bytes(blake3::hash(packed).as_bytes()[..8].try_into().expect("eight of 32 bytes"))
+}
+
 /// A parsed view of an encoded row that borrows its id and body.
 #[derive(Debug, Clone)]
 pub struct Head<'a> {

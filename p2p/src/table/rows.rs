@@ -137,10 +137,6 @@ fn position_of(table: Table, site: Option<&str>, id: &str) -> Position {
     Class::of(table, site.is_some()).first() | u128::from_be_bytes(low)
 }
 
-fn fingerprint(packed: &[u8]) -> u64 {
-    u64::from_be_bytes(blake3::hash(packed).as_bytes()[..8].try_into().expect("eight of 32 bytes"))
-}
-
 /// Compares the stored version of a row with an incoming one. Returns two flags: whether the
 /// incoming version wins, and whether the two were written concurrently.
 fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() -> std::cmp::Ordering) -> (bool, bool) {
@@ -244,7 +240,7 @@ impl Rows {
     }
 
     fn insert(&mut self, at: Position, packed: &[u8], tombstone: Option<u32>) {
-        let print = fingerprint(packed);
+        let print = codec::checksum(packed);
         if let Some(before) = self.map.insert(at, Entry { print, packed: packed.into() }) {
             self.uncount(at, &before);
         }

@@ -56,6 +56,9 @@ impl Core {
         if !self.ready() {
             return Err("the node is still starting".to_owned());
         }
+        if self.repair.paused_until.is_some() {
+            return Err("the node is repairing its table".to_owned());
+        }
         if self.unclear.contains(&reserve.service.spec.name) {
             return Err("the node cannot parse the service's row".to_owned());
         }
@@ -325,7 +328,7 @@ impl Core {
         let Some(row) = self.instances.get(id).cloned() else { return };
         let now = self.now;
         let listed = self.ready();
-        let unclear = self.unclear.contains(&row.service);
+        let unclear = self.is_unclear(&row.service);
         let known = self.known_for(&row);
         let own = self.own.entry(id.to_owned()).or_default();
         match row.phase {
@@ -371,7 +374,7 @@ impl Core {
     /// running.
     fn superfluous(&mut self, row: &InstanceRow) -> Option<String> {
         let now = self.now;
-        if self.unclear.contains(&row.service) {
+        if self.is_unclear(&row.service) {
             return None;
         }
         let table = self.services.get(&row.service).filter(|known| known.row.id == row.service_id).cloned();
@@ -520,7 +523,7 @@ impl Core {
             let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
             let beyond = match (&row.slot, known.map(|known| known.service.spec.replicas())) {
                 (Slot::Number(number), Some(Some(replicas))) => *number >= replicas,
-                (_, None) => !self.unclear.contains(&row.service),
+                (_, None) => !self.is_unclear(&row.service),
                 _ => false,
             };
             let count = kept.entry((&row.service_id, row.slot.clone())).or_default();

@@ -105,15 +105,21 @@ impl Core {
     /// `None` for a running container while no other node is reachable, because another node may
     /// still have the record.
     fn judged_at(&self, seen: &Observed) -> Option<Ms> {
-        let runs = !matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. } | Observed::NoSource { .. });
-        let since = if runs { self.gate.heard_since } else { Some(self.begun) };
-        since.map(|since| since + UNKNOWN_CONTAINER_MS)
+        let since = if runs(seen) { self.gate.heard_since } else { Some(self.begun) };
+        since.filter(|_| !self.repair.is_pending).map(|since| since + UNKNOWN_CONTAINER_MS)
+    }
+
+    /// Returns true if a running container has no instance record.
+    pub(super) fn runs_unknown_containers(&self) -> bool {
+        self.gate.early.iter().any(|(_, seen)| runs(seen))
     }
 
     /// Removes the containers that still have no instance record at the end of their grace period.
     fn check_unknown_containers(&mut self) {
         let heard = |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && node.facts.v != 0;
-        if !self.nodes.values().any(heard) {
+        // After a repair, no record can still arrive, even if the node is alone.
+        let has_source = self.repair.paused_until.is_some() || self.nodes.values().any(heard);
+        if self.repair.is_pending || !has_source {
             self.gate.heard_since = None;
         } else if self.gate.heard_since.is_none() {
             self.gate.heard_since = Some(self.now);
@@ -155,10 +161,11 @@ impl Core {
     /// Checks whether this node has enough state to start placing instances and routing traffic.
     pub(super) fn settle(&mut self) {
         self.gate.wake = None;
+        let is_paused = self.pauses_for_repair();
         if self.ready() && !self.gate.early.is_empty() {
             self.check_unknown_containers();
         }
-        if self.settled() || !self.ready() {
+        if is_paused || self.settled() || !self.ready() {
             return;
         }
         let mut others = self
@@ -182,4 +189,8 @@ impl Core {
             self.gate.wake = Some(self.gate.wake.map_or(at, |wake| wake.min(at)));
         }
     }
+}
+
+fn runs(seen: &Observed) -> bool {
+    !matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. } | Observed::NoSource { .. })
 }

@@ -5,6 +5,7 @@ use crate::model::{Availability, Phase, RolloutState};
 use crate::service::{FailureAction, Mode, ServiceSpec, UpdateOrder};
 use std::collections::BTreeSet;
 
+mod disks;
 mod ends;
 mod homes;
 mod jobs;

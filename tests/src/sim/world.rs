@@ -331,6 +331,7 @@ impl World {
             // begins without those broadcasts, like a cluster that has been running for a long
             // time.
             name_is_new: start > 1,
+            is_incomplete: false,
             site: site.to_owned(),
             key: String::new(),
             addresses: Vec::new(),
@@ -514,6 +515,7 @@ impl World {
                         self.seen.push(Seen { at_ms: self.now / 1_000, observer: at, subject, liveness });
                     }
                 }
+                Output::Unconfirmed(write) => drop(self.pending.remove(&(at, write))),
                 Output::Acked(write, durability) => {
                     if let Some(index) = self.pending.remove(&(at, write)) {
                         self.writes[index].acked = Some(durability);

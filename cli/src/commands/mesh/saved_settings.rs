@@ -78,7 +78,7 @@ impl SavedSettings {
         self.version = VERSION;
         let path = folder.join(FILE);
         let text = serde_json::to_vec_pretty(&self).map_err(std::io::Error::from);
-        text.and_then(|text| kernel::file::replace_private(&path, &text, Durable::Yes))
+        text.and_then(|text| kernel::file::replace_private(&path, &text, Durable::Named))
             .map_err(|error| Error::new(format!("write {}: {error}", path.display())))
     }
 }

@@ -175,3 +175,51 @@ fn put_does_not_block_when_the_listener_blocks() {
     assert!(given_back > 0, "a full queue gives batches back");
     drop(gate);
 }
+
+/// Creates a database with the rows 1 and 2, and changes row 2 without its checksum.
+fn with_changed_row(path: &Path, epoch: u64) {
+    let rows = Found { damage: None, epoch: 1, rows: vec![vec![1], vec![2]], positions: vec![1, 2] };
+    let db = recovery::replace(path, &rows).unwrap();
+    let write = db.begin_write().unwrap();
+    write.open_table(ROWS).unwrap().insert(2, [3].as_slice()).unwrap();
+    write.open_table(META).unwrap().insert("epoch", epoch).unwrap();
+    write.commit().unwrap();
+}
+
+#[test]
+fn a_damaged_row_is_dropped_and_the_damage_is_remembered_until_the_repair() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("t.redb");
+    with_changed_row(&path, 1);
+    drop(Store::open(&path, |_| ()).unwrap());
+    let (store, found) = Store::open(&path, |_| ()).unwrap();
+    assert_eq!((found.damage, found.epoch, found.rows), (Some(Damage::Rows), 1, vec![vec![1]]));
+    assert!(Store::open(&path, |_| ()).is_err(), "a file in use is not replaced");
+    assert!(store.try_set_damage(None));
+    drop(store);
+    assert_eq!(Store::open(&path, |_| ()).unwrap().1.damage, None);
+}
+
+#[test]
+fn rows_that_an_older_release_changed_are_not_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("t.redb");
+    with_changed_row(&path, 2);
+    for _ in 0..2 {
+        let (_, found) = Store::open(&path, |_| ()).unwrap();
+        assert_eq!((found.damage, found.rows), (None, vec![vec![1], vec![3]]));
+    }
+}
+
+#[test]
+fn an_unreadable_file_is_set_aside() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("t.redb");
+    assert_eq!(Store::open(&path, |_| ()).unwrap().1.damage, Some(Damage::Missing));
+    assert_eq!(recovery::open_with(&path, |_| panic!("in the reader")).unwrap().1.damage, Some(Damage::File));
+    for text in ["", "not a database"] {
+        std::fs::write(&path, text).unwrap();
+        assert_eq!(Store::open(&path, |_| ()).unwrap().1.damage, Some(Damage::File));
+        assert_eq!(std::fs::read_to_string(dir.path().join("t.redb.damaged")).unwrap(), text);
+    }
+}

@@ -1,0 +1,172 @@
+//! Tests of nodes whose disk is full, stalled or damaged, or loses power.
+
+use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
+use integration::{Cmd, Host, eventually};
+use serde_json::Value;
+use std::fs;
+
+const PORT: u16 = 8080;
+
+/// Starts two nodes, of which the second has its own disk.
+fn mesh_with_disk() -> Mesh {
+    let host = Host::new("disk").with_disk(256);
+    fs::write(host.root().join("config.toml"), "version = 1\n[observe]\ninterval = '500ms'\n").expect("writable");
+    Mesh::of(vec![(Host::new("node"), &[]), (host, &[])])
+}
+
+/// Creates a service without a health check, which would write to the disk.
+fn serve(mesh: &Mesh) {
+    let create = format!(
+        "service create --name web --replicas {} -p {PORT}:8000 -e VERSION=marker0 --stop-grace-period 0s --wait {IMAGE}",
+        mesh.nodes.len()
+    );
+    let _ = mesh.nodes[0].shoal(create.split(' ')).args(SERVE).deadline(2 * PATIENCE).ok();
+}
+
+fn api(node: &Node, path: &str) -> Value {
+    let curl = Cmd::new("curl").args(["-sgf", "--unix-socket"]).arg(node.host.root().join("run/node.sock"));
+    serde_json::from_str(&curl.arg(format!("http://node/v1/{path}")).ok()).expect("the answer is JSON")
+}
+
+/// Waits until `node` finds `text` in the facts of some node, or of none.
+fn await_facts(node: &Node, text: &str, is_present: bool) {
+    eventually(&format!("{text} is in the facts: {is_present}"), PATIENCE, || {
+        (api(node, "rows/node-facts").to_string().contains(text) == is_present).then_some(())
+    });
+}
+
+fn containers(node: &Node) -> String {
+    node.shoal(["ps", "-q"]).ok().trim().to_owned()
+}
+
+fn await_only_answers(mesh: &Mesh, version: &str) {
+    let answers = |_| mesh.ask(&mesh.nodes[0], PORT).is_some_and(|text| text.contains(version));
+    eventually("every request is answered", PATIENCE, || (0..20).all(answers).then_some(()));
+}
+
+#[test]
+fn an_update_avoids_a_node_that_cannot_write_its_table() {
+    let mesh = mesh_with_disk();
+    let [good, full] = &mesh.nodes[..] else { panic!("two nodes") };
+    serve(&mesh);
+    let mut keys = 0..;
+    eventually("the table cannot be written", PATIENCE, || {
+        full.host.disk().fill();
+        let _ = good.shoal(["kv", "put", &format!("key{}", keys.next()?), &"x".repeat(100_000)]).ok();
+        full.json(&["mesh", "status"])["alarms"].to_string().contains("No space").then_some(())
+    });
+    await_facts(good, "\"full\"", true);
+    let update = "service update --env-add VERSION=two --update-monitor 1s --wait web";
+    let _ = full.shoal(update.split(' ')).deadline(2 * PATIENCE).ok();
+    await_only_answers(&mesh, " two ");
+    assert_eq!(containers(good).lines().count(), 2);
+    full.host.disk().free();
+    await_facts(good, "disk_fault", false);
+}
+
+#[test]
+fn a_replica_that_ends_on_a_stalled_disk_gets_no_traffic() {
+    /// Thaws the disk before the nodes are stopped, even if the test fails.
+    struct Thaw<'a>(&'a Host);
+    impl Drop for Thaw<'_> {
+        fn drop(&mut self) {
+            self.0.disk().thaw();
+        }
+    }
+    let mesh = mesh_with_disk();
+    let [good, stalled] = &mesh.nodes[..] else { panic!("two nodes") };
+    serve(&mesh);
+    let pid = stalled.shoal(["inspect", "--format", "{{.State.Pid}}", &containers(stalled)]).ok();
+    let thaw = Thaw(&stalled.host);
+    stalled.host.disk().freeze();
+    let _ = Cmd::new("kill").args(["-KILL", pid.trim()]).ok();
+    await_only_answers(&mesh, "marker0");
+    await_facts(good, "\"stalled\"", true);
+    assert!(stalled.shoal(["kv", "put", "key", "value"]).ok().contains("remote"));
+    eventually("the node answers its peer", PATIENCE, || {
+        (!api(good, "containers")["warnings"].to_string().contains("n2")).then_some(())
+    });
+    mesh.all_alive();
+    drop(thaw);
+    await_facts(good, "disk_fault", false);
+}
+
+#[test]
+fn a_damaged_table_is_fetched_again_and_no_replica_stops() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [good, damaged] = &mesh.nodes[..] else { panic!("two nodes") };
+    serve(&mesh);
+    let before = [good, damaged].map(containers);
+    let table = damaged.host.root().join("data/mesh/table.redb");
+    for damage in ["rows", "file"] {
+        let _ = damaged.shoal(["mesh", "down"]).ok();
+        if damage == "rows" {
+            // Set one bit in the service's row, and one in the row of the node's own instance.
+            let _ = Cmd::new("sed")
+                .args(["-i", "s/marker0/marker1/g; s/running/sunning/g"])
+                .arg(&table)
+                .env("LC_ALL", "C")
+                .ok();
+        } else {
+            fs::write(&table, "not a database").expect("the file is writable");
+        }
+        damaged.up(None);
+        eventually("the tables are equal", PATIENCE, || {
+            (good.json(&["mesh", "status"])["root"] == damaged.json(&["mesh", "status"])["root"]).then_some(())
+        });
+        assert!(damaged.shoal(["service", "inspect", "web"]).ok().contains("marker0"), "the damage has spread");
+        await_facts(good, &format!("\"damage\":\"{damage}\""), true);
+        await_facts(good, "repaired_ms", true);
+    }
+    let _ = good.shoal(["service", "create", "--name", "job", "--mode", "global-job", "--wait", IMAGE, "true"]).ok();
+    assert_eq!([good, damaged].map(containers), before);
+}
+
+#[test]
+fn a_single_node_without_its_table_keeps_serving_and_asks_for_a_backup() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    serve(&mesh);
+    let backup = node.host.root().join("backup.json");
+    let _ = node.shoal(["mesh", "backup"]).arg(&backup).ok();
+    let _ = node.shoal(["mesh", "down"]).ok();
+    fs::remove_file(node.host.root().join("data/mesh/table.redb")).expect("the file exists");
+    node.up(None);
+    await_facts(node, "shoal mesh restore", true);
+    await_only_answers(&mesh, "marker0");
+    let _ = node.shoal(["mesh", "restore"]).arg(&backup).ok();
+    await_facts(node, "repaired_ms", true);
+}
+
+#[test]
+fn commands_and_metrics_survive_a_power_cut() {
+    let mesh = mesh_with_disk();
+    let [peer, node] = &mesh.nodes[..] else { panic!("two nodes") };
+    let times = || -> Vec<u64> {
+        let answer = api(node, "observe/metrics?match=node_memory_MemTotal_bytes{node=%22n2%22}&since=10m&step=1s");
+        answer["series"][0]["samples"].as_array().into_iter().flatten().filter_map(|point| point[0].as_u64()).collect()
+    };
+    let before_crash = eventually("the peer has had time to get samples", PATIENCE, || times().into_iter().nth_back(4));
+    node.host.power_off();
+    node.host.power_on();
+    let _ = node.shoal(["mesh", "up", "--detach"]).ok();
+    eventually("the peer's summary fills the gap", PATIENCE, || times().contains(&before_crash).then_some(()));
+
+    let _ = peer.shoal(["mesh", "down"]).ok();
+    let _ = node.shoal(["mesh", "token", "create"]).ok();
+    let tokens = api(node, "rows/token");
+    node.host.power_off();
+    node.host.power_on();
+    node.up(None);
+    assert_eq!(api(node, "rows/token"), tokens);
+    assert!(!node.host.root().join("data/mesh/table.redb.damaged").exists());
+
+    let count = times().len();
+    let before_reboot =
+        eventually("the node has new samples", PATIENCE, || times().into_iter().skip(count).nth_back(1));
+    let _ = node.shoal(["mesh", "down", "--reboot"]).ok();
+    node.host.power_off();
+    node.host.power_on();
+    node.up(None);
+    assert!(times().contains(&before_reboot));
+}

@@ -1,0 +1,55 @@
+//! Protects the local instances while this node's table lacks rows that were lost from its disk.
+//!
+//! A missing row normally means that a service, an instance or a label was removed. During a repair
+//! it means nothing.
+
+use super::Core;
+use crate::model::{InstanceRow, Ms};
+use std::collections::BTreeSet;
+
+/// Time that a node waits for a repair before it works with the rows that it has.
+const REPAIR_MS_MAX: Ms = 15_000;
+/// Delay of decisions after a repair, in which the last rows reach the scheduler and containers
+/// without a row are removed.
+const AFTER_REPAIR_MS: Ms = 2_000;
+
+/// The progress of the repair of this node's table.
+#[derive(Debug, Default)]
+pub(super) struct Repair {
+    pub(super) is_pending: bool,
+    /// The end of the pause in which the node neither starts, stops nor routes anything.
+    pub(super) paused_until: Option<Ms>,
+    /// The services that have an instance here, but neither a row nor a known removal.
+    pub(super) missing: BTreeSet<String>,
+}
+
+impl Core {
+    pub(super) fn repair_changed(&mut self, is_pending: bool) {
+        self.repair.is_pending = is_pending;
+        self.repair.paused_until = Some(self.now + if is_pending { REPAIR_MS_MAX } else { AFTER_REPAIR_MS });
+        self.repair.missing.clear();
+        self.all_dirty();
+    }
+
+    /// Remembers the service of a local instance if its row may have been lost.
+    pub(super) fn note_missing_service(&mut self, row: &InstanceRow) {
+        if self.repair.is_pending && row.node == self.me && !self.services.contains_key(&row.service) {
+            self.repair.missing.insert(row.service.clone());
+        }
+    }
+
+    /// Returns true if the row of a service is unreadable or lost, so that its instances must stay.
+    pub(super) fn is_unclear(&self, service: &str) -> bool {
+        self.unclear.contains(service)
+            || (self.repair.missing.contains(service) && !self.services.contains_key(service))
+    }
+
+    /// Extends or ends the pause, and returns true while it lasts. A container without a row
+    /// extends it, because its replacement could write to the same volume.
+    pub(super) fn pauses_for_repair(&mut self) -> bool {
+        let Some(until) = self.repair.paused_until else { return false };
+        let until = if self.runs_unknown_containers() { until.max(self.now + AFTER_REPAIR_MS) } else { until };
+        self.repair.paused_until = Some(until).filter(|until| *until > self.now && !self.retired);
+        self.repair.paused_until.is_some()
+    }
+}
