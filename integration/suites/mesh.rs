@@ -35,6 +35,8 @@ mod options;
 mod paths;
 #[path = "mesh/recovery.rs"]
 mod recovery;
+#[path = "mesh/releases.rs"]
+mod releases;
 #[path = "mesh/rig.rs"]
 mod rig;
 #[path = "mesh/secrets.rs"]

@@ -402,6 +402,7 @@ async fn dispatch(
         Op::ServiceGet => services::get(context, &call).await,
         Op::ServiceUpdate => services::update(context, &call).await,
         Op::ServiceRemove => services::remove(context, &call).await,
+        Op::ServiceHistory => services::history(context, &call).await,
         Op::ServiceRollback => services::rollback(context, &call).await,
         Op::ServiceNewVolumes => homes::give_up(context, &call).await,
         Op::HomeAdopt => homes::adopt(context, &call).await,

@@ -18,6 +18,7 @@ mod images;
 pub mod listening;
 #[cfg(feature = "engine")]
 mod network;
+mod prepare;
 #[cfg(feature = "engine")]
 mod proxy;
 #[cfg(feature = "engine")]
@@ -386,10 +387,7 @@ impl Worker {
             // Fetch the image in a separate task that owns the permit limiting concurrent pulls. A
             // pull keeps running even if this start is abandoned, and must count against the limit
             // until it ends.
-            let fetch = async move {
-                let _permit = worker.pulls.acquire().await;
-                worker.obtain(&image).await
-            };
+            let fetch = async move { worker.ensure_image(&image).await };
             let mut fetched = self.handle.tasks.run("image fetch", fetch.in_current_span());
             let obtained = tokio::select! {
                 obtained = &mut fetched => obtained.unwrap_or(Err(ImageError::Ended)),
@@ -489,12 +487,12 @@ impl Worker {
 
     /// Fetches an image unless this host has it.
     pub(crate) async fn ensure_image(&self, image: &str) -> Result<(), ImageError> {
-        let _permit = self.pulls.acquire().await;
         let port = self.port();
         let name = image.to_owned();
         if crate::spawn_blocking(move || port.has_image(&name)).await.unwrap_or(false) {
             return Ok(());
         }
+        let _permit = self.pulls.acquire().await;
         self.obtain(image).await
     }
 

@@ -293,7 +293,7 @@ impl Driver {
         let now = self.clock.now();
         match input {
             Input::Event(event) => {
-                if let Event::Container { id, seen } = &event {
+                if let Event::Container { id, seen } | Event::Prepared { id, failure: Some(seen) } = &event {
                     self.span(id).in_scope(|| tell(seen));
                 }
                 let tells = !matches!(event, Event::Tick | Event::Reserved { .. });
@@ -372,6 +372,7 @@ impl Driver {
             // Call the worker inside the instance's tracing span. The worker saves the span and
             // uses it for all later log lines about this instance.
             Action::Start(row, service) => instance_span(&row).in_scope(|| self.worker.start(*row, *service)),
+            Action::Prepare(row, service) => instance_span(&row).in_scope(|| self.worker.prepare(*row, *service)),
             Action::Claim(row, service) => instance_span(&row).in_scope(|| self.worker.claim(*row, *service)),
             Action::Stop { id, grace_ms } => self.span(&id).in_scope(|| self.worker.stop(id, grace_ms)),
             Action::Remove(id) => self.span(&id).in_scope(|| self.worker.remove(id)),

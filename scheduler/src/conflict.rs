@@ -107,6 +107,7 @@ pub fn settle<'a>(
         next.rolled_back = false;
         next.spec.template.force = most(|row| row.spec.template.force) + 1;
     }
+    next.trim_history();
     next.set_version();
     next.generation = most(|row| row.generation) + 1;
     next.updated_ms = most(|row| row.updated_ms);
@@ -148,6 +149,7 @@ mod tests {
             generation,
             spec: ServiceSpec::new("web", image),
             previous: None,
+            history: Default::default(),
             rolled_back: false,
             created_ms: 0,
             updated_ms,

@@ -14,11 +14,15 @@ mod duties;
 mod gate;
 mod homes;
 pub mod jobs;
+pub mod leaving;
 pub mod moves;
 mod nodes;
+mod progress;
 mod readiness;
 mod repair;
+mod revisions;
 mod sources;
+mod standby;
 mod stewardship;
 
 pub use brake::MassFailure;
@@ -118,6 +122,13 @@ pub enum Event {
         id: String,
         seen: Observed,
     },
+    /// An [`Action::Prepare`] has finished.
+    Prepared {
+        /// The instance id.
+        id: String,
+        /// The reason why the instance cannot start on this node.
+        failure: Option<Observed>,
+    },
     /// The readiness checks of a local instance have a new result.
     Checked {
         /// The instance id.
@@ -176,6 +187,9 @@ pub enum Action {
     Release(NodeId, Release),
     /// Answer the [`Event::Reserve`] or [`Event::Release`] with this call id.
     Answer(u64, Answer),
+    /// Fetch an instance's image and check its host paths, secrets and configs, without claiming a
+    /// volume or creating a container. The result comes as [`Event::Prepared`].
+    Prepare(Box<InstanceRow>, Box<Service>),
     /// Start an instance: pull the image, record this node as the owner of any of the instance's
     /// volumes that have no owner yet, then create and start the container.
     ///
@@ -242,6 +256,7 @@ struct LocalInstance {
     stop_at: Option<Ms>,
     stop_sent: bool,
     start_sent: bool,
+    prepare_sent: bool,
     /// Set to a failure message when this node stops the instance for being unhealthy. The exit is
     /// then recorded as a failure instead of a normal shutdown.
     failing: Option<String>,
@@ -249,8 +264,7 @@ struct LocalInstance {
     /// instance, and that the other instance is the one to keep. The local instance is stopped a
     /// grace period later.
     beaten_since: Option<Ms>,
-    /// Time at which this node noticed that the instance must move elsewhere, for example because
-    /// the node is being drained.
+    /// Time at which the instance began a limited wait for its replacement on another node.
     leaving_since: Option<Ms>,
     /// Time at which the instance's service was first found missing.
     orphan_since: Option<Ms>,
@@ -277,6 +291,8 @@ struct Watch {
     changed_at: Ms,
     /// Time at which the scheduler must re-evaluate this service.
     wake: Option<Ms>,
+    /// Set while a rollout is running.
+    progress: Option<progress::Progress>,
     /// The reason why the last placement failed.
     no_fit: Option<String>,
     /// Nodes that recently refused an instance of this service, each with the time until which the
@@ -433,6 +449,7 @@ impl Core {
             Event::Release(call, release) => self.release_asked(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),
             Event::Container { id, seen } => self.container_seen(&id, seen),
+            Event::Prepared { id, failure } => self.prepared(&id, failure),
             Event::Checked { id, failure } => self.readiness_changed(&id, failure),
             Event::CheckedServices(services) => self.checked = services,
             Event::ContainersListed => self.containers_listed(),
@@ -673,8 +690,12 @@ impl Core {
     /// Returns the resources reserved on each node, including those of instances that were
     /// requested but have not appeared yet.
     fn used(&self) -> BTreeMap<NodeId, Used> {
+        self.used_except(|_| false)
+    }
+
+    fn used_except(&self, is_ignored: impl Fn(&InstanceRow) -> bool) -> BTreeMap<NodeId, Used> {
         let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
-        for row in self.instances.values().filter(|row| !row.phase.ended()) {
+        for row in self.instances.values().filter(|row| !row.phase.ended() && !is_ignored(row)) {
             used.entry(row.node.clone()).or_default().add(row);
         }
         for pending in self.pending.values() {

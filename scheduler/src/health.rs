@@ -87,6 +87,7 @@ pub(crate) mod tests {
             host_ports: Vec::new(),
             devices: Vec::new(),
             phase,
+            standby: None,
             health: HealthStatus::None,
             ready: None,
             unready: None,

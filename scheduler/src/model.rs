@@ -3,9 +3,12 @@
 //! Rows are plain data stored as JSON: version 1 of the tables `service`, `instance`, `rollout`,
 //! `node-policy` and `node-facts`. `row_version.rs` describes version 2 of a service row.
 
+pub mod history;
+
 use crate::disk::{DiskFault, TableRepair};
 use crate::service::{Mode, ServiceSpec};
 use container::{Amount, DeviceCatalog, HealthStatus};
+use history::History;
 use ingress::declared::Readiness;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -33,9 +36,12 @@ pub struct ServiceRow {
     pub generation: u64,
     /// The current spec.
     pub spec: ServiceSpec,
-    /// The spec before the last change, used for rollback.
+    /// The spec before the last change. Older releases roll back to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Box<ServiceSpec>>,
+    /// The service's revisions. The API's service views omit the earlier ones.
+    #[serde(default, skip_serializing_if = "History::is_empty")]
+    pub history: History,
     /// True if the last change was a rollback, so that its rollout is reported as one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
@@ -234,6 +240,16 @@ pub enum FailureKind {
     Other,
 }
 
+/// The state of an instance that may start only after the instance that it replaces has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Standby {
+    /// The node is fetching the image and checking host paths, secrets and configs.
+    Preparing,
+    /// The node has all that the container needs, so the old instance may stop.
+    Prepared,
+}
+
 /// The replicated record of one service instance. Only the node that runs the instance writes it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct InstanceRow {
@@ -267,6 +283,9 @@ pub struct InstanceRow {
     pub devices: Vec<String>,
     /// The current lifecycle phase.
     pub phase: Phase,
+    /// Set until the instance that this one replaces has ended, if the two must not overlap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Standby>,
     /// The result of the health check.
     #[serde(default)]
     pub health: HealthStatus,
@@ -349,6 +368,9 @@ pub struct RolloutRow {
     /// The reason why the update was paused or rolled back.
     #[serde(default)]
     pub message: String,
+    /// The kind of failure that `message` describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<RolloutFailure>,
     /// Start time of the update.
     pub started_ms: Ms,
     /// Time of the last change of `state`.
@@ -380,6 +402,35 @@ pub enum RolloutState {
     RollbackPaused,
     /// All replicas have been rolled back to the previous spec.
     RollbackCompleted,
+}
+
+impl RolloutState {
+    /// Returns true while an update or a rollback replaces instances.
+    #[must_use]
+    pub fn is_running(self) -> bool {
+        matches!(self, Self::Updating | Self::RollbackStarted)
+    }
+
+    /// Returns true if an update or a rollback has failed and waits for an operator.
+    #[must_use]
+    pub fn is_paused(self) -> bool {
+        matches!(self, Self::Paused | Self::RollbackPaused)
+    }
+}
+
+/// The reason why a rollout was paused or rolled back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum RolloutFailure {
+    /// A new instance exited, was unhealthy or could not be prepared.
+    InstanceFailed,
+    /// A new instance was not ready at the deadline.
+    NotReady,
+    /// No node had taken a new instance at the deadline.
+    NoFit,
+    /// A reason written by a newer version of shoal that this version does not recognize.
+    #[serde(other)]
+    Other,
 }
 
 /// Records which node stores a replica's local volume. The record is kept after the service is
@@ -799,6 +850,9 @@ pub struct Reserve {
     pub slot: Slot,
     /// Number of consecutive times this replica has failed so far.
     pub attempt: u32,
+    /// True if the new instance must wait until the replica's other instances have ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
     /// The service's definition, included in case it has not been replicated to the receiver yet.
     pub service: ServiceRow,
 }

@@ -63,6 +63,16 @@ impl SlotView<'_> {
     pub fn works(&self) -> bool {
         self.current.iter().chain(&self.outdated).chain(&self.leaving).any(|row| row.works())
     }
+
+    /// Returns true if an instance of the current revision is ready and can stay on its node.
+    pub(crate) fn is_updated(&self) -> bool {
+        self.current.iter().any(|row| row.works())
+    }
+
+    /// Returns true if the replica needs no update, but serves from a node that it has to leave.
+    pub(crate) fn is_moving(&self, service: &Service) -> bool {
+        self.outdated.is_empty() && self.leaving.iter().any(|row| row.revision == service.revision && row.works())
+    }
 }
 
 /// Returns the replicas that a service should run: one per replica number, or one per eligible node
@@ -143,6 +153,7 @@ mod tests {
             generation: 1,
             spec,
             previous: None,
+            history: Default::default(),
             rolled_back: false,
             created_ms: 0,
             updated_ms: 0,

@@ -1,7 +1,7 @@
 //! Computes the next step of a rolling update. The module keeps no state of its own, so any node
 //! can continue an update if the coordinating node dies.
 
-use crate::model::{Ms, RolloutRow, RolloutState, ServiceRow, Slot};
+use crate::model::{Ms, RolloutRow, RolloutState, Slot};
 use crate::reconcile::SlotView;
 use crate::service::{FailureAction, Service, UpdateConfig, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ pub struct Step {
     pub replace: Vec<Slot>,
     /// The rollout's new state and status message, if the state changes.
     pub state: Option<(RolloutState, String)>,
-    /// True if the previous spec should be restored.
+    /// True if the last healthy revision should be restored.
     pub roll_back: bool,
 }
 
@@ -39,8 +39,14 @@ pub struct Facts<'a> {
     /// Replicas that have no instance and cannot get one at present. The update does not wait for
     /// them.
     pub hopeless: &'a BTreeSet<Slot>,
-    /// Replicas whose new instance failed during this update.
+    /// Replicas whose new instance failed or missed the deadline during this update.
     pub failed: &'a BTreeSet<Slot>,
+    /// A description of the first failure.
+    pub cause: &'a str,
+    /// Replicas with an instance of any revision that is ready and not in a crash loop.
+    pub serving: &'a BTreeSet<Slot>,
+    /// Replicas for whose new instance no node was found, with the time of the last attempt.
+    pub unplaced: &'a BTreeMap<Slot, Ms>,
     /// Replicas whose new instance failed and is waiting out its restart delay, while the old
     /// instance still runs.
     pub resting: &'a BTreeSet<Slot>,
@@ -48,7 +54,7 @@ pub struct Facts<'a> {
     pub delay_over: bool,
     /// True once every updated instance has been healthy for the update's `monitor` period.
     pub monitored: bool,
-    /// True if there is a previous spec.
+    /// True if an earlier revision was healthy.
     pub can_roll_back: bool,
     /// True if the service's last change was a rollback.
     pub rolled_back: bool,
@@ -78,7 +84,7 @@ pub fn step(facts: &Facts<'_>) -> Step {
     let rollout = facts.rollout.filter(|row| row.revision == facts.service.revision);
     let state = rollout.map_or(RolloutState::Completed, |row| row.state);
     let outdated: Vec<&Slot> = facts.wanted.iter().filter(|slot| is_outdated(facts, slot)).collect();
-    let running = matches!(state, RolloutState::Updating | RolloutState::RollbackStarted);
+    let running = state.is_running();
     let done = matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
     // `lost` is true if the stored rollout record belongs to another revision of the service, for
     // example because a concurrent write overwrote the correct record. A new rollout is then
@@ -86,7 +92,10 @@ pub fn step(facts: &Facts<'_>) -> Step {
     // forever.
     //
     // The correct record may also just be in transit, so the caller waits before it acts on this.
-    let lost = facts.rollout.is_some_and(|row| row.revision != facts.service.revision);
+    let lost = match facts.rollout {
+        Some(row) => row.revision != facts.service.revision,
+        None => facts.slots.values().flat_map(|view| &view.leaving).any(|row| row.revision != facts.service.revision),
+    };
     if !running && ((outdated.is_empty() && !lost) || !done) {
         return Step::default();
     }
@@ -103,8 +112,8 @@ pub fn step(facts: &Facts<'_>) -> Step {
     // allow. Do not count the failed replicas as still being updated. They would otherwise use up
     // the update's `parallelism` limit and block it.
     let counts = |slot: &&Slot| !facts.hopeless.contains(slot) && !facts.failed.contains(slot);
-    let busy = facts.wanted.iter().filter(counts).filter(|slot| is_busy(facts, slot)).count();
-    if outdated.is_empty() && busy == 0 && facts.monitored {
+    let busy: Vec<&Slot> = facts.wanted.iter().filter(counts).filter(|slot| is_busy(facts, slot)).collect();
+    if outdated.is_empty() && busy.is_empty() && facts.monitored {
         let state = match state {
             // Keep the status message, because it explains why the update was rolled back.
             RolloutState::RollbackStarted => {
@@ -118,37 +127,31 @@ pub fn step(facts: &Facts<'_>) -> Step {
         return Step::default();
     }
     let config = config(facts.service, rollout);
+    // A replica that waits for a node to move to still serves, and does not hold up the others.
+    let waits_for_node = |slot: &Slot| {
+        let view = &facts.slots[slot];
+        view.current.is_empty() && !facts.pending.contains(slot) && view.leaving.iter().any(|row| row.works())
+    };
+    let active = busy.iter().filter(|slot| !waits_for_node(slot)).count();
     let budget = match config.parallelism {
         0 => usize::MAX,
-        parallelism => usize::try_from(parallelism).unwrap_or(usize::MAX).saturating_sub(busy),
+        parallelism => usize::try_from(parallelism).unwrap_or(usize::MAX).saturating_sub(active),
     };
-    let next = outdated.into_iter().filter(|slot| !facts.resting.contains(slot));
-    Step { replace: next.take(budget).cloned().collect(), ..Step::default() }
+    let mut next = outdated;
+    next.retain(|slot| !facts.resting.contains(slot));
+    // If replicas are down, the new revision must work in one of them before a serving one stops.
+    let is_degraded = facts.wanted.iter().filter(counts).any(|slot| !facts.serving.contains(slot));
+    if is_degraded && facts.settled.is_empty() && order(facts.service, rollout) == UpdateOrder::StopFirst {
+        next.retain(|slot| !facts.serving.contains(slot));
+    }
+    next.sort_by_key(|slot| (facts.unplaced.get(*slot).copied(), facts.serving.contains(slot)));
+    Step { replace: next.into_iter().take(budget).cloned().collect(), ..Step::default() }
 }
 
 /// Returns the effective order (`start-first` or `stop-first`) of the current update or rollback.
 #[must_use]
 pub fn order(service: &Service, rollout: Option<&RolloutRow>) -> UpdateOrder {
     service.spec.order(config(service, rollout))
-}
-
-/// Returns a copy of the service with its previous spec restored. The current replica count is
-/// kept.
-#[must_use]
-pub fn rolled_back(row: &ServiceRow, now: Ms) -> ServiceRow {
-    let mut next = row.clone();
-    if let Some(previous) = next.previous.take() {
-        let mode = next.spec.mode;
-        next.previous = Some(Box::new(std::mem::replace(&mut next.spec, *previous)));
-        if std::mem::discriminant(&next.spec.mode) == std::mem::discriminant(&mode) {
-            next.spec.mode = mode;
-        }
-        next.spec.number_job_run(&row.spec);
-    }
-    next.rolled_back = true;
-    next.generation += 1;
-    next.updated_ms = now;
-    next
 }
 
 fn failure(facts: &Facts<'_>, state: RolloutState) -> Option<Step> {
@@ -160,7 +163,10 @@ fn failure(facts: &Facts<'_>, state: RolloutState) -> Option<Step> {
     {
         return None;
     }
-    let message = format!("{} of {} slots failed with the new template", facts.failed.len(), facts.wanted.len());
+    let message = match facts.failed.len() {
+        1 => facts.cause.to_owned(),
+        count => format!("{}; {count} of {slots} replicas failed", facts.cause),
+    };
     if state == RolloutState::RollbackStarted {
         return Some(Step { state: Some((RolloutState::RollbackPaused, message)), ..Step::default() });
     }
@@ -183,7 +189,7 @@ fn is_outdated(facts: &Facts<'_>, slot: &Slot) -> bool {
 fn is_busy(facts: &Facts<'_>, slot: &Slot) -> bool {
     let view = &facts.slots[slot];
     let replaced = view.current.iter().any(|row| facts.settled.contains(&row.id));
-    if view.current.is_empty() && !view.outdated.is_empty() && !facts.pending.contains(slot) {
+    if is_outdated(facts, slot) || view.is_moving(facts.service) {
         return false;
     }
     // The update of a replica is unfinished until its new instance is ready. With `start-first`,
@@ -246,6 +252,7 @@ mod tests {
                 generation: 1,
                 state: self.state,
                 message: String::new(),
+                failure: None,
                 started_ms: 0,
                 changed_ms: 0,
                 done: BTreeSet::new(),
@@ -260,6 +267,9 @@ mod tests {
                 hopeless: &self.hopeless,
                 settled: &self.rows.iter().filter(|row| row.works()).map(|row| row.id.clone()).collect(),
                 failed: &self.failed,
+                cause: "",
+                serving: &self.rows.iter().filter(|row| row.works()).map(|row| row.slot.clone()).collect(),
+                unplaced: &BTreeMap::new(),
                 resting: &self.resting,
                 delay_over: true,
                 monitored: true,
@@ -277,6 +287,13 @@ mod tests {
         assert!(case.step().replace.is_empty());
         case.service.spec.update.parallelism = 0;
         assert_eq!(case.step().replace.len(), 3);
+    }
+
+    #[test]
+    fn replicas_that_do_not_serve_are_replaced_first() {
+        let mut case = Case::new(3, 0);
+        case.rows[2].phase = Phase::Starting;
+        assert_eq!(case.step().replace, [Slot::Number(2)]);
     }
 
     #[test]

@@ -40,6 +40,10 @@ pub const TEXT_BYTES_MAX: usize = 65_536;
 /// Default time between the stop signal and SIGKILL, as in docker.
 pub const STOP_GRACE_MS: u64 = 10_000;
 
+/// Default time that a rollout may go without progress. It covers the pull of a large image, and is
+/// below the 10 minutes for which commands wait.
+const UPDATE_DEADLINE_MS: u64 = 300_000;
+
 /// A service as the user specified it. Unknown fields are preserved, so that an older node can
 /// scale a service created by a newer one without losing settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -76,6 +80,11 @@ pub struct ServiceSpec {
     /// Settings for rollbacks.
     #[serde(default)]
     pub rollback: UpdateConfig,
+    /// Milliseconds within which a new replica of an update or a rollback must be ready; 0 for no
+    /// limit. The default is 5 minutes plus the start period of the health check.
+    // Older releases preserve unknown fields here, but not in `update`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub update_deadline_ms: Option<u64>,
     /// Milliseconds from when a node is first suspected until its instances are replaced. They are
     /// never replaced before the node is declared down.
     #[serde(default = "lost_after_default")]
@@ -321,6 +330,7 @@ impl ServiceSpec {
             routes: Vec::new(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
+            update_deadline_ms: None,
             lost_after_ms: lost_after_default(),
             extra: BTreeMap::new(),
         }
@@ -412,12 +422,17 @@ impl ServiceSpec {
 
     /// Returns whether the old and new instance of a replica must not run at the same time, because
     /// they would need the same host port, write to the same volume or do the same task of a job.
-    ///
-    /// A writable bind mount prevents overlap only if the service has a single replica. With
-    /// several replicas, the application must already cope with concurrent writers.
     #[must_use]
     pub fn excludes_overlap(&self) -> bool {
         let host_port = self.ports.iter().any(|port| port.mode == PortMode::Host && port.published != 0);
+        self.mode.is_job() || host_port || self.has_exclusive_mount()
+    }
+
+    /// Returns whether two instances of a replica could write to the same data.
+    ///
+    /// A writable bind mount counts only if the service has a single replica. With several
+    /// replicas, the application must already cope with concurrent writers.
+    pub(crate) fn has_exclusive_mount(&self) -> bool {
         let single = self.replicas() == Some(1);
         let writes = |mount: &Mount| match mount.kind {
             MountKind::Volume => {
@@ -426,7 +441,13 @@ impl ServiceSpec {
             MountKind::Bind => !mount.read_only && single,
             MountKind::Tmpfs => false,
         };
-        self.mode.is_job() || host_port || self.template.container.mounts.iter().any(writes)
+        self.template.container.mounts.iter().any(writes)
+    }
+
+    /// Returns the milliseconds that a rollout may go without progress, or `None` for no limit.
+    pub(crate) fn update_deadline(&self) -> Option<u64> {
+        let start_ms = self.template.container.healthcheck.as_ref().map_or(0, |check| check.start_period / 1_000_000);
+        Some(self.update_deadline_ms.unwrap_or(UPDATE_DEADLINE_MS + start_ms)).filter(|deadline_ms| *deadline_ms != 0)
     }
 
     /// Returns the effective update order, which is `stop-first` if instances must not overlap.
@@ -457,7 +478,7 @@ impl ServiceSpec {
     }
 
     /// Hashes the template and the host-mode ports.
-    fn revision(&self) -> String {
+    pub(crate) fn revision(&self) -> String {
         let host_ports: Vec<&Port> = self.ports.iter().filter(|port| port.mode == PortMode::Host).collect();
         let value = serde_json::to_value((&self.template, host_ports)).expect("the value serializes to JSON");
         let mut text = String::new();

@@ -5,6 +5,7 @@ mod container_flags;
 pub(super) mod create;
 pub(super) mod exec;
 pub(super) mod explain;
+pub(super) mod history;
 pub(super) mod list;
 pub(super) mod logs;
 pub(super) mod node;

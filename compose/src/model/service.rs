@@ -120,6 +120,8 @@ sections! {
     pub struct MeshOptions {
         /// How long a node may be suspected of having failed before its instances are replaced.
         lost_after: Option<Nanos>,
+        /// How long a new replica of an update may take to become ready.
+        update_deadline: Option<Nanos>,
         partition: Option<PartitionClass>,
         umask: Option<FileMode> = umask,
         routes: Vec<RouteEntry> = forms::one_or_many,

@@ -73,8 +73,7 @@ fn placement_follows_constraints_and_reservations() {
     // This service is constrained to site `b`, whose only node is n3. It must stop when n3 is
     // drained and start again when n3 is activated.
     //
-    // The volume only speeds up the test: a service with a volume is stopped immediately, whereas
-    // one without would first wait 30 s for a replacement container.
+    // The volume makes it stop. Without one, it would keep serving until it has a replacement.
     let flags = ["--mount", "source=far,target=/data", "--constraint", "node.site == b", "--wait"];
     let _ = create(&mesh, 1, "far", &flags, &["sleep", "1000"]).expect_success();
     wait_for_spread(&mesh, "far", &[("n3", 1)]);
@@ -188,7 +187,7 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
         first.shoal(args).deadline(SLOW).run()
     };
     let out = update(&["--update-failure-action", "pause", "--wait"]).expect_failure();
-    assert!(out.stderr.contains("paused: 1 of 3 slots failed"), "{}", out.stderr);
+    assert!(out.stderr.contains("paused: web.") && out.stderr.contains("its health check failed"), "{}", out.stderr);
     let stands = |state: &str| {
         eventually(&format!("every node knows of {state}"), PATIENCE, || {
             (rollout(&mesh, "web") == state).then_some(())

@@ -20,6 +20,7 @@ use crate::volumes::CopyState;
 use ingress::explain::{Explanation, Question};
 use scheduler::core::moves::Move;
 use scheduler::mirror::Policy;
+use scheduler::model::history::RevisionSummary;
 use scheduler::service::ServiceSpec;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
@@ -181,6 +182,7 @@ fn parameter(op: Op, name: &str) -> Value {
         "name" => ("string", "The name of the copy"),
         "to" => ("string", "The destination node: name, id or id prefix"),
         "generation" => ("integer", "Fail with 409 unless the service, secret or config has this generation"),
+        "revision" => ("integer", "The revision to restore instead of the last healthy one"),
         "image" => ("string", "The image's name"),
         "node" => ("string", "Restrict to this node: name, id or id prefix"),
         "over" => ("string", "Fail with 409 unless the key has this `version` on this node; `none` requires a new key"),
@@ -229,6 +231,7 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         Op::ServiceCreate | Op::ServiceGet | Op::ServiceUpdate | Op::ServiceRollback | Op::ServiceNewVolumes => {
             json_of::<ServiceView>
         }
+        Op::ServiceHistory => json_of::<Vec<RevisionSummary>>,
         Op::ServiceLogs => json_of::<Vec<LogView>>,
         Op::ServiceDeployments => json_of::<Vec<Deployment>>,
         Op::ObserveMetrics => json_of::<MetricsView>,

@@ -18,19 +18,17 @@ type Answer = Result<Response<Body>, Problem>;
 /// Maximum number of attempts to update a service that other requests change at the same time.
 const ATTEMPTS_MAX: usize = 3;
 
-/// A service whose current or previous spec refers to a secret or config.
+/// A service with a revision that refers to a secret or config.
 struct Consumer {
     row: ServiceRow,
-    /// True while an update of the service is unfinished, so that it may still be rolled back
-    /// automatically.
-    is_updating: bool,
+    /// The spec that an automatic rollback may restore, while an update is unfinished.
+    fallback: Option<ServiceSpec>,
 }
 
 impl Consumer {
     /// Returns the references that the service needs now or during its unfinished update.
     fn needs(&self) -> impl Iterator<Item = &FileRef> {
-        let previous = self.row.previous.iter().filter(|_| self.is_updating);
-        self.row.spec.template.files.iter().chain(previous.flat_map(|spec| &spec.template.files))
+        self.row.spec.template.files.iter().chain(self.fallback.iter().flat_map(|spec| &spec.template.files))
     }
 }
 
@@ -62,7 +60,14 @@ pub(super) async fn create(context: &Context, call: &Call, kind: FileKind) -> An
     let edit = Edit { kind, name: &name, before: None, labels, value: Some(&value), now_ms: context.clock.unix_ms() };
     let (record, durability) = apply(context, call, &edit).await?;
     let file = view(context, kind, record, &[]);
-    let change = FileChange { file, changed: true, updated_services: Vec::new(), failures: Vec::new(), durability };
+    let change = FileChange {
+        file,
+        changed: true,
+        updated_services: Vec::new(),
+        failures: Vec::new(),
+        warnings: Vec::new(),
+        durability,
+    };
     Ok(json(if call.flag("dry_run") { 200 } else { 201 }, &change))
 }
 
@@ -88,7 +93,7 @@ pub(super) async fn update(context: &Context, call: &Call, kind: FileKind) -> An
     let (record, durability) = if changed { apply(context, call, &edit).await? } else { (before.clone(), None) };
     // Update the services that use this secret or config even if its value is unchanged. An earlier
     // request may have stored the value and been interrupted before it updated them.
-    let (updated_services, failures) =
+    let Updates { updated_services, failures, warnings } =
         if given.is_some() { update_services(context, call, kind, &record).await? } else { Default::default() };
     let consumers = consumers(context).await?;
     if value.is_some() && !call.flag("dry_run") {
@@ -100,7 +105,7 @@ pub(super) async fn update(context: &Context, call: &Call, kind: FileKind) -> An
         store(context).prune(kind, &record.name, &needed, edit.now_ms).await;
     }
     let file = view(context, kind, record, &consumers);
-    Ok(json(200, &FileChange { file, changed, updated_services, failures, durability }))
+    Ok(json(200, &FileChange { file, changed, updated_services, failures, warnings, durability }))
 }
 
 pub(super) async fn remove(context: &Context, call: &Call, kind: FileKind) -> Answer {
@@ -162,43 +167,53 @@ async fn apply(context: &Context, call: &Call, edit: &Edit<'_>) -> Result<(Recor
     Ok((record, Some(word(durability))))
 }
 
+/// The results of [`update_services`], as [`FileChange`] reports them.
+#[derive(Default)]
+struct Updates {
+    updated_services: Vec<String>,
+    failures: Vec<String>,
+    warnings: Vec<String>,
+}
+
 /// Starts a rolling update of each service that uses an outdated version of the secret or config
-/// `record`. Returns the names of the updated services, and a message for each service that could
-/// not be updated.
-async fn update_services(
-    context: &Context,
-    call: &Call,
-    kind: FileKind,
-    record: &Record,
-) -> Result<(Vec<String>, Vec<String>), Problem> {
+/// `record`.
+async fn update_services(context: &Context, call: &Call, kind: FileKind, record: &Record) -> Result<Updates, Problem> {
     let is_outdated = |file: &FileRef| file.refers_to(kind, &record.name) && file.version != record.version;
     let skipped = call.query.get("skip_stack");
-    let (mut updated, mut failures) = (Vec::new(), Vec::new());
+    let mut updates = Updates::default();
     for Consumer { row: ServiceRow { spec, .. }, .. } in consumers(context).await? {
         if !spec.template.files.iter().any(is_outdated)
             || (skipped.is_some() && spec.labels.get(STACK_LABEL) == skipped)
         {
             continue;
         }
-        let done =
-            if call.flag("dry_run") { Ok(()) } else { update_service(context, call, &spec.name, kind, record).await };
+        let done = if call.flag("dry_run") {
+            Ok(Vec::new())
+        } else {
+            update_service(context, call, &spec.name, kind, record).await
+        };
         match done {
-            Ok(()) => updated.push(spec.name),
-            Err(problem) => failures.push(format!("failed to update service {}: {}", spec.name, problem.detail())),
+            Ok(warnings) => {
+                updates.updated_services.push(spec.name);
+                updates.warnings.extend(warnings);
+            }
+            Err(problem) => {
+                updates.failures.push(format!("failed to update service {}: {}", spec.name, problem.detail()))
+            }
         }
     }
-    Ok((updated, failures))
+    Ok(updates)
 }
 
 /// Updates one service to the current version of the secret or config `record`, through the handler
-/// of `PUT /v1/services/{name}`.
+/// of `PUT /v1/services/{name}`. Returns the warnings about the update.
 async fn update_service(
     context: &Context,
     call: &Call,
     service: &str,
     kind: FileKind,
     record: &Record,
-) -> Result<(), Problem> {
+) -> Result<Vec<String>, Problem> {
     let mut attempts = 1;
     loop {
         let ServiceRow { mut spec, generation, .. } = services::find(context, service).await?.service;
@@ -212,21 +227,16 @@ async fn update_service(
             last_event_id: None,
             actor: call.actor.clone(),
         };
-        match services::update(context, &request).await {
+        match services::apply_update(context, &request).await {
             Err(problem) if problem.is_conflict() && attempts < ATTEMPTS_MAX => attempts += 1,
-            done => return done.map(drop),
+            done => return done.map(|view| view.warnings),
         }
     }
 }
 
-/// Returns the current and the previous spec of a service.
-fn specs(row: &ServiceRow) -> impl Iterator<Item = &ServiceSpec> {
-    std::iter::once(&row.spec).chain(row.previous.as_deref())
-}
-
 /// Returns the versions that services use or can be rolled back to.
 fn versions_in_specs(consumers: &[Consumer]) -> BTreeSet<String> {
-    let files = consumers.iter().flat_map(|consumer| specs(&consumer.row)).flat_map(|spec| &spec.template.files);
+    let files = consumers.iter().flat_map(|consumer| consumer.row.specs()).flat_map(|spec| &spec.template.files);
     files.map(|file| file.version.clone()).collect()
 }
 
@@ -235,10 +245,11 @@ async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {
         let consumer = |row: &ServiceRow| {
             let rollout = core.rollout(&row.spec.name).filter(|rollout| rollout.service_id == row.id);
             let is_updating = rollout.is_some_and(|rollout| rollout.state == RolloutState::Updating);
-            Consumer { row: row.clone(), is_updating }
+            let fallback = row.rollback_target(None).ok().filter(|_| is_updating).map(|target| target.spec);
+            Consumer { row: row.clone(), fallback }
         };
         let rows = core.services().map(|(row, _)| row);
-        rows.filter(|row| specs(row).any(|spec| !spec.template.files.is_empty())).map(consumer).collect()
+        rows.filter(|row| row.specs().any(|spec| !spec.template.files.is_empty())).map(consumer).collect()
     };
     context.handle.look(look).await.ok_or_else(Problem::ending)
 }

@@ -18,12 +18,12 @@ use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::conflict::LostVersion;
 use scheduler::core::Core;
+use scheduler::model::history::{History, RevisionOutcome, RollbackError};
 use scheduler::model::{InstanceRow, Ms, Node, NodeLiveness, Phase, RolloutRow, RolloutState, ServiceRow};
 use scheduler::place::lacks_network;
 use scheduler::port::{LogPart, LogQuery};
 use scheduler::random::{Rng, mix};
 use scheduler::reconcile::{NodeEffect, wanted};
-use scheduler::rollout::rolled_back;
 use scheduler::route::endpoint;
 use scheduler::route::table::{self, RouteTable};
 use scheduler::service::{GIVEN_PORTS, Port, PortMode, Service, ServiceSpec};
@@ -87,6 +87,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
         generation: 1,
         spec,
         previous: None,
+        history: History::default(),
         rolled_back: false,
         created_ms: now,
         updated_ms: now,
@@ -102,7 +103,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
         return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
     }
     let durability = write(context, call, &row, None).await?;
-    answer(context, 201, &name, durability, warnings).await
+    Ok(json(201, &written(context, &name, durability, warnings).await?))
 }
 
 /// Maximum number of random ids to try for a new service. The id determines the service's virtual
@@ -137,16 +138,22 @@ async fn one_at_a_time<'a>(context: &'a Context, spec: &ServiceSpec) -> Option<t
     }
 }
 
-/// Decides whether an update that replaces no instances should save the old spec, `before`, as the
-/// target of `service rollback`. It should not if the previous rolling update is unfinished, or if
-/// only the replica count changes.
-async fn is_rollback_target(context: &Context, before: &ServiceRow, spec: &ServiceSpec) -> Result<bool, Problem> {
-    let (name, id) = (before.spec.name.clone(), before.id.clone());
-    let look = move |core: &Core, _| core.rollout(&name).filter(|row| row.service_id == id).map(|row| row.state);
-    let state = context.handle.look(look).await.ok_or_else(Problem::ending)?;
-    let settled = matches!(state, None | Some(RolloutState::Completed | RolloutState::RollbackCompleted));
-    let scaled = ServiceSpec { mode: spec.mode, ..before.spec.clone() };
-    Ok(settled && *spec != scaled)
+/// A service's complete row, and the state of its current revision.
+struct Stored {
+    row: ServiceRow,
+    outcome: RevisionOutcome,
+    is_paused: bool,
+}
+
+/// Reads a service by name, id or id prefix. Unlike [`find`], this includes the earlier revisions.
+async fn stored(context: &Context, wanted: &str) -> Result<Stored, Problem> {
+    let name = find(context, wanted).await?.service.spec.name;
+    let query = move |core: &Core, _| {
+        let (row, _) = core.service(&name)?;
+        Some(Stored { row: row.clone(), outcome: core.outcome(&name), is_paused: core.is_paused(&name) })
+    };
+    let stored = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    stored.ok_or_else(|| Problem::not_found(format!("service {wanted} was just removed")))
 }
 
 /// Returns an error for container options that the engine rejects on every node.
@@ -215,8 +222,13 @@ async fn pinned(context: &Context, spec: &mut ServiceSpec) -> Vec<String> {
 }
 
 pub(super) async fn update(context: &Context, call: &Call) -> Answer {
+    Ok(json(200, &apply_update(context, call).await?))
+}
+
+/// Updates a service, and returns its view with the warnings about the change.
+pub(super) async fn apply_update(context: &Context, call: &Call) -> Result<ServiceView, Problem> {
     let mut spec = call.service()?;
-    let before = find(context, call.part("name")).await?.service;
+    let Stored { row: before, outcome, is_paused } = stored(context, call.part("name")).await?;
     if spec.name != before.spec.name {
         return Err(Problem::bad_request("a service cannot be renamed; create a new one"));
     }
@@ -263,43 +275,51 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
         |spec: &ServiceSpec| spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()));
     let (service, old) = (accept(&spec)?, accept(&before.spec)?);
     if spec == before.spec {
-        return answer(context, 200, &before.spec.name, "unchanged".to_owned(), warnings).await;
+        return written(context, &before.spec.name, "unchanged".to_owned(), warnings).await;
     }
-    let changed = service.revision != old.revision;
-    let mut row = before.clone();
-    if changed || is_rollback_target(context, &before, &spec).await? {
-        row.previous = Some(Box::new(before.spec.clone()));
-        row.rolled_back = false;
-    }
-    row.spec = spec;
-    row.generation += 1;
-    row.updated_ms = context.clock.unix_ms();
-    row.set_version();
-    warnings.extend(features::check_members(context, &row, Some(&before)).await?);
-    super::homes::check_constraints(context, &service).await?;
-    warnings.extend(features::widened_ports(&before.spec.ports, &row.spec.ports));
-    if call.flag("dry_run") {
-        let look = move |core: &Core, now: Ms| ServiceView { warnings, ..view(core, &row, &service, now) };
-        return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
-    }
+    // Other nodes or other limits may be all that a paused rollout needs.
+    let limits = |spec: &ServiceSpec| (spec.placement.clone(), spec.update, spec.update_deadline_ms);
+    let rolls_out = service.revision != old.revision || (is_paused && limits(&spec) != limits(&before.spec));
+    let row = before.updated(spec, outcome, context.clock.unix_ms());
     let change = Change { before: &before, row: &row, service: &service };
-    commit(context, call, change, changed.then_some(RolloutState::Updating), warnings).await
+    commit(context, call, change, rolls_out.then_some(RolloutState::Updating), warnings).await
+}
+
+pub(super) async fn history(context: &Context, call: &Call) -> Answer {
+    let Stored { row, outcome, is_paused: _ } = stored(context, call.part("name")).await?;
+    Ok(json(200, &row.revisions(outcome)))
 }
 
 pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
-    let before = find(context, call.part("name")).await?.service;
-    if before.previous.is_none() {
-        return Err(Problem::conflict(format!("service {} has not been changed yet", before.spec.name)));
-    }
-    let mut row = rolled_back(&before, context.clock.unix_ms());
+    let Stored { row: before, outcome, is_paused: _ } = stored(context, call.part("name")).await?;
+    let number = call.number::<u64>("revision")?;
+    let current = before.clone();
+    let target = context.handle.look(move |core: &Core, _| core.rollback_target(&current, number)).await;
+    let target = target.ok_or_else(Problem::ending)?.map_err(|error| no_rollback(&before.spec.name, &error))?;
+    let unproven = (target.outcome != RevisionOutcome::Healthy).then(|| {
+        format!("revision {} is not known to be healthy (outcome: {})", target.origin.number, target.outcome.word())
+    });
+    let mut row = before.restored(target, outcome, context.clock.unix_ms());
     select_versions(context, &mut row.spec.template.files, &[]).await?;
-    let service = row.spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
-    if call.flag("dry_run") {
-        let look = move |core: &Core, now: Ms| view(core, &row, &service, now);
-        return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
+    networks_exist(context, &row.spec, &before.spec.template.container.networks).await?;
+    let _one = one_at_a_time(context, &row.spec).await;
+    if row.spec.ports != before.spec.ports {
+        settle_ports(context, &mut row.spec).await?;
     }
+    let service = row.spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     let change = Change { before: &before, row: &row, service: &service };
-    commit(context, call, change, Some(RolloutState::RollbackStarted), Vec::new()).await
+    let view = commit(context, call, change, Some(RolloutState::RollbackStarted), Vec::from_iter(unproven)).await?;
+    Ok(json(200, &view))
+}
+
+fn no_rollback(name: &str, error: &RollbackError) -> Problem {
+    let text = format!("failed to roll back service {name}: {error}");
+    Problem::conflict(match error {
+        RollbackError::Unchanged | RollbackError::UnknownFeature { .. } => text,
+        RollbackError::NoneHealthy | RollbackError::AlreadyRestored { .. } | RollbackError::NoSuchRevision { .. } => {
+            format!("{text}; choose from `shoal service history {name}` with `shoal service rollback --to N {name}`")
+        }
+    })
 }
 
 /// A function that looks up a row of the replicated table by key.
@@ -321,15 +341,27 @@ struct Change<'a> {
 }
 
 /// Stores an updated service in the replicated table. If `state` is given, first stores the record
-/// that tracks the rolling update. Fails if the service was changed concurrently.
+/// that tracks the rolling update. Fails if the service was changed concurrently. A dry run only
+/// returns the result.
 async fn commit(
     context: &Context,
     call: &Call,
     change: Change<'_>,
     state: Option<RolloutState>,
-    warnings: Vec<String>,
-) -> Answer {
+    mut warnings: Vec<String>,
+) -> Result<ServiceView, Problem> {
     let Change { before, row, service } = change;
+    warnings.extend(features::check_members(context, row, Some(before)).await?);
+    super::homes::check_constraints(context, service).await?;
+    warnings.extend(features::widened_ports(&before.spec.ports, &row.spec.ports));
+    let next = service.clone();
+    warnings.extend(context.handle.look(move |core: &Core, _| core.downtime_warning(&next, state)).await.flatten());
+    if call.flag("dry_run") {
+        let row = row.clone();
+        let service = service.clone();
+        let query = move |core: &Core, now: Ms| ServiceView { warnings, ..view(core, &row, &service, now) };
+        return context.handle.look(query).await.ok_or_else(Problem::ending);
+    }
     let name = row.spec.name.clone();
     // Write a rollout record to track the rolling update, unless the service is a job. Jobs have no
     // rolling updates. Their rollout record stores task results instead, and only the scheduler may
@@ -342,6 +374,7 @@ async fn commit(
             generation: row.generation,
             state,
             message: String::new(),
+            failure: None,
             started_ms: row.updated_ms,
             changed_ms: row.updated_ms,
             done: BTreeSet::new(),
@@ -358,12 +391,12 @@ async fn commit(
             std::task::Poll::Ready(done) => drop(done?),
             std::task::Poll::Pending => {
                 let (durability, _) = futures::try_join!(write(context, call, row, Some(before)), soon(context, put))?;
-                return answer(context, 200, &name, durability, warnings).await;
+                return written(context, &name, durability, warnings).await;
             }
         }
     }
     let durability = write(context, call, row, Some(before)).await?;
-    answer(context, 200, &name, durability, warnings).await
+    written(context, &name, durability, warnings).await
 }
 
 /// Applies the service spec that lost write conflict `id` as a new update of that service. Returns
@@ -376,20 +409,12 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
         return Ok(None);
     }
     let Ok(mut lost) = conflict.lost.body.parse::<ServiceRow>() else { return Ok(None) };
-    let before = find(context, &conflict.key.id).await?.service;
+    let Stored { row: before, outcome, is_paused: _ } = stored(context, &conflict.key.id).await?;
     lost.spec.number_job_run(&before.spec);
     let service = lost.accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
-    let row = ServiceRow {
-        generation: before.generation + 1,
-        spec: lost.spec,
-        previous: Some(Box::new(before.spec.clone())),
-        rolled_back: false,
-        updated_ms: context.clock.unix_ms(),
-        ..before.clone()
-    };
-    let warnings = features::check_members(context, &row, Some(&before)).await?.into_iter().collect();
+    let row = before.updated(lost.spec, outcome, context.clock.unix_ms());
     let change = Change { before: &before, row: &row, service: &service };
-    commit(context, call, change, Some(RolloutState::Updating), warnings).await.map(Some)
+    Ok(Some(json(200, &commit(context, call, change, Some(RolloutState::Updating), Vec::new()).await?)))
 }
 
 pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
@@ -589,10 +614,16 @@ pub(super) async fn shown(context: &Context, is: impl Fn(&Core) -> bool + Clone 
     }
 }
 
-async fn answer(context: &Context, status: u16, name: &str, durability: String, warnings: Vec<String>) -> Answer {
+/// Returns the view of a service that was just written.
+async fn written(
+    context: &Context,
+    name: &str,
+    durability: String,
+    warnings: Vec<String>,
+) -> Result<ServiceView, Problem> {
     let mut view = find(context, name).await?;
     (view.durability, view.warnings) = (Some(durability), warnings);
-    Ok(json(status, &view))
+    Ok(view)
 }
 
 /// Finds a service by name, id or id prefix.
@@ -627,8 +658,10 @@ fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceVie
         .collect();
     let job = core.job_status(&row.spec.name);
     let rollout = core.rollout(&row.spec.name).filter(|rollout| rollout.service_id == row.id && job.is_none());
+    let mut brief = row.clone();
+    brief.history.omit_past();
     ServiceView {
-        service: row.clone(),
+        service: brief,
         revision: service.revision.clone(),
         running: working.len(),
         wanted,
@@ -636,6 +669,7 @@ fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceVie
         finished: core.finished(&row.spec.name).iter().filter(|slot| !current.contains(slot)).count(),
         job,
         rollout: rollout.cloned(),
+        rollback: core.rollback_target(row, None).ok().map(|target| target.summary()),
         no_fit: core.no_fit(&row.spec.name),
         causes: core.causes(&row.spec.name, now),
         guarantee: if job.is_some() { JOB_GUARANTEE } else { GUARANTEE }.to_owned(),

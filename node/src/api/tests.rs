@@ -156,7 +156,7 @@ async fn api_writes_reach_the_scheduler_only_through_the_table() {
 async fn rollback_after_scaling_restores_the_previous_template() {
     let bench = Bench::start().await;
     let web = [("name", "web")];
-    services::create(&bench.context, &bench.call(&[], &spec("a:1", 1))).await.unwrap();
+    services::create(&bench.context, &bench.call(&[], &spec("a:1", 0))).await.unwrap();
     services::update(&bench.context, &bench.call(&web, &spec("a:2", 1))).await.unwrap();
     services::update(&bench.context, &bench.call(&web, &spec("a:2", 3))).await.unwrap();
     services::rollback(&bench.context, &bench.call(&web, &())).await.unwrap();

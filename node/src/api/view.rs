@@ -13,6 +13,7 @@ use p2p::table::{Scope, Version};
 use scheduler::core::causes::Cause;
 use scheduler::core::jobs::JobStatus;
 use scheduler::mirror::{Policy, State};
+use scheduler::model::history::RevisionSummary;
 use scheduler::model::{Absence, InstanceRow, NodeLiveness, Path, RolloutRow, ServiceRow};
 use scheduler::port::VolumeSeen;
 use scheduler::route::table::Backend;
@@ -46,6 +47,9 @@ pub struct ServiceView {
     /// The progress of the latest update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rollout: Option<RolloutRow>,
+    /// The revision that a rollback restores by default. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub rollback: Option<RevisionSummary>,
     /// The reason why a replica could not be scheduled on any node.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub no_fit: Option<String>,

@@ -63,13 +63,9 @@ type User = (String, Option<Vec<String>>);
 async fn users(context: &Context) -> Result<Vec<User>, Problem> {
     let rows = context.mesh.rows_with(Table::SERVICE, "", true).await?;
     let sources = |row: ServiceRow| {
-        let volumes = |mounts: Vec<container::Mount>| {
-            mounts.into_iter().filter(|mount| mount.kind == MountKind::Volume).map(|mount| mount.source)
-        };
-        // Count the volumes of the service's previous spec as used too, because a rollback would
-        // need them.
-        let previous = row.previous.map(|spec| spec.template.container.mounts).unwrap_or_default();
-        volumes(row.spec.template.container.mounts).chain(volumes(previous)).collect()
+        // Count the volumes of earlier revisions as used too, because a rollback would need them.
+        let mounts = row.specs().flat_map(|spec| &spec.template.container.mounts);
+        mounts.filter(|mount| mount.kind == MountKind::Volume).map(|mount| mount.source.clone()).collect()
     };
     let read = |row: &p2p::table::Row| (row.key.id.clone(), row.body.parse().ok().map(sources));
     Ok(rows.iter().filter(|row| !row.deleted).map(read).collect())

@@ -41,8 +41,8 @@ impl Core {
         let slots: Vec<Slot> =
             wanted(&known.service, self.placeable()).into_iter().filter(|slot| !finished.contains(slot)).collect();
         let unplaced = self.no_fit(name).map(|text| {
-            let runs =
-                |slot: &Slot| self.instances_of(&known.row.id).any(|row| row.slot == *slot && !row.phase.ended());
+            let is_current = |row: &InstanceRow| row.revision == known.service.revision && !row.phase.ended();
+            let runs = |slot: &Slot| self.instances_of(&known.row.id).any(|row| row.slot == *slot && is_current(row));
             let open = self.open_slots(known);
             let empty: Vec<&Slot> = open.iter().filter(|slot| !finished.contains(slot) && !runs(slot)).collect();
             let hopeless = empty.iter().any(|slot| !self.can_ever_fit(known, slot));
@@ -142,7 +142,7 @@ impl Core {
 
 /// Returns the reason why an instance ended. The instance id and the container id in the text are
 /// replaced by `ID`, so that equal reasons from different instances can be grouped.
-fn reason(row: &InstanceRow) -> String {
+pub(super) fn reason(row: &InstanceRow) -> String {
     let code = row.exit_code.unwrap_or_default();
     let text = match (row.phase, row.message.is_empty(), row.failure) {
         (Phase::Complete, ..) => {

@@ -5,14 +5,14 @@
 
 use super::homes::Affinity;
 use super::readiness::{self, NOT_CHECKED};
-use super::{Action, Core, HISTORY_MAX, Known, LocalInstance};
-use crate::model::{Answer, FailureKind, InstanceRow, Ms, Phase, Release, Reserve, Slot};
+use super::{Action, Core, HISTORY_MAX, Known, LocalInstance, standby};
+use crate::model::{Answer, FailureKind, InstanceRow, Ms, Phase, Release, Reserve, Slot, Standby};
 use crate::place::{Used, admit, choose_devices};
 use crate::port::Observed;
 use crate::presence::Presence;
-use crate::reconcile::{NodeEffect, standing};
+use crate::reconcile::NodeEffect;
 use crate::rollout;
-use crate::service::{Mode, PortMode, STOP_GRACE_MS};
+use crate::service::{PortMode, STOP_GRACE_MS};
 use container::HealthStatus;
 use ingress::declared::Readiness;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +23,6 @@ const DUPLICATE_GRACE_MS: u64 = 2_000;
 /// Delay between marking a working instance as stopping and signalling it. This lets every node
 /// remove the instance from its routes and DNS answers first.
 const ROUTES_MS: u64 = 1_000;
-/// Maximum time that an instance on a draining node waits for its replacement before it stops.
-const DRAIN_MS_MAX: u64 = 30_000;
 /// Delay before stopping an instance whose service is not in the replicated table. The delay is
 /// needed because a request to run an instance can arrive before its newly created service has been
 /// replicated.
@@ -71,7 +69,9 @@ impl Core {
         }
         let node = self.nodes.get(&self.me).ok_or_else(|| "the node's capacity is not known yet".to_owned())?;
         let mut used = Used::default();
-        for row in self.instances.values().filter(|row| row.node == self.me && !row.phase.ended()) {
+        let ends_first =
+            |row: &InstanceRow| reserve.standby && row.service_id == reserve.service.id && row.slot == reserve.slot;
+        for row in self.instances.values().filter(|row| row.node == self.me && !row.phase.ended() && !ends_first(row)) {
             used.add(row);
         }
         admit(&service, &reserve.service.id, node, &used).map_err(|obstacle| obstacle.to_string())?;
@@ -95,7 +95,7 @@ impl Core {
         // If the service was removed and recreated under the same name, the old service's instance
         // may still be writing to the volume. Refuse the new instance until the old one has exited.
         let mut former = self.instances.values().filter(here).filter(|row| row.service == service.spec.name);
-        if service.spec.excludes_overlap() && former.next().is_some() {
+        if service.spec.excludes_overlap() && former.any(|row| !ends_first(row)) {
             return Err("the slot's last instance has not ended yet".to_owned());
         }
         let host_ports = service
@@ -119,6 +119,7 @@ impl Core {
             host_ports,
             devices,
             phase: Phase::Reserved,
+            standby: reserve.standby.then_some(Standby::Preparing),
             health: HealthStatus::None,
             ready: service.spec.template.ready.clone(),
             unready: None,
@@ -329,7 +330,7 @@ impl Core {
         let now = self.now;
         let listed = self.ready();
         let unclear = self.is_unclear(&row.service);
-        let known = self.known_for(&row);
+        let known = self.known_for(&row).or_else(|| (row.phase == Phase::Stopping).then(|| self.former(&row))?);
         let own = self.own.entry(id.to_owned()).or_default();
         match row.phase {
             Phase::Stopping => {
@@ -363,6 +364,9 @@ impl Core {
                     self.stop(id, "its service was changed before it started");
                     return;
                 };
+                if row.standby.is_some() {
+                    return self.drive_standby(row, known);
+                }
                 (own.start_sent, own.claimed) = (true, true);
                 self.actions.push_back(Action::Start(Box::new(row), Box::new(known.service)));
             }
@@ -410,7 +414,7 @@ impl Core {
             (Slot::Node(node), None) => *node == self.me,
             _ => false,
         };
-        if !wanted {
+        if !wanted && !self.covers_for_update(row, &known) {
             return Some("the service was scaled down".to_owned());
         }
         let is_outdated = row.revision != known.service.revision && row.generation <= known.row.generation;
@@ -427,6 +431,13 @@ impl Core {
         if row.revision != known.service.revision && replaced {
             return Some("replaced by an update".to_owned());
         }
+        if standby::is_redundant(row, &others) {
+            return Some("its slot has another instance".to_owned());
+        }
+        if is_outdated && !row.works() && others.iter().any(|other| other.works() && other.generation < row.generation)
+        {
+            return Some("its update was abandoned".to_owned());
+        }
         self.leaving(row, &known, replaced).or_else(|| self.duplicate(row, &others))
     }
 
@@ -436,8 +447,7 @@ impl Core {
         let rollout = self.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
         let settle_ms = rollout::settle_ms(&known.service, rollout::config(&known.service, rollout));
         let works = others.iter().filter(|other| other.revision == known.service.revision && other.works());
-        let since = works.filter_map(|other| self.works_since.get(&other.id).copied()).min();
-        let Some(at) = since.map(|since| since + settle_ms) else { return false };
+        let Some(at) = works.filter_map(|other| self.stable_at(other, settle_ms)).min() else { return false };
         if at > self.now {
             self.wake_own(at);
         }
@@ -446,7 +456,7 @@ impl Core {
 
     /// Returns the other instances of the same replica that could take over from `row`. They must
     /// be on a node that receives traffic and that stores the replica's volumes, if it has any.
-    fn others(&self, row: &InstanceRow, known: &Known) -> Vec<InstanceRow> {
+    pub(super) fn others(&self, row: &InstanceRow, known: &Known) -> Vec<InstanceRow> {
         self.instances_of(&row.service_id)
             .filter(|other| other.id != row.id && other.slot == row.slot && !other.phase.ended())
             .filter(|other| other.phase != Phase::Stopping)
@@ -455,27 +465,6 @@ impl Core {
             .filter(|other| self.is_at_home(known, other))
             .cloned()
             .collect()
-    }
-
-    fn leaving(&mut self, row: &InstanceRow, known: &Known, replaced: bool) -> Option<String> {
-        let now = self.now;
-        let leaving =
-            self.nodes.get(&self.me).is_some_and(|node| standing(&known.service, node, now) == NodeEffect::Leaving);
-        let nowhere = leaving && self.reboots_alone(known);
-        let own = self.own.entry(row.id.clone()).or_default();
-        if !leaving {
-            own.leaving_since = None;
-            return None;
-        }
-        let since = *own.leaving_since.get_or_insert(now);
-        let alone =
-            known.service.spec.excludes_overlap() || matches!(self.affinity(known, &row.slot), Affinity::At(..));
-        let at_once = replaced || nowhere || alone || known.service.spec.mode == Mode::Global;
-        if at_once || now >= since + DRAIN_MS_MAX {
-            return Some("it may no longer run on this node".to_owned());
-        }
-        self.wake_own(since + DRAIN_MS_MAX);
-        None
     }
 
     fn duplicate(&mut self, row: &InstanceRow, others: &[InstanceRow]) -> Option<String> {
@@ -553,7 +542,7 @@ impl Core {
         table.or_else(carried).cloned()
     }
 
-    fn wake_own(&mut self, at: Ms) {
+    pub(super) fn wake_own(&mut self, at: Ms) {
         self.own_wake = Some(self.own_wake.map_or(at, |before| before.min(at)));
     }
 

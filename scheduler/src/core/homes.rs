@@ -409,7 +409,7 @@ impl Core {
     /// Records that a local instance's volumes are stored on this node, unless their location is
     /// already recorded. The record can be missing if an older shoal release started the instance.
     pub(super) fn claim_homes(&mut self, row: &InstanceRow) {
-        let began = row.phase >= Phase::Running || row.container.is_some();
+        let began = (row.phase >= Phase::Running && row.standby.is_none()) || row.container.is_some();
         if !began || self.own.get(&row.id).is_none_or(|own| own.claimed) {
             return;
         }
@@ -422,12 +422,12 @@ impl Core {
         }
     }
 
-    /// Returns the service with its previous spec, if the instance was created from that spec.
-    fn former(&self, row: &InstanceRow) -> Option<Known> {
+    /// Returns the service with the earlier spec that the instance was created from.
+    pub(super) fn former(&self, row: &InstanceRow) -> Option<Known> {
         let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?;
-        let service = known.row.previous.as_deref()?.clone().accept().ok()?;
+        let service = known.row.specs().find(|spec| spec.revision() == row.revision)?.clone().accept().ok()?;
         let spec = service.spec.clone();
-        (service.revision == row.revision).then(|| Known { row: ServiceRow { spec, ..known.row.clone() }, service })
+        Some(Known { row: ServiceRow { spec, ..known.row.clone() }, service })
     }
 }
 

@@ -146,6 +146,7 @@ impl Core {
             generation: current.map_or(known.row.generation, |row| row.generation),
             state: RolloutState::Completed,
             message: String::new(),
+            failure: None,
             started_ms: current.map_or(self.now, |row| row.started_ms),
             changed_ms: self.now,
             done: results.completed,

@@ -7,9 +7,9 @@
 use super::homes::Affinity;
 use super::{AVOID_MS, Action, Core, Known, PENDING_MAX, Pending, RESERVE_MS_MAX};
 use crate::health::{Next, after_end};
+use crate::model::history::RevisionOutcome;
 use crate::model::{
-    Answer, FailureKind, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Release, Reserve, RolloutRow,
-    RolloutState, Slot,
+    Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Reserve, RolloutFailure, RolloutRow, RolloutState, Slot,
 };
 use crate::place::{
     Placer, Used, check_resources, eligible,
@@ -77,6 +77,7 @@ impl Core {
         let slots = slots(&known.row, &known.service, &wanted, rows.iter(), stands, ended_at);
         let mut wake = Wake::default();
         self.wake_for_lost(&known, &mut wake);
+        self.track_progress(&known, &slots);
 
         let pending: BTreeSet<Slot> = self
             .pending
@@ -103,7 +104,8 @@ impl Core {
             Vec::new()
         } else if now >= turn_at {
             let ended = newly_done(&known, &slots, &wanted, &pending);
-            let starts = self.advance(&known, rollout.as_ref(), &slots, &wanted, &pending, order, &mut wake);
+            let starts = self.advance(&known, rollout.as_ref(), &slots, &wanted, &pending, &mut wake);
+            self.hand_over(&known, &slots, &mut wake);
             self.remember_done(&known, ended);
             starts
         } else {
@@ -112,12 +114,24 @@ impl Core {
         };
         self.forget_found(name, &missing);
         let due = self.due(name, &missing, &slots, rank, &mut wake);
-        let beside = starts.into_iter().map(|slot| {
+        let beside = starts.iter().cloned().map(|slot| {
             let attempt = self.again(&known, &slots[&slot], &mut wake).unwrap_or_default();
             (slot, attempt)
         });
-        let due: Vec<(Slot, u32)> = due.into_iter().chain(beside).collect();
-        self.place(&known, due, used, &mut wake);
+        let stops_first = |(slot, _): &(Slot, u32)| {
+            let view = &slots[slot];
+            let shares_data = !view.leaving.is_empty() && known.service.spec.has_exclusive_mount();
+            shares_data || (order == UpdateOrder::StopFirst && !view.outdated.is_empty())
+        };
+        let (successors, due): (Vec<_>, Vec<_>) = due.into_iter().chain(beside).partition(stops_first);
+        let mut placed = BTreeSet::new();
+        for (slot, attempt) in successors.into_iter().take(PENDING_MAX) {
+            let mut used_after = self.used_after(&known, &slot);
+            placed.extend(self.place(&known, vec![(slot, attempt)], true, &mut used_after, &mut wake));
+            *used = self.used();
+        }
+        placed.extend(self.place(&known, due, false, used, &mut wake));
+        self.track_unplaced(&known, starts.into_iter().filter(|slot| !placed.contains(slot)), &mut wake);
         self.watches.entry(name.to_owned()).or_default().wake = wake.0;
     }
 
@@ -147,31 +161,51 @@ impl Core {
         if let Some(why) = empty.find_map(|slot| self.barred(known, slot, &used, &avoid)) {
             return Some(why);
         }
-        // A `start-first` update starts each new instance while the old one is still running, so
-        // both need resources at once. During such an update, also check the replicas that still
-        // have their old instance.
-        let rollout = self.rollouts.get(name).filter(|row| row.revision == known.service.revision);
-        let beside = rollout.is_some_and(|row| {
-            matches!(row.state, RolloutState::Updating | RolloutState::RollbackStarted)
-                && rollout::order(&known.service, Some(row)) == UpdateOrder::StartFirst
-        });
+        if let Some(missing) = wanted.iter().find(|slot| !has_one(slot) && !waits(slot) && !ended(slot)) {
+            return self.no_fit_for(known, missing, &used, None);
+        }
+        // An update keeps each old instance until a node has taken the new one, so also check the
+        // replicas that still have their old instance.
+        self.current_rollout(known).filter(|row| row.state.is_running() || row.state.is_paused())?;
+        if self.instances_of(&known.row.id).any(|row| row.standby.is_some() && !row.phase.ended()) {
+            // A standby instance holds resources a second time, but only briefly.
+            return None;
+        }
         let outdated = |slot: &Slot| {
             let current = |row: &InstanceRow| row.slot == *slot && row.revision == known.service.revision;
             !self.instances_of(&known.row.id).any(|row| current(row) && !row.phase.ended())
         };
-        let missing = wanted
-            .iter()
-            .find(|slot| !has_one(slot) && !waits(slot) && !ended(slot))
-            .or_else(|| wanted.iter().find(|slot| beside && outdated(slot) && !waits(slot)))?;
-        match (self.affinity(known, missing), missing) {
+        self.no_fit_for_successor(known, wanted.iter().find(|slot| outdated(slot) && !waits(slot) && !ended(slot))?)
+    }
+
+    /// Returns the reason why no node can take the instance that a rollout needs for `slot`.
+    pub(super) fn no_fit_for_successor(&self, known: &Known, slot: &Slot) -> Option<String> {
+        let used = match rollout::order(&known.service, self.current_rollout(known)) {
+            UpdateOrder::StopFirst => self.used_after(known, slot),
+            UpdateOrder::StartFirst => self.used(),
+        };
+        self.no_fit_for(known, slot, &used, None)
+    }
+
+    /// Returns the reason why no node, apart from `drained`, can take a new instance of `slot`.
+    pub(super) fn no_fit_for(
+        &self,
+        known: &Known,
+        slot: &Slot,
+        used: &BTreeMap<NodeId, Used>,
+        drained: Option<&NodeId>,
+    ) -> Option<String> {
+        let avoid = BTreeSet::new();
+        match (self.affinity(known, slot), slot) {
             (Affinity::Free(_), Slot::Node(node)) => {
-                self.fits(known, node, &used, &avoid).err().map(|why| why.to_string())
+                self.fits(known, node, used, &avoid).err().map(|why| why.to_string())
             }
-            (Affinity::Free(but), Slot::Number(_)) => {
-                let placer = Placer::new(&known.service, &known.row.id, self.placeable(), &used, &avoid);
+            (Affinity::Free(mut but), Slot::Number(_)) => {
+                but.extend(drained.map(|node| (node.clone(), Obstacle::Draining)));
+                let placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid);
                 (placer.open(&but) == 0).then(|| placer.why(&but).to_string())
             }
-            (Affinity::At(..) | Affinity::Nowhere(_), _) => self.barred(known, missing, &used, &avoid),
+            (Affinity::At(..) | Affinity::Nowhere(_), _) => self.barred(known, slot, used, &avoid),
         }
     }
 
@@ -201,6 +235,7 @@ impl Core {
                 generation: known.row.generation,
                 state: RolloutState::Completed,
                 message: String::new(),
+                failure: None,
                 started_ms: self.now,
                 changed_ms: self.now,
                 done: BTreeSet::new(),
@@ -272,9 +307,11 @@ impl Core {
         }
         // If the replica uses a local volume, wait until its old instance has exited, so that two
         // containers never write to the volume at once.
-        let alone = || known.service.spec.excludes_overlap() || matches!(self.affinity(known, slot), Affinity::At(..));
-        let last_first = order == UpdateOrder::StopFirst && alone();
-        if last_first && (!view.leaving.is_empty() || !view.stopping.is_empty()) {
+        let is_pinned = || matches!(self.affinity(known, slot), Affinity::At(..));
+        let is_alone = || known.service.spec.excludes_overlap() || is_pinned();
+        // Other instances that have to leave their node keep running until they have a successor.
+        let leaves_first = !view.leaving.is_empty() && (known.service.spec.mode.is_job() || is_pinned());
+        if order == UpdateOrder::StopFirst && (leaves_first || (!view.stopping.is_empty() && is_alone())) {
             return None;
         }
         // With `stop-first`, the old instance must exit before its replacement starts.
@@ -314,7 +351,7 @@ impl Core {
         for slot in missing.keys() {
             watch.missing_since.entry(slot.clone()).or_insert(now);
         }
-        if missing.is_empty() {
+        if missing.is_empty() && watch.progress.as_ref().is_none_or(|progress| progress.unplaced.is_empty()) {
             watch.no_fit = None;
         }
         watch.avoid.retain(|_, until| *until > now);
@@ -353,10 +390,19 @@ impl Core {
         due
     }
 
-    /// Chooses a node for each replica slot in `due`, and asks that node to run an instance.
-    fn place(&mut self, known: &Known, due: Vec<(Slot, u32)>, used: &mut BTreeMap<NodeId, Used>, wake: &mut Wake) {
+    /// Chooses a node for each replica slot in `due`, and asks that node to run an instance. With
+    /// `standby`, the instance waits until its predecessors have ended. Returns the slots for which
+    /// a node was found.
+    fn place(
+        &mut self,
+        known: &Known,
+        due: Vec<(Slot, u32)>,
+        standby: bool,
+        used: &mut BTreeMap<NodeId, Used>,
+        wake: &mut Wake,
+    ) -> Vec<Slot> {
         if due.is_empty() {
-            return;
+            return Vec::new();
         }
         let name = known.row.spec.name.clone();
         let avoid: BTreeSet<NodeId> =
@@ -422,7 +468,12 @@ impl Core {
         }
         self.rng = rng;
         self.tell_no_fit(&name, why, wake);
+        let placed = chosen.iter().map(|(slot, ..)| slot.clone()).collect();
         for (slot, attempt, node) in chosen {
+            if standby && !self.supports_standby(&node) {
+                self.release_predecessors(known, &slot, wake);
+                continue;
+            }
             let id = self.rng.id(self.now);
             self.pending.insert(
                 id.clone(),
@@ -435,9 +486,11 @@ impl Core {
                     deadline: self.now + RESERVE_MS_MAX,
                 },
             );
-            self.actions
-                .push_back(Action::Reserve(node, Box::new(Reserve { id, slot, attempt, service: known.row.clone() })));
+            let mut service = known.row.clone();
+            service.history.omit_past();
+            self.actions.push_back(Action::Reserve(node, Box::new(Reserve { id, slot, attempt, standby, service })));
         }
+        placed
     }
 
     /// Returns the nodes to avoid because they recently failed to pull the service's image. The
@@ -533,9 +586,8 @@ impl Core {
         }
     }
 
-    /// Advances a rolling update by one step. For a `start-first` update, returns the replica slots
-    /// in which the caller must start a new instance alongside the old one.
-    #[expect(clippy::too_many_arguments, reason = "reuses values that the caller has computed")]
+    /// Advances a rolling update by one step. Returns the replica slots for which the caller must
+    /// place a new instance.
     fn advance(
         &mut self,
         known: &Known,
@@ -543,34 +595,30 @@ impl Core {
         slots: &BTreeMap<Slot, SlotView<'_>>,
         wanted: &[Slot],
         pending: &BTreeSet<Slot>,
-        order: UpdateOrder,
         wake: &mut Wake,
     ) -> Vec<Slot> {
         let now = self.now;
         let config = *rollout::config(&known.service, rollout);
         let since = |row: &&InstanceRow| self.works_since.get(&row.id).copied();
-        let current: Vec<Option<Ms>> = slots.values().flat_map(|view| &view.current).map(&since).collect();
+        let current: Vec<Option<Ms>> = slots.values().flat_map(|view| &view.current).map(since).collect();
         let settle_ms = rollout::settle_ms(&known.service, &config);
         let settled: BTreeSet<String> = slots
             .values()
             .flat_map(|view| &view.current)
-            .filter(|row| since(row).is_some_and(|at| now >= at.saturating_add(settle_ms)))
+            .filter(|row| self.stable_at(row, settle_ms).is_some_and(|at| now >= at))
             .map(|row| row.id.clone())
             .collect();
         let last = current.iter().flatten().max().copied();
         let monitored_at = last.map_or(0, |at| at.saturating_add(config.monitor_ms));
         let delay_at = last.map_or(0, |at| at.saturating_add(config.delay_ms));
         let hopeless = self.hopeless(known, slots, wanted, pending, wake);
-        let generation = rollout.map_or(u64::MAX, |row| row.generation);
-        let failed: BTreeSet<Slot> = self
-            .instances_of(&known.row.id)
-            .filter(|row| row.phase == Phase::Failed && row.revision == known.service.revision)
-            .filter(|row| row.generation >= generation)
-            .filter(|row| {
-                row.failure != Some(FailureKind::MissingSource) || self.lacks_source_everywhere(known, &row.slot)
-            })
-            .map(|row| row.slot.clone())
-            .collect();
+        self.check_deadline(known, slots, wanted.iter().filter(|slot| !hopeless.contains(slot)), wake);
+        let failures = self.failures(known, slots);
+        let live = || slots.values().flat_map(|view| view.current.iter().chain(&view.outdated).chain(&view.leaving));
+        let is_serving = |row: &InstanceRow| self.stable_at(row, settle_ms).is_some_and(|at| now >= at);
+        let serving = live().filter(|row| is_serving(row)).map(|row| row.slot.clone()).collect();
+        let progress = self.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
+        let unplaced = progress.map(|progress| progress.unplaced.clone()).unwrap_or_default();
         // Find the replicas whose new instance failed while the old one is still running. The
         // rollout must wait for their restart delay before it tries them again.
         let rests =
@@ -584,11 +632,14 @@ impl Core {
             pending,
             settled: &settled,
             hopeless: &hopeless,
-            failed: &failed,
+            failed: &failures.slots,
+            cause: &failures.cause,
+            serving: &serving,
+            unplaced: &unplaced,
             resting: &resting,
             delay_over: now >= delay_at,
             monitored: current.iter().all(Option::is_some) && now >= monitored_at,
-            can_roll_back: known.row.previous.is_some(),
+            can_roll_back: failures.kind.is_some() && known.row.rollback_target(None).is_ok(),
             rolled_back: known.row.rolled_back,
         });
         let unseen = rollout.is_none_or(|row| row.revision != known.service.revision);
@@ -607,17 +658,13 @@ impl Core {
                 return Vec::new();
             }
         }
-        let under_way = rollout.is_some_and(|row| {
-            row.revision == known.service.revision
-                && matches!(row.state, RolloutState::Updating | RolloutState::RollbackStarted)
-        });
-        if under_way {
-            let settled_at = last.map_or(0, |at| at.saturating_add(settle_ms));
-            for at in [monitored_at, delay_at, settled_at].into_iter().filter(|at| *at > now) {
+        if progress.is_some() {
+            let settled_at = live().filter_map(|row| self.stable_at(row, settle_ms));
+            for at in settled_at.chain([monitored_at, delay_at]).filter(|at| *at > now) {
                 wake.at(at);
             }
         }
-        self.apply(known, rollout, slots, step, order)
+        self.apply(known, rollout, step, failures.kind)
     }
 
     /// Returns the replica slots without an instance that a rolling update should skip, either
@@ -659,15 +706,16 @@ impl Core {
         &mut self,
         known: &Known,
         rollout: Option<&RolloutRow>,
-        slots: &BTreeMap<Slot, SlotView<'_>>,
         step: rollout::Step,
-        order: UpdateOrder,
+        failure: Option<RolloutFailure>,
     ) -> Vec<Slot> {
         let name = known.row.spec.name.clone();
         if let Some((state, message)) = step.state {
             let mut service = known.row.clone();
-            if step.roll_back {
-                service = rollout::rolled_back(&known.row, self.now);
+            if step.roll_back
+                && let Ok(target) = known.row.rollback_target(None)
+            {
+                service = known.row.restored(target, RevisionOutcome::Failed, self.now);
                 self.sign(&mut service);
             }
             let revision = service.spec.clone().accept().map_or_else(|_| String::new(), |accepted| accepted.revision);
@@ -686,6 +734,11 @@ impl Core {
                 },
                 state,
                 message: message.clone(),
+                failure: match state {
+                    RolloutState::Updating | RolloutState::Completed => None,
+                    RolloutState::RollbackCompleted => rollout.and_then(|row| row.failure),
+                    RolloutState::Paused | RolloutState::RollbackStarted | RolloutState::RollbackPaused => failure,
+                },
                 started_ms: rollout.map_or(self.now, |row| row.started_ms),
                 changed_ms: self.now,
                 done,
@@ -701,15 +754,7 @@ impl Core {
             self.dirty.insert(name);
             return Vec::new();
         }
-        if order == UpdateOrder::StartFirst {
-            return step.replace;
-        }
-        for row in step.replace.iter().flat_map(|slot| &slots[slot].outdated) {
-            let message = "replaced by an update".to_owned();
-            let release = Release { id: row.id.clone(), message, generation: known.row.generation };
-            self.actions.push_back(Action::Release(row.node.clone(), release));
-        }
-        Vec::new()
+        step.replace
     }
 }
 

@@ -12,6 +12,7 @@ mod jobs;
 mod options;
 mod partitions;
 mod readiness;
+mod releases;
 
 /// Simulated network latency for table replication and for calls between nodes.
 const LINK_MS: Ms = 20;
@@ -107,6 +108,7 @@ impl Sim {
             generation,
             spec: spec.clone(),
             previous: previous.map(Box::new),
+            history: Default::default(),
             rolled_back: false,
             created_ms: 0,
             updated_ms: 0,
@@ -123,6 +125,7 @@ impl Sim {
                 generation,
                 state: RolloutState::Updating,
                 message: String::new(),
+                failure: None,
                 started_ms: self.now,
                 changed_ms: self.now,
                 done: BTreeSet::new(),
@@ -181,8 +184,8 @@ impl Sim {
                         self.at(now + CONTAINER_MS, Due::Ended(n, id.clone(), Some(code)));
                     }
                 }
-                let seen =
-                    Observed::Running { container: format!("c{id}"), health: Default::default(), addresses: vec![] };
+                let health = if image.contains("unready") { HealthStatus::Starting } else { HealthStatus::None };
+                let seen = Observed::Running { container: format!("c{id}"), health, addresses: vec![] };
                 (n, Event::Container { id, seen })
             }
             Due::Ended(n, id, code) => {
@@ -243,13 +246,14 @@ impl Sim {
             Action::Claim(row, service) => {
                 let _ = self.claim(n, &row, &service);
             }
-            // Simulate a missing bind mount source: a service with the image `needs-N` can start
-            // only on node N.
-            Action::Start(row, _) if row.image.starts_with("needs-") && row.image != format!("needs-{n}") => {
-                let seen = Observed::NoSource { path: "/srv/data".to_owned() };
-                self.at(later, Due::Event(n, Box::new(Event::Container { id: row.id, seen })));
+            Action::Prepare(row, _) => {
+                let failure = start_failure(n, &row.image);
+                self.at(later, Due::Event(n, Box::new(Event::Prepared { id: row.id, failure })));
             }
             Action::Start(row, service) => {
+                if let Some(seen) = start_failure(n, &row.image) {
+                    return self.at(later, Due::Event(n, Box::new(Event::Container { id: row.id, seen })));
+                }
                 if !self.claim(n, &row, &service) {
                     return;
                 }
@@ -291,7 +295,7 @@ impl Sim {
             let Some(core) = core else { continue };
             let memory: u64 = core
                 .instances()
-                .filter(|row| row.node == id(n) && !row.phase.ended())
+                .filter(|row| row.node == id(n) && !row.phase.ended() && row.standby.is_none())
                 .map(|row| row.reserved.memory_bytes)
                 .sum();
             assert!(memory <= 4 << 30, "node{n} reserves {memory}");
@@ -316,6 +320,21 @@ impl Sim {
         out.sort();
         out
     }
+}
+
+/// Simulates the image `missing`, which no node can get, and `needs-N`, whose bind mount has a
+/// source only on node N.
+fn start_failure(n: usize, image: &str) -> Option<Observed> {
+    if image == "missing" {
+        return Some(Observed::NoImage { kind: None, message: "no such image".to_owned() });
+    }
+    let lacks_source = image.starts_with("needs-") && image != format!("needs-{n}");
+    lacks_source.then(|| Observed::NoSource { path: "/srv/data".to_owned() })
+}
+
+fn rolled_back(core: &Core) -> ServiceRow {
+    let row = core.service("web").unwrap().0;
+    row.restored(row.rollback_target(None).unwrap(), core.outcome("web"), core.now)
 }
 
 fn spec(image: &str, replicas: u32) -> ServiceSpec {
@@ -450,7 +469,7 @@ fn rollback_is_reported_even_if_its_rollout_row_is_late_or_lost() {
         sim.put_service(new, 2, Some(spec("a:1", 3)));
         sim.run(60_000);
         let core = sim.cores[0].as_ref().unwrap();
-        let back = crate::rollout::rolled_back(core.service("web").unwrap().0, sim.now);
+        let back = rolled_back(core);
         let row = RolloutRow {
             revision: back.spec.clone().accept().unwrap().revision,
             generation: back.generation,
@@ -482,7 +501,7 @@ fn rollback_is_reported_even_if_the_paused_row_overwrote_it() {
     sim.run(60_000);
     let core = sim.cores[0].as_ref().unwrap();
     assert_eq!(core.rollout("web").unwrap().state, RolloutState::Paused);
-    let back = crate::rollout::rolled_back(core.service("web").unwrap().0, sim.now);
+    let back = rolled_back(core);
     sim.broadcast(|_| Event::Service(Box::new(back.clone())));
     sim.run(60_000);
     assert_eq!(sim.count("a:1"), 3);
@@ -531,6 +550,7 @@ fn rollout_row_without_a_service_update_eventually_completes() {
         generation: 2,
         state: RolloutState::Updating,
         message: String::new(),
+        failure: None,
         started_ms: 0,
         changed_ms: 0,
         done: BTreeSet::new(),
@@ -1017,6 +1037,7 @@ fn early_rollout_row_does_not_start_a_second_rollout() {
         generation: 2,
         state: RolloutState::Updating,
         message: String::new(),
+        failure: None,
         started_ms: sim.now,
         changed_ms: sim.now,
         done: BTreeSet::new(),

@@ -165,6 +165,7 @@ pub(crate) mod tests {
             generation: 1,
             spec,
             previous: None,
+            history: Default::default(),
             rolled_back: false,
             created_ms,
             updated_ms: 0,

@@ -40,6 +40,8 @@ pub enum Feature {
     DeviceRequests,
     /// HTTP routes and readiness checks in a service's spec.
     ServiceRoutes,
+    /// Instances that are prepared before their predecessor stops. No spec requires this feature.
+    Standby,
 }
 
 impl Feature {
@@ -54,6 +56,7 @@ impl Feature {
         Self::Jobs,
         Self::DeviceRequests,
         Self::ServiceRoutes,
+        Self::Standby,
     ];
 
     /// Returns the name under which the feature is stored and shown. It must never change.
@@ -69,6 +72,7 @@ impl Feature {
             Self::Jobs => "jobs",
             Self::DeviceRequests => "device-requests",
             Self::ServiceRoutes => "service-routes",
+            Self::Standby => "standby",
         }
     }
 
@@ -81,6 +85,7 @@ impl Feature {
             Self::Jobs => spec.mode.is_job(),
             Self::DeviceRequests => !container.device_requests.is_empty(),
             Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
+            Self::Standby => false,
             Self::MountOptions => container.mounts.iter().any(has_mount_options),
             Self::ContainerOptions => has_container_options(container),
             Self::ConstraintSpelling => {

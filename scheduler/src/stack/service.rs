@@ -21,6 +21,7 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     let Declared { service: _, routes, ready } = project.declared(name, service, keys.report);
     (spec.routes, spec.template.ready) = (routes, ready);
     deploy::apply(service, &mut spec, keys);
+    spec.update_deadline_ms = service.mesh.as_ref().and_then(|mesh| Some(mesh.update_deadline?.millis()));
     if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
         spec.lost_after_ms = lost_after.millis();
     }

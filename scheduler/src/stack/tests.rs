@@ -51,7 +51,7 @@ services:
     volumes: ["data:/data", "./conf:/etc/web:ro", {type: tmpfs, target: /tmp, tmpfs: {size: 64m}}]
     healthcheck: {test: [CMD, /hc], interval: 10s}
     restart: on-failure:3
-    x-mesh: {lost_after: 2s, umask: 027}
+    x-mesh: {lost_after: 2s, update_deadline: 1m, umask: 027}
     deploy:
       replicas: 5
       endpoint_mode: dnsrr
@@ -71,6 +71,7 @@ networks: {node: {external: true, name: host}}
     assert_eq!(migrate.placement.constraints, ["node.platform.os == linux", "node.platform.arch == arm64"]);
     assert_eq!((web.name.as_str(), web.replicas(), web.endpoint_mode), ("shop_web", Some(5), EndpointMode::Dnsrr));
     assert_eq!((web.template.restart.condition, web.template.restart.max_attempts), (OnFailure, 3));
+    assert_eq!(web.update_deadline_ms, Some(60_000));
     assert_eq!((web.update.order, web.update.parallelism, web.lost_after_ms), (UpdateOrder::StartFirst, 2, 2000));
     assert_eq!((web.ports[1].published, web.ports[1].mode), (9000, PortMode::Host));
     let container = &web.template.container;

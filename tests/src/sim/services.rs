@@ -173,6 +173,7 @@ impl Services {
             generation: before.map_or(1, |row| row.generation + 1),
             spec,
             previous: None,
+            history: Default::default(),
             rolled_back: false,
             created_ms: 0,
             updated_ms: self.world.now_ms(),
@@ -396,6 +397,11 @@ impl Services {
                     };
                     self.at(event.0, Due::Event(asker, start, Box::new(event.1)));
                 }
+            }
+            Action::Prepare(row, _) => {
+                let wait = self.rng.below(CONTAINER_MS.1);
+                let event = Event::Prepared { id: row.id, failure: None };
+                self.at(wait, Due::Event(at, self.workers[at].start, Box::new(event)));
             }
             Action::Start(row, service) => self.start(at, Box::new((*row, *service))),
             Action::Claim(row, service) => drop(self.claim(at, &row, &service)),

@@ -65,8 +65,8 @@ export const deploy = () =>
     "primary",
   );
 
-/** Returns the buttons of a service's view. @param {Api.ServiceRow} row */
-export function serviceActions({ spec, previous, generation }) {
+/** Returns the buttons of a service's view. @param {Api.ServiceView} view */
+export function serviceActions({ service: { spec, generation }, rollback }) {
   const { name, template, mode } = spec;
   /**
    * Fails if somebody else has changed the service since the dialog was opened.
@@ -90,12 +90,12 @@ export function serviceActions({ spec, previous, generation }) {
       command: () => shoal("service", "restart", name),
       run: () => change({ template: { ...template, force: (template.force ?? 0) + 1 } }),
     }),
-    previous &&
+    rollback &&
       action("Roll back", {
         title: `Roll back ${name}`,
-        explanation: `The service returns to its previous specification, with the image ${shortImage(previous.template.image)}.`,
-        command: () => shoal("service", "rollback", name),
-        run: () => request("POST", `${path(name)}/rollback`),
+        explanation: `The service returns to revision ${rollback.number} (outcome: ${rollback.outcome}), with the image ${shortImage(rollback.image)}.`,
+        command: () => shoal("service", "rollback", "--to", `${rollback.number}`, name),
+        run: () => request("POST", url(`${path(name)}/rollback`, { revision: rollback.number })),
       }),
     action("Remove", {
       title: `Remove ${name}`,

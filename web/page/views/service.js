@@ -18,7 +18,7 @@ export default function Service({ name }) {
   const { data: view, error } = useQuery(`/v1/services/${encodeURIComponent(name)}`, 2000);
   const detail = view && `${replicas(view)} replicas · ${shortImage(view.service.spec.template.image)}`;
   return html`<${Heading} title=${name} badge=${view && badge(serviceStatus(view))} detail=${detail}>
-      ${view && serviceActions(view.service)}
+      ${view && serviceActions(view)}
     <//>
     ${view ? html`<${Details} view=${view} />` : html`<${Pending} error=${error} />`}`;
 }

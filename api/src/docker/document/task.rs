@@ -101,8 +101,8 @@ impl<'a> Task<'a> {
         document
     }
 
-    /// Returns the spec from which the task was created. The mesh keeps only the current and the
-    /// previous spec of a service, so an older task gets a spec with nothing but its image.
+    /// Returns the spec from which the task was created. A service's view has only the current and
+    /// the previous spec, so an older task gets a spec with nothing but its image.
     fn spec(&self) -> Cow<'a, ServiceSpec> {
         match *self {
             Self::Pending(service, _) => Cow::Borrowed(&service.service.spec),

@@ -1,7 +1,8 @@
-//! `shoal service update|scale|rollback|rm`.
+//! `shoal service update|scale|restart|rm`.
 
 use super::container_flags::Removals;
 use super::each;
+use super::history::roll_back;
 use super::list::warn;
 use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, put, words};
 use super::secrets::references::UpdateFiles;
@@ -47,7 +48,7 @@ pub(crate) struct Update {
     /// Do not resolve the image tag to a digest
     #[arg(long)]
     no_resolve_image: bool,
-    /// Roll back to the service's previous configuration
+    /// Roll back to the service's last healthy revision
     #[arg(long)]
     rollback: bool,
     /// Add or update an environment variable
@@ -145,17 +146,6 @@ pub(crate) struct Restart {
     at: HostFlag,
 }
 
-/// Roll back a service to its previous configuration
-#[derive(Debug, Args)]
-pub(crate) struct Rollback {
-    /// Service name or ID
-    service: String,
-    #[command(flatten)]
-    wait: Wait,
-    #[command(flatten)]
-    at: HostFlag,
-}
-
 /// Remove services
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
@@ -173,13 +163,8 @@ pub(crate) struct Rm {
 pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error> {
     let client = Client::new(global, &update.at)?;
     let path = format!("/v1/services/{}", encode(&update.service));
-    if update.rollback && update.dry_run {
-        let view: ServiceView = client.send("POST", &format!("{path}/rollback?dry_run=1"), &[])?.json()?;
-        print_document(Form::Json, &view.service.spec)?;
-        return Ok(ExitCode::SUCCESS);
-    }
     if update.rollback {
-        return roll_back(&client, &update.service, &update.wait);
+        return roll_back(&client, &update.service, None, update.dry_run, &update.wait);
     }
     let give_up = |query: &str| -> Result<ServiceView, Error> {
         client.send("POST", &format!("{path}/new-volumes{query}"), &[])?.json()
@@ -376,6 +361,7 @@ pub(crate) fn restart(global: &Global, restart: &Restart) -> Result<ExitCode, Er
             spec.template.force += 1;
             send(&client, &spec, view.service.generation, restart.dry_run, "")
         })?;
+        warn(&view);
         println!("{}", view.service.spec.name);
         names.push(view.service.spec.name);
     }
@@ -383,19 +369,6 @@ pub(crate) fn restart(global: &Global, restart: &Restart) -> Result<ExitCode, Er
         return Ok(ExitCode::SUCCESS);
     }
     wait_for(&client, &names, &restart.wait)
-}
-
-/// Rolls a service back to its previous spec.
-pub(crate) fn rollback(global: &Global, rollback: &Rollback) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &rollback.at)?;
-    roll_back(&client, &rollback.service, &rollback.wait)
-}
-
-fn roll_back(client: &Client, service: &str, wait: &Wait) -> Result<ExitCode, Error> {
-    let path = format!("/v1/services/{}/rollback", encode(service));
-    let view: ServiceView = client.send("POST", &path, &[])?.json()?;
-    println!("{}", view.service.spec.name);
-    wait_for(client, &[view.service.spec.name], wait)
 }
 
 /// Removes services, continuing with the rest if one fails.

@@ -145,7 +145,7 @@ pub(crate) fn warn(view: &ServiceView) {
 }
 
 /// Formats an image as docker does, omitting the digest of a tagged image unless `no_trunc` is set.
-fn shown_image(image: &str, no_trunc: bool) -> String {
+pub(super) fn shown_image(image: &str, no_trunc: bool) -> String {
     match image.split_once('@') {
         Some((name, _)) if !no_trunc && name.rsplit('/').next().is_some_and(|last| last.contains(':')) => {
             name.to_owned()

@@ -103,6 +103,10 @@ pub(crate) struct Shared {
     /// Time to monitor each new instance for failure during an update
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) update_monitor: Option<u64>,
+    /// Time within which each new replica must be ready, or the update or rollback fails (0s for no
+    /// limit) [default: 5m plus --health-start-period]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+    pub(crate) update_deadline: Option<u64>,
     /// Action to take when an update fails
     #[arg(long, value_enum)]
     pub(crate) update_failure_action: Option<Failure>,
@@ -217,6 +221,7 @@ impl Shared {
             ratio: self.update_max_failure_ratio,
         };
         rollout.apply(&mut spec.update);
+        spec.update_deadline_ms = self.update_deadline.or(spec.update_deadline_ms);
         let rollout = RolloutFlags {
             parallelism: self.rollback_parallelism,
             delay: self.rollback_delay,

@@ -221,6 +221,7 @@ fn send_update(
 ) -> Result<FileChange, Error> {
     let path = format!("{}?{query}", path(kind, name));
     let change: FileChange = client.send("PATCH", &path, &serde_json::to_vec(request)?)?.json()?;
+    change.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     if change.failures.is_empty() {
         return Ok(change);
     }

@@ -101,7 +101,7 @@ await withBrowser(async (browser) => {
     await tab.sees("A=b c", "table");
     await tab.graph("Memory");
     await tab.audit();
-    await accepted(await tab.act("Roll back"), "shoal service rollback shop");
+    await accepted(await tab.act("Roll back"), "shoal service rollback --to 1 shop");
     assert.deepEqual((await spec("shop")).template.env, [`NOTE=${MARKUP}`]);
     await tab.sees("Version 4:", ".log");
     await tab.visit("/services/twin", "twin");

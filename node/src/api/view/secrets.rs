@@ -38,6 +38,9 @@ pub struct FileChange {
     pub updated_services: Vec<String>,
     /// A message for each service that could not be updated and keeps its version.
     pub failures: Vec<String>,
+    /// Warnings about the updates of the services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// `replicated` if peers have confirmed the write, or `local`. Absent if nothing was written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub durability: Option<String>,

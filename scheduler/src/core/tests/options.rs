@@ -3,7 +3,7 @@
 use super::*;
 
 /// Makes node `n` announce no features, as release 0.2.0 does. Returns its former facts.
-fn downgrade(sim: &mut Sim, n: usize) -> NodeFacts {
+pub(super) fn downgrade(sim: &mut Sim, n: usize) -> NodeFacts {
     sim.run(100);
     let facts = sim.cores[0].as_ref().unwrap().nodes().find(|node| node.id == id(n)).unwrap().facts.clone();
     sim.broadcast(|_| Event::Facts(id(n), NodeFacts { features: BTreeSet::new(), ..facts.clone() }));

@@ -1,0 +1,94 @@
+//! `shoal service history|rollback`.
+
+use super::list::{shown_image, warn};
+use super::wait::{Wait, wait_for};
+use crate::commands::Global;
+use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::mesh::show::{Entry, Form, Output, print_document};
+use crate::commands::mesh::token::now_ms;
+use crate::error::Error;
+use clap::Args;
+use node::api::view::ServiceView;
+use oci::quantity::show_ago;
+use scheduler::model::history::RevisionSummary;
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// List the revisions of a service
+#[derive(Debug, Args)]
+pub(crate) struct History {
+    /// Service name or ID
+    service: String,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Roll back a service to its last healthy revision
+#[derive(Debug, Args)]
+pub(crate) struct Rollback {
+    /// Service name or ID
+    service: String,
+    /// Restore this revision of `shoal service history`, even if it was not healthy
+    #[arg(long, value_name = "N")]
+    to: Option<u64>,
+    #[command(flatten)]
+    wait: Wait,
+    /// Print the restored service configuration without applying it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Lists the revisions of a service, oldest first.
+pub(crate) fn history(global: &Global, history: &History) -> Result<ExitCode, Error> {
+    let path = format!("/v1/services/{}/history", encode(&history.service));
+    let revisions: Vec<RevisionSummary> = Client::new(global, &history.at)?.get(&path)?;
+    let entry = |revision: &RevisionSummary| Entry {
+        id: revision.number.to_string(),
+        name: revision.number.to_string(),
+        cells: vec![
+            revision.number.to_string(),
+            show_ago(Duration::from_millis(now_ms().saturating_sub(revision.created_ms))),
+            shown_image(&revision.image, history.output.no_trunc),
+            format!("{}{}", revision.outcome.word(), if revision.current { " (current)" } else { "" }),
+            revision.restores.map_or_else(|| revision.changes.join(", "), |number| format!("rollback to {number}")),
+        ],
+    };
+    let entries: Vec<Entry> = revisions.iter().map(entry).collect();
+    history.output.print(&["REVISION", "CREATED", "IMAGE", "OUTCOME", "CHANGES"], &entries, &revisions)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `shoal service rollback`.
+pub(crate) fn rollback(global: &Global, rollback: &Rollback) -> Result<ExitCode, Error> {
+    let Rollback { service, to, wait, dry_run, at } = rollback;
+    roll_back(&Client::new(global, at)?, service, *to, *dry_run, wait)
+}
+
+/// Rolls a service back to revision `to`, or to its last healthy one, and says which that is.
+pub(super) fn roll_back(
+    client: &Client,
+    service: &str,
+    to: Option<u64>,
+    dry_run: bool,
+    wait: &Wait,
+) -> Result<ExitCode, Error> {
+    let revision = to.map(|number| format!("&revision={number}")).unwrap_or_default();
+    let path = format!("/v1/services/{}/rollback?dry_run={dry_run}{revision}", encode(service));
+    let view: ServiceView = client.send("POST", &path, &[])?.json()?;
+    let spec = &view.service.spec;
+    let number = view.service.history.current.and_then(|origin| origin.restores);
+    let target = number.map_or_else(|| "the previous revision".to_owned(), |number| format!("revision {number}"));
+    let action = if dry_run { "would roll back" } else { "rolling back" };
+    eprintln!("{}: {action} to {target} ({})", spec.name, shown_image(&spec.template.container.image, false));
+    warn(&view);
+    if dry_run {
+        print_document(Form::Json, spec)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    println!("{}", spec.name);
+    wait_for(client, std::slice::from_ref(&spec.name), wait)
+}

@@ -1,0 +1,75 @@
+//! Tests that bad releases fail with their cause, stop nothing early, and can be rolled back.
+
+use crate::rig::{IMAGE, Mesh, Node};
+use integration::Outcome;
+use std::time::Duration;
+
+const FAST: &str = "--stop-grace-period 0s --update-monitor 2s --rollback-monitor 100ms";
+const UNAVAILABLE: &str = "service web will be unavailable";
+
+fn shoal(node: &Node, line: &str) -> Outcome {
+    node.shoal(line.split(' ')).deadline(Duration::from_secs(60)).run()
+}
+
+fn containers(node: &Node) -> String {
+    node.shoal(["ps", "-q"]).ok()
+}
+
+fn assert_says(outcome: &Outcome, text: &str) {
+    assert!(outcome.stderr.contains(text), "no {text:?} in: {}", outcome.stderr);
+}
+
+/// Starts a mesh of one node with the service `web`.
+fn serving(flags: &str) -> Mesh {
+    let mesh = Mesh::with(&[&[]]);
+    let health = "--health-cmd true --health-interval 300ms";
+    let line = format!("service create --name web {FAST} {health} {flags} {IMAGE} sleep 1000");
+    let _ = shoal(&mesh.nodes[0], &line).expect_success();
+    mesh
+}
+
+#[test]
+fn updates_that_cannot_start_leave_a_replica_with_a_volume_running() {
+    let mesh = serving("--mount type=volume,source=data,target=/data");
+    let node = &mesh.nodes[0];
+    let before = containers(node);
+    for (flags, cause) in [
+        ("--image localhost/missing:1", "names no registry"),
+        ("--mount-add type=bind,source=/no/such/path,target=/in,readonly", "/no/such/path does not exist"),
+    ] {
+        assert_says(&shoal(node, &format!("service update {flags} web")).expect_code(1), cause);
+        assert_eq!(containers(node), before, "{flags}");
+    }
+    let rollback = shoal(node, "service rollback web").expect_success();
+    assert_says(&rollback, &format!("rolling back to revision 1 ({IMAGE})"));
+    assert!(!rollback.stderr.contains(UNAVAILABLE), "{}", rollback.stderr);
+    assert_eq!(containers(node), before);
+
+    assert_says(&shoal(node, "service restart web").expect_success(), UNAVAILABLE);
+    assert_ne!(containers(node), before);
+    let history = shoal(node, "service history --format {{.Revision}}:{{.Outcome}}:{{.Changes}} web").expect_success();
+    let expected = "1:healthy:\n2:failed:image\n3:failed:mounts\n4:healthy:rollback to 1\n5:healthy (current):force";
+    assert_eq!(history.stdout.trim(), expected);
+}
+
+#[test]
+fn a_rollback_after_an_automatic_one_does_not_deploy_the_broken_version() {
+    let mesh = serving("--update-failure-action rollback");
+    let node = &mesh.nodes[0];
+    let update = shoal(node, "service update --args false web").expect_code(1);
+    assert_says(&shoal(node, "service rollback -d web").expect_code(5), "already runs the spec of revision 1");
+    assert_says(&update, "web.1 failed on n1: exit code 1");
+    let chosen = shoal(node, "service rollback --to 2 --dry-run web").expect_success();
+    assert!(chosen.stdout.contains("\"false\""), "{}", chosen.stdout);
+    assert_says(&chosen, UNAVAILABLE);
+}
+
+#[test]
+fn a_release_that_never_becomes_ready_is_rolled_back_at_the_deadline() {
+    let mesh = serving("--update-failure-action rollback --update-order start-first");
+    let node = &mesh.nodes[0];
+    let before = containers(node);
+    let update = shoal(node, "service update --health-cmd false --health-start-period 1h --update-deadline 3s web");
+    assert_says(&update.expect_code(1), "rolled back: web.1 was not ready within 3s");
+    assert!(containers(node).contains(before.trim()));
+}

@@ -1,0 +1,162 @@
+//! Detects a rollout that makes no progress, and names the cause of a failed one.
+//!
+//! Each node measures the deadline with its own clock, from the last progress that it saw.
+
+use super::causes::reason;
+use super::stewardship::Wake;
+use super::{Core, Known};
+use crate::model::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, Slot, Standby};
+use crate::reconcile::SlotView;
+use crate::rollout;
+use oci::quantity::show_duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Delay before a rollout tries another replica after one that no node can run.
+const NEXT_SLOT_MS: Ms = 100;
+/// Maximum length of a cause in a rollout's message, which quotes text from other nodes.
+const CAUSE_CHARS_MAX: usize = 1_000;
+
+/// The progress of a running rollout, as this node has seen it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Progress {
+    /// The service generation that started the rollout.
+    generation: u64,
+    /// The highest number of finished steps. Each replica has two: its old instance ends, and its
+    /// new one becomes ready.
+    steps: usize,
+    /// The time from which the deadline counts.
+    since: Ms,
+    /// Replicas that missed the deadline and are still not ready.
+    overdue: BTreeSet<Slot>,
+    /// Replicas for whose new instance no node was found, with the time of the last attempt.
+    pub(super) unplaced: BTreeMap<Slot, Ms>,
+}
+
+/// The replicas that failed during a rollout.
+#[derive(Debug, Default)]
+pub(super) struct Failures {
+    pub(super) slots: BTreeSet<Slot>,
+    /// The kind of the first failure.
+    pub(super) kind: Option<RolloutFailure>,
+    /// A description of the first failure.
+    pub(super) cause: String,
+}
+
+impl Core {
+    /// Restarts the deadline if the service's rollout has made progress.
+    pub(super) fn track_progress(&mut self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>) {
+        let now = self.now;
+        let rollout = self.current_rollout(known).filter(|rollout| rollout.state.is_running());
+        let config = rollout::config(&known.service, rollout);
+        let generation = rollout.map(|rollout| rollout.generation);
+        let watch = self.watches.entry(known.row.spec.name.clone()).or_default();
+        watch.progress.take_if(|progress| Some(progress.generation) != generation);
+        let Some(generation) = generation else { return };
+        let progress = watch.progress.get_or_insert_with(|| Progress { generation, since: now, ..Progress::default() });
+        let ready = slots.values().filter(|view| view.is_updated()).count();
+        let vacated = slots.values().filter(|view| view.outdated.is_empty() && view.stopping.is_empty()).count();
+        let steps = ready + vacated;
+        if steps > progress.steps {
+            progress.since = now.saturating_add(if ready == 0 { 0 } else { config.delay_ms });
+        }
+        // Scaling down lowers the number of steps that are left.
+        progress.steps = if watch.changed_at == now { steps } else { steps.max(progress.steps) };
+        progress.overdue.retain(|slot| slots.get(slot).is_some_and(|view| !view.is_updated()));
+        progress.unplaced.retain(|slot, _| slots.get(slot).is_some_and(|view| view.current.is_empty()));
+    }
+
+    /// Records the replicas for whose new instance a rollout has just found no node.
+    pub(super) fn track_unplaced(&mut self, known: &Known, slots: impl Iterator<Item = Slot>, wake: &mut Wake) {
+        let watch = self.watches.get_mut(&known.row.spec.name);
+        let Some(progress) = watch.and_then(|watch| watch.progress.as_mut()) else { return };
+        for slot in slots {
+            if progress.unplaced.insert(slot, self.now).is_none() {
+                wake.at(self.now + NEXT_SLOT_MS);
+            }
+        }
+    }
+
+    /// Marks the replicas that the rollout waits for as overdue, if its deadline has passed.
+    pub(super) fn check_deadline<'a>(
+        &mut self,
+        known: &Known,
+        slots: &BTreeMap<Slot, SlotView<'_>>,
+        expected: impl Iterator<Item = &'a Slot>,
+        wake: &mut Wake,
+    ) {
+        let spec = &known.service.spec;
+        let Some(deadline_ms) = spec.update_deadline() else { return };
+        let Some(progress) = self.watches.get_mut(&spec.name).and_then(|watch| watch.progress.as_mut()) else { return };
+        let is_stopping = slots.values().any(|view| !view.stopping.is_empty());
+        let grace_ms = known.row.specs().filter_map(|spec| spec.template.container.stop_grace_ms).max();
+        let grace_ms = grace_ms.filter(|_| is_stopping).unwrap_or_default();
+        let due_at = progress.since.saturating_add(deadline_ms).saturating_add(grace_ms);
+        if due_at > self.now {
+            return wake.at(due_at);
+        }
+        for slot in expected {
+            let view = &slots[slot];
+            let was_tried = progress.unplaced.contains_key(slot)
+                || view.ended.is_some_and(|row| row.generation >= progress.generation);
+            let is_queued = view.current.is_empty() && !view.outdated.is_empty() && !was_tried;
+            if !is_queued
+                && !view.is_updated()
+                && !view.is_moving(&known.service)
+                && progress.overdue.insert(slot.clone())
+            {
+                progress.since = self.now;
+                wake.at(self.now.saturating_add(deadline_ms));
+            }
+        }
+    }
+
+    /// Returns the replicas whose new instance failed or missed the deadline of a running rollout.
+    pub(super) fn failures(&self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>) -> Failures {
+        let name = &known.row.spec.name;
+        let Some(progress) = self.watches.get(name).and_then(|watch| watch.progress.as_ref()) else {
+            return Failures::default();
+        };
+        let failed: Vec<&InstanceRow> = self
+            .instances_of(&known.row.id)
+            .filter(|row| row.phase == Phase::Failed && row.revision == known.service.revision)
+            .filter(|row| row.generation >= progress.generation)
+            .filter(|row| {
+                row.failure != Some(FailureKind::MissingSource) || self.lacks_source_everywhere(known, &row.slot)
+            })
+            .collect();
+        let (kind, cause) = if let Some(row) = failed.first() {
+            let cause = format!("{} failed on {}: {}", row.slot.task_name(name), self.name_of(&row.node), reason(row));
+            (RolloutFailure::InstanceFailed, cause)
+        } else if let Some(slot) = progress.overdue.first() {
+            let deadline =
+                show_duration(Duration::from_millis(known.service.spec.update_deadline().unwrap_or_default()));
+            let (kind, cause) = self.delay_cause(known, slot, &slots[slot]);
+            (kind, format!("{} was not ready within {deadline}: {cause}", slot.task_name(name)))
+        } else {
+            return Failures::default();
+        };
+        Failures {
+            slots: failed.iter().map(|row| &row.slot).chain(&progress.overdue).cloned().collect(),
+            kind: Some(kind),
+            cause: cause.chars().take(CAUSE_CHARS_MAX).collect(),
+        }
+    }
+
+    fn delay_cause(&self, known: &Known, slot: &Slot, view: &SlotView<'_>) -> (RolloutFailure, String) {
+        let Some(row) = view.current.first() else {
+            return match (self.no_fit_for_successor(known, slot), view.ended) {
+                (Some(cause), _) => (RolloutFailure::NoFit, cause),
+                (None, Some(last)) => (RolloutFailure::InstanceFailed, reason(last)),
+                (None, None) => (RolloutFailure::NoFit, "no node accepted it".to_owned()),
+            };
+        };
+        let cause = match (row.phase, row.standby) {
+            (_, Some(Standby::Prepared)) => "the old instance has not stopped",
+            (Phase::Preparing, _) => "the image is still being fetched",
+            (Phase::Running, _) => row.unready.as_deref().unwrap_or("its health check has not passed"),
+            _ => "its container has not started",
+        };
+        (RolloutFailure::NotReady, format!("{cause} (on {})", self.name_of(&row.node)))
+    }
+}

@@ -1,0 +1,133 @@
+//! Judges the current revision of a service, and predicts whether a change will interrupt it.
+
+use super::homes::Affinity;
+use super::{Core, Known};
+use crate::health::FORGET_AFTER_MS;
+use crate::model::history::{Revision, RevisionOutcome, RollbackError};
+use crate::model::{InstanceRow, Ms, Phase, RolloutRow, RolloutState, ServiceRow, Slot};
+use crate::place::allowed;
+use crate::reconcile::{NodeEffect, wanted};
+use crate::service::{FailureAction, Mode, Service, UpdateOrder};
+use container::HealthStatus;
+use std::collections::BTreeSet;
+
+/// An instance that fails after running this long does not count against its revision.
+const LONG_RUN_MS: Ms = 60_000;
+
+impl Core {
+    /// Returns the result so far of the service's current revision.
+    #[must_use]
+    pub fn outcome(&self, name: &str) -> RevisionOutcome {
+        let Some(known) = self.services.get(name) else { return RevisionOutcome::Unknown };
+        let state = self.current_rollout(known).map(|rollout| rollout.state);
+        let rows: Vec<&InstanceRow> = self
+            .instances_of(&known.row.id)
+            .filter(|row| row.revision == known.service.revision && self.is_allowed(&known.service, row))
+            .collect();
+        let stable: BTreeSet<&Slot> = rows.iter().filter(|row| self.is_stable(row)).map(|row| &row.slot).collect();
+        let slots = wanted(&known.service, self.placeable());
+        let all_serve = !slots.is_empty() && slots.iter().all(|slot| stable.contains(slot));
+        let was_ready = |row: &&InstanceRow| {
+            let passed = row.container.is_some() && matches!(row.health, HealthStatus::None | HealthStatus::Healthy);
+            match row.phase {
+                Phase::Reserved | Phase::Preparing | Phase::Starting => false,
+                // A rollout only completes with ready instances, even if they are not ready now.
+                Phase::Running => self.is_stable(row) || (state.is_some() && row.attempt == 0),
+                Phase::Stopping | Phase::Shutdown => passed,
+                Phase::Complete => self.finished(name).contains(&row.slot),
+                Phase::Failed => passed && row.ran_ms >= LONG_RUN_MS,
+            }
+        };
+        match state {
+            Some(state) if state.is_paused() && !all_serve => RevisionOutcome::Failed,
+            _ if known.service.spec.replicas() == Some(0) => RevisionOutcome::Unknown,
+            Some(state) if state.is_running() => RevisionOutcome::Unfinished,
+            _ if rows.iter().any(was_ready) => RevisionOutcome::Healthy,
+            _ if rows.iter().any(|row| row.phase == Phase::Failed) => RevisionOutcome::Failed,
+            _ => RevisionOutcome::Unfinished,
+        }
+    }
+
+    /// Returns the revision that an operator's rollback restores. Unlike an automatic rollback, it
+    /// may repeat a rollback that is paused.
+    pub fn rollback_target(&self, row: &ServiceRow, number: Option<u64>) -> Result<Revision, RollbackError> {
+        match row.rollback_target(number) {
+            Err(RollbackError::AlreadyRestored { number }) if self.is_paused(&row.spec.name) => {
+                row.rollback_target(Some(number))
+            }
+            target => target,
+        }
+    }
+
+    /// Returns true if the rollout of the service's current revision has failed and is paused.
+    #[must_use]
+    pub fn is_paused(&self, name: &str) -> bool {
+        let rollout = self.services.get(name).and_then(|known| self.current_rollout(known));
+        rollout.is_some_and(|rollout| rollout.state.is_paused())
+    }
+
+    /// Returns a warning if a change to `next` stops the last serving replica before a replacement
+    /// is ready. `state` is the first state of the change's rollout, if it starts one.
+    #[must_use]
+    pub fn downtime_warning(&self, next: &Service, state: Option<RolloutState>) -> Option<String> {
+        let spec = &next.spec;
+        let name = &spec.name;
+        let known = self.services.get(name).filter(|_| !spec.mode.is_job() && spec.replicas() != Some(0))?;
+        let serving: Vec<&InstanceRow> = self
+            .instances_of(&known.row.id)
+            .filter(|row| row.works() && self.standing_of(&known.service, row) != NodeEffect::Lost)
+            .collect();
+        let must_move = |row: &&InstanceRow| !self.is_allowed(next, row);
+        let is_replaced = |row: &&InstanceRow| must_move(row) || (state.is_some() && row.revision != next.revision);
+        if serving.is_empty() || !serving.iter().all(is_replaced) {
+            return None;
+        }
+        let (config, flag) = match state {
+            Some(RolloutState::RollbackStarted) => (&spec.rollback, "--rollback-order"),
+            _ => (&spec.update, "--update-order"),
+        };
+        // Replicas that do not serve are replaced first, unless no node can run them.
+        let replicas = if self.no_fit(name).is_some() { serving.len() } else { wanted(next, self.placeable()).len() };
+        let is_one_batch = config.parallelism == 0 || replicas <= config.parallelism as usize;
+        let stops_first = "until its new version is ready, because the old one stops first";
+        let detail = if serving.iter().all(must_move) {
+            let next = Known { row: ServiceRow { spec: spec.clone(), ..known.row.clone() }, service: next.clone() };
+            let can_move = serving.iter().all(|row| matches!(self.affinity(&next, &row.slot), Affinity::Free(_)));
+            (spec.mode == Mode::Global || (can_move && spec.has_exclusive_mount()))
+                .then(|| "while it moves to other nodes".to_owned())?
+        } else if spec.order(config) == UpdateOrder::StartFirst {
+            return None;
+        } else if is_one_batch && spec.excludes_overlap() {
+            format!("{stops_first}: they cannot share a host port or a writable mount")
+        } else if is_one_batch {
+            format!("{stops_first}; `{flag} start-first` avoids that")
+        } else if config.failure_action == FailureAction::Continue || config.max_failure_ratio >= 1.0 {
+            "if its new version fails, because the rollout continues after failures".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!("service {name} will be unavailable {detail}"))
+    }
+
+    /// Returns the rollout of the service's current revision.
+    pub(super) fn current_rollout(&self, known: &Known) -> Option<&RolloutRow> {
+        let rollout = self.rollouts.get(&known.row.spec.name);
+        rollout.filter(|row| row.service_id == known.row.id && row.revision == known.service.revision)
+    }
+
+    /// Returns the time from which a ready instance may take the place of another one: after
+    /// `settle_ms`, or later if it follows a failure, because a crash loop looks ready at times.
+    pub(super) fn stable_at(&self, row: &InstanceRow, settle_ms: Ms) -> Option<Ms> {
+        let wait_ms = if row.attempt == 0 { settle_ms } else { FORGET_AFTER_MS };
+        self.works_since.get(&row.id).map(|since| since.saturating_add(wait_ms))
+    }
+
+    /// Returns true if the instance is ready and not in a crash loop.
+    pub(super) fn is_stable(&self, row: &InstanceRow) -> bool {
+        self.stable_at(row, 0).is_some_and(|at| at <= self.now)
+    }
+
+    fn is_allowed(&self, service: &Service, row: &InstanceRow) -> bool {
+        self.nodes.get(&row.node).is_none_or(|node| allowed(service, node).is_ok())
+    }
+}

@@ -1,0 +1,124 @@
+//! Replaces an instance that must stop before its successor starts.
+//!
+//! 1. The steward places the successor as if its predecessor had ended, and reserves it on standby.
+//! 2. The successor's node fetches the image, checks host paths, secrets and configs, and marks the
+//!    instance as prepared. If that fails, the instance fails and the predecessor keeps running.
+//! 3. The steward stops the predecessor.
+//! 4. The successor's node starts the container when it sees that the predecessor has ended.
+
+use super::stewardship::Wake;
+use super::{Action, Core, Known};
+use crate::model::{InstanceRow, Ms, NodeId, Phase, Release, Slot, Standby};
+use crate::place::{Used, eligible};
+use crate::port::Observed;
+use crate::reconcile::{NodeEffect, SlotView};
+use crate::service::Feature;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Interval at which a request to stop a predecessor is repeated, and its end is checked.
+const RETRY_MS: Ms = 1_000;
+
+impl Core {
+    /// Returns the instances that must end before a standby instance of `slot` starts. An instance
+    /// that only has to leave its node is not among them, unless it writes to the same data.
+    pub(super) fn predecessors(&self, known: &Known, slot: &Slot) -> Vec<&InstanceRow> {
+        let must_end = |row: &&InstanceRow| match self.standing_of(&known.service, row) {
+            NodeEffect::Lost => false,
+            NodeEffect::Good => true,
+            NodeEffect::Leaving => row.phase == Phase::Stopping || known.service.spec.has_exclusive_mount(),
+        };
+        self.instances_of(&known.row.id)
+            .filter(|row| row.slot == *slot && !row.phase.ended())
+            .filter(|row| row.standby.is_none() || row.revision != known.service.revision)
+            .filter(must_end)
+            .collect()
+    }
+
+    /// Returns the resources that are reserved once the instances of `slot` have ended.
+    pub(super) fn used_after(&self, known: &Known, slot: &Slot) -> BTreeMap<NodeId, Used> {
+        let id = &known.row.id;
+        let mut used = self.used_except(|row| row.service_id == *id && row.slot == *slot);
+        // For spreading, each other replica that is being replaced counts only on its new node.
+        let others = || self.instances_of(id).filter(|row| row.slot != *slot && !row.phase.ended());
+        let requested = self.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot);
+        let replaced: BTreeSet<&Slot> =
+            others().filter(|row| row.standby.is_some()).map(|row| &row.slot).chain(requested).collect();
+        for row in others().filter(|row| row.standby.is_none() && replaced.contains(&row.slot)) {
+            if let Some(count) = used.get_mut(&row.node).and_then(|on_node| on_node.per_service.get_mut(id)) {
+                *count = count.saturating_sub(1);
+            }
+        }
+        used
+    }
+
+    /// Returns false for a node of an older release, which would start a standby instance at once.
+    pub(super) fn supports_standby(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.facts.features.contains(Feature::Standby.name()))
+    }
+
+    /// Stops the predecessors of all instances that are prepared.
+    pub(super) fn hand_over(&mut self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>, wake: &mut Wake) {
+        for row in slots.values().flat_map(|view| &view.current).filter(|row| row.standby == Some(Standby::Prepared)) {
+            if self.nodes.get(&row.node).is_some_and(|node| eligible(&known.service, node).is_ok()) {
+                self.release_predecessors(known, &row.slot, wake);
+            }
+        }
+    }
+
+    /// Asks the nodes of a slot's predecessors to stop them, but not for a revision that failed.
+    pub(super) fn release_predecessors(&mut self, known: &Known, slot: &Slot, wake: &mut Wake) {
+        // An automatic rollback may have replaced `known` during this evaluation.
+        let rollout = self.current_rollout(known);
+        let may_update = rollout.is_some_and(|rollout| !rollout.state.is_paused());
+        let release = |row: &InstanceRow| {
+            let message = if row.revision != known.service.revision {
+                may_update.then_some("replaced by an update")?
+            } else {
+                (self.standing_of(&known.service, row) == NodeEffect::Leaving).then_some(super::leaving::MUST_LEAVE)?
+            };
+            let release = Release { id: row.id.clone(), message: message.to_owned(), generation: known.row.generation };
+            Some(Action::Release(row.node.clone(), release))
+        };
+        let running = self.predecessors(known, slot).into_iter().filter(|row| row.phase != Phase::Stopping);
+        let releases: Vec<Action> = running.filter_map(release).collect();
+        if !releases.is_empty() {
+            wake.at(self.now + RETRY_MS);
+        }
+        self.actions.extend(releases);
+    }
+
+    /// Prepares a local standby instance, and ends its standby once its predecessors have ended.
+    pub(super) fn drive_standby(&mut self, mut row: InstanceRow, known: Known) {
+        if row.standby == Some(Standby::Preparing) {
+            if !std::mem::replace(&mut self.own.entry(row.id.clone()).or_default().prepare_sent, true) {
+                row.phase = Phase::Preparing;
+                self.put_if_changed(row.clone());
+                self.actions.push_back(Action::Prepare(Box::new(row), Box::new(known.service)));
+            }
+        } else if self.settled() && self.predecessors(&known, &row.slot).is_empty() {
+            row.standby = None;
+            self.put_if_changed(row);
+        } else {
+            // No event marks the moment at which a predecessor on a down node counts as lost.
+            self.wake_own(self.now + RETRY_MS);
+        }
+    }
+
+    /// Records the result of an [`Action::Prepare`].
+    pub(super) fn prepared(&mut self, id: &str, failure: Option<Observed>) {
+        let is_preparing = |row: &&InstanceRow| row.standby == Some(Standby::Preparing) && row.phase < Phase::Stopping;
+        let Some(row) = self.instances.get(id).filter(is_preparing).cloned() else { return };
+        match failure {
+            Some(failure) => self.container_seen(id, failure),
+            None => self.put_if_changed(InstanceRow { standby: Some(Standby::Prepared), ..row }),
+        }
+    }
+}
+
+/// Returns true if `row` is on standby and one of `others`, the other instances of its slot, is
+/// further along. This happens if two nodes act as steward, or if a drain is cancelled.
+pub(super) fn is_redundant(row: &InstanceRow, others: &[InstanceRow]) -> bool {
+    let progress = |row: &InstanceRow| (row.standby.is_none(), row.standby, std::cmp::Reverse(row.id.clone()));
+    row.standby.is_some()
+        && others.iter().any(|other| other.revision == row.revision && progress(other) > progress(row))
+}

@@ -1,0 +1,205 @@
+//! Updates, rollbacks and drains that must not stop the last serving replica.
+
+use super::*;
+use crate::core::leaving::DrainWait;
+use crate::model::RolloutFailure;
+use crate::model::history::{RevisionOutcome, RollbackError};
+use container::{Mount, MountKind};
+
+fn observer(sim: &Sim) -> &Core {
+    sim.cores[0].as_ref().unwrap()
+}
+
+fn rollout(sim: &Sim) -> &RolloutRow {
+    observer(sim).rollout("web").unwrap()
+}
+
+fn serving(spec: ServiceSpec) -> Sim {
+    let mut sim = Sim::new(3, 8);
+    sim.put_service(spec, 1, None);
+    sim.run(20_000);
+    sim
+}
+
+/// Changes the service as the API does, and runs for 100 s. Returns the lowest number of serving
+/// instances in that time.
+fn update(sim: &mut Sim, image: &str, change: impl Fn(&mut ServiceSpec)) -> usize {
+    let before = observer(sim).service("web").unwrap().0;
+    let mut spec = before.spec.clone();
+    spec.template.container.image = image.to_owned();
+    spec.update_deadline_ms = Some(40_000);
+    change(&mut spec);
+    let row = before.updated(spec, observer(sim).outcome("web"), sim.now);
+    sim.broadcast(|_| Event::Service(Box::new(row.clone())));
+    fewest_serving(sim)
+}
+
+fn fewest_serving(sim: &mut Sim) -> usize {
+    let sample = |_| {
+        sim.run(100);
+        observer(sim).instances().filter(|row| row.works()).count()
+    };
+    (0..1_000).map(sample).min().unwrap()
+}
+
+/// Drains the node of the serving instance, and returns that instance.
+fn drain(sim: &mut Sim) -> InstanceRow {
+    let row = observer(sim).instances().find(|row| row.works()).unwrap().clone();
+    let policy = NodePolicy { v: 1, availability: Availability::Drain, ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(row.node.clone(), Some(policy.clone())));
+    row
+}
+
+fn with_volume(source: &str) -> ServiceSpec {
+    let mut spec = spec("a:1", 1);
+    let mount = Mount { kind: MountKind::Volume, source: source.into(), target: "/data".into(), ..Mount::default() };
+    spec.template.container.mounts.push(mount);
+    spec
+}
+
+fn with_host_port() -> ServiceSpec {
+    let port = serde_json::json!({"target": 80, "published": 80, "mode": "host"});
+    ServiceSpec { ports: vec![serde_json::from_value(port).unwrap()], ..spec("a:1", 1) }
+}
+
+#[test]
+fn an_update_that_cannot_start_stops_nothing() {
+    let global = ServiceSpec { mode: Mode::Global, ..spec("a:1", 1) };
+    for first in [spec("a:1", 1), spec("a:1", 3), with_volume("data"), with_host_port(), global] {
+        let mut sim = serving(first);
+        let before = sim.running.clone();
+        for (image, memory_bytes, failure, cause) in [
+            ("missing", 0, RolloutFailure::InstanceFailed, "no such image"),
+            ("needs-9", 0, RolloutFailure::InstanceFailed, "/srv/data does not exist"),
+            ("a:2", 9 << 30, RolloutFailure::NoFit, "short of memory"),
+        ] {
+            update(&mut sim, image, |spec| spec.template.container.resources.reservations.memory_bytes = memory_bytes);
+            assert_eq!(sim.running, before, "{image}");
+            assert_eq!((rollout(&sim).state, rollout(&sim).failure), (RolloutState::Paused, Some(failure)));
+            assert!(rollout(&sim).message.contains(cause), "{:?}", rollout(&sim));
+        }
+    }
+}
+
+#[test]
+fn a_constraint_that_no_node_meets_stops_nothing() {
+    for first in [spec("a:1", 1), with_volume("data"), with_volume(""), with_host_port()] {
+        let mut sim = serving(first);
+        assert_eq!(update(&mut sim, "a:2", |spec| spec.placement.constraints = vec!["node.name==x".into()]), 1);
+        assert_eq!(rollout(&sim).failure, Some(RolloutFailure::NoFit));
+    }
+}
+
+#[test]
+fn a_successor_takes_over_the_resources_of_its_predecessor() {
+    for parallelism in [0, 1, 2] {
+        let mut first = spec("a:1", 6);
+        first.template.container.resources.reservations.memory_bytes = 2 << 30;
+        let mut sim = serving(first);
+        update(&mut sim, "a:2", |spec| spec.update.parallelism = parallelism);
+        assert_eq!((sim.count("a:2"), rollout(&sim).state), (6, RolloutState::Completed));
+    }
+}
+
+#[test]
+fn nodes_of_an_older_release_are_updated_without_standby() {
+    let mut sim = serving(spec("a:1", 3));
+    (0..3).for_each(|n| drop(super::options::downgrade(&mut sim, n)));
+    assert_eq!(update(&mut sim, "a:2", |_| ()), 2);
+    assert_eq!(sim.count("a:2"), 3);
+}
+
+#[test]
+fn a_release_that_never_becomes_ready_is_rolled_back_to_the_last_healthy_one() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        let mut sim = serving(spec("a:1", 2));
+        update(&mut sim, "crash:2", |spec| spec.update.order = order);
+        assert!(rollout(&sim).message.contains("exit code 1"), "{:?}", rollout(&sim));
+        assert!(update(&mut sim, "unready", |spec| spec.update.failure_action = FailureAction::Rollback) > 0);
+        assert_eq!((sim.count("a:1"), rollout(&sim).state), (2, RolloutState::RollbackCompleted));
+        assert_eq!(rollout(&sim).failure, Some(RolloutFailure::NotReady));
+        let core = observer(&sim);
+        assert_eq!(core.outcome("web"), RevisionOutcome::Healthy);
+        let target = core.rollback_target(core.service("web").unwrap().0, None);
+        assert_eq!(target, Err(RollbackError::AlreadyRestored { number: 1 }));
+    }
+}
+
+#[test]
+fn the_deadline_applies_to_each_step_and_excludes_the_delay() {
+    let mut sim = serving(spec("a:1", 4));
+    update(&mut sim, "a:2", |spec| {
+        spec.update_deadline_ms = Some(4_000);
+        spec.update.delay_ms = 20_000;
+    });
+    assert_eq!((sim.count("a:2"), sim.starts, rollout(&sim).state), (4, 8, RolloutState::Completed));
+}
+
+#[test]
+fn changes_during_a_failed_update_keep_the_last_good_replica() {
+    for image in ["unready", "crash"] {
+        let mut sim = serving(spec("a:1", 2));
+        update(&mut sim, image, |_| ());
+        let second = format!("{image}:2");
+        assert_eq!(update(&mut sim, &second, |spec| spec.update.parallelism = 2), 1);
+        assert_eq!(update(&mut sim, &second, |spec| spec.mode = Mode::default()), 1);
+        assert_eq!(update(&mut sim, "a:1", |_| ()), 1);
+        assert_eq!(sim.slots(), numbers(1));
+    }
+}
+
+#[test]
+fn a_drain_waits_until_the_replacement_is_ready() {
+    let mut sim = serving(spec("a:1", 1));
+    update(&mut sim, "unready", |spec| spec.update.order = UpdateOrder::StartFirst);
+    let row = drain(&mut sim);
+    let predicted = observer(&sim).drain_wait(&row);
+    assert!(matches!(predicted, Some(DrainWait::UpdateFailed(_))), "{predicted:?}");
+    assert_eq!(fewest_serving(&mut sim), 1);
+    assert_eq!(observer(&sim).drain_wait(&row), predicted);
+    assert_eq!(update(&mut sim, "a:1", |spec| spec.update.order = UpdateOrder::StopFirst), 1);
+    assert_eq!((sim.on_node(index(&row.node)), sim.running.len()), (0, 1));
+}
+
+#[test]
+fn a_drain_without_a_target_waits_until_the_node_leaves_the_mesh() {
+    for mut first in [spec("a:1", 1), with_host_port(), with_volume("")] {
+        first.placement.constraints = vec!["node.name==n1".into()];
+        let mut sim = serving(first);
+        let row = drain(&mut sim);
+        assert!(matches!(observer(&sim).drain_wait(&row), Some(DrainWait::NoFit(_))));
+        assert_eq!(fewest_serving(&mut sim), 1);
+        assert!(observer(&sim).drain_wait(&row).unwrap().is_blocked());
+        sim.at(sim.now, Due::Event(1, Box::new(Event::Retire)));
+        sim.run(5_000);
+        assert!(sim.running.is_empty());
+    }
+}
+
+#[test]
+fn a_drain_overlaps_replicas_with_host_ports_but_not_writers() {
+    for (first, fewest) in [(with_host_port(), 1), (with_volume(""), 0)] {
+        let mut sim = serving(first);
+        let row = drain(&mut sim);
+        assert_eq!(fewest_serving(&mut sim), fewest);
+        assert_eq!((sim.on_node(index(&row.node)), sim.running.len()), (0, 1));
+    }
+}
+
+#[test]
+fn exactly_the_updates_with_downtime_are_announced() {
+    for first in [spec("a:1", 1), spec("a:1", 2), with_volume("data"), with_host_port()] {
+        for (order, parallelism) in
+            [(UpdateOrder::StopFirst, 1), (UpdateOrder::StopFirst, 0), (UpdateOrder::StartFirst, 1)]
+        {
+            let mut sim = serving(first.clone());
+            let mut next = first.clone();
+            next.template.container.image = "a:2".to_owned();
+            next.update.order = order;
+            next.update.parallelism = parallelism;
+            let warning =
+                observer(&sim).downtime_warning(&next.clone().accept().unwrap(), Some(RolloutState::Updating));
+            assert_eq!(update(&mut sim, "a:2", |spec| spec.clone_from(&next)) == 0, warning.is_some(), "{next:?}");
+        }
+    }
+}
