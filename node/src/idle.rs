@@ -77,6 +77,9 @@ impl Images for Idle {
     fn holds(&self, _: &str) -> Option<String> {
         None
     }
+    fn protect_images(&self, _: &std::collections::BTreeSet<String>) -> Result<(), HostError> {
+        Ok(())
+    }
     fn blob(&self, _: &str, _: u64, _: u64) -> Result<Vec<u8>, HostError> {
         cannot()
     }

@@ -25,6 +25,7 @@ pub mod fleet;
 pub mod host;
 #[cfg(test)]
 mod idle;
+mod image_copies;
 pub mod journal;
 mod listeners;
 pub(crate) mod mirror;

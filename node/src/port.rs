@@ -47,6 +47,8 @@ pub trait Images: Send + Sync + 'static {
     /// Returns the OCI descriptor of a locally stored image as JSON, or `None` if this host does
     /// not have the image.
     fn holds(&self, image: &str) -> Option<String>;
+    /// Replaces the list of the images that `image prune` keeps.
+    fn protect_images(&self, images: &BTreeSet<String>) -> Result<(), HostError>;
     /// Returns a part of a blob, at most `bytes` long.
     fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError>;
     /// Downloads an image from peers, verifies it and stores it under the name `image`. `target` is

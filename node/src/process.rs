@@ -201,6 +201,8 @@ impl Process {
         let context =
             volumes::moves::Context { volumes: volumes.clone(), handle: handle.clone(), clock, me: me.clone() };
         tasks.spawn("volume checker", volumes::missing::follow(context.clone()));
+        tasks.spawn("image copies", crate::image_copies::copy(handle.clone(), worker.clone(), me.clone()));
+        tasks.spawn("image protection", crate::image_copies::protect(handle.clone(), worker.clone()));
         tasks.spawn("volume mover", volumes::moves::follow(context));
         tasks.spawn("certificates", certificates::follow(certificates.clone(), handle.clone()));
         let (site, folder) = (options.mesh.site.clone(), options.mesh.dir.clone());
@@ -310,7 +312,7 @@ impl Process {
 /// Removes all service containers after this node has left the mesh. Continues after a failure and
 /// returns the first error.
 fn clear(port: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
-    let mut done = Ok(());
+    let mut done = port.protect_images(&std::collections::BTreeSet::new());
     for (_, container, _) in port.list(me)? {
         let removed = port.stop(&container, 0).and_then(|()| port.remove(&container));
         done = done.and(removed);

@@ -18,7 +18,9 @@ use ipnet::Ipv4Net;
 use p2p::Mesh;
 use p2p::table::Table;
 use scheduler::core::Core;
-use scheduler::model::{InstanceRow, Node, NodeFacts, NodeId, NodeLiveness, OverlayFacts, ServiceRow, short_digest};
+use scheduler::model::{
+    InstanceRow, Node, NodeFacts, NodeId, NodeLiveness, OverlayFacts, ServiceRow, image_key, short_digest,
+};
 use scheduler::port::{Inventory, PeerRoute, Traffic};
 use scheduler::route::endpoint::{self, Endpoint};
 use scheduler::route::{names, table};
@@ -262,8 +264,9 @@ async fn inventory(port: &Arc<dyn Engine>) -> Option<Inventory> {
 /// Copies the host's current images, networks, volumes and addresses into `facts`, the record that
 /// this node publishes about itself. Returns true if anything changed.
 fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) -> bool {
-    let images: BTreeSet<String> =
-        inventory.images.iter().map(|digest| short_digest(digest)).take(IMAGES_MAX).collect();
+    let digests = inventory.images.iter().map(|digest| short_digest(digest));
+    let names = inventory.image_names.iter().map(|name| image_key(name));
+    let images: BTreeSet<String> = digests.chain(names).take(IMAGES_MAX).collect();
     let networks = Some(inventory.networks.into_iter().collect());
     // Keep the volume sizes that were measured earlier. They should still be accurate: a volume is
     // measured only while several nodes have a copy of it, and no service may use the volume during

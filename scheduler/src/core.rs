@@ -13,15 +13,18 @@ mod conflicts;
 mod duties;
 mod gate;
 mod homes;
+mod images;
 pub mod jobs;
 pub mod leaving;
 pub mod moves;
 mod nodes;
 mod progress;
 mod readiness;
+mod rebalance;
 mod repair;
 mod revisions;
 mod sources;
+mod spread;
 mod standby;
 mod stewardship;
 
@@ -354,6 +357,7 @@ pub struct Core {
     /// running.
     absences: absence::Absences,
     brake: brake::Brake,
+    rebalance: rebalance::Rebalance,
     actions: VecDeque<Action>,
 }
 
@@ -392,6 +396,7 @@ impl Core {
             conflicts: conflicts::Conflicts::default(),
             absences: absence::Absences::default(),
             brake: brake::Brake::default(),
+            rebalance: rebalance::Rebalance::default(),
             actions: VecDeque::new(),
         }
     }
@@ -558,7 +563,10 @@ impl Core {
             Some(node) if node.away && (row.revision != service.revision || service.spec.mode == Mode::Global) => {
                 NodeEffect::Lost
             }
-            Some(node) => standing(service, node, self.now),
+            Some(node) => match standing(service, node, self.now) {
+                NodeEffect::Good if row.rebalancing && row.revision == service.revision => NodeEffect::Leaving,
+                effect => effect,
+            },
             None if self.now < self.begun + LISTEN_FIRST_MS => NodeEffect::Good,
             None => NodeEffect::Lost,
         }

@@ -97,6 +97,7 @@ pub(crate) mod tests {
             exit_code: None,
             message: String::new(),
             no_image: false,
+            rebalancing: false,
             failure: None,
             ran_ms: 0,
             created_ms: 0,

@@ -314,6 +314,10 @@ pub struct InstanceRow {
     /// True if the instance failed because its node could not pull the image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_image: bool,
+    /// True while the node hands the replica over to an emptier node. The instance serves until its
+    /// replacement works.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebalancing: bool,
     /// The kind of failure, if a retry cannot fix it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<FailureKind>,
@@ -631,7 +635,7 @@ pub struct NodeFacts {
     /// The node's overlay network settings; absent if it has no overlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlay: Option<OverlayFacts>,
-    /// Shortened digests of the node's images (see [`short_digest`]). A very long list is
+    /// Digests and names of the node's images (see [`image_key`]). A very long list is
     /// truncated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub images: BTreeSet<String>,
@@ -724,6 +728,17 @@ const SHORT_DIGEST_CHARS: usize = 16;
 pub fn short_digest(digest: &str) -> String {
     let hex = digest.split_once(':').map_or(digest, |(_, hex)| hex);
     hex.chars().take(SHORT_DIGEST_CHARS).collect()
+}
+
+/// Returns the entry of [`NodeFacts::images`] that stands for an image: its shortened digest or, if
+/// the name has no digest, a hash of the full name.
+#[must_use]
+pub fn image_key(image: &str) -> String {
+    if let Some((_, digest)) = image.split_once('@') {
+        return short_digest(digest);
+    }
+    let name = image.parse::<oci::Reference>().map_or_else(|_| image.to_owned(), |name| name.to_string());
+    format!("{:016x}", crate::random::mix("image", &name))
 }
 
 /// A node's settings in the overlay network that connects containers.

@@ -1,18 +1,23 @@
 //! Chooses nodes for instances.
 //!
 //! Placement filters nodes by constraints and resources and keeps those with the fewest instances
-//! of the service. It then draws two of them at random and takes the less loaded one. The chosen
-//! node has the final say: it runs [`admit`] against its own state.
+//! of the service. Of these it takes the one with the fewest instances of all services. The choice
+//! is deterministic, so a steward can predict the choices of other stewards. The chosen node has
+//! the final say: it runs [`admit`] against its own state.
 
 pub mod filter;
 pub mod score;
 
-use crate::model::{Availability, InstanceRow, Node, NodeId, NodeLiveness, short_digest};
-use crate::random::Rng;
+use crate::model::{Availability, InstanceRow, Ms, Node, NodeId, NodeLiveness, image_key};
+use crate::random::mix;
 use crate::service::{Port, PortMode, Service};
 use container::{Amount, HostPort};
 use filter::{NoFit, Obstacle};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of equally suitable nodes that are all compared. Of more, a service compares only
+/// two, because the many stewards of a large mesh would otherwise all choose the emptiest node.
+const COMPARED_MAX: usize = 32;
 
 /// The resources already reserved on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,6 +42,21 @@ impl Used {
         *self.per_service.entry(row.service_id.clone()).or_default() += 1;
     }
 
+    /// Adds an instance of `service` that `node` has not accepted yet.
+    pub fn add_planned(&mut self, service: &Service, service_id: &str, node: &Node) {
+        let amount = service.spec.template.container.resources.reservations;
+        self.amount.cpu_nanos = self.amount.cpu_nanos.saturating_add(amount.cpu_nanos);
+        self.amount.memory_bytes = self.amount.memory_bytes.saturating_add(amount.memory_bytes);
+        *self.per_service.entry(service_id.to_owned()).or_default() += 1;
+        self.reserve_devices(service, node);
+    }
+
+    /// Returns the number of instances of all services.
+    #[must_use]
+    pub fn instances(&self) -> u32 {
+        self.per_service.values().sum()
+    }
+
     /// Adds the devices that `node` will reserve for one more instance of `service`.
     pub fn reserve_devices(&mut self, service: &Service, node: &Node) {
         self.devices.extend(choose_devices(service, node, &self.devices).unwrap_or_default());
@@ -51,6 +71,14 @@ struct Candidate<'a> {
     free: Amount,
     reserved_devices: BTreeSet<String>,
     count: u32,
+    /// The number of instances of other services.
+    others: u32,
+    /// The resources that other stewards are about to reserve.
+    expected: Amount,
+    /// The time of the service's latest repeated failure on this node.
+    failed_at: Option<Ms>,
+    /// A hash of the service and the node, which breaks ties.
+    hash: u64,
     groups: Vec<usize>,
     full: bool,
 }
@@ -69,8 +97,8 @@ pub struct Placer<'a> {
     /// Nodes that recently failed to pull the image or lacked a host path. They are chosen only if
     /// no other node fits.
     failing: BTreeSet<NodeId>,
-    /// The image's shortened digest, if the service pins one.
-    image: Option<String>,
+    /// The image's entry in [`crate::model::NodeFacts::images`].
+    image: String,
 }
 
 impl<'a> Placer<'a> {
@@ -90,7 +118,7 @@ impl<'a> Placer<'a> {
             groups: vec![Vec::new(); service.preferences.len()],
             no_fit: NoFit::new(&service.spec.name),
             failing: BTreeSet::new(),
-            image: service.spec.template.container.image.split_once('@').map(|(_, digest)| short_digest(digest)),
+            image: image_key(&service.spec.template.container.image),
         };
         let mut names: Vec<BTreeMap<String, usize>> = vec![BTreeMap::new(); service.preferences.len()];
         for node in nodes {
@@ -121,7 +149,18 @@ impl<'a> Placer<'a> {
             }
             let free = score::free(&node.facts.capacity, &used.amount);
             let reserved_devices = used.devices.clone();
-            placer.candidates.push(Candidate { node, free, reserved_devices, count, groups, full: false });
+            placer.candidates.push(Candidate {
+                node,
+                free,
+                reserved_devices,
+                count,
+                others: used.instances() - count,
+                expected: Amount::default(),
+                failed_at: None,
+                hash: mix(service_id, &node.id),
+                groups,
+                full: false,
+            });
         }
         placer
     }
@@ -133,25 +172,51 @@ impl<'a> Placer<'a> {
         self
     }
 
+    /// Counts the instances that other stewards are about to place. They affect the choice among
+    /// the nodes that fit, but take no resources.
+    #[must_use]
+    pub fn expecting(mut self, expected: &BTreeMap<NodeId, Used>) -> Self {
+        for candidate in &mut self.candidates {
+            if let Some(expected) = expected.get(&candidate.node.id) {
+                candidate.others += expected.instances();
+                candidate.expected = expected.amount;
+            }
+        }
+        self
+    }
+
+    /// Prefers the nodes on which the service has not failed, or failed longest ago. A node that
+    /// cannot run containers is the emptiest one, and would otherwise get every attempt.
+    #[must_use]
+    pub fn after_failures(mut self, failures: &BTreeMap<NodeId, Ms>) -> Self {
+        for candidate in &mut self.candidates {
+            candidate.failed_at = failures.get(&candidate.node.id).copied();
+        }
+        self
+    }
+
     /// Chooses a node for one more instance, and deducts the instance's resources from that node.
-    pub fn place(&mut self, rng: &mut Rng) -> Result<NodeId, NoFit> {
-        self.place_but(rng, &BTreeMap::new())
+    pub fn place(&mut self) -> Result<NodeId, NoFit> {
+        self.place_but(&BTreeMap::new())
     }
 
     /// Like [`Self::place`], but excludes the nodes listed in `but`.
-    pub fn place_but(&mut self, rng: &mut Rng, but: &BTreeMap<NodeId, Obstacle>) -> Result<NodeId, NoFit> {
-        let tier = self.best_tier(but);
-        if tier.is_empty() {
-            return Err(self.why(but));
+    pub fn place_but(&mut self, but: &BTreeMap<NodeId, Obstacle>) -> Result<NodeId, NoFit> {
+        let mut tier = self.best_tier(but);
+        if tier.len() > COMPARED_MAX {
+            let order = |&index: &usize| (self.candidates[index].failed_at, self.candidates[index].hash);
+            tier.select_nth_unstable_by_key(1, order);
+            tier.truncate(2);
         }
-        let first = tier[rng.below(tier.len())];
-        let second = tier[rng.below(tier.len())];
         let requested = self.service.spec.template.container.resources.reservations;
-        let load = |index: usize| {
+        let cost = |&index: &usize| {
             let candidate = &self.candidates[index];
-            score::load_after(&candidate.node.facts.capacity, &candidate.free, &requested)
+            let free = score::free(&candidate.free, &candidate.expected);
+            let load = score::load_after(&candidate.node.facts.capacity, &free, &requested);
+            let lacks_image = !candidate.node.facts.images.contains(&self.image);
+            (candidate.failed_at, candidate.others, load, lacks_image, candidate.hash)
         };
-        let chosen = if load(second) < load(first) { second } else { first };
+        let chosen = tier.into_iter().min_by_key(cost).ok_or_else(|| self.why(but))?;
         self.take(chosen);
         Ok(self.candidates[chosen].node.id.clone())
     }
@@ -206,10 +271,6 @@ impl<'a> Placer<'a> {
         for level in 0..=self.groups.len() {
             let Some(least) = tier.iter().map(|&index| key(&self.candidates[index], level)).min() else { break };
             tier.retain(|&index| key(&self.candidates[index], level) == least);
-        }
-        // Among equal candidates, prefer those that already have the image.
-        if let Some(image) = &self.image {
-            keep_if_any(&mut tier, |index| self.candidates[*index].node.facts.images.contains(image));
         }
         tier
     }
@@ -352,10 +413,9 @@ mod tests {
         let service = spec.accept().unwrap();
         let (used, avoid) = (BTreeMap::new(), BTreeSet::new());
         let mut placer = Placer::new(&service, "sid", nodes.iter(), &used, &avoid);
-        let mut rng = Rng::new(7);
         let mut out = Vec::new();
         for _ in 0..count {
-            match placer.place(&mut rng) {
+            match placer.place() {
                 Ok(node) => out.push(node),
                 Err(why) => return (out, Some(why)),
             }
@@ -394,8 +454,7 @@ mod tests {
         let all = |failing: &[&str]| {
             let failing = failing.iter().map(|id| (*id).to_owned()).collect();
             let mut placer = Placer::new(&service, "sid", nodes.iter(), &used, &avoid).without(failing);
-            let mut rng = Rng::new(7);
-            (0..4).map(|_| placer.place(&mut rng).unwrap()).collect::<BTreeSet<_>>()
+            (0..4).map(|_| placer.place().unwrap()).collect::<BTreeSet<_>>()
         };
         assert_eq!(all(&["id0", "id1"]), BTreeSet::from(["id2".to_owned()]));
         assert_eq!(all(&["id0", "id1", "id2"]).len(), 3, "when all fail none is passed over");

@@ -93,6 +93,8 @@ impl InstanceConfig {
 pub struct Inventory {
     /// Digests of the named images in the host's store.
     pub images: Vec<String>,
+    /// The names of those images.
+    pub image_names: Vec<String>,
     pub networks: Vec<String>,
     /// GPUs and other CDI devices.
     pub devices: container::DeviceCatalog,

@@ -3,10 +3,12 @@
 
 mod filter;
 mod metadata;
+mod protected;
 mod remove;
 
 pub use filter::ImageFilter;
 pub use metadata::{blob_sizes, created, history, parse_created, size};
+pub use protected::protect;
 pub use remove::{Removal, Removed};
 
 use crate::filter::FilterError;

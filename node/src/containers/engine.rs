@@ -201,6 +201,7 @@ impl port::Engine for Host {
         let networks = self.engine.networks().list().ok()?;
         Some(Inventory {
             images: index.manifests.iter().map(|entry| entry.digest.to_string()).collect(),
+            image_names: index.manifests.iter().filter_map(|entry| entry.ref_name()).map(str::to_owned).collect(),
             networks: networks.into_iter().map(|network| network.name).collect(),
             volumes: volumes::with_data(&self.engine, &mut self.filled.lock().expect("the lock is not poisoned"))
                 .ok()?,

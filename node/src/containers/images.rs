@@ -14,6 +14,7 @@ use image::remote::transport::Limits;
 use oci::{Descriptor, Digest};
 use scheduler::mirror::{FAILED_MAX, Policy, Report};
 use scheduler::model::FailureKind;
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
@@ -83,6 +84,10 @@ impl Images for Host {
         let reference: oci::Reference = image.parse().ok()?;
         let record = self.engine.images().ok()?.image(&reference).ok()??;
         serde_json::to_string(&record.target).ok()
+    }
+
+    fn protect_images(&self, images: &BTreeSet<String>) -> Result<(), HostError> {
+        ::engine::host::images::protect(self.engine.roots(), images).map_err(HostError::of)
     }
 
     fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError> {

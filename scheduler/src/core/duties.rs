@@ -129,6 +129,7 @@ impl Core {
             exit_code: None,
             message: String::new(),
             no_image: false,
+            rebalancing: false,
             failure: None,
             ran_ms: 0,
             created_ms: self.now,
@@ -321,6 +322,7 @@ impl Core {
             self.drive(id);
         }
         self.prune(&mine);
+        self.rebalance();
     }
 
     /// Moves a local instance forward: starts it if it is only reserved, or sends it the stop
@@ -428,6 +430,9 @@ impl Core {
         }
         let others = self.others(row, &known);
         let replaced = self.is_replaced(&known, &others);
+        if row.rebalancing && replaced {
+            return Some("moved to a node that started later".to_owned());
+        }
         if row.revision != known.service.revision && replaced {
             return Some("replaced by an update".to_owned());
         }

@@ -184,6 +184,7 @@ impl Core {
         let at = self.gate.told_since.map_or(latest, |since| latest.min(since + SETTLE_MS));
         if alone || self.now >= at {
             self.gate.settled_since = Some(self.now);
+            self.await_late_nodes();
             self.all_dirty();
         } else {
             self.gate.wake = Some(self.gate.wake.map_or(at, |wake| wake.min(at)));

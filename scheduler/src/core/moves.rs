@@ -43,7 +43,6 @@ impl Core {
             node.policy.availability = Availability::Drain;
         }
         let mut used = self.used();
-        let mut rng = self.rng.clone();
         let avoid = BTreeSet::new();
         let mut destination = |known: &Known, row: &InstanceRow| match self.affinity(known, &row.slot) {
             _ if matches!(row.slot, Slot::Node(_)) => {
@@ -55,7 +54,7 @@ impl Core {
             Affinity::Nowhere(wait) => Err(wait.problem()),
             Affinity::Free(but) => {
                 let mut placer = Placer::new(&known.service, &known.row.id, nodes.iter(), &used, &avoid);
-                let to = placer.place_but(&mut rng, &but).map_err(|no_fit| no_fit.to_string())?;
+                let to = placer.place_but(&but).map_err(|no_fit| no_fit.to_string())?;
                 used.entry(to.clone()).or_default().add(row);
                 Ok(to)
             }

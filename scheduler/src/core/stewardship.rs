@@ -407,14 +407,15 @@ impl Core {
         let name = known.row.spec.name.clone();
         let avoid: BTreeSet<NodeId> =
             self.watches.get(&name).map(|watch| watch.avoid.keys().cloned().collect()).unwrap_or_default();
-        let mut rng = self.rng.clone();
         let mut chosen: Vec<(Slot, u32, NodeId)> = Vec::new();
         let mut why: Option<String> = None;
         let amount = known.service.spec.template.container.resources.reservations;
         {
             let failing = &self.without_image(known, wake) | &self.without_source(known);
-            let mut placer =
-                Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid).without(failing);
+            let mut placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid)
+                .without(failing)
+                .after_failures(&self.repeated_failures(known))
+                .expecting(&self.expected_before(known));
             let capacity = PENDING_MAX.saturating_sub(self.pending.len());
             if due.len() > capacity {
                 // This node has too many unanswered requests to other nodes, so some replicas must
@@ -441,20 +442,13 @@ impl Core {
                     (Affinity::Free(_), Slot::Node(node)) => {
                         self.fits(known, node, used, &avoid).map_err(|why| why.to_string())
                     }
-                    (Affinity::Free(but), Slot::Number(_)) => {
-                        placer.place_but(&mut rng, &but).map_err(|why| why.to_string())
-                    }
+                    (Affinity::Free(but), Slot::Number(_)) => placer.place_but(&but).map_err(|why| why.to_string()),
                 };
                 match node {
                     Ok(node) => {
-                        let on_node = used.entry(node.clone()).or_default();
-                        on_node.amount.cpu_nanos = on_node.amount.cpu_nanos.saturating_add(amount.cpu_nanos);
-                        on_node.amount.memory_bytes = on_node.amount.memory_bytes.saturating_add(amount.memory_bytes);
-                        *on_node.per_service.entry(known.row.id.clone()).or_default() += 1;
-                        self.nodes
-                            .get(&node)
-                            .into_iter()
-                            .for_each(|node| on_node.reserve_devices(&known.service, node));
+                        if let Some(target) = self.nodes.get(&node) {
+                            used.entry(node.clone()).or_default().add_planned(&known.service, &known.row.id, target);
+                        }
                         chosen.push((slot, attempt, node));
                     }
                     Err(no_fit) => {
@@ -466,7 +460,6 @@ impl Core {
                 }
             }
         }
-        self.rng = rng;
         self.tell_no_fit(&name, why, wake);
         let placed = chosen.iter().map(|(slot, ..)| slot.clone()).collect();
         for (slot, attempt, node) in chosen {

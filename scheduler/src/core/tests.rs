@@ -13,6 +13,7 @@ mod options;
 mod partitions;
 mod readiness;
 mod releases;
+mod spread;
 
 /// Simulated network latency for table replication and for calls between nodes.
 const LINK_MS: Ms = 20;

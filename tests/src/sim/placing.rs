@@ -8,7 +8,6 @@ use container::Amount;
 use p2p::node::Rng;
 use scheduler::model::{Node, NodeFacts, NodeId};
 use scheduler::place::{Placer, Used, check_resources};
-use scheduler::random;
 use scheduler::service::{Service, ServiceSpec};
 
 use super::figures::{cpu_seconds, figure};
@@ -48,9 +47,8 @@ pub fn all(count: usize) {
     let (web, nobody) = (service("web"), BTreeSet::new());
     let nothing = BTreeMap::new();
     let mut placer = Placer::new(&web, "web", nodes.iter(), &nothing, &nobody);
-    let mut rng = random::Rng::new(1);
     let (began, mut placed) = (cpu_seconds(), 0u32);
-    while placer.place(&mut rng).is_ok() {
+    while placer.place().is_ok() {
         placed += 1;
     }
     let took = (cpu_seconds() - began).max(0.001);
@@ -87,8 +85,7 @@ fn refusals(nodes: &[Node], web: &Service) -> f64 {
             let nobody = BTreeSet::new();
             let mut placer = Placer::new(web, &format!("{second}-{steward}"), nodes.iter(), &view, &nobody);
             wanted += 1;
-            let mut rng = random::Rng::new(second * STEWARDS + steward);
-            while let Ok(chosen) = placer.place(&mut rng) {
+            while let Ok(chosen) = placer.place() {
                 let at = nodes.iter().position(|node| node.id == chosen).expect("one of them");
                 if check_resources(web, "web", &nodes[at], &used[&chosen]).is_ok() {
                     change(&mut used, &nodes[at], true);

@@ -91,8 +91,9 @@ impl Images {
     /// is set. Then collects garbage, and returns the effects and the number of bytes freed.
     pub fn prune(&self, all: bool, filter: &ImageFilter) -> Result<(Vec<Removed>, u64), StoreError> {
         let mut removed = Vec::new();
+        let protected = self.protected();
         for (image, _) in self.list(filter)? {
-            if (all || is_dangling(&image)) && self.store.users(&image)?.is_empty() {
+            if (all || is_dangling(&image)) && !protected.contains(&image.id) && self.store.users(&image)?.is_empty() {
                 self.store.forget_seen(&image)?;
                 removed.extend(self.report(&image, &image.names, true));
             }

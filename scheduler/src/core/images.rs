@@ -1,0 +1,38 @@
+//! Decides which node fetches a second copy of a service's image, so that the service can fail over
+//! without a registry.
+
+use super::Core;
+use crate::model::{Node, NodeLiveness, image_key};
+use crate::place::eligible;
+use crate::random::mix;
+use std::collections::BTreeMap;
+
+impl Core {
+    /// Returns the nodes that have `image` and are not down.
+    #[must_use]
+    pub fn image_holders(&self, image: &str) -> Vec<&Node> {
+        let key = image_key(image);
+        let live = self.placeable().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
+        live.filter(|node| node.facts.images.contains(&key)).collect()
+    }
+
+    /// Returns the images of services that only one other node has, each with this node's rank
+    /// among the nodes that could copy it. Nodes that can run the service come first.
+    #[must_use]
+    pub fn images_to_copy(&self) -> BTreeMap<String, usize> {
+        let mut ranks = BTreeMap::new();
+        for known in self.services.values().filter(|_| !self.retired) {
+            let image = &known.service.spec.template.container.image;
+            let [holder] = self.image_holders(image)[..] else { continue };
+            let mut others: Vec<&Node> =
+                self.placeable().filter(|node| node.id != holder.id && node.liveness == NodeLiveness::Alive).collect();
+            others.sort_by_cached_key(|node| {
+                (node.facts.arch != holder.facts.arch, eligible(&known.service, node).is_err(), mix(image, &node.id))
+            });
+            if let Some(rank) = others.iter().position(|node| node.id == self.me) {
+                ranks.entry(image.clone()).or_insert(rank);
+            }
+        }
+        ranks
+    }
+}

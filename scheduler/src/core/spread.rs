@@ -1,0 +1,100 @@
+//! Gathers the facts with which a steward spreads the replicas of different services.
+//!
+//! The services of a stack, or of a lost node, have different stewards, which place at the same
+//! moment. Each steward therefore repeats the choices of the stewards of older services first.
+
+use super::homes::Affinity;
+use super::{Core, Known};
+use crate::health::{Next, after_end};
+use crate::model::{InstanceRow, Ms, NodeId, Phase, Slot};
+use crate::place::{Placer, Used};
+use crate::reconcile::NodeEffect;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of nodes that one prediction examines, summed over the replicas. It keeps a burst
+/// of services in a large mesh from occupying the scheduler.
+const EXAMINED_MAX: usize = 1_024;
+/// The time for which a repeated failure on a node affects placement.
+const FAILURE_MS: Ms = 10 * 60_000;
+
+impl Core {
+    /// Predicts the replicas of services older than `known` that each node is about to get.
+    pub(super) fn expected_before(&self, known: &Known) -> BTreeMap<NodeId, Used> {
+        let mut older: Vec<&Known> = self.services.values().filter(|other| age(other) < age(known)).collect();
+        older.sort_by_key(|other| age(other));
+        // Instances that have not started yet are added in the order of their services, because
+        // the stewards of older services may not have seen them.
+        let mut planned: BTreeMap<NodeId, Used> = BTreeMap::new();
+        for row in self.instances().filter(|row| matches!(row.phase, Phase::Running | Phase::Stopping)) {
+            planned.entry(row.node.clone()).or_default().add(row);
+        }
+        let mut budget = EXAMINED_MAX / self.nodes.len().max(1);
+        let mut expected = BTreeMap::new();
+        for other in older {
+            let starting = self.instances_of(&other.row.id).filter(|row| row.phase < Phase::Running);
+            let pending = self.pending.values().filter(|pending| pending.service_id == other.row.id);
+            for node in starting.map(|row| &row.node).chain(pending.map(|pending| &pending.node)) {
+                self.plan_instance(other, node, &mut planned);
+            }
+            for slot in self.unplaced(other).take(budget) {
+                budget -= 1;
+                let Some(node) = self.predict(other, &slot, &planned) else { break };
+                self.plan_instance(other, &node, &mut planned);
+                self.plan_instance(other, &node, &mut expected);
+            }
+        }
+        expected
+    }
+
+    fn plan_instance(&self, known: &Known, node: &NodeId, planned: &mut BTreeMap<NodeId, Used>) {
+        if let Some(node) = self.nodes.get(node) {
+            planned.entry(node.id.clone()).or_default().add_planned(&known.service, &known.row.id, node);
+        }
+    }
+
+    fn predict(&self, known: &Known, slot: &Slot, planned: &BTreeMap<NodeId, Used>) -> Option<NodeId> {
+        match self.affinity(known, slot) {
+            Affinity::Free(but) => {
+                Placer::new(&known.service, &known.row.id, self.placeable(), planned, &BTreeSet::new())
+                    .place_but(&but)
+                    .ok()
+            }
+            Affinity::At(node, _) => Some(node),
+            Affinity::Nowhere(_) => None,
+        }
+    }
+
+    /// Returns the numbered slots of a long-running service that wait for a node.
+    fn unplaced<'a>(&'a self, known: &'a Known) -> impl Iterator<Item = Slot> + use<'a> {
+        let spec = &known.service.spec;
+        let fills_slot = |row: &&InstanceRow| match row.phase.ended() {
+            true => row.revision == known.service.revision && after_end(&spec.restart_policy(), row) == Next::Never,
+            false => self.standing_of(&known.service, row) == NodeEffect::Good,
+        };
+        let mut filled: BTreeSet<&Slot> =
+            self.instances_of(&known.row.id).filter(fills_slot).map(|row| &row.slot).collect();
+        filled.extend(
+            self.pending.values().filter(|pending| pending.service_id == known.row.id).map(|pending| &pending.slot),
+        );
+        let replicas = spec.replicas().filter(|_| !spec.mode.is_job()).unwrap_or(0);
+        (0..replicas).map(Slot::Number).filter(move |slot| !filled.contains(slot))
+    }
+
+    /// Returns, for each node, the last time at which a retry of the current revision failed there.
+    pub(super) fn repeated_failures(&self, known: &Known) -> BTreeMap<NodeId, Ms> {
+        let mut failures: BTreeMap<NodeId, Ms> = BTreeMap::new();
+        for row in self.instances_of(&known.row.id).filter(|row| row.phase == Phase::Failed && row.attempt > 0) {
+            let at = self.ended_seen.get(&row.id).copied().unwrap_or(self.now);
+            if row.revision == known.service.revision && self.now < at + FAILURE_MS {
+                let latest = failures.entry(row.node.clone()).or_default();
+                *latest = at.max(*latest);
+            }
+        }
+        failures
+    }
+}
+
+/// Returns the key by which all nodes order the services.
+fn age(known: &Known) -> (Ms, &str) {
+    (known.row.created_ms, &known.row.spec.name)
+}

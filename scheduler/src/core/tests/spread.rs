@@ -1,0 +1,100 @@
+//! Tests the spread of different services, the handover after a power cut, and copies of images.
+
+use super::*;
+use crate::model::image_key;
+
+fn deploy(sim: &mut Sim, name: &str, replicas: u32, memory_bytes: u64) {
+    let mut spec = ServiceSpec { name: name.to_owned(), ..spec("a:1", replicas) };
+    spec.template.container.resources.reservations.memory_bytes = memory_bytes;
+    sim.put_service_as(name, spec, 1, None);
+}
+
+fn give_image(sim: &mut Sim, n: usize) {
+    sim.run(1_000);
+    let mut facts = sim.cores[n].as_ref().unwrap().nodes[&id(n)].facts.clone();
+    facts.images.insert(image_key("docker.io/library/a:1"));
+    sim.broadcast(|_| Event::Facts(id(n), facts.clone()));
+    sim.run(100);
+}
+
+fn spread(sim: &Sim) -> [usize; 3] {
+    [0, 1, 2].map(|n| sim.on_node(n))
+}
+
+/// Returns a mesh in which node 0 has started all replicas alone, and the others have just arrived.
+fn after_a_power_cut() -> Sim {
+    let mut sim = Sim::new(3, 1);
+    let is_late =
+        |due: &Due| matches!(due, Due::Event(_, event) if matches!(&**event, Event::Facts(node, _) if *node != id(0)));
+    let (late, early): (BTreeMap<_, _>, _) =
+        std::mem::take(&mut sim.due).into_iter().partition(|(_, due)| is_late(due));
+    sim.due = early;
+    for (name, replicas) in [("web", 3), ("a", 1), ("b", 1), ("c", 1)] {
+        deploy(&mut sim, name, replicas, 0);
+    }
+    sim.run(60_000);
+    assert_eq!(spread(&sim), [6, 0, 0]);
+    late.into_values().for_each(|due| sim.deliver(due));
+    sim
+}
+
+#[test]
+fn services_that_are_placed_at_once_spread_evenly() {
+    for seed in 0..24 {
+        let mut sim = Sim::new(3, seed);
+        give_image(&mut sim, 0);
+        for number in 0..6 {
+            deploy(&mut sim, &format!("s{seed}-{number}"), 1, (seed % 2) << 20);
+            sim.run(seed % 3 * 15);
+        }
+        sim.run(10_000);
+        assert_eq!(spread(&sim), [2, 2, 2], "seed {seed}");
+        sim.kill(2);
+        sim.run(60_000);
+        assert_eq!(spread(&sim), [3, 3, 0], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_replica_that_keeps_failing_tries_every_node() {
+    let mut sim = Sim::new(3, 1);
+    sim.put_service(spec("crash", 1), 1, None);
+    sim.run(300_000);
+    let nodes: BTreeSet<_> = sim.cores[0].as_ref().unwrap().instances().map(|row| &row.node).collect();
+    assert_eq!(nodes.len(), 3);
+}
+
+#[test]
+fn the_first_node_after_a_power_cut_hands_replicas_over_without_a_gap() {
+    let mut sim = after_a_power_cut();
+    for _ in 0..1_200 {
+        sim.run(100);
+        assert!(sim.cores[0].as_ref().unwrap().instances().filter(|row| row.works()).count() >= 6);
+    }
+    assert_eq!((spread(&sim), sim.starts), ([2, 2, 2], 10));
+}
+
+#[test]
+fn a_replica_stays_if_no_late_node_takes_it() {
+    let mut sim = after_a_power_cut();
+    sim.cores[1..].fill_with(|| None);
+    sim.run(40 * 60_000);
+    assert_eq!((spread(&sim), sim.starts), ([6, 0, 0], 6));
+    assert!(sim.cores[0].as_ref().unwrap().instances().all(|row| !row.rebalancing));
+}
+
+#[test]
+fn an_image_is_copied_whenever_one_live_node_has_it() {
+    let ranks = |sim: &Sim| -> BTreeSet<usize> {
+        sim.cores.iter().flatten().flat_map(|core| core.images_to_copy().into_values()).collect()
+    };
+    let mut sim = Sim::new(3, 1);
+    deploy(&mut sim, "web", 1, 0);
+    give_image(&mut sim, 0);
+    assert_eq!(ranks(&sim), BTreeSet::from([0, 1]));
+    give_image(&mut sim, 1);
+    assert_eq!(ranks(&sim), BTreeSet::new());
+    sim.kill(0);
+    sim.run(100);
+    assert_eq!(ranks(&sim), BTreeSet::from([0]));
+}
