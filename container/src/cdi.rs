@@ -23,6 +23,7 @@ const GPU_CAPABILITIES: [&str; 9] =
 /// A request for GPUs or other CDI devices (`--gpus`, `--device vendor.com/class=name`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
 pub struct DeviceRequest {
     /// The source of the devices: empty for any GPU, a GPU vendor such as `nvidia`, a CDI kind such
     /// as `vendor.com/class`, or `cdi` if the ids are full CDI names.
@@ -40,6 +41,7 @@ pub struct DeviceRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
 pub enum DeviceSelection {
     /// Every device.
     #[default]
@@ -241,11 +243,13 @@ fn is_word(text: &str, inner: &str) -> bool {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
 pub struct DeviceCatalog(pub BTreeMap<String, DeviceNames>);
 
 /// The names of a host's CDI devices of one kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
 pub struct DeviceNames {
     /// One name for each device, in the order in which counted requests take them.
     #[serde(default)]

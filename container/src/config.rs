@@ -18,8 +18,10 @@ pub const FOREVER: u64 = u64::MAX;
 /// the template for their containers. The API schema omits the fields that services do not support.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = false)))]
 pub struct ContainerConfig {
     /// The image, as the user wrote it.
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub image: String,
     /// If true, `image` is the path of a host directory to use as the root file system
     /// (`--rootfs`).
@@ -39,9 +41,11 @@ pub struct ContainerConfig {
     /// Environment variables as `NAME=VALUE` (`-e`, `--env-file`). Later entries override earlier
     /// ones.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = "names")))]
     pub env: Vec<String>,
     /// Container labels (`-l`, `--label-file`).
     #[serde(default, skip_serializing_if = "is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = "names")))]
     pub labels: BTreeMap<String, String>,
     /// OCI annotations (`--annotation`).
     #[serde(default, skip_serializing_if = "is_default")]
@@ -49,15 +53,18 @@ pub struct ContainerConfig {
     /// Working directory (`-w`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub workdir: String,
     /// User name or id, optionally followed by `:group` (`-u`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub user: String,
     /// File mode creation mask (`--umask`). Defaults to 0022. In JSON it is a string of octal
     /// digits.
     #[serde(default, with = "octal", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub umask: Option<u32>,
     /// Supplementary groups (`--group-add`).
     #[serde(default, skip_serializing_if = "is_default")]
@@ -93,6 +100,7 @@ pub struct ContainerConfig {
     /// to SIGTERM.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub stop_signal: String,
     /// Milliseconds to wait between the stop signal and SIGKILL (`--stop-timeout`). [`FOREVER`]
     /// means that SIGKILL is never sent. Defaults to 10 seconds.
@@ -105,6 +113,7 @@ pub struct ContainerConfig {
 
     /// `--network`: `bridge`, `host`, `none`, `container:NAME` or a network's name.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub networks: Vec<String>,
     /// Addresses and aliases for individual networks, keyed by network. They come from
     /// `network connect` or `--network name=…,ip=…`. A network without an entry uses the
@@ -142,6 +151,7 @@ pub struct ContainerConfig {
     /// Host name of the container (`-h`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub hostname: String,
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
@@ -185,9 +195,11 @@ pub struct ContainerConfig {
     pub privileged: bool,
     /// Capabilities to add (`--cap-add`).
     #[serde(default, skip_serializing_if = "is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub cap_add: Vec<String>,
     /// Capabilities to drop (`--cap-drop`).
     #[serde(default, skip_serializing_if = "is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
     pub cap_drop: Vec<String>,
     /// Unparsed `--security-opt` values. The contents of a seccomp profile are in
     /// `seccomp_profile`.
@@ -399,6 +411,7 @@ pub struct Amount {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
 pub struct Limits {
     /// CPU limit in billionths of a core (`--cpus`).
     pub cpu_nanos: u64,

@@ -8,6 +8,7 @@ use std::str::FromStr;
 /// A host device exposed to the container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
 pub struct Device {
     /// Path on the host. A directory exposes all devices in it.
     pub host: String,
@@ -40,6 +41,7 @@ impl FromStr for Device {
 /// A rate for one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
 pub struct DeviceRate {
     /// Device path on the host.
     pub path: String,

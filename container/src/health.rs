@@ -9,9 +9,11 @@ use serde::{Deserialize, Serialize};
 /// none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(extend("x-public" = false)))]
 pub struct HealthCheck {
     /// The command in docker's format: `["CMD", …]`, `["CMD-SHELL", "…"]` or `["NONE"]`. If empty,
     /// the image's command is used.
+    #[cfg_attr(feature = "schema", schemars(extend("x-public" = "program")))]
     pub test: Vec<String>,
     /// Time between two checks; 30 s when 0.
     #[serde(rename = "interval_ms", default = "thirty_seconds", with = "milliseconds")]

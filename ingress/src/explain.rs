@@ -21,6 +21,7 @@ pub struct Question {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "RouteExplanation")]
+#[schemars(extend("x-public" = true))]
 pub struct Explanation {
     /// The route that takes the request.
     pub route: Option<Match>,
@@ -44,6 +45,7 @@ pub struct Explanation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "RouteMatch")]
+#[schemars(extend("x-public" = true))]
 pub struct Match {
     pub name: String,
     pub rule: String,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 /// One step of a route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub enum Middleware {
     BasicAuth(BasicAuth),
     ForwardAuth(ForwardAuth),
@@ -68,19 +69,24 @@ impl Middleware {
 /// Asks for a user name and password (RFC 7617).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = false))]
 pub struct BasicAuth {
     /// Lines of an htpasswd file, `NAME:HASH`, with bcrypt, apr1 or SHA-1 hashes.
+    #[schemars(extend("x-public" = "names"))]
     pub users: Vec<String>,
+    #[schemars(extend("x-public" = true))]
     pub realm: Option<String>,
     /// Hide `Authorization` from the backend.
     pub remove_header: bool,
     /// A header that tells the backend the user's name.
+    #[schemars(extend("x-public" = true))]
     pub header_field: Option<String>,
 }
 
 /// Lets another server decide. Any answer other than 2xx goes to the client.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = false))]
 pub struct ForwardAuth {
     /// An `http` or `https` URL.
     pub address: String,
@@ -89,8 +95,10 @@ pub struct ForwardAuth {
     pub insecure: bool,
     pub trust_forward_header: bool,
     /// The request headers that the server sees. An empty list means all.
+    #[schemars(extend("x-public" = true))]
     pub request_headers: Vec<String>,
     /// The headers of the server's answer that replace those of the request.
+    #[schemars(extend("x-public" = true))]
     pub response_headers: Vec<String>,
     pub response_headers_regex: Option<String>,
     /// The cookies of the server's answer that the client receives.
@@ -100,6 +108,7 @@ pub struct ForwardAuth {
     /// Ask the server with the method of the request. The default is GET.
     pub preserve_method: bool,
     /// The header of the server's answer that names the user for the access log.
+    #[schemars(extend("x-public" = true))]
     pub user_header: Option<String>,
     /// The authorities of the server's certificate, in PEM. The default is those of the system.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -118,12 +127,17 @@ pub struct ForwardAuth {
 /// Changes headers. An empty value removes the header.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = false))]
 pub struct Headers {
+    #[schemars(extend("x-public" = "names"))]
     pub request: Vec<(String, String)>,
+    #[schemars(extend("x-public" = true))]
     pub response: Vec<(String, String)>,
     /// Response headers for requests over HTTPS only, such as `Strict-Transport-Security`.
+    #[schemars(extend("x-public" = true))]
     pub secure_response: Vec<(String, String)>,
     /// If not empty, requests for other hosts are refused.
+    #[schemars(extend("x-public" = true))]
     pub allowed_hosts: Vec<String>,
     pub cors: Option<Cors>,
 }
@@ -131,6 +145,7 @@ pub struct Headers {
 /// Answers preflight requests and adds the headers of cross-origin resource sharing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct Cors {
     pub origins: Vec<String>,
     pub origin_regexes: Vec<String>,
@@ -145,6 +160,7 @@ pub struct Cors {
 /// A list of client networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct IpList {
     #[schemars(with = "Vec<String>")]
     pub ranges: Vec<IpNet>,
@@ -156,6 +172,7 @@ pub struct IpList {
 /// Selects the client's address. The default is the last address that is no trusted proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct IpStrategy {
     /// If above 0, the position in `X-Forwarded-For`, counted from the right.
     pub depth: u32,
@@ -180,6 +197,7 @@ pub struct RateLimit {
 /// The property that tells the clients of a [`RateLimit`] apart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(extend("x-public" = true))]
 pub enum RateKey {
     Address(IpStrategy),
     Header(String),
@@ -199,6 +217,7 @@ pub struct Buffering {
 /// Compresses responses for clients that accept it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct Compress {
     /// In order of preference. An empty list means all.
     pub encodings: Vec<Encoding>,
@@ -231,6 +250,7 @@ pub struct ErrorPage {
 /// The source of an error page.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub enum Page {
     Html(String),
     /// Fetched from a service. `{status}` in the path stands for the status.

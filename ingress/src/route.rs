@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 /// Sends the requests that match a rule to the instances of one or more services.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct Route {
     /// Unique in a snapshot. Statistics and balancing state are kept by this name.
     pub name: String,
@@ -116,6 +117,7 @@ impl Route {
 /// The place where a route is defined.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(extend("x-public" = true))]
 pub enum Source {
     /// `shoal route add`.
     #[default]
@@ -139,6 +141,7 @@ pub enum Kind {
 /// The TLS settings of a route.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct Tls {
     pub mode: TlsMode,
     /// If true, shoal obtains no certificate for the route and uses only those that exist.

@@ -89,6 +89,7 @@ pub struct Pool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "ProxyBackend")]
+#[schemars(extend("x-public" = true))]
 pub struct Backend {
     /// A name such as `shop_api.2`, equal on all nodes. Hashing and sticky cookies use it.
     pub name: String,

@@ -21,6 +21,7 @@ pub const LATENCY_BOUNDS_US: [u64; 15] = [
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "ProxyStats")]
+#[schemars(extend("x-public" = true))]
 pub struct Stats {
     /// The name of the node. It is empty in a sum.
     pub node: String,
@@ -37,6 +38,7 @@ pub struct Stats {
 /// The statistics of one route.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(extend("x-public" = true))]
 pub struct RouteCounts {
     pub name: String,
     /// Includes the requests that reached no backend, and those of former backends.
@@ -51,6 +53,7 @@ pub struct RouteCounts {
 /// The statistics of one backend of a route.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(extend("x-public" = true))]
 pub struct BackendCounts {
     pub name: String,
     pub address: String,

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A port of a service or container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct Endpoint {
     pub service: String,
     pub port: u16,
@@ -100,6 +101,7 @@ pub enum Algorithm {
 /// The part of a request that selects its backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(extend("x-public" = true))]
 pub enum HashKey {
     Address,
     Path,
@@ -110,6 +112,7 @@ pub enum HashKey {
 /// A cookie that keeps a client on one backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct Sticky {
     /// The default is derived from the route's name.
     pub name: Option<String>,
@@ -150,11 +153,18 @@ pub struct Check {
 /// One attempt of a [`Check`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub enum Probe {
     /// Passes if a connection opens.
     Tcp,
     /// Passes if the status is in the inclusive range.
-    Http { method: String, path: String, headers: Vec<(String, String)>, status: (u16, u16) },
+    Http {
+        method: String,
+        path: String,
+        #[schemars(extend("x-public" = "names"))]
+        headers: Vec<(String, String)>,
+        status: (u16, u16),
+    },
     /// Passes if `grpc.health.v1.Health/Check` answers `SERVING`.
     Grpc { service: String },
 }

@@ -25,6 +25,7 @@ mod nodes;
 mod observe;
 mod prometheus;
 mod redact;
+pub(crate) mod relay;
 mod reply;
 pub mod route;
 pub mod routes;
@@ -337,7 +338,6 @@ async fn answer(context: &Arc<Context>, request: Request<Incoming>, actor: Actor
     let (who, began) = (actor.who.clone(), std::time::Instant::now());
     let id = context.request_id(request.headers().get("x-request-id").and_then(|value| value.to_str().ok()));
     let mut response = match dispatch(context, request, actor, role).await {
-        Ok(response) if role < Role::Operator => redact::answer(response).await,
         Ok(response) => response,
         Err(problem) => {
             context.process().api_failures.fetch_add(1, Ordering::Relaxed);
@@ -368,6 +368,19 @@ async fn dispatch(
     let (parts, body) = request.into_parts();
     let (op, call) = Call::read(&parts, body, actor, role).await?;
     context.audit.record(&context.fleet, op, &call).await?;
+    if relay::needs_member(op) && context.mesh.role(context.mesh.id()).await? == p2p::membership::Role::Reader {
+        return relay::ask_member(context, op, &call, &parts).await;
+    }
+    Ok(redact::answer(op, role, execute(context, op, call, parts, role).await?).await)
+}
+
+async fn execute(
+    context: &Arc<Context>,
+    op: Op,
+    call: Call,
+    parts: Parts,
+    role: Role,
+) -> Result<Response<Body>, Problem> {
     match op {
         Op::Status => mesh::status(context).await,
         Op::Health => mesh::health(context).await,

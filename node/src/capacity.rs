@@ -33,6 +33,7 @@ const MEAN_TICKS: u64 = 3_000;
 
 /// A host's total and free resources, stored in [`Table::CAPACITY`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct HostCapacity {
     /// Format version, 1.
     pub v: u32,

@@ -34,6 +34,7 @@ pub(crate) mod pin;
 mod policy;
 pub mod port;
 mod process;
+mod public;
 #[cfg(test)]
 mod samples;
 pub mod secrets;

@@ -234,6 +234,7 @@ impl Process {
             told,
         );
         api::standby::serve(&context).await?;
+        api::relay::serve(&context, &mut tasks).await?;
         if let Some((secure, listen)) = secure.zip(options.api) {
             tasks.spawn("API over TLS", api::tls::serve(secure, listen.command_arguments, Arc::clone(&context)));
         }

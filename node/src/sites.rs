@@ -21,6 +21,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// The total and free resources of a site's hosts, stored in [`Table::SITE_SUMMARY`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SiteCapacity")]
+#[schemars(extend("x-public" = true))]
 pub struct Summary {
     /// Format version, 1.
     pub v: u32,
@@ -140,6 +141,7 @@ pub(crate) async fn follow(mesh: Mesh, site: String) {
 
 /// A site and its current status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct SiteView {
     /// The site's name.
     pub name: String,

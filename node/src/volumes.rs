@@ -105,6 +105,7 @@ pub(crate) struct Copy {
 /// Progress of a copy of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "VolumeCopy")]
+#[schemars(extend("x-public" = true))]
 pub struct CopyState {
     /// The name of the source volume.
     pub volume: String,

@@ -15,6 +15,7 @@ pub type Labels = BTreeMap<String, String>;
 
 /// The samples of one metric with one set of labels.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Series {
     pub labels: Labels,
     /// Pairs of time and value, oldest first. No time occurs twice.

@@ -104,7 +104,7 @@ impl JsonSchema for NodeId {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({"type": "string", "pattern": "^[0-9a-f]{16}$", "description": "A node of the mesh"})
+        json_schema!({"type": "string", "x-public": true, "pattern": "^[0-9a-f]{16}$", "description": "A node of the mesh"})
     }
 }
 
@@ -114,7 +114,7 @@ impl JsonSchema for ClusterId {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({"type": "string", "pattern": "^[0-9a-f]{32}$", "description": "A cluster"})
+        json_schema!({"type": "string", "x-public": true, "pattern": "^[0-9a-f]{32}$", "description": "A cluster"})
     }
 }
 

@@ -238,6 +238,7 @@ impl Node {
         }
         node.out.retain(|output| matches!(output, Output::Alarm(_) | Output::Expelled(_) | Output::Epoch(_)));
         node.introduce(now);
+        node.forget_private_rows();
         node.rng.0 ^= now.ms;
         node.repair_at = now.ms + node.rng.below(REPAIR_MS);
         node.flush_store();

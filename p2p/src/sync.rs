@@ -37,6 +37,37 @@ const SPLIT_BITS_MAX: u8 = 10;
 /// sync.
 pub const ANSWER_MAX: usize = 4 * 1024 * 1024;
 
+/// The part of the table that two nodes have in common.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Extent {
+    /// `true` if both nodes are in one site, and so share its site-local rows.
+    pub same_site: bool,
+    /// `true` if one of the nodes has the read-only role.
+    pub only_public: bool,
+}
+
+impl Extent {
+    /// The extent of two members of one site.
+    pub const ALL: Self = Self { same_site: true, only_public: false };
+
+    /// Returns `true` if the nodes exchange the rows of `class`.
+    #[must_use]
+    pub fn covers(self, class: Class) -> bool {
+        (self.same_site || !class.sited()) && (!self.only_public || class.table().is_public())
+    }
+
+    /// Returns the digests of the common cluster-wide rows and of the common site-local rows.
+    fn sums(self, rows: &Rows) -> (Sum, Sum) {
+        let sum = |sited| {
+            classes(rows, self)
+                .filter(|(class, _)| class.sited() == sited)
+                .map(|(_, sum)| sum)
+                .fold(Sum::default(), Sum::and)
+        };
+        (sum(false), sum(true))
+    }
+}
+
 impl From<Sum> for WireSum {
     fn from(sum: Sum) -> Self {
         Self { count: sum.count, print: sum.print }
@@ -46,8 +77,8 @@ impl From<Sum> for WireSum {
 /// Returns the message that starts a table sync with a peer. It contains digests that summarise all
 /// of this node's replicated rows.
 #[must_use]
-pub fn root(rows: &Rows) -> Message {
-    let (global, site) = rows.root();
+pub fn root(rows: &Rows, extent: Extent) -> Message {
+    let (global, site) = extent.sums(rows);
     Message::Root(global.into(), site.into())
 }
 
@@ -55,22 +86,22 @@ pub fn root(rows: &Rows) -> Message {
 /// with one digest per table. Rows that are replicated only within a site are compared only if the
 /// peer is in the same site.
 #[must_use]
-pub fn on_root(rows: &Rows, global: WireSum, site: WireSum, same_site: bool) -> Option<Message> {
-    let (my_global, my_site) = rows.root();
-    if global == my_global.into() && (!same_site || site == my_site.into()) {
+pub fn on_root(rows: &Rows, global: WireSum, site: WireSum, extent: Extent) -> Option<Message> {
+    let (my_global, my_site) = extent.sums(rows);
+    if global == my_global.into() && (!extent.same_site || site == my_site.into()) {
         return None;
     }
-    Some(Message::Sums(classes(rows, same_site).map(|(class, sum)| (class.0, sum.into())).collect()))
+    Some(Message::Sums(classes(rows, extent).map(|(class, sum)| (class.0, sum.into())).collect()))
 }
 
-fn classes(rows: &Rows, same_site: bool) -> impl Iterator<Item = (Class, Sum)> + '_ {
-    rows.sums().filter(move |(class, _)| same_site || !class.sited())
+fn classes(rows: &Rows, extent: Extent) -> impl Iterator<Item = (Class, Sum)> + '_ {
+    rows.sums().filter(move |(class, _)| extent.covers(*class))
 }
 
 /// Compares a peer's per-table digests with ours. For each table that differs, the returned
 /// messages describe our rows in more detail.
 #[must_use]
-pub fn on_sums(rows: &Rows, theirs: &[(u16, WireSum)], same_site: bool) -> Vec<Message> {
+pub fn on_sums(rows: &Rows, theirs: &[(u16, WireSum)], extent: Extent) -> Vec<Message> {
     let theirs: BTreeMap<u16, WireSum> = theirs.iter().take(CLASSES_MAX).copied().collect();
     let mut claims = Vec::new();
     let mut differ = |class: Class, mine: Sum, theirs: WireSum| {
@@ -78,12 +109,12 @@ pub fn on_sums(rows: &Rows, theirs: &[(u16, WireSum)], same_site: bool) -> Vec<M
             claim(rows, Span { class: class.0, bits: 0, prefix: 0 }, theirs.count, &mut claims);
         }
     };
-    for (class, mine) in classes(rows, same_site) {
+    for (class, mine) in classes(rows, extent) {
         differ(class, mine, theirs.get(&class.0).copied().unwrap_or_default());
     }
     for (class, sum) in &theirs {
         let class = Class(*class);
-        if rows.sum(class).count == 0 && !class.table().is_hot() && (same_site || !class.sited()) {
+        if rows.sum(class).count == 0 && !class.table().is_hot() && extent.covers(class) {
             differ(class, Sum::default(), *sum);
         }
     }
@@ -167,7 +198,7 @@ fn spans(claims: Vec<(Span, Claim)>) -> Vec<Message> {
 /// digest differs, we describe that range in more detail. Where the peer has listed individual
 /// rows, we send and request the rows that differ.
 #[must_use]
-pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], same_site: bool) -> Vec<Message> {
+pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], extent: Extent) -> Vec<Message> {
     let (mut claims, mut send, mut want) = (Vec::new(), Vec::new(), Vec::new());
     let mut walked = 0;
     for (span, claimed) in theirs {
@@ -175,7 +206,7 @@ pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], same_site: bool) -> Vec<M
             break;
         }
         let class = Class(span.class);
-        if class.table().is_hot() || (class.sited() && !same_site) {
+        if class.table().is_hot() || !extent.covers(class) {
             continue;
         }
         let Some((first, last)) = bounds(*span) else { continue };
@@ -218,8 +249,8 @@ pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], same_site: bool) -> Vec<M
 
 /// Returns the rows that a peer requested.
 #[must_use]
-pub fn on_want(rows: &Rows, wants: &[(u16, u64)], same_site: bool) -> Vec<Message> {
-    let found = wants.iter().filter(|(class, _)| same_site || !Class(*class).sited()).flat_map(|(class, hash)| {
+pub fn on_want(rows: &Rows, wants: &[(u16, u64)], extent: Extent) -> Vec<Message> {
+    let found = wants.iter().filter(|(class, _)| extent.covers(Class(*class))).flat_map(|(class, hash)| {
         let first = Class(*class).first() | u128::from(*hash) << 48;
         rows.range(first, first | ((1 << 48) - 1)).map(|(at, _)| at)
     });
@@ -260,7 +291,7 @@ mod tests {
     /// number of one-way trips.
     fn run(a: &mut Replica, b: &mut Replica) -> (usize, usize) {
         let (mut bytes, mut hops) = (0, 0);
-        let mut to_b = vec![root(a.rows())];
+        let mut to_b = vec![root(a.rows(), Extent::ALL)];
         let (mut from, mut to) = (a, b);
         while !to_b.is_empty() {
             hops += 1;
@@ -268,10 +299,10 @@ mod tests {
             for message in &to_b {
                 bytes += message.framed_len();
                 match message {
-                    Message::Root(global, site) => back.extend(on_root(to.rows(), *global, *site, true)),
-                    Message::Sums(sums) => back.extend(on_sums(to.rows(), sums, true)),
-                    Message::Spans(spans) => back.extend(on_spans(to.rows(), spans, true)),
-                    Message::Want(wants) => back.extend(on_want(to.rows(), wants, true)),
+                    Message::Root(global, site) => back.extend(on_root(to.rows(), *global, *site, Extent::ALL)),
+                    Message::Sums(sums) => back.extend(on_sums(to.rows(), sums, Extent::ALL)),
+                    Message::Spans(spans) => back.extend(on_spans(to.rows(), spans, Extent::ALL)),
+                    Message::Want(wants) => back.extend(on_want(to.rows(), wants, Extent::ALL)),
                     Message::Rows(rows) => {
                         for row in rows {
                             to.merge(row).unwrap();
@@ -344,7 +375,7 @@ mod tests {
     fn an_almost_empty_node_catches_up_within_the_frame_limit() {
         let (mut a, mut b) = (filled(1, 30_000), filled(1, 0));
         b.write(Key::global(Table::KV, "own"), Some(Body(vec![1])), 2, 90_000, 1).unwrap();
-        for message in on_sums(a.rows(), &sums_of(b.rows()), true) {
+        for message in on_sums(a.rows(), &sums_of(b.rows()), Extent::ALL) {
             assert!(message.framed_len() <= FRAME_MAX, "{} bytes", message.framed_len());
         }
         let mut rounds = 0;
@@ -366,12 +397,12 @@ mod tests {
         let whole = Span { class, bits: 0, prefix: 0 };
         let claims = vec![(whole, Claim::Sum(WireSum { count: 9, print: 9 })); 20_000];
         let start = std::time::Instant::now();
-        let answers = on_spans(a.rows(), &claims, true);
+        let answers = on_spans(a.rows(), &claims, Extent::ALL);
         assert!(answers.iter().map(Message::framed_len).sum::<usize>() < 4 * ANSWER_MAX);
         assert!(answers.iter().all(|message| message.framed_len() <= FRAME_MAX));
         assert!(start.elapsed().as_secs() < 20, "{:?}", start.elapsed());
         let sums = vec![(900u16, WireSum { count: 1, print: 1 }); 60_000];
-        assert!(on_sums(a.rows(), &sums, true).iter().map(Message::framed_len).sum::<usize>() < FRAME_MAX);
+        assert!(on_sums(a.rows(), &sums, Extent::ALL).iter().map(Message::framed_len).sum::<usize>() < FRAME_MAX);
     }
 
     #[test]
@@ -379,9 +410,13 @@ mod tests {
         let a = filled(1, 10);
         let span = Span { class: 0xffff, bits: 255, prefix: u64::MAX };
         assert!(
-            on_spans(a.rows(), &[(span, Claim::Items(vec![(1, 1)])), (span, Claim::Sum(WireSum::default()))], true)
-                .is_empty()
+            on_spans(
+                a.rows(),
+                &[(span, Claim::Items(vec![(1, 1)])), (span, Claim::Sum(WireSum::default()))],
+                Extent::ALL
+            )
+            .is_empty()
         );
-        assert!(on_want(a.rows(), &[(0xffff, 1), (0, 0)], true).is_empty());
+        assert!(on_want(a.rows(), &[(0xffff, 1), (0, 0)], Extent::ALL).is_empty());
     }
 }

@@ -40,6 +40,7 @@ pub const FAILED_MAX: usize = 8;
 /// `mirror-policy`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MirrorPolicy")]
+#[schemars(extend("x-public" = true))]
 pub struct Policy {
     /// Format version, 1.
     #[serde(default)]
@@ -93,6 +94,7 @@ fn is_zero(ms: &Ms) -> bool {
 /// policy id, in the replicated table `mirror-state`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MirrorState")]
+#[schemars(extend("x-public" = true))]
 pub struct State {
     /// Format version, 1.
     pub v: u32,
@@ -127,6 +129,7 @@ pub struct State {
 
 /// The result of one mirror run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Report {
     /// Number of tags checked.
     pub tags: u64,

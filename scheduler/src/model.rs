@@ -24,6 +24,7 @@ pub type Ms = u64;
 
 /// The desired state of one service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ServiceRow {
     /// Format version: 2 if `features` is not empty, and otherwise 1.
     pub v: u32,
@@ -162,7 +163,7 @@ impl JsonSchema for Slot {
     }
 
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        schemars::json_schema!({"type": "string", "description": "A number from 0, or `@` and a node's id"})
+        schemars::json_schema!({"type": "string", "x-public": true, "description": "A number from 0, or `@` and a node's id"})
     }
 }
 
@@ -252,6 +253,7 @@ pub enum Standby {
 
 /// The replicated record of one service instance. Only the node that runs the instance writes it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct InstanceRow {
     /// Format version, 1.
     pub v: u32,
@@ -358,6 +360,7 @@ impl InstanceRow {
 
 /// The progress of a service's rolling update.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct RolloutRow {
     /// Format version, 1.
     pub v: u32,
@@ -440,6 +443,7 @@ pub enum RolloutFailure {
 /// Records which node stores a replica's local volume. The record is kept after the service is
 /// removed, and services that mount the same volume name share it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct VolumeHome {
     /// Format version, 1.
     pub v: u32,
@@ -505,6 +509,7 @@ pub struct MoveFailure {
 
 /// Identifies one change of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ServiceChange {
     /// The service's random id.
     pub service_id: String,
@@ -559,6 +564,7 @@ impl Path {
 
 /// The settings that operators have applied to a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct NodePolicy {
     /// Format version, 1.
     pub v: u32,
@@ -603,6 +609,7 @@ impl Availability {
 
 /// The properties that a node publishes about itself. They rarely change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct NodeFacts {
     /// Format version, 1.
     pub v: u32,
@@ -679,6 +686,7 @@ pub struct NodeFacts {
 
 /// The facts about a node's standalone containers that affect the HTTP routes of other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ProxyFacts {
     /// The name of a running Traefik container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -692,6 +700,7 @@ pub struct ProxyFacts {
 /// The size and modification time of a node's copy of a volume. They are measured only when several
 /// nodes have a copy, to help the operator choose one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct VolumeFacts {
     /// Bytes on disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -743,6 +752,7 @@ pub fn image_key(image: &str) -> String {
 
 /// A node's settings in the overlay network that connects containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct OverlayFacts {
     /// The subnet of the node's containers.
     #[schemars(with = "String")]

@@ -30,13 +30,6 @@ impl Rng {
         finish(self.0)
     }
 
-    /// Returns a number below `bound`; `bound` must not be zero.
-    pub fn below(&mut self, bound: usize) -> usize {
-        assert!(bound > 0, "bound must be greater than zero");
-        let wide = u128::from(self.next_u64()) * (bound as u128);
-        usize::try_from(wide >> 64).expect("below bound, which is a usize")
-    }
-
     /// Returns an id of 25 hex digits: a timestamp followed by random digits. Ids therefore sort by
     /// creation time.
     pub fn id(&mut self, now_ms: u64) -> String {

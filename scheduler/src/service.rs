@@ -47,11 +47,14 @@ const UPDATE_DEADLINE_MS: u64 = 300_000;
 /// A service as the user specified it. Unknown fields are preserved, so that an older node can
 /// scale a service created by a newer one without losing settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = false))]
 pub struct ServiceSpec {
     /// The service's name; unique in the mesh.
+    #[schemars(extend("x-public" = true))]
     pub name: String,
     /// User-defined labels of the service.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("x-public" = [STACK_LABEL]))]
     pub labels: BTreeMap<String, String>,
     /// A fixed number of replicas, or one per node.
     #[serde(default)]
@@ -67,6 +70,7 @@ pub struct ServiceSpec {
     pub endpoint_mode: EndpointMode,
     /// Additional DNS names of the service. They apply within its stack, like its short name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("x-public" = true))]
     pub aliases: Vec<String>,
     /// Published ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -146,6 +150,7 @@ impl Default for Mode {
 /// The template from which a service's instances are created. Any change to the template triggers a
 /// rolling update.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = false))]
 pub struct Template {
     /// The container configuration used for each instance.
     #[serde(flatten)]
@@ -207,6 +212,7 @@ pub enum RestartCondition {
 
 /// Rules for choosing the nodes that run a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Placement {
     /// Expressions that must all hold for a node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -49,6 +49,7 @@ pub(super) enum Via {
 
 /// The caller's permissions, and the node that answers.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub(super) struct SessionView {
     pub(super) role: Role,
     /// The caller's name in the audit log.

@@ -210,7 +210,7 @@ fn json_of<T: JsonSchema>(shapes: &mut SchemaGenerator) -> Value {
 }
 
 /// Describes the response body of an operation.
-fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
+pub(super) fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
     let of = match op {
         Op::Status => json_of::<StatusView>,
         Op::Health => json_of::<HealthView>,

@@ -49,6 +49,7 @@ struct Ask {
 
 /// The listener and the secret of a grant.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub(super) struct Standby {
     pub(super) address: SocketAddr,
     /// The hash of the listener's public key.

@@ -78,6 +78,7 @@ impl std::fmt::Debug for Listener {
 
 /// The details that a client needs to connect to the API over TLS.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ApiEndpoint {
     /// The URL on which the API listens.
     pub url: String,

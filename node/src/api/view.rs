@@ -25,6 +25,7 @@ use std::net::IpAddr;
 
 /// A service and its current status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ServiceView {
     /// The service's desired state.
     pub service: ServiceRow,
@@ -82,6 +83,7 @@ pub struct ServiceView {
 
 /// An update of a service that was overwritten by a concurrent update on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ServiceConflict {
     /// Id of the conflict, as `mesh conflicts` shows it.
     pub id: String,
@@ -111,6 +113,7 @@ impl ServiceView {
 
 /// A mirror policy and its current status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct MirrorView {
     /// The mirror's configuration.
     pub policy: Policy,
@@ -128,6 +131,7 @@ pub struct MirrorView {
 
 /// An instance with its display name and the state of its node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct InstanceView {
     /// The instance as reported by its node.
     pub instance: InstanceRow,
@@ -155,6 +159,7 @@ pub struct InstanceView {
 
 /// A node with its state and resources.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct NodeView {
     /// The node's id.
     pub id: String,
@@ -203,6 +208,7 @@ pub struct NodeView {
 
 /// A mesh member with its host's free resources.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct MemberView {
     #[serde(flatten)]
     pub member: p2p::membership::Member,
@@ -221,6 +227,7 @@ pub struct MemberView {
 
 /// The status of a node and its view of the mesh.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct StatusView {
     #[serde(flatten)]
     pub status: p2p::mesh::Status,
@@ -236,6 +243,7 @@ pub struct StatusView {
 
 /// One row of a replicated table, as returned by the API.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct RowView {
     /// The table's name.
     pub table: String,
@@ -250,6 +258,7 @@ pub struct RowView {
     /// True if this version is a deletion.
     pub deleted: bool,
     /// The content, if it is JSON or UTF-8 text.
+    #[schemars(extend("x-public" = "row"))]
     pub body: Option<Value>,
     /// The size of the content in bytes.
     pub bytes: usize,
@@ -257,6 +266,7 @@ pub struct RowView {
 
 /// A conflict between concurrent writes to the same row of a replicated table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ConflictView {
     /// The id used to show and resolve the conflict.
     pub id: String,
@@ -270,6 +280,7 @@ pub struct ConflictView {
 
 /// A token for joining the mesh, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct TokenView {
     /// The id used to revoke the token.
     pub id: String,
@@ -279,6 +290,7 @@ pub struct TokenView {
 
 /// A token for the API over TLS, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ApiTokenView {
     /// The id used to revoke the token.
     pub id: String,
@@ -299,6 +311,7 @@ pub struct ApiTokenView {
 
 /// Volumes of the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct VolumesView {
     /// The volumes, ordered by name and node.
     pub volumes: Vec<VolumeView>,
@@ -309,6 +322,7 @@ pub struct VolumesView {
 
 /// A volume of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct VolumeView {
     /// The node's id.
     pub node: String,
@@ -327,6 +341,7 @@ pub struct VolumeView {
 
 /// The log output of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct LogView {
     /// The instance's full name, such as `web.1.ID`.
     pub task: String,
@@ -351,6 +366,7 @@ pub struct LogView {
 
 /// The published ports and services, with their backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct RoutesView {
     /// Ports that are published on every node.
     pub ports: Vec<RouteView>,
@@ -446,6 +462,7 @@ impl std::fmt::Debug for TokenMade {
 
 /// A key with its value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct KvView {
     /// The key.
     pub key: String,
@@ -470,6 +487,7 @@ pub struct KvView {
 
 /// The response of a successful health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct HealthView {
     /// Always `ok`.
     pub status: String,
@@ -478,6 +496,7 @@ pub struct HealthView {
 /// The response to a write that returns no other data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "WriteResult")]
+#[schemars(extend("x-public" = true))]
 pub struct Done {
     /// The name or id of the affected object.
     pub subject: String,
@@ -492,6 +511,7 @@ pub struct Done {
 
 /// A published port with its backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct RouteView {
     /// The port number on the hosts.
     pub published: u16,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// A certificate, or a name that needs one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct CertificateView {
     pub name: String,
     pub origin: Origin,
@@ -61,6 +62,7 @@ impl std::fmt::Debug for CertificateAdd {
 
 /// The certificates that clients must trust for names under `.mesh` and `.localhost`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct AuthorityView {
     /// In PEM. There are several roots if the sides of a network partition each created one.
     pub roots: String,

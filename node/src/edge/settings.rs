@@ -18,6 +18,7 @@ const WORKERS_MAX: u16 = 1_024;
 /// The settings of the proxies of all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct ProxySettings {
     /// Further entry points by name. `web` and `websecure` change the standard ones.
     pub entry_points: BTreeMap<String, Listen>,
@@ -39,6 +40,7 @@ pub struct ProxySettings {
 /// The place where an entry point listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct Listen {
     /// The default is every address of the host.
     #[serde(default)]

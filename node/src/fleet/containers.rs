@@ -159,11 +159,6 @@ pub(crate) async fn inspect(fleet: &Fleet, node: &Node, id: &str) -> Result<Cont
     Ok(details)
 }
 
-/// Removes the arguments from a command line, because they may hold passwords.
-pub(crate) fn keep_program(command: &mut String) {
-    command.truncate(command.find(char::is_whitespace).unwrap_or(command.len()));
-}
-
 /// Sets the node of a container. A peer's own statement about that is not trusted.
 pub(crate) fn placed(view: ContainerView, node: &Node) -> ContainerView {
     ContainerView { node: node.name.clone(), node_id: node.id.clone(), ..view }
@@ -187,7 +182,9 @@ impl Request for Inspect {
                 None => Err(error.into()),
             },
         };
-        fleet.blocking(Work::Read, read).await
+        let details = fleet.blocking(Work::Read, read).await?;
+        // A read-only member could skip the redaction of its own API.
+        if caller.is_reader { crate::public::part_of(&details).map_err(FleetError::failed) } else { Ok(details) }
     }
 }
 
@@ -310,9 +307,6 @@ fn with_processes(engine: &Engine, container: &Container, caller: Caller) -> Con
         details.addresses = addresses.map(|address| address.addr().to_string()).collect();
         details.processes = processes(engine, container);
     }
-    if caller.is_reader {
-        details.processes.iter_mut().for_each(|process| keep_program(&mut process.command));
-    }
     if details.processes.len() > PROCESSES_MAX {
         details.warnings.push(format!("{PROCESSES_MAX} of {} processes are listed", details.processes.len()));
         details.processes.truncate(PROCESSES_MAX);
@@ -328,7 +322,7 @@ fn details(
     caller: Caller,
 ) -> ContainerDetails {
     let (entrypoint, arguments) = record.command();
-    let mut details = ContainerDetails {
+    ContainerDetails {
         container: view(record, state, removed_ms, caller),
         command: [entrypoint, arguments].concat(),
         env: container::conversion::environment(&record.defaults.env, &record.config.env, "", false),
@@ -342,18 +336,7 @@ fn details(
         processes: Vec::new(),
         answered_by: String::new(),
         warnings: Vec::new(),
-    };
-    // A read-only member could skip the redaction of its own API, so it never gets these values.
-    if caller.is_reader {
-        let options = details.mounts.iter_mut().flat_map(|mount| &mut mount.driver_options);
-        for pair in details.env.iter_mut().chain(options) {
-            pair.truncate(pair.find('=').unwrap_or(pair.len()));
-        }
-        details.command.truncate(1);
-        details.command.iter_mut().for_each(keep_program);
-        details.labels.retain(|name, _| !name.to_ascii_lowercase().starts_with("traefik."));
     }
-    details
 }
 
 fn exits(engine: &Engine, id: &str, caller: Caller) -> Vec<Exit> {

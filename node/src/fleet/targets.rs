@@ -19,6 +19,7 @@ const NODE_ID_LABEL: &str = "__meta_shoal_node_id";
 
 /// Targets with common labels, in the form that Prometheus reads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub(crate) struct TargetGroup {
     /// Addresses as `HOST:PORT`.
     targets: Vec<String>,

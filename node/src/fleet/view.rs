@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 /// The series of a graph.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct MetricsView {
     #[serde(flatten)]
     pub answer: observe::metrics::MetricsAnswer,
@@ -20,6 +21,7 @@ pub struct MetricsView {
 
 /// The result of a search in the logs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct LogsView {
     #[serde(flatten)]
     pub answer: observe::logs::Answer,
@@ -29,6 +31,7 @@ pub struct LogsView {
 
 /// The containers of all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ContainersView {
     /// The containers, newest first.
     pub containers: Vec<ContainerView>,
@@ -40,6 +43,7 @@ pub struct ContainersView {
 
 /// A container on one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ContainerView {
     /// The container's id: 64 hexadecimal digits.
     pub id: String,
@@ -80,13 +84,17 @@ pub struct ContainerView {
 
 /// A container with its configuration and processes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ContainerDetails {
     #[serde(flatten)]
     pub container: ContainerView,
     /// The entrypoint followed by its arguments.
+    #[schemars(extend("x-public" = "program"))]
     pub command: Vec<String>,
     /// The environment as `NAME=VALUE`. Readers see only the names.
+    #[schemars(extend("x-public" = "names"))]
     pub env: Vec<String>,
+    #[schemars(extend("x-public" = "names"))]
     pub labels: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
     /// The ports to publish, as given to `--publish`.
@@ -119,6 +127,7 @@ pub struct Exit {
 /// A process in a container.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ContainerProcess")]
+#[schemars(extend("x-public" = true))]
 pub struct Process {
     /// The process id on the host.
     pub pid: u32,
@@ -129,6 +138,7 @@ pub struct Process {
     pub cpu_percent: f64,
     /// The resident memory.
     pub memory_bytes: u64,
+    #[schemars(extend("x-public" = "program"))]
     pub command: String,
 }
 
@@ -146,6 +156,7 @@ pub struct ContainerChange {
 
 /// The images of all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ImagesView {
     /// The images, newest first.
     pub images: Vec<ImageView>,
@@ -157,6 +168,7 @@ pub struct ImagesView {
 
 /// An image and the nodes that have it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ImageView {
     /// The digest of the image's configuration.
     pub id: String,
@@ -174,6 +186,7 @@ pub struct ImageView {
 
 /// An image on one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct ImageCopy {
     /// The node's name.
     pub node: String,
@@ -196,6 +209,7 @@ pub struct ImageRemoval {
 
 /// The nodes and their tasks at one time.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct TasksView {
     /// The time that the answer describes.
     pub at_ms: Millis,
@@ -212,6 +226,7 @@ pub struct TasksView {
 
 /// The state of a node at one time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct NodeState {
     pub id: String,
     pub name: String,
@@ -222,6 +237,7 @@ pub struct NodeState {
 
 /// The state of an instance of a service at one time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Task {
     /// The id of the instance.
     pub id: String,
@@ -244,6 +260,7 @@ pub struct Task {
 
 /// One version of a service's spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Deployment {
     /// The service's id.
     pub id: String,

@@ -49,6 +49,7 @@ pub struct Answer {
 /// A field of JSON lines with its most frequent values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "LogField")]
+#[schemars(extend("x-public" = true))]
 pub struct Field {
     /// The key. Dots join nested keys.
     pub name: String,
@@ -61,6 +62,7 @@ pub struct Field {
 /// A search that one node ended early.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "LogTruncation")]
+#[schemars(extend("x-public" = true))]
 pub struct Truncation {
     /// The name of the node.
     pub node: String,
@@ -130,6 +132,7 @@ pub(super) fn frequent_fields(lines: &[Line]) -> Vec<Field> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "LogBatch")]
+#[schemars(extend("x-public" = true))]
 pub struct Batch {
     /// The new matching lines, oldest first.
     pub lines: Vec<Line>,

@@ -10,6 +10,7 @@ use std::str::FromStr;
 /// A log line with its origin. The container chose `text` and `fields`: show them as text only.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "LogLine")]
+#[schemars(extend("x-public" = true))]
 pub struct Line {
     /// Identifies the line. Sorting IDs as strings sorts lines by time.
     pub id: LineId,
@@ -56,6 +57,7 @@ impl Line {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(into = "String", try_from = "String")]
 #[schemars(rename = "LogLineId", with = "String")]
+#[schemars(extend("x-public" = true))]
 pub struct LineId {
     /// The time of the line.
     pub time: Nanos,

@@ -142,6 +142,7 @@ impl Search {
 /// container. The host keeps no state for a follower.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "LogCursor")]
+#[schemars(extend("x-public" = true))]
 pub struct Cursor {
     /// Removed containers without an entry in `positions` have been read completely if all their
     /// files began before this time.

@@ -23,6 +23,7 @@ pub enum Durability {
 
 /// A condition that an operator should look at.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Alarm {
     /// Milliseconds since 1970.
     pub at_ms: u64,

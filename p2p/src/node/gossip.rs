@@ -6,7 +6,7 @@ use super::rules::{Fit, signed_version};
 use super::{AUDIT_MAX, BATCH_MS, COMPARE_MS, COMPARES, Node, Now, OWED_MAX, Output, RIPPLE_MS};
 use crate::id::NodeId;
 use crate::membership::{Role, ring};
-use crate::sync;
+use crate::sync::{self, Extent};
 use crate::table::rows::{Class, position};
 use crate::table::{Position, Refusal, Table, codec};
 use crate::wire::{BATCH_MAX, Message, WireSum};
@@ -62,8 +62,8 @@ impl Node {
             self.count("unadmitted_messages", 1);
             return;
         }
-        let same_site = link.same_site;
         link.heard_ms = now.ms;
+        let extent = self.extent(peer);
         if let Some((subject, verdict, of)) = self.view.heard(peer, now.ms) {
             self.say(now, subject, verdict, of);
         }
@@ -82,18 +82,18 @@ impl Node {
                     }
                 }
             }
-            Message::Root(global, site) => self.root_arrived(now, peer, global, site, same_site),
+            Message::Root(global, site) => self.root_arrived(now, peer, global, site, extent),
             Message::Sums(sums) => {
-                let answers = sync::on_sums(self.replica.rows(), &sums, same_site);
+                let answers = sync::on_sums(self.replica.rows(), &sums, extent);
                 self.answer(peer, answers);
                 self.check_repair(now, peer, &sums);
             }
             Message::Spans(spans) => {
-                let answers = sync::on_spans(self.replica.rows(), &spans, same_site);
+                let answers = sync::on_spans(self.replica.rows(), &spans, extent);
                 self.answer(peer, answers);
             }
             Message::Want(wants) => {
-                let answers = sync::on_want(self.replica.rows(), &wants, same_site);
+                let answers = sync::on_want(self.replica.rows(), &wants, extent);
                 self.answer(peer, answers);
             }
             Message::Rows(rows) => {
@@ -109,6 +109,19 @@ impl Node {
             Message::Hello(_) | Message::Alive => {}
             Message::Unknown(_) => self.count("unknown_messages", 1),
         }
+    }
+
+    /// Returns the part of the table that this node exchanges with `peer`.
+    fn extent(&self, peer: NodeId) -> Extent {
+        Extent {
+            same_site: self.links.get(&peer).is_some_and(|link| link.same_site),
+            only_public: self.role(peer).min(self.role(self.setup.id)) == Role::Reader,
+        }
+    }
+
+    /// Returns `true` if the role of `node` allows it to have this row.
+    pub(super) fn may_hold(&self, node: NodeId, packed: &[u8]) -> bool {
+        self.role(node) > Role::Reader || codec::head(packed).is_ok_and(|head| head.table.is_public())
     }
 
     fn answer(&mut self, peer: NodeId, answers: Vec<Message>) {
@@ -135,7 +148,7 @@ impl Node {
     }
 
     fn absorb_one(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<ReceiveOutcome, Refusal> {
-        if !self.may_send(peer, packed) {
+        if !self.may_send(peer, packed) || !self.may_hold(self.setup.id, packed) {
             self.count("rows_of_readers_ignored", 1);
             return Ok(ReceiveOutcome::Ignored);
         }
@@ -286,6 +299,7 @@ impl Node {
             }
         }
         parts.extend(self.leaves(me));
+        parts.retain(|(child, _)| self.may_hold(*child, packed));
         // Number of peers asked to acknowledge the write. Only two acknowledgements are needed, but
         // some peers may be slow or down.
         const ASKED: usize = 4;
@@ -296,7 +310,7 @@ impl Node {
     }
 
     fn queue_push(&mut self, now: Now, child: NodeId, until: NodeId, packed: Vec<u8>, ack: u64) {
-        let Some(link) = self.links.get(&child) else { return };
+        let Some(link) = self.links.get(&child).filter(|_| self.may_hold(child, packed.as_slice())) else { return };
         let bytes = packed.len() + 8;
         // Send the rows already queued for this peer first, because adding this row could make the
         // message exceed the maximum frame size.
@@ -348,7 +362,7 @@ impl Node {
     }
 
     pub(super) fn send_root(&mut self, peer: NodeId) {
-        let root = sync::root(self.replica.rows());
+        let root = sync::root(self.replica.rows(), self.extent(peer));
         self.count("repair_rounds", 1);
         self.send_linked(peer, root);
     }
@@ -364,9 +378,9 @@ impl Node {
         }
     }
 
-    fn root_arrived(&mut self, now: Now, peer: NodeId, global: WireSum, site: WireSum, same_site: bool) {
+    fn root_arrived(&mut self, now: Now, peer: NodeId, global: WireSum, site: WireSum, extent: Extent) {
         let rows = self.replica.rows();
-        let Some(sums) = sync::on_root(rows, global, site, same_site) else {
+        let Some(sums) = sync::on_root(rows, global, site, extent) else {
             let changes = self.changes;
             if self.marks.len() >= MARKS_MAX && !self.marks.contains_key(&peer) {
                 self.marks.pop_first();
@@ -385,7 +399,7 @@ impl Node {
             return;
         }
         self.compare_at = self.compare_at.max(now.ms) + COMPARE_MS;
-        if u64::from(global.count) * 2 < rows.root().0.count.into() && same_site {
+        if u64::from(global.count) * 2 < rows.root().0.count.into() && extent.same_site {
             self.welcome(peer);
         }
         // A peer that has just reconnected usually lacks only the rows that changed since it was
@@ -395,10 +409,8 @@ impl Node {
         if let Some(since) = since
             && let Some(positions) = self.changed_since(since)
         {
-            let answers = sync::pack(
-                self.replica.rows(),
-                positions.into_iter().filter(|at| same_site || !Class::at(*at).sited()),
-            );
+            let answers =
+                sync::pack(self.replica.rows(), positions.into_iter().filter(|at| extent.covers(Class::at(*at))));
             self.answer(peer, answers);
             self.send_root(peer);
             let _ = now;
@@ -429,7 +441,7 @@ impl Node {
         let rows = self.replica.rows();
         let positions: Vec<Position> =
             hot.iter().flat_map(|table| rows.table(*table).map(|(at, _)| at)).take(HOT_WELCOME_MAX).collect();
-        let answers = sync::pack(rows, positions.into_iter());
+        let answers = sync::pack(rows, positions.into_iter().filter(|at| self.extent(peer).covers(Class::at(*at))));
         self.answer(peer, answers);
     }
 

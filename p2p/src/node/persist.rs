@@ -3,8 +3,8 @@
 
 use super::{Node, Now, Output, links};
 use crate::id::NodeId;
-use crate::membership::Liveness;
 use crate::membership::view::{Verdict, read_watch};
+use crate::membership::{Liveness, Role};
 use crate::table::row::Version;
 use crate::table::tombstone::{self, ClosedDay};
 use crate::table::{Key, Position, Row, Table, codec, rows};
@@ -79,6 +79,14 @@ impl Node {
         self.batch
     }
 
+    /// Deletes the rows that an older version has stored although this node may only read.
+    pub(super) fn forget_private_rows(&mut self) {
+        let private = self.replica.rows().all().filter(|(_, packed)| !self.may_hold(self.setup.id, packed));
+        let keys: Vec<Key> = private.filter_map(|(_, packed)| codec::decode(packed).ok()).map(|row| row.key).collect();
+        let gone = keys.iter().filter_map(|key| self.replica.forget(key)).collect();
+        self.forgotten(gone);
+    }
+
     pub(super) fn forgotten(&mut self, keys: Vec<Key>) {
         for key in keys {
             self.unsaved.insert(rows::position(&key), None);
@@ -131,8 +139,8 @@ impl Node {
         }
         self.name_blockers(now, &held);
         for (day, sum) in closed {
-            let others = self.view.peers().keys().filter(|node| **node != me);
-            let agreed = tombstone::may_drop(day, sum, others.map(|node| self.published.get(node).map(Vec::as_slice)));
+            let mut others = self.view.peers().keys().filter(|node| **node != me);
+            let agreed = others.all(|node| self.has_confirmed(*node, day, sum)) || self.may_follow_members(day);
             if agreed {
                 let keys = self.replica.drop_tombstones(day);
                 self.count("tombstones_dropped", keys.len() as u64);
@@ -143,6 +151,21 @@ impl Node {
                 }
             }
         }
+    }
+
+    /// Returns `true` if `node` has all the tombstones of `day` that its role allows it to have.
+    fn has_confirmed(&self, node: NodeId, day: u32, all: rows::Sum) -> bool {
+        let has = |sum| tombstone::may_drop(day, sum, std::iter::once(self.published.get(&node).map(Vec::as_slice)));
+        let public = (self.roles.get(&node) == Some(&Role::Reader)).then(|| self.replica.rows().public_tombstones(day));
+        has(all) || public.is_some_and(|public| public.count == 0 || has(public))
+    }
+
+    /// Returns `true` if this node may only read and a member has dropped the tombstones of `day`.
+    /// A reader cannot check the digests of members, which also cover the private tables.
+    fn may_follow_members(&self, day: u32) -> bool {
+        let of_members = self.published.iter().filter(|(node, _)| self.role(**node) > Role::Reader);
+        self.role(self.setup.id) == Role::Reader
+            && of_members.flat_map(|(_, days)| days).any(|closed| closed.day == day && closed.dropped)
     }
 
     /// Deletes this node's failure reports about peers that have recovered or left. A report is
@@ -170,10 +193,7 @@ impl Node {
         let today = u32::try_from(now.unix_ms / tombstone::DAY_MS).unwrap_or(u32::MAX);
         let old: Vec<(u32, rows::Sum)> =
             held.iter().copied().filter(|(day, _)| day.saturating_add(BLOCKED_DAYS) <= today).collect();
-        let waits = |node: &NodeId| {
-            let published = self.published.get(node).map(Vec::as_slice);
-            old.iter().any(|(day, sum)| !tombstone::may_drop(*day, *sum, std::iter::once(published)))
-        };
+        let waits = |node: &NodeId| old.iter().any(|(day, sum)| !self.has_confirmed(*node, *day, *sum));
         let blockers: Vec<String> = self
             .view
             .peers()

@@ -688,6 +688,41 @@ fn with_a_reader() -> Lab {
 }
 
 #[test]
+fn a_reader_gets_no_private_rows_even_if_it_asks_and_does_not_hold_up_tombstones() {
+    let mut lab = with_a_reader();
+    let now = lab.now;
+    let keys = [Table::SERVICE, Table::ROUTE, Table::KV].map(|table| Key::global(table, "web"));
+    let mut pass = |_, to, message: &Message| {
+        if let Message::Push { rows, .. } | Message::Rows(rows) = message {
+            assert!(to != id(2) || rows.iter().all(|row| codec::head(row).unwrap().table.is_public()));
+        }
+        true
+    };
+    for key in &keys {
+        lab.of(1).put(now, key.clone(), Some(Body(vec![1]))).unwrap();
+        let span = crate::wire::Span { class: key.table.0, bits: 0, prefix: 0 };
+        let hash = u64::try_from((rows::position(key) << 16) >> 64).unwrap();
+        lab.of(1).handle(now, Input::Message(id(2), Message::Spans(vec![(span, crate::wire::Claim::Items(vec![]))])));
+        lab.of(1).handle(now, Input::Message(id(2), Message::Want(vec![(key.table.0, hash)])));
+    }
+    (0..50).for_each(|_| lab.pass(100, &mut pass));
+    assert_eq!(keys.each_ref().map(|key| lab.of(2).get(key).is_some()), [false, false, true]);
+    let now = lab.now;
+    for key in keys {
+        lab.of(1).put_dated(now, UNIX_MS - 3 * tombstone::DAY_MS, key, None).unwrap();
+    }
+    (0..700).for_each(|_| lab.pass(100, &mut pass));
+    assert_eq!([1, 2, 3].map(|n| lab.of(n).counters().get("tombstones_dropped").copied()), [3, 1, 3].map(Some));
+}
+
+#[test]
+fn a_reader_deletes_the_private_rows_on_its_disk() {
+    let setup = node(2, Role::Reader).setup;
+    let node = Node::new(setup, [shared(Table::SERVICE, "web", 1, vec![1])], Now { ms: 1_000, unix_ms: UNIX_MS });
+    assert!(node.rows(Table::SERVICE, "", true).is_empty());
+}
+
+#[test]
 fn rows_rejected_from_a_reader_are_not_forwarded() {
     let mut lab = with_a_reader();
     let now = lab.now;

@@ -25,6 +25,7 @@ pub const ANCESTORS_MAX: usize = 16;
 
 /// The set of nodes to which a row is replicated.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub enum Scope {
     /// Every node of the cluster.
     #[default]

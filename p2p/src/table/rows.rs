@@ -330,6 +330,16 @@ impl Rows {
         })
     }
 
+    /// Returns the digest of the tombstones of `day` in the tables that readers get.
+    #[must_use]
+    pub fn public_tombstones(&self, day: u32) -> Sum {
+        let mut sum = Sum::default();
+        for at in self.tombstones_of(day).into_iter().filter(|at| Class::at(*at).table().is_public()) {
+            sum.add(self.map[&at].print);
+        }
+        sum
+    }
+
     /// Returns the sort keys of the tombstones (deletion markers) written on `day`, in days since
     /// 1970.
     #[must_use]

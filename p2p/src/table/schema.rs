@@ -143,6 +143,24 @@ impl Table {
         self.schema().is_none() || own.contains(&self)
     }
 
+    /// Returns `true` if nodes with the read-only role get this table. The other tables may hold
+    /// passwords. The values of secrets and configs are encrypted, and tokens have no secrets.
+    #[must_use]
+    pub fn is_public(self) -> bool {
+        let listed = [
+            Self::SITE_SUMMARY,
+            Self::CONFIG,
+            Self::SECRET,
+            Self::KV,
+            Self::TOKEN,
+            Self::CLAIM,
+            Self::NODE_POLICY,
+            Self::API_TOKEN,
+            Self::VOLUME_HOME,
+        ];
+        self.schema().is_some() && (self.is_signed() || self.is_of_readers() || listed.contains(&self))
+    }
+
     /// Returns `true` if this table's rows carry a signature. Such a row is accepted based on its
     /// signature, regardless of which node wrote it to the table.
     #[must_use]

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 /// A reason why a service does not run as requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Cause {
     /// A description without ids, so that instances with the same cause have the same text.
     pub text: String,

@@ -14,6 +14,7 @@ use std::net::IpAddr;
 
 /// A service instance that receives traffic for a published port or a DNS name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Backend {
     /// The instance id.
     pub instance: String,

@@ -26,6 +26,7 @@ pub enum FileKind {
 /// A secret or config that is mounted into a service's containers as a read-only file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct FileRef {
     pub kind: FileKind,
     /// The name of the secret or config.

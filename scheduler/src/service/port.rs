@@ -12,6 +12,7 @@ pub const GIVEN_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 
 /// A published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Port {
     /// The port inside the container.
     pub target: u16,

@@ -309,7 +309,7 @@ fn merges() {
     figure("g8_wire_bytes_an_update", alone as f64 - 32.0, Some(("automerge-published", 117.0)), 90.0, true);
     figure(
         "g6_repair_round_bytes_when_equal",
-        sync::root(replica.rows()).framed_len() as f64 + super::world::OVERHEAD as f64,
+        sync::root(replica.rows(), sync::Extent::ALL).framed_len() as f64 + super::world::OVERHEAD as f64,
         Some(("negentropy", 341.0)),
         100.0,
         true,

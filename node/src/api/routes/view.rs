@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 /// The routes of one node. Routes of standalone containers exist only on their own node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct RouteList {
     /// Sorted by name.
     pub routes: Vec<RouteDetails>,
@@ -22,6 +23,7 @@ pub struct RouteList {
 
 /// A route with its backends.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct RouteDetails {
     pub route: Route,
     /// The ready backends of the route's targets and middlewares.
@@ -42,6 +44,7 @@ pub struct ProxyState {
 /// The state of one port of the proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ProxyPort")]
+#[schemars(extend("x-public" = true))]
 pub struct PortState {
     pub port: u16,
     /// The reason why the port is not open, such as `port 80 is held by nginx (812)`.
@@ -62,6 +65,7 @@ pub struct RouteChange {
 
 /// The statistics of one node's proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct NodeStats {
     /// The node's name.
     pub node: String,
@@ -72,6 +76,7 @@ pub struct NodeStats {
 
 /// A part of one node's access log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct NodeLog {
     /// The node's id.
     pub id: String,

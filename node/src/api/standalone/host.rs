@@ -58,7 +58,7 @@ impl Endpoints {
             return crate::api::prometheus::targets(&self.fleet, call, own).await;
         }
         if let Some(response) = crate::api::observe::dispatch(&self.fleet, op, call).await.transpose()? {
-            return Ok(if role < Role::Operator { redact::answer(response).await } else { response });
+            return Ok(redact::answer(op, role, response).await);
         }
         let detail =
             format!("{} needs a mesh, and no node answers; start one with `shoal mesh up --detach`", parts.uri.path());

@@ -9,6 +9,7 @@ pub const BACKUP_KEYS: &str = "secret_keys";
 
 /// A secret or config, without its value.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct FileView {
     pub id: String,
     pub name: String,
