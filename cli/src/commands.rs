@@ -360,6 +360,8 @@ const MESH: &[Command] = &[
         .about("List sites with their latency and free capacity"),
     Command::group("token", "Manage tokens for joining the mesh", TOKEN),
     command!("evict", mesh::evict(&mesh::Evict)),
+    command!("rotate-keys", mesh::recovery::rotate_keys(&mesh::Confirm))
+        .about("Replace the internal authority, ACME accounts and certificates, and list the secrets to change"),
     Command::group("conflicts", "Inspect and resolve conflicts between concurrent writes", CONFLICTS),
     command!("audit", mesh::audit::run(&mesh::audit::Audit)),
     command!("backup", mesh::backup::backup(&mesh::backup::BackupFile)).about(

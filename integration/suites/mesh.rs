@@ -43,7 +43,11 @@ mod rig;
 mod secrets;
 #[path = "mesh/services.rs"]
 mod services;
+#[path = "mesh/spread.rs"]
+mod spread;
 #[path = "mesh/stacks.rs"]
 mod stacks;
+#[path = "mesh/trust.rs"]
+mod trust;
 #[path = "mesh/volumes.rs"]
 mod volumes;

@@ -24,6 +24,7 @@ mod mirrors;
 mod nodes;
 mod observe;
 mod prometheus;
+mod recovery;
 mod redact;
 pub(crate) mod relay;
 mod reply;
@@ -388,6 +389,8 @@ async fn execute(
         Op::Members => mesh::members(context).await,
         Op::Sites => Ok(reply::json(200, &super::sites::all(&context.mesh).await?)),
         Op::Evict => mesh::evict(context, &call).await,
+        Op::EvictCompromised => recovery::evict(context, &call).await,
+        Op::RotateKeys => recovery::rotate_keys(context, &call).await,
         Op::Leave => mesh::leave(context, &call).await,
         Op::Down => mesh::down(context, &call).await,
         Op::TokenCreate => mesh::token_create(context, &call).await,

@@ -12,6 +12,7 @@ mod local;
 mod model;
 mod names;
 mod plan;
+mod rotation;
 mod settings;
 mod store;
 mod task;
@@ -19,6 +20,7 @@ pub mod view;
 mod x509;
 
 pub(crate) use error::CertificateError;
+pub(crate) use rotation::Rotated;
 pub use settings::{Acme, ChallengeKind, DEFAULT_DIRECTORY};
 pub(crate) use task::follow;
 
@@ -191,6 +193,7 @@ impl Certificates {
         let key = if store.secrets.can_decrypt(&record) { store.value(&record).await.ok() } else { None };
         match Info::parse(&chain) {
             Ok(info) if key.is_some() || before.is_none() => {
+                let info = Info { is_exposed: record.labels.contains_key(store::EXPOSED), ..info };
                 Some(Arc::new(Loaded { held: Held { origin, name, info }, version: record.version, chain, key }))
             }
             _ => before.cloned(),

@@ -192,6 +192,11 @@ impl Secrets {
         self.keyring.check_access().await
     }
 
+    /// Replaces the key with which this node encrypts new values.
+    pub(crate) async fn rotate_key(&self) -> Result<(), SecretError> {
+        self.keyring.rotate().await
+    }
+
     /// Returns true if the version that `file` refers to exists.
     pub(crate) async fn has_version(&self, file: &FileRef) -> Result<bool, SecretError> {
         Ok(self.mesh.get(rows::part_key(file.kind, &file.source, &file.version, 0)).await?.is_some())

@@ -14,6 +14,7 @@ pub mod membership;
 pub mod mesh;
 pub mod node;
 pub mod supervisor;
+pub mod suspects;
 pub mod swarm;
 pub mod sync;
 pub mod table;

@@ -7,6 +7,7 @@ pub(crate) mod client;
 pub(super) mod doctor;
 pub(super) mod kv;
 pub(crate) mod lost;
+pub(super) mod recovery;
 mod saved_settings;
 pub(crate) mod show;
 pub(super) mod status;
@@ -55,6 +56,16 @@ pub(crate) struct Down {
 pub(crate) struct Evict {
     /// Node name, ID or ID prefix
     node: String,
+    /// Treat the node as stolen: also revoke all tokens, replace the keys of the mesh and list the
+    /// secrets to change
+    #[arg(long)]
+    compromised: bool,
+    /// Keep these nodes, although the compromised node could have admitted them
+    #[arg(long, value_name = "NODE", value_delimiter = ',', requires = "compromised")]
+    keep: Vec<String>,
+    /// Evict all nodes that the compromised node could have admitted, except those in --keep
+    #[arg(long, requires = "compromised")]
+    evict_others: bool,
     #[command(flatten)]
     confirm: Confirm,
 }
@@ -159,6 +170,9 @@ fn end(global: &Global, at: &client::HostFlag, path: &str, within: Duration) -> 
 
 pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
     let client = client::Client::new(global, &evict.confirm.at)?;
+    if evict.compromised {
+        return recovery::evict(&client, evict);
+    }
     lost::warn_of_secrets(&client, &evict.node);
     let lost = lost::warning(&evict.node, &lost::volumes(&client, &evict.node)?);
     if let Some(lost) = &lost {
@@ -172,5 +186,6 @@ pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
     let done: node::api::view::Done =
         client.send("DELETE", &format!("/v1/members/{}", client::encode(&evict.node)), &[])?.json()?;
     println!("{}", done.subject);
+    eprintln!("If the host was stolen or broken into, also run: shoal mesh evict --compromised {}", done.subject);
     Ok(ExitCode::SUCCESS)
 }

@@ -182,6 +182,21 @@ fn two_nodes_order_each_certificate_once_with_every_challenge_and_do_not_repeat_
 }
 
 #[test]
+fn a_key_rotation_replaces_the_account_and_the_certificate_and_revokes_the_old_one() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let pebble = Pebble::start(&mesh);
+    pebble.configure("http-01");
+    pebble.route("shop.test", node);
+    serves(&mesh, node, "shop.test", &file(&mesh, "root.pem"));
+    assert!(node.shoal(["mesh", "rotate-keys", "--yes"]).ok().contains("shop.test"));
+    let is_revoking = || pebble.log("pebble.log").contains("POST /revoke-cert").then_some(());
+    eventually("the node asks for the revocation", ORDER_WITHIN, is_revoking);
+    serves(&mesh, node, "shop.test", &file(&mesh, "root.pem"));
+    assert_eq!(pebble.accounts_and_orders(), (2, 2));
+}
+
+#[test]
 fn the_next_node_completes_the_order_of_a_node_that_died() {
     let mesh = Mesh::with(&[&[], &[]]);
     let (pebble, pause) = (Pebble::start(&mesh), write(&mesh, "pause", ""));

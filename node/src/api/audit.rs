@@ -65,7 +65,7 @@ mod tests {
     /// The paths whose handlers write a row with the actor, or call [`Fleet::audit`].
     const RECORDED_BY_HANDLER: &str = "api-tokens certificate-authority certificates commands configs conflicts \
         containers http-routes images kv leave members mirrors nodes proxy/settings restore secrets services tokens \
-        standbys volume-homes";
+        key-rotation standbys volume-homes";
     /// The paths that change nothing in the mesh or on a host.
     const NOT_ACTIONS: &str = "proxy/explain pushes session";
 

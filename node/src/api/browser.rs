@@ -232,6 +232,8 @@ pub(super) fn check_operation<B>(request: &Request<B>) -> Result<(), Problem> {
         | Op::Builder
         | Op::Exec
         | Op::VolumeContent
+        | Op::EvictCompromised
+        | Op::RotateKeys
         | Op::Leave
         | Op::Down => {
             let detail = format!("the web page may not use {} {}; use the command line", route.method, route.path);

@@ -10,6 +10,7 @@ use super::view::{
     InstanceView, KvView, LogView, MemberView, MirrorView, NodePatch, NodeView, PinView, RoutesView, RowView,
     ServiceView, StatusView, TokenAsk, TokenMade, TokenView, VolumesView,
 };
+use super::view::{KeyRotation, Recovery, RecoveryRequest};
 use crate::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
 use crate::fleet::view::{
     ContainerChange, ContainerDetails, ContainersView, Deployment, ImageRemoval, ImagesView, LogsView, MetricsView,
@@ -215,6 +216,8 @@ pub(super) fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         Op::Status => json_of::<StatusView>,
         Op::Health => json_of::<HealthView>,
         Op::Members => json_of::<Vec<MemberView>>,
+        Op::EvictCompromised => json_of::<Recovery>,
+        Op::RotateKeys => json_of::<KeyRotation>,
         Op::Sites => json_of::<Vec<SiteView>>,
         Op::TokenCreate | Op::ApiTokenCreate => json_of::<TokenMade>,
         Op::TokenList => json_of::<Vec<TokenView>>,
@@ -306,6 +309,7 @@ fn ask(op: Op, shapes: &mut SchemaGenerator) -> Option<Value> {
         Op::KvPut | Op::Restore => return Some(json!({BYTES: {}})),
         Op::TokenCreate => json_of::<TokenAsk>(shapes),
         Op::ApiTokenCreate => json_of::<ApiTokenAsk>(shapes),
+        Op::EvictCompromised => json_of::<RecoveryRequest>(shapes),
         Op::Login => json_of::<Login>(shapes),
         Op::NodePatch => json_of::<NodePatch>(shapes),
         Op::ServiceCreate | Op::ServiceUpdate => json_of::<ServiceSpec>(shapes),
@@ -327,6 +331,7 @@ fn example(op: Op) -> Value {
     match op {
         Op::TokenCreate => json!({"role": "member", "ttl_ms": 3_600_000, "uses": 1}),
         Op::ApiTokenCreate => json!({"role": "reader", "ttl_ms": 3_600_000}),
+        Op::EvictCompromised => json!({"keep": ["n2"], "evict_others": true}),
         Op::Login => json!({"token": "the API token"}),
         Op::NodePatch => json!({"availability": "drain", "label_add": {"disk": "ssd"}, "label_rm": ["old"]}),
         Op::ServiceCreate | Op::ServiceUpdate => json!({

@@ -75,18 +75,28 @@ pub(super) async fn evict(context: &Context, call: &Call) -> Answer {
         [] => return Err(Problem::not_found(format!("no node {wanted}; `shoal mesh members` lists them"))),
         _ => return Err(Problem::conflict(format!("{} nodes are called {wanted}; give the id", found.len()))),
     };
+    remove_member(context, node, &call.actor).await?;
+    Ok(json(200, &Done { subject: node.to_string(), durability: None, count: None }))
+}
+
+/// Evicts a node and deletes its settings.
+pub(super) async fn remove_member(
+    context: &Context,
+    node: p2p::NodeId,
+    actor: &p2p::mesh::Actor,
+) -> Result<(), Problem> {
     let refused = |error| match error {
         Error::Node { .. } => Problem::new(422, "refused", error.to_string()),
         other => other.into(),
     };
-    context.mesh.evict(node, call.actor.clone()).await.map_err(refused)?;
+    context.mesh.evict(node, actor.clone()).await.map_err(refused)?;
     // Also delete the evicted node's availability and label settings from the replicated table.
     // Ignore errors, because the node may have no such settings.
     let id = node.to_string();
     for key in [policy::availability_key(&id), policy::labels_key(&id)] {
         let _ = context.mesh.delete(key, None).await;
     }
-    Ok(json(200, &Done { subject: node.to_string(), durability: None, count: None }))
+    Ok(())
 }
 
 pub(super) async fn leave(context: &Arc<Context>, call: &Call) -> Answer {

@@ -2,8 +2,10 @@
 
 pub use crate::pin::PinView;
 
+mod recovery;
 mod secrets;
 
+pub use recovery::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 pub use secrets::{BACKUP_KEYS, BackupAsk, FileChange, FileCreate, FileUpdate, FileView};
 
 use crate::capacity::HostCapacity;

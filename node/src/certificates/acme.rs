@@ -10,11 +10,12 @@ use crate::journal::{self, Subject};
 use base64::Engine as _;
 use instant_acme::{
     Account, AccountBuilder, AuthorizationStatus, ChallengeStatus, ChallengeType, ExternalAccountKey, Identifier,
-    NewAccount, NewOrder, OrderStatus, RetryPolicy,
+    NewAccount, NewOrder, OrderStatus, RetryPolicy, RevocationRequest,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
+use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tracing::{debug, warn};
 
 /// The pause between writing an order's row and acting on it. If two nodes wrote the row at once,
@@ -96,7 +97,31 @@ impl Run {
         if !info.names.contains(name) {
             return Err(CertificateError::Refused("the authority issued a certificate for other names".to_owned()));
         }
-        self.store.put((Origin::Acme, name), chain, &key, &store::automatic()).await.map(drop)
+        let mut exposed = self.store.certificates().await?;
+        exposed.retain(|entry| entry.name == *name && entry.record.labels.contains_key(store::EXPOSED));
+        self.store.put((Origin::Acme, name), chain, &key, &store::automatic()).await?;
+        if let Some(exposed) = exposed.first() {
+            let revoked = self.revoke(&exposed.chain).await;
+            let subject = Subject::Certificate(name);
+            match revoked {
+                Ok(()) => journal::note("certificate", subject, "revoked the exposed certificate"),
+                Err(error) => journal::fault(
+                    "certificate",
+                    subject,
+                    &format!("failed to revoke the exposed certificate: {error}; revoke it at the authority"),
+                ),
+            }
+        }
+        Ok(())
+    }
+
+    /// Revokes a certificate of a former account. The current account may do so, because it has
+    /// just proved its control of the name (RFC 8555, section 7.6).
+    async fn revoke(&self, chain: &str) -> Result<(), CertificateError> {
+        let certificate =
+            CertificateDer::from_pem_slice(chain.as_bytes()).map_err(|_| CertificateError::NoCertificate)?;
+        let account = self.account(false).await?;
+        Ok(account.revoke(&RevocationRequest { certificate: &certificate, reason: None }).await?)
     }
 
     /// Continues the order that another process has placed, or places a new one.
@@ -111,7 +136,7 @@ impl Run {
     /// Returns the mesh's account at the directory, and creates it if there is none.
     async fn account(&self, is_lost: bool) -> Result<Account, CertificateError> {
         let Acme { directory, email, ca_file: _, challenge: _, dns_hook: _, eab_file } = &self.acme;
-        let (name, contact) = (format!("acme:{}", self.order.directory), format!("mailto:{email}"));
+        let (name, contact) = (format!("{}{}", store::ACCOUNTS, self.order.directory), format!("mailto:{email}"));
         let (account, credentials) = match self.store.secrets.get_internal(&name).await?.filter(|_| !is_lost) {
             // The key of a secret is missing if a backup was restored without its passphrase.
             Some(record) if self.store.secrets.can_decrypt(&record) => {
@@ -141,9 +166,7 @@ impl Run {
     fn client(&self) -> Result<AccountBuilder, CertificateError> {
         // `instant-acme` panics on a malformed directory URL.
         self.acme.directory.parse::<hyper::Uri>().map_err(instant_acme::Error::from)?;
-        let Some(path) = &self.acme.ca_file else { return Ok(Account::builder()?) };
-        Account::builder_with_root(path)
-            .map_err(|error| CertificateError::File { path: path.clone(), cause: error.to_string() })
+        client(self.acme.ca_file.as_deref())
     }
 
     /// Answers the order's challenge and waits for the authority's verdict.
@@ -197,6 +220,13 @@ impl Run {
         self.order = order;
         Ok(())
     }
+}
+
+/// Returns an ACME client that trusts the roots in `ca_file`, or else those of the system.
+pub(super) fn client(ca_file: Option<&Path>) -> Result<AccountBuilder, CertificateError> {
+    let Some(path) = ca_file else { return Ok(Account::builder()?) };
+    Account::builder_with_root(path)
+        .map_err(|error| CertificateError::File { path: path.to_owned(), cause: error.to_string() })
 }
 
 /// Waits until the order is ready or invalid.

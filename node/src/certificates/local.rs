@@ -142,7 +142,8 @@ fn describe(loaded: &Loaded, now: Ms) -> CertificateView {
 
 /// Describes a certificate without the state of its order.
 pub(super) fn view(held: &Held, state: CertificateState) -> CertificateView {
-    let Held { origin, name, info: Info { names, issuer, not_before_ms: _, not_after_ms } } = held.clone();
+    let Held { origin, name, info: Info { names, issuer, not_before_ms: _, not_after_ms, is_exposed: _ } } =
+        held.clone();
     let not_after_ms = Some(not_after_ms).filter(|ms| *ms > 0);
     CertificateView { name, origin, names, state, issuer, not_after_ms, error: None, next_attempt_ms: None }
 }

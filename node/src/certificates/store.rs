@@ -20,6 +20,10 @@ pub(super) const TABLE: Table = Table::SECRET;
 const CERTIFICATES: &str = "tls:";
 const ORDERS: &str = "order/";
 const CHAIN: &str = "chain";
+/// The prefix of the names of ACME accounts.
+pub(super) const ACCOUNTS: &str = "acme:";
+/// The label of an ACME certificate that must be replaced and then revoked.
+pub(super) const EXPOSED: &str = "exposed";
 
 #[derive(Debug, Clone)]
 pub(super) struct Store {

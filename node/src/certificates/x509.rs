@@ -38,6 +38,8 @@ pub(super) struct Info {
     pub(super) issuer: String,
     pub(super) not_before_ms: Ms,
     pub(super) not_after_ms: Ms,
+    /// True if a compromised node knew the private key.
+    pub(super) is_exposed: bool,
 }
 
 impl Info {
@@ -56,11 +58,16 @@ impl Info {
             issuer: certificate.issuer().to_string().replace(char::is_control, " "),
             not_before_ms: ms(certificate.validity().not_before),
             not_after_ms: ms(certificate.validity().not_after),
+            is_exposed: false,
         })
     }
 
-    /// Returns the time to renew the certificate: after two thirds of its lifetime.
+    /// Returns the time to renew the certificate: after two thirds of its lifetime, or at once if
+    /// its key is exposed.
     pub(super) fn renew_ms(&self) -> Ms {
+        if self.is_exposed {
+            return 0;
+        }
         self.not_after_ms - self.not_after_ms.saturating_sub(self.not_before_ms) / 3
     }
 }

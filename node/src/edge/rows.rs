@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const VERSION: u32 = 1;
-const ROUTE_PREFIX: &str = "route/";
+pub(crate) const ROUTE_PREFIX: &str = "route/";
 const SETTINGS: &str = "settings";
 const PRIORITY_MAX: i64 = i64::MAX;
 

@@ -137,10 +137,20 @@ impl Keyring {
         if let Some(key) = own.and_then(|own| self.get(&own.id)) {
             return Ok(key);
         }
+        self.generate(departed).await
+    }
+
+    async fn generate(&self, departed: usize) -> Result<MeshKey, SecretError> {
+        let node = self.mesh.id();
         let key = MeshKey::generate();
         self.add(vec![key.clone()], Some(OwnKey { id: key.id(), node, departed })).await?;
         self.exchange(std::slice::from_ref(&key), OFFERS_MAX).await?;
         Ok(key)
+    }
+
+    /// Replaces the key for encrypting new values.
+    pub(super) async fn rotate(&self) -> Result<(), SecretError> {
+        self.generate(self.mesh.rows(Table::REVOKED).await?.len()).await.map(drop)
     }
 
     /// Stores the keys of a backup and sends them to other members.

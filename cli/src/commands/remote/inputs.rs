@@ -35,7 +35,7 @@ const WITH_FILE: [&str; 5] = ["secret create", "secret update", "config create",
 /// Arguments that stand for stdin if their value is `-`.
 const MAY_BE_STDIN: [&str; 7] = ["file", "input", "join", "passphrase_file", "source", "token", "value"];
 /// Commands other than `prune` that may ask a question on a terminal.
-const ASKING: [&str; 12] = [
+const ASKING: [&str; 13] = [
     "compose create",
     "compose rm",
     "compose run",
@@ -45,6 +45,7 @@ const ASKING: [&str; 12] = [
     "mesh evict",
     "mesh leave",
     "mesh restore",
+    "mesh rotate-keys",
     "node drain",
     "node rm",
     "volume rm",

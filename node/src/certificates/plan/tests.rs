@@ -25,7 +25,13 @@ fn facts(rank: usize, wanted: &[&str]) -> Facts {
 
 fn held(origin: Origin, name: &str, days: u64) -> Held {
     let names = vec![name.to_owned()];
-    let info = Info { names, issuer: String::new(), not_before_ms: START, not_after_ms: START + days * DAY_MS };
+    let info = Info {
+        names,
+        issuer: String::new(),
+        not_before_ms: START,
+        not_after_ms: START + days * DAY_MS,
+        is_exposed: false,
+    };
     Held { origin, name: name.to_owned(), info }
 }
 

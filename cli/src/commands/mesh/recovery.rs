@@ -1,0 +1,79 @@
+//! `shoal mesh evict --compromised` and `shoal mesh rotate-keys`.
+
+use super::client::{Client, encode};
+use super::{Confirm, Evict, confirmed, lost};
+use crate::commands::Global;
+use crate::error::Error;
+use node::api::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
+use std::process::ExitCode;
+
+pub(super) fn evict(client: &Client, args: &Evict) -> Result<ExitCode, Error> {
+    let request = RecoveryRequest { keep: args.keep.clone(), evict_others: args.evict_others };
+    let body = serde_json::to_vec(&request).expect("the value serializes to JSON");
+    let path = |node: &str| format!("/v1/members/{}/compromised", encode(node));
+    let plan: Recovery = client.send("POST", &format!("{}?dry_run=1", path(&args.node)), &body)?.json()?;
+    if !plan.suspects.is_empty() && !args.evict_others {
+        eprint!(
+            "{}",
+            list("These nodes joined through it, or with a token that it knew", plan.suspects.iter().map(describe))
+        );
+        let error = Error::new(format!("nothing was changed: the thief of {} may control other nodes", args.node));
+        return Err(
+            error.hint("name the nodes that are yours with --keep NODE,NODE, and evict the rest with --evict-others")
+        );
+    }
+    eprint!("{}", list("To be evicted permanently", evicted(&plan).map(describe)));
+    for id in evicted(&plan).map(|node| node.id.to_string()) {
+        if let Some(warning) = lost::warning(&id, &lost::volumes(client, &id)?) {
+            eprintln!("{warning}");
+        }
+    }
+    confirmed("All join tokens and API tokens will be revoked, and the keys replaced. Continue?", args.confirm.yes)?;
+    let done: Recovery = client.send("POST", &path(&plan.node.id.to_string()), &body)?.json()?;
+    print!("{}", list("Evicted", evicted(&done).map(describe)));
+    println!("Revoked join tokens: {}. Revoked API tokens: {}.", done.join_tokens, done.api_tokens);
+    print!("{}", list("Check that the remaining nodes are yours", done.remaining.iter().map(describe)));
+    report(done.rotation.unwrap_or_default())
+}
+
+pub(crate) fn rotate_keys(global: &Global, args: &Confirm) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &args.at)?;
+    confirmed("Clients of the internal authority will need its new root. Continue?", args.yes)?;
+    report(client.send("POST", "/v1/key-rotation", &[])?.json()?)
+}
+
+fn report(rotation: KeyRotation) -> Result<ExitCode, Error> {
+    let KeyRotation { new_authority, reordered, uploaded_certificates, secrets, configs, definitions, failures } =
+        rotation;
+    println!("New values of secrets and configs are encrypted with a new key.");
+    if new_authority {
+        println!("The internal authority has a new root. Replace the old one on all clients: shoal route cert ca");
+    }
+    for (heading, names) in [
+        ("These certificates are being ordered again (shoal route cert ls)", reordered),
+        ("Replace these certificates (shoal route cert add), and revoke the old ones", uploaded_certificates),
+        ("Change these secrets (shoal secret update NAME FILE)", secrets),
+        ("Change any passwords in these configs (shoal config update NAME FILE)", configs),
+        ("Check these definitions for changes, and change any passwords in them", definitions),
+    ] {
+        print!("{}", list(heading, names.into_iter()));
+    }
+    if failures.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    Err(Error::new(list("some steps are incomplete", failures.into_iter()).trim_end().to_owned()))
+}
+
+fn evicted(recovery: &Recovery) -> impl Iterator<Item = &CertifiedNode> {
+    std::iter::once(&recovery.node).chain(&recovery.suspects)
+}
+
+fn describe(node: &CertifiedNode) -> String {
+    format!("{}  {}  {}  {}", node.id, node.name, node.role, node.addresses.first().map_or("-", String::as_str))
+}
+
+/// Formats a list, or nothing if it is empty. The thief may have chosen the text of the items.
+fn list(heading: &str, items: impl Iterator<Item = String>) -> String {
+    let lines: Vec<String> = items.map(|item| item.replace(char::is_control, " ")).collect();
+    if lines.is_empty() { String::new() } else { format!("{heading}:\n  {}\n", lines.join("\n  ")) }
+}

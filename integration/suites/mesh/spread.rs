@@ -1,0 +1,50 @@
+//! Tests that replicas and images do not end up on a single host.
+
+use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use integration::eventually;
+
+fn create(node: &Node, name: &str, flags: &[&str]) {
+    let create = node.shoal(["service", "create", "-d", "--stop-grace-period", "1s", "--name", name]);
+    let _ = create.args(flags).args([IMAGE, "sleep", "1000"]).ok();
+}
+
+fn wait_for_containers(nodes: &[Node], each: usize) {
+    let has_share = |node: &Node| node.shoal(["ps", "-q"]).ok().lines().count() == each;
+    eventually(&format!("each node runs {each} containers"), 2 * PATIENCE, || {
+        nodes.iter().all(has_share).then_some(())
+    });
+}
+
+#[test]
+fn services_spread_although_one_node_has_the_image() {
+    let mesh = Mesh::new();
+    for name in ["a", "b", "c", "d", "e", "f"] {
+        create(&mesh.nodes[0], name, &[]);
+    }
+    wait_for_containers(&mesh.nodes, 2);
+}
+
+#[test]
+fn replicas_spread_again_after_all_hosts_were_off() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    create(&mesh.nodes[0], "web", &["--replicas", "2"]);
+    wait_for_containers(&mesh.nodes, 1);
+    mesh.nodes.iter().for_each(Node::kill);
+    mesh.nodes[0].up(None);
+    wait_for_containers(&mesh.nodes[..1], 2);
+    mesh.nodes[1].up(None);
+    wait_for_containers(&mesh.nodes, 1);
+}
+
+#[test]
+fn the_second_copy_of_an_image_survives_prune_and_is_made_again() {
+    let mesh = Mesh::new();
+    let has_image = |node: &Node| node.shoal(["images"]).ok().contains("localhost/mesh");
+    create(&mesh.nodes[0], "web", &["--constraint", "node.hostname==n1"]);
+    let others = &mesh.nodes[1..];
+    let second = eventually("a second node has the image", PATIENCE, || others.iter().position(has_image));
+    let _ = others[second].shoal(["image", "prune", "--all", "--force"]).ok();
+    assert!(has_image(&others[second]));
+    mesh.nodes[0].kill();
+    eventually("the third node has the image", 2 * PATIENCE, || has_image(&others[1 - second]).then_some(()));
+}

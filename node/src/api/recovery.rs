@@ -1,0 +1,220 @@
+//! Endpoints for the recovery from a stolen or compromised node. Each can be repeated safely.
+
+use super::reply::{Body, Problem, json};
+use super::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
+use super::{Call, Context, mesh, relay};
+use crate::certificates::Rotated;
+use crate::edge::rows::ROUTE_PREFIX;
+use futures::StreamExt as _;
+use hyper::Response;
+use p2p::NodeId;
+use p2p::admission::{Certificate, REVOKED_SUFFIX, TokenRow};
+use p2p::membership::{Liveness, Role};
+use p2p::mesh::Actor;
+use p2p::table::{Row, Table};
+use scheduler::service::FileKind;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Time for the other members to confirm the evictions.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
+/// The pause between two requests for a member's confirmation.
+const CONFIRM_AGAIN: Duration = Duration::from_millis(200);
+/// Number of members that are asked at once.
+const REQUESTS_MAX: usize = 64;
+
+pub(super) async fn evict(context: &Arc<Context>, call: &Call) -> Result<Response<Body>, Problem> {
+    let request: RecoveryRequest = call.json()?;
+    context.worker.secrets().check_access().await?;
+    let roster = Roster::read(context).await?;
+    let stolen = roster.find(call.part("node"))?.clone();
+    let mut trusted = BTreeSet::from([context.mesh.id()]);
+    for name in &request.keep {
+        trusted.insert(roster.find(name)?.id);
+    }
+    if trusted.contains(&stolen.id) {
+        let detail = format!("{} is this node or a kept one; evict it from a node that you trust", stolen.name);
+        return Err(Problem::new(422, "refused", detail));
+    }
+    let plan = roster.plan(stolen, &trusted);
+    if call.flag("dry_run") {
+        return Ok(json(200, &plan));
+    }
+    if !plan.suspects.is_empty() && !request.evict_others {
+        let names: Vec<&str> = plan.suspects.iter().map(|node| node.name.as_str()).collect();
+        let detail = format!("{} could have admitted {}; keep or evict them", plan.node.name, names.join(", "));
+        return Err(Problem::conflict(detail));
+    }
+    // The work continues if the client disconnects, as it may once its token is revoked.
+    let work = recover(Arc::clone(context), plan, trusted, call.actor.clone());
+    Ok(json(200, &context.handle.tasks.run("recovery", work).await.map_err(|_| Problem::ending())??))
+}
+
+pub(super) async fn rotate_keys(context: &Context, call: &Call) -> Result<Response<Body>, Problem> {
+    context.worker.secrets().check_access().await?;
+    let failures = unconfirmed(context).await?;
+    Ok(json(200, &rotate(context, failures, &call.actor).await?))
+}
+
+async fn recover(
+    context: Arc<Context>,
+    mut plan: Recovery,
+    trusted: BTreeSet<NodeId>,
+    actor: Actor,
+) -> Result<Recovery, Problem> {
+    let mut failures = Vec::new();
+    // The second round covers the nodes and tokens that were added while the first one spread.
+    for _ in 0..2 {
+        let roster = Roster::read(&context).await?;
+        let current = roster.plan(plan.node.clone(), &trusted);
+        if !roster.revoked.contains(&plan.node.id) {
+            mesh::remove_member(&context, plan.node.id, &actor).await?;
+        }
+        for node in current.suspects {
+            mesh::remove_member(&context, node.id, &actor).await?;
+            plan.suspects.retain(|listed| listed.id != node.id);
+            plan.suspects.push(node);
+        }
+        plan.remaining = current.remaining;
+        revoke_tokens(&context, &mut plan, &actor).await?;
+        failures = unconfirmed(&context).await?;
+    }
+    // The role in the table proves nothing here: a member can sign itself a reader's certificate.
+    plan.rotation = Some(rotate(&context, failures, &actor).await?);
+    Ok(plan)
+}
+
+/// Revokes all tokens. A member can write a token under the name of any node, and it sees the API
+/// tokens that clients send to it.
+async fn revoke_tokens(context: &Context, recovery: &mut Recovery, actor: &Actor) -> Result<(), Problem> {
+    for row in context.mesh.rows(Table::API_TOKEN).await? {
+        context.mesh.delete(row.key, Some(actor.clone())).await?;
+        recovery.api_tokens += 1;
+    }
+    let rows = context.mesh.rows(Table::TOKEN).await?;
+    let revoked: BTreeSet<&str> = rows.iter().filter_map(|row| row.key.id.strip_suffix(REVOKED_SUFFIX)).collect();
+    for row in &rows {
+        if row.key.id.ends_with(REVOKED_SUFFIX) || revoked.contains(row.key.id.as_str()) {
+            continue;
+        }
+        // A malformed row must not stop the recovery.
+        if context.mesh.token_revoke(&row.key.id, actor.clone()).await.is_err() {
+            context.mesh.delete(row.key.clone(), Some(actor.clone())).await?;
+        }
+        recovery.join_tokens += 1;
+    }
+    Ok(())
+}
+
+/// Waits until the other members know of all evictions, because they would otherwise give the new
+/// keys to an evicted node. Returns a message for each member that has not confirmed them.
+async fn unconfirmed(context: &Context) -> Result<Vec<String>, Problem> {
+    let revoked = context.mesh.rows(Table::REVOKED).await?;
+    let deadline = Instant::now() + CONFIRM_WITHIN;
+    let mut members = context.mesh.members().await?;
+    members.retain(|member| !member.is_self && member.role >= Role::Member && !revoked.is_empty());
+    let mut requests = Vec::new();
+    for member in members {
+        let confirmation = tokio::time::timeout_at(deadline, confirm(context, member.id, &revoked));
+        requests.push(async move {
+            let remedy = "once it is reachable and up to date, or evicted, repeat this command";
+            let is_missing = member.liveness == Liveness::Down || confirmation.await.is_err();
+            is_missing.then(|| {
+                format!("{} has not confirmed the eviction and may still trust the node; {remedy}", member.name)
+            })
+        });
+    }
+    let failures: Vec<Option<String>> = futures::stream::iter(requests).buffer_unordered(REQUESTS_MAX).collect().await;
+    Ok(failures.into_iter().flatten().collect())
+}
+
+async fn confirm(context: &Context, member: NodeId, revoked: &[Row]) {
+    loop {
+        let rows = relay::get(context, member, "/v1/rows/revoked").await.unwrap_or_default();
+        let known: BTreeSet<&str> =
+            rows.as_array().into_iter().flatten().filter_map(|row| row["id"].as_str()).collect();
+        if revoked.iter().all(|row| known.contains(row.key.id.as_str())) {
+            return;
+        }
+        tokio::time::sleep(CONFIRM_AGAIN).await;
+    }
+}
+
+async fn rotate(context: &Context, mut failures: Vec<String>, actor: &Actor) -> Result<KeyRotation, Problem> {
+    let secrets = context.worker.secrets();
+    context.mesh.audit(actor.clone(), "rotate the keys of the mesh".to_owned()).await?;
+    secrets.rotate_key().await?;
+    let Rotated { new_authority, reordered, uploaded, failures: of_certificates } =
+        context.certificates.rotate(actor).await?;
+    failures.extend(of_certificates);
+    let mut rotation =
+        KeyRotation { new_authority, reordered, uploaded_certificates: uploaded, failures, ..KeyRotation::default() };
+    for (kind, names) in [(FileKind::Secret, &mut rotation.secrets), (FileKind::Config, &mut rotation.configs)] {
+        names.extend(secrets.list(kind).await?.into_iter().map(|record| record.name));
+    }
+    for (table, prefix) in [(Table::SERVICE, ""), (Table::ROUTE, ROUTE_PREFIX)] {
+        let rows = context.mesh.rows_with(table, prefix, true).await?;
+        rotation.definitions.extend(rows.iter().map(|row| format!("{table} {}", &row.key.id[prefix.len()..])));
+    }
+    Ok(rotation)
+}
+
+/// All nodes that were ever admitted. It includes nodes that have a certificate and have never
+/// connected, which `mesh members` does not list.
+struct Roster {
+    nodes: Vec<CertifiedNode>,
+    certificates: Vec<Certificate>,
+    token_issuers: BTreeMap<u64, NodeId>,
+    revoked: BTreeSet<NodeId>,
+}
+
+impl Roster {
+    async fn read(context: &Context) -> Result<Self, Problem> {
+        let members = context.mesh.members().await?;
+        let tokens = context.mesh.rows(Table::TOKEN).await?;
+        let revocations = context.mesh.rows(Table::REVOKED).await?;
+        let rows = context.mesh.rows(Table::CERTIFICATE).await?;
+        let certificates: Vec<_> = rows.iter().filter_map(|row| Certificate::from_bytes(&row.body.0).ok()).collect();
+        let node = |certificate: &Certificate| {
+            let id = certificate.node();
+            let member = members.iter().find(|member| member.id == id);
+            let name = member.map_or_else(|| id.to_string(), |member| member.name.clone());
+            let addresses = member.map(|member| member.addresses.clone()).unwrap_or_default();
+            CertifiedNode { id, name, role: certificate.role, addresses }
+        };
+        let issuer =
+            |row: &Row| Some((u64::from_str_radix(&row.key.id, 16).ok()?, row.body.parse::<TokenRow>().ok()?.issuer));
+        Ok(Self {
+            nodes: certificates.iter().map(node).collect(),
+            certificates,
+            token_issuers: tokens.iter().filter_map(issuer).collect(),
+            revoked: revocations.iter().filter_map(|row| row.key.id.parse().ok()).collect(),
+        })
+    }
+
+    /// Finds a node by name, id or id prefix. A full id wins, because a node chooses its own name.
+    fn find(&self, wanted: &str) -> Result<&CertifiedNode, Problem> {
+        if let Some(node) = self.nodes.iter().find(|node| node.id.to_string() == wanted) {
+            return Ok(node);
+        }
+        let fits = |node: &&CertifiedNode| {
+            node.name == wanted || (wanted.len() >= 4 && node.id.to_string().starts_with(wanted))
+        };
+        match self.nodes.iter().filter(fits).collect::<Vec<_>>()[..] {
+            [node] => Ok(node),
+            [] => Err(Problem::not_found(format!(
+                "no node {wanted}; for an evicted node, give the id from `shoal mesh audit`"
+            ))),
+            _ => Err(Problem::conflict(format!("several nodes are called {wanted}; give the id"))),
+        }
+    }
+
+    fn plan(&self, node: CertifiedNode, trusted: &BTreeSet<NodeId>) -> Recovery {
+        let ids = p2p::suspects::of(node.id, &self.certificates, &self.token_issuers, trusted);
+        let others = self.nodes.iter().filter(|other| other.id != node.id && !self.revoked.contains(&other.id));
+        let (suspects, remaining) = others.cloned().partition(|other| ids.contains(&other.id));
+        Recovery { node, suspects, remaining, join_tokens: 0, api_tokens: 0, rotation: None }
+    }
+}
