@@ -66,3 +66,19 @@ impl Drop for User {
         let _ = Cmd::new(binaries::tool("userdel", "passwd")).args(["--force", &self.name]).attempt();
     }
 }
+
+/// Asserts that no thread of the process `pid` is root or can gain privileges, that each has a
+/// seccomp filter, and that its capabilities are exactly the mask `capabilities`.
+pub fn assert_confined(pid: impl std::fmt::Display, capabilities: u64) {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process runs").flatten();
+    for status in threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("status"))) {
+        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).expect("a field").trim();
+        for name in ["Uid:", "Gid:", "Groups:"] {
+            assert!(field(name).split_whitespace().all(|id| id != "0"), "{name} {}", field(name));
+        }
+        for name in ["CapPrm:", "CapEff:", "CapBnd:"] {
+            assert_eq!(field(name), format!("{capabilities:016x}"), "{name}");
+        }
+        assert_eq!([field("NoNewPrivs:"), field("Seccomp:")], ["1", "2"]);
+    }
+}

@@ -140,6 +140,12 @@ pub fn ensure_folder(path: &Path) -> io::Result<()> {
     if path.is_dir() { Ok(()) } else { std::fs::create_dir_all(path) }
 }
 
+/// Returns true if `error` says that the disk or the user's quota is full.
+#[must_use]
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// Syncs a directory's entries to disk.
 ///
 /// # Errors

@@ -13,6 +13,7 @@ pub mod netlink;
 pub mod nftables;
 pub mod process;
 pub mod readlink;
+pub mod seccomp;
 #[cfg(target_arch = "x86_64")]
 pub mod sha256;
 pub mod socket;

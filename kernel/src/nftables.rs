@@ -239,6 +239,8 @@ pub mod meta {
     pub const NFPROTO: u32 = 15;
     /// The transport protocol.
     pub const L4PROTO: u32 = 16;
+    /// The group of the incoming interface.
+    pub const IIFGROUP: u32 = 21;
     /// The type of the incoming interface, such as `bridge` or `veth`.
     pub const IIFKIND: u32 = 26;
 }

@@ -128,6 +128,22 @@ pub fn daemonize() -> io::Result<()> {
     }
 }
 
+/// Runs `work` in a forked child, which exits with the result. Returns the child's PID. Must be
+/// called before any thread is started.
+pub fn fork(work: impl FnOnce() -> u8) -> io::Result<i32> {
+    // SAFETY: callers invoke this before starting any thread, so the forked child may run arbitrary
+    // code.
+    match unsafe { libc::fork() } {
+        -1 => Err(io::Error::last_os_error()),
+        0 => {
+            let code = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).unwrap_or(u8::MAX);
+            // SAFETY: `_exit` has no preconditions. It cleans up nothing that the parent uses.
+            unsafe { libc::_exit(code.into()) }
+        }
+        child => Ok(child),
+    }
+}
+
 /// The eventfd that [`child_ended`] writes to.
 static ENDED_CHILDREN: AtomicI32 = AtomicI32::new(-1);
 

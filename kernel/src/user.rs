@@ -1,11 +1,79 @@
-//! Per-thread file system credentials.
+//! Changes the user and the capabilities of a thread or process.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
+use nix::errno::Errno;
+use nix::unistd::{self, Gid, Uid};
 use std::io;
+
+/// The bit of `CAP_NET_BIND_SERVICE`, which allows ports below 1024.
+pub const BIND_SERVICE: u32 = 1 << 10;
+
+/// One half of a thread's capability sets.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct Sets {
+    effective: u32,
+    permitted: u32,
+    inheritable: u32,
+}
 
 /// Makes the calling thread create files as `user` and `group` while keeping its capabilities. See
 /// `setfsuid(2)` and `capset(2)`.
 pub fn make_files_as(user: u32, group: u32) -> io::Result<()> {
+    // SAFETY: `setfsgid` and `setfsuid` each take one integer and affect only the calling thread.
+    unsafe {
+        libc::setfsgid(group);
+        libc::setfsuid(user);
+    }
+    // Restore the effective capabilities. The kernel cleared those related to file access, such as
+    // CAP_CHOWN, when `setfsuid` switched away from root.
+    change_capabilities(|sets| sets.map(|set| Sets { effective: set.permitted, ..set }))
+}
+
+/// Returns true if this process is root, and its user namespace has the user and the group `id`.
+pub fn can_become(id: u32) -> bool {
+    let contains = |line: &str| {
+        let numbers: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
+        matches!(numbers[..], [first, _, count] if (first..first + count).contains(&u64::from(id)))
+    };
+    // A kernel without user namespaces has no maps.
+    let is_mapped = |path: &str| std::fs::read_to_string(path).ok().is_none_or(|map| map.lines().any(contains));
+    unistd::geteuid().is_root() && is_mapped("/proc/self/uid_map") && is_mapped("/proc/self/gid_map")
+}
+
+/// Switches to the user and group `id` if [`can_become`] allows it, and drops all capabilities
+/// outside the mask `kept`. Must be called before any thread is started.
+pub fn drop_privileges(id: u32, kept: u32) -> io::Result<()> {
+    for capability in (0..64).filter(|bit| u64::from(kept) & (1 << bit) == 0) {
+        // This fails for unknown capabilities, and in a process that is unprivileged already.
+        prctl(libc::PR_CAPBSET_DROP, capability).ok();
+    }
+    if can_become(id) {
+        prctl(libc::PR_SET_KEEPCAPS, 1)?;
+        match unistd::setgroups(&[]) {
+            // A user namespace may forbid the call.
+            Ok(()) | Err(Errno::EPERM) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+        let group = Gid::from_raw(id);
+        unistd::setresgid(group, group, group)?;
+        let user = Uid::from_raw(id);
+        unistd::setresuid(user, user, user)?;
+    }
+    change_capabilities(|[low, _]| {
+        let permitted = low.permitted & kept;
+        [Sets { effective: permitted, permitted, inheritable: 0 }, Sets::default()]
+    })
+}
+
+/// Sets an option of `prctl(2)` that takes one number.
+fn prctl(option: libc::c_int, value: libc::c_ulong) -> io::Result<()> {
+    // SAFETY: the options that this module uses take no pointer.
+    let answer = unsafe { libc::prctl(option, value, 0_usize, 0_usize, 0_usize) };
+    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+fn change_capabilities(change: impl FnOnce([Sets; 2]) -> [Sets; 2]) -> io::Result<()> {
     /// `_LINUX_CAPABILITY_VERSION_3`. In this ABI version, each capability set is split into two
     /// 32-bit words.
     const VERSION: u32 = 0x2008_0522;
@@ -14,30 +82,14 @@ pub fn make_files_as(user: u32, group: u32) -> io::Result<()> {
         version: u32,
         pid: i32,
     }
-    #[repr(C)]
-    #[derive(Clone, Copy, Default)]
-    struct Sets {
-        effective: u32,
-        permitted: u32,
-        inheritable: u32,
-    }
     let header = Header { version: VERSION, pid: 0 };
     let mut sets = [Sets::default(); 2];
-    // SAFETY: `setfsgid` and `setfsuid` each take one integer and affect only the calling thread.
-    unsafe {
-        libc::setfsgid(group);
-        libc::setfsuid(user);
-    }
     // SAFETY: with version 3, the kernel reads the header and writes exactly two `Sets`.
     let answer = unsafe { libc::syscall(libc::SYS_capget, &raw const header, sets.as_mut_ptr()) };
     if answer < 0 {
         return Err(io::Error::last_os_error());
     }
-    for set in &mut sets {
-        // Restore the effective capabilities. The kernel cleared those related to file access, such
-        // as CAP_CHOWN, when `setfsuid` switched away from root.
-        set.effective = set.permitted;
-    }
+    let sets = change(sets);
     // SAFETY: `capset` only reads `header` and the two elements of `sets`, which outlive the call.
     let answer = unsafe { libc::syscall(libc::SYS_capset, &raw const header, sets.as_ptr()) };
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

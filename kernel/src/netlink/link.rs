@@ -16,6 +16,7 @@ const IFLA_MTU: u16 = 4;
 const IFLA_LINK: u16 = 5;
 const IFLA_MASTER: u16 = 10;
 const IFLA_LINKINFO: u16 = 18;
+const IFLA_GROUP: u16 = 27;
 const IFLA_NET_NS_FD: u16 = 28;
 const IFLA_EXT_MASK: u16 = 29;
 const RTEXT_FILTER_SKIP_STATS: u32 = 8;
@@ -263,6 +264,14 @@ pub fn port_mode(socket: &mut Socket, name: &str, mode: PortMode) -> io::Result<
         });
     });
     apply(socket, &b)
+}
+
+/// Puts a link into an interface group, which firewall rules can match. A missing link is not an
+/// error.
+pub fn set_group(socket: &mut Socket, name: &str, group: u32) -> io::Result<()> {
+    let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(0, 0, 0));
+    b.u32(IFLA_GROUP, group);
+    apply_if_present(socket, b, name)
 }
 
 /// Removes a link by name, if it exists.
