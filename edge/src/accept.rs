@@ -3,6 +3,7 @@
 mod preamble;
 mod tcp;
 
+use crate::activity::Activity;
 use crate::config::Config;
 use crate::message::{Client, Handler};
 use crate::proxy::Proxy;
@@ -41,14 +42,21 @@ enum Transport {
 }
 
 /// Serves a connection that the entry point `port` accepted, until it ends.
-pub(crate) async fn serve(proxy: Rc<Proxy>, tcp: TcpStream, peer: SocketAddr, port: u16) {
+pub(crate) async fn serve(proxy: Rc<Proxy>, tcp: TcpStream, peer: SocketAddr, port: u16, activity: Rc<Activity>) {
     // Each stage is boxed, so that a connection holds the memory of its current stage only.
     let Some((transport, protocol, client)) = Box::pin(open(&proxy, tcp, peer, port)).await else { return };
-    let server = match transport {
-        Transport::Plain(stream) => server(stream, protocol, client, proxy),
-        Transport::Tls(stream) => server(stream, protocol, client, proxy),
+    // A TCP route counts as one request that lasts as long as the connection.
+    let _tunnel = matches!(protocol, Protocol::Tcp(_)).then(|| activity.open());
+    let mut server = match transport {
+        Transport::Plain(stream) => server(stream, protocol, client, proxy, activity.clone()),
+        Transport::Tls(stream) => server(stream, protocol, client, proxy, activity.clone()),
     };
-    clock::share(server).await;
+    let tracked = std::future::poll_fn(|cx| {
+        let polled = server.as_mut().poll(cx);
+        activity.touch();
+        polled
+    });
+    clock::share(tracked).await;
 }
 
 fn server<S>(
@@ -56,13 +64,14 @@ fn server<S>(
     protocol: Protocol,
     client: Rc<Client>,
     proxy: Rc<Proxy>,
+    activity: Rc<Activity>,
 ) -> futures::future::LocalBoxFuture<'static, ()>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + 'static,
 {
     match protocol {
-        Protocol::Http1 => Box::pin(http1::serve(stream, client, proxy)),
-        Protocol::Http2 => Box::pin(http2::serve(stream, client, proxy)),
+        Protocol::Http1 => Box::pin(http1::serve(stream, client, proxy, activity)),
+        Protocol::Http2 => Box::pin(http2::serve(stream, client, proxy, activity)),
         Protocol::Tcp(destination) => Box::pin(tcp::serve(stream, client, destination, proxy)),
     }
 }

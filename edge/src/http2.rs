@@ -3,7 +3,6 @@
 //! The `h2` crate handles frames, HPACK and stream states. HTTP/3 has the same rules for fields
 //! and streams, and so shares `activity`, `fields` and `interim`.
 
-pub(crate) mod activity;
 mod body;
 pub(crate) mod client;
 mod counts;

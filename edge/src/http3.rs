@@ -7,7 +7,8 @@ mod handshake;
 mod relay;
 mod request;
 
-use crate::http2::activity::{Activity, STREAMS_MAX};
+use crate::activity::{Activity, STREAMS_MAX};
+use crate::clients::Clients;
 use crate::http2::fields::SECTION_BYTES_MAX;
 use crate::message::{Client, Handler};
 use crate::proxy::Proxy;
@@ -26,6 +27,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// The most connections of one entry point. QUIC uses no file descriptors, which bound TCP.
 const CONNECTIONS_MAX: usize = 20_000;
+/// Idle connections are closed before the limit, because a closed one still counts for a moment.
+const CLOSE_IDLE_FROM: usize = CONNECTIONS_MAX / 10 * 9;
 /// Above this number of open handshakes, a client must first prove that it owns its address.
 const HANDSHAKES_WITHOUT_RETRY_MAX: usize = 256;
 /// The most first packets that wait to be accepted.
@@ -60,7 +63,8 @@ pub(crate) fn serve(
     let runtime = Arc::new(quinn::TokioRuntime);
     let endpoint = Endpoint::new_with_abstract_socket(settings, Some(base.clone()), relay.clone(), runtime)?;
     let local = SocketAddr::new(endpoint.local_addr()?.ip(), port);
-    let listener = Listener { endpoint, relay, base, local, proxy, handshakes: Activity::new() };
+    let listener =
+        Listener { endpoint, relay, base, local, proxy, handshakes: Activity::new(), clients: Rc::default() };
     Ok(async move {
         while let Some(incoming) = listener.endpoint.accept().await {
             listener.accept(incoming);
@@ -89,10 +93,14 @@ struct Listener {
     local: SocketAddr,
     proxy: Rc<Proxy>,
     handshakes: Rc<Activity>,
+    clients: Rc<Clients>,
 }
 
 impl Listener {
     fn accept(&self, incoming: Incoming) {
+        if self.endpoint.open_connections() >= CLOSE_IDLE_FROM {
+            self.clients.close_idle();
+        }
         if self.endpoint.open_connections() >= CONNECTIONS_MAX {
             return incoming.refuse();
         }
@@ -105,13 +113,13 @@ impl Listener {
         let Ok(connecting) = incoming.accept_with(Arc::new(settings)) else { return };
         let (proxy, local, handshake) = (self.proxy.clone(), self.local, self.handshakes.open());
         let counted = Counted::new(proxy.totals.clone());
-        tokio::task::spawn_local(async move {
+        self.clients.spawn(move |activity| async move {
             let connected = timeout(proxy.timeouts().header, connecting).await;
             drop(handshake);
             match connected {
                 Ok(Ok(quic)) => {
                     let client = handshake::describe(&quic, local, &proxy.config());
-                    serve_connection(quic, Rc::new(client), proxy).await;
+                    serve_connection(quic, Rc::new(client), proxy, activity).await;
                 }
                 Ok(Err(_)) | Err(_) => drop(proxy.totals.handshakes_failed.fetch_add(1, Ordering::Relaxed)),
             }
@@ -147,14 +155,20 @@ impl Drop for Counted {
     }
 }
 
-async fn serve_connection<H: Handler>(quic: quinn::Connection, client: Rc<Client>, handler: Rc<H>) {
+async fn serve_connection<H: Handler>(
+    quic: quinn::Connection,
+    client: Rc<Client>,
+    handler: Rc<H>,
+    activity: Rc<Activity>,
+) {
     let (adapter, newest) = adapter::Connection::new(quic.clone());
     let mut builder = h3::server::builder();
     builder.max_field_section_size(SECTION_BYTES_MAX.into()).send_grease(false);
     let Ok(Ok(mut h3)) = timeout(handler.timeouts().header, builder.build::<_, Bytes>(adapter)).await else { return };
-    let activity = Activity::new();
     let (mut next_check, mut is_draining) = (Instant::now() + CLOSING_CHECK, false);
     while !activity.is_flooded() {
+        // This task does not see the traffic of requests, so they never count as silent.
+        activity.touch();
         let idle_limit = if is_draining { CLOSING_CHECK } else { handler.timeouts().keep_alive };
         tokio::select! {
             biased;

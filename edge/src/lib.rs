@@ -7,7 +7,9 @@
 
 mod accept;
 mod access_log;
+mod activity;
 mod balance;
+mod clients;
 mod clock;
 mod config;
 mod forwarded;

@@ -4,6 +4,7 @@
 //! replaces the control socket. The first process then stops accepting, keeps following the
 //! snapshot, and exits when its last connection has ended.
 
+mod confine;
 mod control;
 mod listeners;
 mod source;
@@ -31,6 +32,9 @@ use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 use workers::Workers;
 
+/// The path of the proxy's directory. It is the working directory, because only root may enter the
+/// directories above it.
+const DIR: &str = ".";
 /// The interval at which the process retries ports that were taken, and checks whether to exit.
 const TICK: Duration = Duration::from_secs(1);
 /// The time that open requests get after a stop.
@@ -61,6 +65,8 @@ pub enum Error {
     Snapshot { path: PathBuf, source: io::Error },
     #[error("failed to take over from the running proxy, which keeps serving: {0}")]
     TakeOver(#[source] io::Error),
+    #[error("failed to drop the privileges of the proxy: {0}")]
+    Confine(#[source] io::Error),
     #[error("failed to start a worker thread: {0}")]
     Thread(#[source] io::Error),
 }
@@ -73,8 +79,17 @@ pub fn run(options: &Options) -> Result<(), Error> {
     // Leave the node's session, so that its terminal's signals do not end the proxy. The call fails
     // if a shell started this process as a job, which then stays in the foreground.
     let _ = rustix::process::setsid();
+    let unusable = |source| Error::Directory { path: options.dir.clone(), source };
+    let starting = lock(&options.dir).map_err(unusable)?;
+    std::env::set_current_dir(&options.dir).map_err(unusable)?;
+    let connections_max = listeners::raise_connection_limit();
+    confine::apply(Path::new(DIR)).map_err(Error::Confine)?;
     let runtime = runtime()?;
-    let result = runtime.block_on(async { Process::start(options).await?.run().await });
+    let result = runtime.block_on(async {
+        let process = Process::start(options, connections_max).await?;
+        drop(starting);
+        process.run().await
+    });
     // A slow password hash or DNS lookup must not delay the exit.
     runtime.shutdown_background();
     result
@@ -106,17 +121,16 @@ struct Process {
 }
 
 impl Process {
-    async fn start(options: &Options) -> Result<Self, Error> {
-        let dir = &options.dir;
-        let unusable = |source| Error::Directory { path: dir.clone(), source };
-        let _starting = lock(dir).map_err(unusable)?;
+    async fn start(options: &Options, connections_max: usize) -> Result<Self, Error> {
+        let dir = Path::new(DIR);
+        let unusable = |source| Error::Directory { path: options.dir.clone(), source };
         let mut source = Source::new(dir);
         let config = source.load(None).await.transpose()?;
         let config = config.unwrap_or_else(|| Arc::new(Config::new(Snapshot::default(), None)));
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(WORKERS_DEFAULT_MAX));
         let log = AccessLog::open(dir);
         let workers = Rc::new(Workers::start(options.workers.map_or(cpus, NonZeroUsize::get), &config, &log)?);
-        let mut listeners = Listeners::new(workers.clone(), dir.clone());
+        let mut listeners = Listeners::new(workers.clone(), dir.to_owned(), connections_max);
         let inherited = control::take_sockets(dir).map_err(Error::TakeOver)?;
         listeners.apply(&config.snapshot.entry_points, inherited).await;
         let phase = Phase::Serving(Control::open(dir).map_err(unusable)?);
@@ -226,6 +240,8 @@ impl Process {
             Request::Explain(question) => control::line_of(&report::explain(&config, &question)),
             Request::Status | Request::Watch => {
                 self.refresh().await;
+                // The node replaces a proxy that does not answer, also if only one worker is stuck.
+                self.workers.ping().await;
                 control::line_of(&Ok(self.status()))
             }
             Request::Stop => {

@@ -3,6 +3,7 @@
 pub(crate) mod routing;
 
 use crate::access_log::AccessLog;
+use crate::clients::Clients;
 use crate::config::{ActiveRoute, Config};
 use crate::forwarded::{self, Origin, X_REQUEST_ID};
 use crate::message::{Client, Handler, Request, Response, Timeouts};
@@ -23,6 +24,8 @@ use std::sync::Arc;
 pub(crate) struct Proxy {
     config: RefCell<Arc<Config>>,
     connections: Connections,
+    /// The TCP connections of clients.
+    pub(crate) clients: Rc<Clients>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) recorder: Rc<Recorder>,
     pub(crate) closing: Cell<bool>,
@@ -32,7 +35,14 @@ impl Proxy {
     /// Creates the state. The caller is inside the worker's runtime.
     pub(crate) fn new(config: Arc<Config>, totals: Arc<Totals>, log: Arc<AccessLog>) -> Rc<Self> {
         let (config, recorder) = (RefCell::new(config), Recorder::new(totals.clone(), &log));
-        Rc::new(Self { config, connections: Connections::default(), totals, recorder, closing: Cell::new(false) })
+        Rc::new(Self {
+            config,
+            connections: Connections::default(),
+            clients: Rc::default(),
+            totals,
+            recorder,
+            closing: Cell::new(false),
+        })
     }
 
     pub(crate) fn config(&self) -> Arc<Config> {

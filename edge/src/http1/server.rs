@@ -5,6 +5,7 @@ use super::encode::{self, Framing, Sender};
 use super::exchange::{Exchange, Interims};
 use super::parse::{self, LineEnds, RequestHead, Scanner};
 use super::wire::Wire;
+use crate::activity::Activity;
 use crate::clock;
 use crate::message::{CLIENT_CLOSED, Client, Handler, Interim, OnEnd, Request, Response, Transfer};
 use bytes::Bytes;
@@ -25,7 +26,12 @@ const LINGER: Duration = Duration::from_secs(5);
 const HALF_CLOSED_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Serves one client connection until it ends.
-pub(crate) fn serve<S, H>(stream: S, client: Rc<Client>, handler: Rc<H>) -> impl Future<Output = ()>
+pub(crate) fn serve<S, H>(
+    stream: S,
+    client: Rc<Client>,
+    handler: Rc<H>,
+    activity: Rc<Activity>,
+) -> impl Future<Output = ()>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     H: Handler,
@@ -37,9 +43,12 @@ where
         let mut first = true;
         while let Some(head) = server.read_head(first).await {
             first = false;
+            let request = activity.open();
             // The box keeps the future of an idle connection small. Allocating it first lets the
             // compiler build the future in place, where `Box::pin` copies it.
-            match Box::into_pin(Box::write(Box::new_uninit(), server.answer(head))).await {
+            let next = Box::into_pin(Box::write(Box::new_uninit(), server.answer(head))).await;
+            drop(request);
+            match next {
                 Next::Request => {}
                 Next::Close => return server.close(false).await,
                 Next::Linger => return server.close(true).await,

@@ -1,11 +1,11 @@
 //! Sends requests to a backend over HTTP/2. Many requests share one connection.
 
-use super::activity::{Activity, Open};
 use super::body::{self, Outgoing, Polled, SendError, Sending};
 use super::counts::FieldCounts;
 use super::interim::INTERIM_MAX;
 use super::wire::{Role, Wire};
 use super::{fields, websocket};
+use crate::activity::{Activity, Open};
 use crate::message::{Body, BodyError, Interim, Request, Response};
 use crate::timer::Timer;
 use bytes::Bytes;

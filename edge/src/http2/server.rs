@@ -1,12 +1,12 @@
 //! Serves HTTP/2 to clients: one task for the connection, and one for each request.
 
-use super::activity::{Activity, Open, STREAMS_MAX};
 use super::body::{self, Outgoing, Polled, SendError};
 use super::counts::FieldCounts;
 use super::fields::{self, Refusal};
 use super::interim::Interims;
 use super::websocket;
 use super::wire::{Role, Wire};
+use crate::activity::{Activity, Open, STREAMS_MAX};
 use crate::message::{Body, BodyError, Client, Handler, Interim, Request, Response, Transfer};
 use crate::timer::Timer;
 use bytes::Bytes;
@@ -33,7 +33,7 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Serves one client connection until it ends. The stream starts with the client preface.
-pub(crate) async fn serve<S, H>(stream: S, client: Rc<Client>, handler: Rc<H>)
+pub(crate) async fn serve<S, H>(stream: S, client: Rc<Client>, handler: Rc<H>, activity: Rc<Activity>)
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     H: Handler,
@@ -58,7 +58,7 @@ where
         polled
     });
     let Ok(Ok(h2)) = timeout(handler.timeouts().header, handshake).await else { return };
-    let (activity, timer) = (Activity::new(), Timer::default());
+    let timer = Timer::default();
     let mut connection = Connection { h2, wire: wire.clone(), client, handler, activity, timer, phase: Phase::Serving };
     poll_fn(|cx| connection.poll(cx)).await;
     drop(connection);

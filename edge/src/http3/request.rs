@@ -2,7 +2,7 @@
 
 use super::adapter::{Connection, Pipe, Stream};
 use super::frames::{self, Part, Reader};
-use crate::http2::activity::Open;
+use crate::activity::Open;
 use crate::http2::fields::{self, Refusal};
 use crate::http2::interim::Interims;
 use crate::message::{Body, BodyError, Client, Handler, Interim, Request, Response, Transfer};

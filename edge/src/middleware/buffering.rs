@@ -331,14 +331,19 @@ impl http_body::Body for Stored {
 }
 
 async fn temporary_file() -> io::Result<File> {
-    let path = std::env::temp_dir().join(format!("shoal-edge-{:032x}", rand::random::<u128>()));
-    // One blocking task, so that a request that is dropped in between leaves no file behind.
-    let create = move || {
+    let create = |dir: std::path::PathBuf| {
         use std::os::unix::fs::OpenOptionsExt;
+        let path = dir.join(format!("shoal-edge-{:032x}", rand::random::<u128>()));
         let file = std::fs::File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         std::fs::remove_file(&path).map(|()| File::from_std(file))
     };
-    tokio::task::spawn_blocking(create).await?
+    // One blocking task, so that a request that is dropped in between leaves no file behind.
+    let task = tokio::task::spawn_blocking(move || match create(std::env::temp_dir()) {
+        // `TMPDIR` may be private to root.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => create("/tmp".into()),
+        created => created,
+    });
+    task.await?
 }
 
 #[cfg(test)]

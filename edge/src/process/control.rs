@@ -9,8 +9,8 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -39,20 +39,13 @@ pub(super) enum Owner {
     Nobody,
 }
 
-/// Calls `work` with a short path of `name` in `dir`, since a socket's path has at most 107 bytes.
-fn with_short_path<T>(dir: &Path, name: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-    let dir = std::fs::File::open(dir)?;
-    work(Path::new(&format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())))
-}
-
 impl Control {
     /// Opens the socket and renames it over that of a previous process, which then retires.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
         let name = format!("{SOCKET}.new");
         let (fresh, path) = (dir.join(&name), dir.join(SOCKET));
         let _ = std::fs::remove_file(&fresh);
-        let listener = with_short_path(dir, &name, |path| UnixListener::bind(path))?;
-        std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o600))?;
+        let listener = UnixListener::bind(&fresh)?;
         let inode = std::fs::metadata(&fresh)?.ino();
         std::fs::rename(&fresh, &path)?;
         Ok(Self { listener, path, inode })
@@ -127,7 +120,7 @@ pub(super) fn take_sockets(dir: &Path) -> io::Result<BTreeMap<Address, OwnedFd>>
 }
 
 fn request_sockets(dir: &Path) -> io::Result<BTreeMap<Address, OwnedFd>> {
-    let mut stream = with_short_path(dir, SOCKET, |path| std::os::unix::net::UnixStream::connect(path))?;
+    let mut stream = std::os::unix::net::UnixStream::connect(dir.join(SOCKET))?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let mut request = serde_json::to_vec(&Message { version: VERSION, request: Request::TakeOver })?;
     request.push(b'\n');

@@ -3,6 +3,7 @@
 use super::workers::Workers;
 use ingress::control;
 use ingress::snapshot::EntryPoint;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
@@ -44,18 +45,21 @@ pub(super) struct Listeners {
     dir: PathBuf,
     open: BTreeMap<Address, Listener>,
     errors: BTreeMap<Address, String>,
-    /// Each client needs a second descriptor for its backend.
-    connections_max: u64,
+    connections_max: usize,
+}
+
+/// Raises the limit of open files as far as the process may, and returns the most TCP connections
+/// of clients that fit. A busy client needs a second descriptor for its backend.
+pub(super) fn raise_connection_limit() -> usize {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (descriptors.saturating_sub(DESCRIPTORS_RESERVED) / 3 * 2).max(1).try_into().unwrap_or(usize::MAX)
 }
 
 impl Listeners {
-    /// Raises the limit of open files as far as the process may. No socket is open yet.
-    pub(super) fn new(workers: Rc<Workers>, dir: PathBuf) -> Self {
-        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let connections_max = (descriptors.saturating_sub(DESCRIPTORS_RESERVED) / 3 * 2).max(1);
+    pub(super) fn new(workers: Rc<Workers>, dir: PathBuf, connections_max: usize) -> Self {
         Self { workers, dir, open: BTreeMap::new(), errors: BTreeMap::new(), connections_max }
     }
 
@@ -145,9 +149,10 @@ fn bind(address: Address) -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-async fn accept(listener: TcpListener, port: u16, workers: Rc<Workers>, connections_max: u64) {
+async fn accept(listener: TcpListener, port: u16, workers: Rc<Workers>, connections_max: usize) {
     loop {
-        if workers.connections() >= connections_max {
+        if workers.tcp_connections() >= connections_max {
+            workers.close_idle();
             tokio::time::sleep(PAUSE).await;
             continue;
         }
@@ -156,6 +161,9 @@ async fn accept(listener: TcpListener, port: u16, workers: Rc<Workers>, connecti
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 tracing::debug!("failed to accept a connection on port {port}: {error}");
+                if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) {
+                    workers.close_idle();
+                }
                 tokio::time::sleep(PAUSE).await;
             }
         }

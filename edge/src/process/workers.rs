@@ -19,6 +19,8 @@ const QUEUE_MAX: usize = 1_024;
 enum Message {
     Connection { tcp: std::net::TcpStream, peer: SocketAddr, port: u16, open: Open },
     Configure(Arc<Config>, oneshot::Sender<()>),
+    Ping(oneshot::Sender<()>),
+    CloseIdle,
     Close,
 }
 
@@ -74,6 +76,28 @@ impl Workers {
         self.first.totals.connections_open.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of open client connections that have a file descriptor.
+    pub(super) fn tcp_connections(&self) -> usize {
+        self.loads.iter().map(|load| load.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Tells every worker to close its oldest idle connections.
+    pub(super) fn close_idle(&self) {
+        self.first.clients.close_idle();
+        for worker in &self.others {
+            let _ = worker.try_send(Message::CloseIdle);
+        }
+    }
+
+    /// Returns once every worker has shown that it runs.
+    pub(super) async fn ping(&self) {
+        for worker in &self.others {
+            let (sender, answer) = oneshot::channel();
+            let _ = worker.send(Message::Ping(sender)).await;
+            let _ = answer.await;
+        }
+    }
+
     /// Gives a new connection to the worker that has the fewest.
     pub(super) async fn dispatch(&self, tcp: TcpStream, peer: SocketAddr, port: u16) {
         let least = (0..self.loads.len()).min_by_key(|at| self.loads[*at].load(Ordering::Relaxed)).unwrap_or(0);
@@ -119,15 +143,17 @@ async fn work(proxy: Rc<Proxy>, mut messages: mpsc::Receiver<Message>) {
                 proxy.reconfigure(config);
                 let _ = done.send(());
             }
+            Message::Ping(sender) => drop(sender),
+            Message::CloseIdle => proxy.clients.close_idle(),
             Message::Close => proxy.closing.set(true),
         }
     }
 }
 
 fn spawn(proxy: &Rc<Proxy>, tcp: TcpStream, peer: SocketAddr, port: u16, open: Open) {
-    let proxy = proxy.clone();
-    tokio::task::spawn_local(async move {
-        accept::serve(proxy, tcp, peer, port).await;
+    let handler = proxy.clone();
+    proxy.clients.spawn(move |activity| async move {
+        accept::serve(handler, tcp, peer, port, activity).await;
         drop(open);
     });
 }

@@ -119,3 +119,47 @@ fn a_killed_proxy_ends_its_connections_and_a_new_one_needs_no_cleanup() {
     proxy.start_process();
     assert_eq!(proxy.get("/", &[]).status(), 200);
 }
+
+#[test]
+fn the_proxy_is_confined_and_still_opens_ports_and_rotates_its_log() {
+    const NET_BIND_SERVICE: u64 = 1 << 10;
+    let mut routes = snapshot(&[route(json!({}))], &[echo("one")]);
+    let proxy = Proxy::start(&routes);
+    // A full log of a predecessor that ran as root.
+    std::fs::File::create(proxy.dir().join("access.log")).and_then(|log| log.set_len(16 << 20)).expect("a file");
+    let successor = proxy.start_process();
+    routes["entry_points"][0]["port"] = json!(81);
+    proxy.apply(&routes);
+    assert_eq!(backend_of(exchange(&mut BufReader::new(proxy.connect(81)), get("/", &[]))), "one");
+    eventually("the log is rotated", PATIENCE, || proxy.dir().join("access.log.1").exists().then_some(()));
+    integration::user::assert_confined(successor, NET_BIND_SERVICE);
+}
+
+#[test]
+fn idle_connections_are_closed_in_favour_of_new_ones() {
+    let mut routes = snapshot(&[route(json!({}))], &[echo("one")]);
+    routes["settings"] = json!({"header_timeout_ms": 600_000});
+    let proxy = Proxy::start(&routes);
+    let first = pid(&proxy);
+    // This limit allows 16 connections.
+    let mut limited = std::process::Command::new("prlimit");
+    limited.arg("--nofile=152").arg(binaries::built("shoal-edge"));
+    proxy.start_command(limited);
+    eventually("the first process exits", PATIENCE, || proxy.has_exited(first).then_some(()));
+    let open = |bytes: &[u8]| {
+        let mut stream = proxy.connect(80);
+        stream.write_all(bytes).expect("a write");
+        stream
+    };
+    let request = get("/", &[]);
+    let upload = format!("POST / HTTP/1.1\r\nHost: {}\r\nContent-Length: 2\r\n\r\na", rig::HOST);
+    let mut busy = BufReader::new(open(upload.as_bytes()));
+    let http2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let openings: [&[u8]; 4] = [request.as_ref(), b"", b"GET /", http2];
+    for opening in openings {
+        let mut idle: Vec<_> = (0..20).map(|_| open(opening)).collect();
+        assert_eq!(proxy.get("/", &[]).status(), 200);
+        idle[0].read_to_end(&mut Vec::new()).expect("the oldest connection is closed");
+    }
+    assert!(exchange(&mut busy, "b").expect("an open request goes on").body.ends_with(b"ab"));
+}

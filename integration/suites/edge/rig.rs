@@ -299,7 +299,11 @@ impl Proxy {
 
     /// Starts one more `shoal-edge`, waits until it owns the control socket, and returns its pid.
     pub(crate) fn start_process(&self) -> u32 {
-        let mut command = Command::new(binaries::built("shoal-edge"));
+        self.start_command(Command::new(binaries::built("shoal-edge")))
+    }
+
+    /// Like [`Self::start_process`], for a command that executes `shoal-edge`.
+    pub(crate) fn start_command(&self, mut command: Command) -> u32 {
         // Stands in for the authorities of the system.
         let trusted = self.dir().join("trusted.pem");
         std::fs::write(&trusted, &CERTIFICATE.chain).expect("a file");

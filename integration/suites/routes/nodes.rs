@@ -199,3 +199,16 @@ fn the_proxy_waits_for_a_port_that_a_program_holds_and_follows_its_binary() {
     let _ = node.shoal(["mesh", "down", "--stop-proxy"]).ok();
     eventually("the proxy has ended", PATIENCE, || has_ended(last).then_some(()));
 }
+
+#[test]
+fn a_frozen_proxy_is_replaced() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let _ = node.shoal(["run", "--detach", "--name", "web", "--env", "VERSION=plain", IMAGE]).args(SERVE).ok();
+    add_route(node, "web");
+    await_response(&mesh, node, " plain ");
+    let frozen = proxy(node);
+    kill(frozen, Signal::SIGSTOP).unwrap();
+    eventually("the frozen proxy has ended", PATIENCE, || has_ended(frozen).then_some(()));
+    await_response(&mesh, node, " plain ");
+}

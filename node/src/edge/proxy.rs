@@ -2,11 +2,12 @@
 
 use ingress::Snapshot;
 use ingress::control::{self, Message, Request, Status};
-use kernel::file::Durable;
+use kernel::file::{Draft, Durable};
+use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -20,7 +21,14 @@ const LOG: &str = "edge.log";
 const LOG_BYTES_MAX: u64 = 1 << 20;
 /// The longest answer. The metrics of 10,000 backends fit.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
-/// The longest wait for an answer, and for a new process to open its control socket.
+/// The interval at which a proxy that has not answered is examined. The checks are counted, so a
+/// pause of the node process or of the whole host does not make the proxy look frozen.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+/// A proxy is frozen after this many checks at which none of its threads wanted to run.
+const BLOCKED_CHECKS_MAX: u32 = 12;
+/// A proxy that runs or waits for a CPU may only be overloaded, so it gets this many checks.
+const CHECKS_MAX: u32 = 40;
+/// The longest wait for a new process to open its control socket.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
 /// The pause after a failed start, so that a broken program does not use up a CPU.
@@ -35,6 +43,10 @@ pub(crate) enum ProxyError {
     Connect(io::Error),
     #[error("failed to get an answer from shoal-edge: {0}")]
     Answer(io::Error),
+    #[error("shoal-edge (process {pid}) does not answer")]
+    Frozen { pid: i32 },
+    #[error("shoal-edge (process {pid}) did not answer and was replaced")]
+    Replaced { pid: i32 },
     #[error("shoal-edge refused the request: {0}")]
     Refused(String),
     #[error("failed to start {}: {cause}", program.display())]
@@ -49,9 +61,12 @@ pub(crate) async fn ask<T: DeserializeOwned>(folder: &Path, request: Request) ->
 }
 
 /// Stops the proxy in `folder`, if one runs, and deletes its snapshot, which holds private keys.
-/// Returns true if a proxy confirmed the request.
+/// Returns true if a proxy confirmed the request, or was frozen and has been killed.
 pub async fn stop(folder: &Path) -> bool {
-    let stopped = ask::<Status>(folder, Request::Stop).await.is_ok();
+    let stopped = match ask::<Status>(folder, Request::Stop).await {
+        Err(ProxyError::Frozen { pid }) => kill(pid),
+        answer => answer.is_ok(),
+    };
     let _ = std::fs::remove_file(folder.join(ingress::snapshot::FILE));
     stopped
 }
@@ -61,6 +76,8 @@ async fn exchange<T: DeserializeOwned>(folder: &Path, request: Request) -> Resul
     let open = std::fs::File::open(folder).map_err(ProxyError::Connect)?;
     let path = format!("/proc/self/fd/{}/{}", open.as_raw_fd(), control::SOCKET);
     let mut stream = UnixStream::connect(path).await.map_err(ProxyError::Connect)?;
+    // The kernel names the process, so a compromised proxy cannot have another one killed.
+    let pid = stream.peer_cred().map_err(ProxyError::Connect)?.pid().unwrap_or(0);
     let talk = async {
         let mut line = serde_json::to_vec(&Message { version: control::VERSION, request })?;
         line.push(b'\n');
@@ -69,8 +86,35 @@ async fn exchange<T: DeserializeOwned>(folder: &Path, request: Request) -> Resul
         BufReader::new((&mut stream).take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut line).await?;
         io::Result::Ok(serde_json::from_slice::<Result<T, String>>(&line)?)
     };
-    let answer = tokio::time::timeout(ANSWER_WITHIN, talk).await.unwrap_or_else(|late| Err(late.into()));
+    let answer = tokio::select! {
+        biased;
+        answer = talk => answer,
+        () = patience(pid) => return Err(ProxyError::Frozen { pid }),
+    };
     Ok((answer.map_err(ProxyError::Answer)?.map_err(ProxyError::Refused)?, stream))
+}
+
+/// Returns when the process `pid` has had enough time to answer.
+async fn patience(pid: i32) {
+    let mut blocked = 0;
+    for _ in 0..CHECKS_MAX {
+        tokio::time::sleep(CHECK_EVERY).await;
+        blocked += u32::from(!is_runnable(pid));
+        if blocked >= BLOCKED_CHECKS_MAX {
+            return;
+        }
+    }
+}
+
+/// Returns true if a thread of the process runs or waits for a CPU.
+fn is_runnable(pid: i32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+    states.any(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('R')))
+}
+
+fn kill(pid: i32) -> bool {
+    Pid::from_raw(pid).is_some_and(|pid| kill_process(pid, Signal::KILL).is_ok())
 }
 
 /// Returns the snapshot that an earlier node process left in `folder`.
@@ -83,7 +127,13 @@ pub(super) fn write_snapshot(folder: &Path, snapshot: &Snapshot) -> Result<(), P
     let path = folder.join(ingress::snapshot::FILE);
     let bytes = serde_json::to_vec(snapshot).expect("the value serializes to JSON");
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    let written = made.and_then(|()| kernel::file::replace_private(&path, &bytes, Durable::No));
+    let written = made.and_then(|()| {
+        let mut draft = Draft::private(&path)?;
+        // The file inherits the group of the directory, which is that of the unprivileged proxy.
+        draft.file.set_permissions(std::fs::Permissions::from_mode(0o640))?;
+        io::Write::write_all(&mut draft.file, &bytes)?;
+        draft.place(Durable::No)
+    });
     written.map_err(|cause| ProxyError::Write { path, cause })
 }
 
@@ -130,19 +180,24 @@ impl Process {
         self.watch.as_ref().map(|(pid, _)| *pid)
     }
 
-    /// Adopts the running proxy. Starts a new one if there is none, or if it differs from `launch`.
+    /// Adopts the running proxy. Starts a new one if there is none, if it is frozen, or if it
+    /// differs from `launch`.
     pub(super) async fn ensure(&mut self, launch: &Launch) -> Result<(), ProxyError> {
         self.reap();
-        if self.watch.is_none() {
-            match exchange::<Status>(&self.folder, Request::Watch).await {
-                Ok((status, stream)) => self.watch = Some((status.pid, stream)),
-                // A process that accepts and stays silent still holds the ports.
-                Err(ProxyError::Answer(error)) if error.kind() == io::ErrorKind::TimedOut => {
-                    return Err(ProxyError::Answer(error));
-                }
-                Err(_) => {}
+        match exchange::<Status>(&self.folder, Request::Watch).await {
+            Ok((status, stream)) => self.watch = Some((status.pid, stream)),
+            // A frozen process holds the ports and cannot hand them over.
+            Err(ProxyError::Frozen { pid }) if kill(pid) => {
+                self.watch = None;
+                return self.start_if_needed(launch).await.and(Err(ProxyError::Replaced { pid }));
             }
+            Err(frozen @ ProxyError::Frozen { .. }) => return Err(frozen),
+            Err(_) => {}
         }
+        self.start_if_needed(launch).await
+    }
+
+    async fn start_if_needed(&mut self, launch: &Launch) -> Result<(), ProxyError> {
         if self.pid().is_some_and(|pid| self.is_current(pid, launch)) {
             return Ok(());
         }

@@ -1,5 +1,6 @@
 //! Counts the open and the cancelled requests of a client's connection.
 
+use crate::clock;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,8 +19,18 @@ const CANCEL_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct Activity {
     open: Cell<usize>,
     last_end: Cell<Instant>,
+    last_traffic: Cell<Instant>,
     cancels: Cell<u32>,
     period_start: Cell<Instant>,
+}
+
+/// The way in which a connection is idle, and since when. The least value is closed first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Idle {
+    /// It has no request, or only a part of a header.
+    Unused(Instant),
+    /// It has an open request or tunnel, but no traffic.
+    Silent(Instant),
 }
 
 /// Counts as one open request until it is dropped.
@@ -29,13 +40,28 @@ pub(crate) struct Open(Rc<Activity>);
 impl Activity {
     pub(crate) fn new() -> Rc<Self> {
         let now = Cell::new(Instant::now());
-        Rc::new(Self { open: Cell::new(0), last_end: now.clone(), cancels: Cell::new(0), period_start: now })
+        Rc::new(Self {
+            open: Cell::new(0),
+            last_end: now.clone(),
+            last_traffic: now.clone(),
+            cancels: Cell::new(0),
+            period_start: now,
+        })
     }
 
     /// Counts a new request.
     pub(crate) fn open(self: &Rc<Self>) -> Open {
         self.open.set(self.open.get() + 1);
         Open(self.clone())
+    }
+
+    /// Records that the connection's task had work to do.
+    pub(crate) fn touch(&self) {
+        self.last_traffic.set(clock::now().into());
+    }
+
+    pub(crate) fn idle(&self) -> Idle {
+        if self.open.get() == 0 { Idle::Unused(self.last_end.get()) } else { Idle::Silent(self.last_traffic.get()) }
     }
 
     /// Returns the number of open requests.
@@ -70,7 +96,7 @@ impl Drop for Open {
     fn drop(&mut self) {
         self.0.open.set(self.0.open.get() - 1);
         if self.0.open.get() == 0 {
-            self.0.last_end.set(Instant::now());
+            self.0.last_end.set(clock::now().into());
         }
     }
 }

@@ -1,0 +1,99 @@
+//! Tracks the connections of clients, so that idle ones can be closed in favour of new ones.
+
+use crate::activity::{Activity, Idle};
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+/// A connection without a request is safe for this time, so that its client can send one.
+const UNUSED_MIN: Duration = Duration::from_secs(1);
+/// A connection with an open request or tunnel is safe for this time after its last traffic.
+const SILENT_MIN: Duration = Duration::from_secs(10);
+/// One pass closes at most one of this many connections.
+const BATCH_DIVISOR: usize = 32;
+/// The shortest time between two passes, each of which reads all connections.
+const PASS_INTERVAL: Duration = Duration::from_millis(40);
+
+/// Connections that one thread serves and that count towards the same limit.
+#[derive(Debug, Default)]
+pub(crate) struct Clients {
+    open: RefCell<HashMap<u64, (Rc<Activity>, AbortHandle)>>,
+    next_id: Cell<u64>,
+    last_pass: Cell<Option<Instant>>,
+}
+
+/// Removes a connection from [`Clients`] when its task ends.
+struct Registration(Rc<Clients>, u64);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.0.open.borrow_mut().remove(&self.1);
+    }
+}
+
+impl Clients {
+    /// Starts the task of a new connection.
+    pub(crate) fn spawn<F>(self: &Rc<Self>, serve: impl FnOnce(Rc<Activity>) -> F + 'static)
+    where
+        F: Future<Output = ()> + 'static,
+    {
+        let id = self.next_id.replace(self.next_id.get() + 1);
+        let registration = Registration(self.clone(), id);
+        let activity = Activity::new();
+        let shared = activity.clone();
+        let task = tokio::task::spawn_local(async move {
+            serve(shared).await;
+            drop(registration);
+        });
+        self.open.borrow_mut().insert(id, (activity, task.abort_handle()));
+    }
+
+    /// Closes some of the connections that have been idle longest.
+    pub(crate) fn close_idle(&self) {
+        let now = Instant::now();
+        if self.last_pass.get().is_some_and(|last| now < last + PASS_INTERVAL) {
+            return;
+        }
+        self.last_pass.set(Some(now));
+        let all = self.open.borrow().iter().map(|(id, (activity, _))| (activity.idle(), *id)).collect();
+        for id in select(all, now) {
+            let removed = self.open.borrow_mut().remove(&id);
+            if let Some((_, task)) = removed {
+                task.abort();
+            }
+        }
+    }
+}
+
+/// Returns the ids of the connections to close. Silent requests and tunnels are closed only if
+/// hardly any connection is unused.
+fn select(mut all: Vec<(Idle, u64)>, now: Instant) -> impl Iterator<Item = u64> {
+    let batch = all.len().div_ceil(BATCH_DIVISOR);
+    if batch < all.len() {
+        all.select_nth_unstable(batch);
+    }
+    all.into_iter().take(batch).filter_map(move |(idle, id)| match idle {
+        Idle::Unused(since) => (since + UNUSED_MIN <= now).then_some(id),
+        Idle::Silent(since) => (since + SILENT_MIN <= now).then_some(id),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_unused_connection_is_closed_before_a_silent_tunnel() {
+        let now = Instant::now() + Duration::from_secs(100);
+        let unused = |seconds| Idle::Unused(now - Duration::from_secs(seconds));
+        let silent = |seconds| Idle::Silent(now - Duration::from_secs(seconds));
+        let closed = |all: &[Idle]| select(all.iter().copied().zip(0..).collect(), now).next();
+        assert_eq!(closed(&[silent(90), unused(2), unused(5)]), Some(2));
+        assert_eq!(closed(&[silent(90), unused(0)]), None);
+        assert_eq!(closed(&[silent(20), silent(90)]), Some(1));
+        assert_eq!(closed(&[silent(5)]), None);
+    }
+}
