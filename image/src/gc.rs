@@ -6,6 +6,8 @@
 //! while garbage is moved to a trash directory. If a collection is killed, the next one deletes
 //! that directory.
 
+mod trash;
+
 use crate::compress;
 use crate::registry::leftovers::{self, Leftover};
 use crate::store::record::{layer_name, names};
@@ -19,6 +21,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
+use trash::Trash;
 
 /// Time for which an interrupted transfer is kept so that it can be resumed.
 const PARTIAL_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -89,9 +92,9 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
     add_derived(store, options, &mut needed)?;
     let garbage: Vec<(PathBuf, Item)> =
         everything(store)?.into_iter().filter(|(_, item)| !item.is_needed(&needed)).collect();
-    let trash = store.temporary_dir("trash")?;
+    let mut trash = Trash::new(store)?;
     let mut report = Report::default();
-    let mut taken: Vec<PathBuf> = Vec::new();
+    let mut spared: Vec<PathBuf> = Vec::new();
     {
         let lock_path = store.path().join("gc.lock");
         let lock = layout::open_lock(&lock_path)?;
@@ -111,18 +114,17 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
         let copies = copies.into_iter().map(|path| (path, Item::Leftover));
         for (path, item) in garbage.chain(idle).chain(leftovers).chain(copies) {
             if options.dry_run {
-                taken.push(path);
+                spared.push(path);
             } else {
-                let to = trash.path().join(taken.len().to_string());
-                match std::fs::rename(&path, &to) {
-                    Ok(()) if matches!(item, Item::Link) && leftovers::is_young(&to) => {
+                match trash.take(&path) {
+                    Ok(to) if matches!(item, Item::Link) && leftovers::is_young(&to) => {
                         // This registry link file was old when it was listed as garbage, but its
                         // mtime is now recent. A concurrent push has just reused the blob, so move
                         // the file back out of the trash.
                         std::fs::rename(&to, &path).map_err(StoreError::io("restore", &path))?;
                         continue;
                     }
-                    Ok(()) => taken.push(to),
+                    Ok(_) => {}
                     // Ignore an abandoned upload or temporary file that is already gone. A running
                     // registry server also removes such files, and does not take the GC lock to do
                     // so.
@@ -138,11 +140,10 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
             }
         }
     }
-    // The garbage is now in the trash directory and the GC lock is released. Add up its size, then
-    // delete it by dropping `trash`.
-    report.bytes = usage::of(taken).exclusive;
+    report.bytes = if options.dry_run { usage::of(spared).exclusive } else { trash.empty() };
     drop(trash);
     if !options.dry_run {
+        store.layout().renew_spare();
         store.settle_trees(layers::SETTLE_AFTER)?;
     }
     Ok(report)
@@ -387,11 +388,7 @@ fn everything(store: &Store) -> Result<Vec<(PathBuf, Item)>, StoreError> {
 ///
 /// The caller must hold the exclusive GC lock. Otherwise a file that a writer has just created, but
 /// not yet locked, would look abandoned.
-fn idle(
-    store: &Store,
-    options: Options,
-    trash: &crate::store::TemporaryDir,
-) -> Result<Vec<(PathBuf, Item)>, StoreError> {
+fn idle(store: &Store, options: Options, trash: &Trash) -> Result<Vec<(PathBuf, Item)>, StoreError> {
     let mut items = Vec::new();
     for (path, _) in names(&store.path().join("tmp"))? {
         // Keep a directory whose mounts cannot be removed, so that nothing is deleted through them.

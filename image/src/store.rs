@@ -3,6 +3,7 @@
 //! ```text
 //! oci-layout  index.json  blobs/ALG/HEX     the layout; other tools read it in place
 //! index.lock                                serializes writes to index.json
+//! index.spare                               space for the next index.json on a full disk
 //! tmp/                                      blobs and layers being written, locked by the writer
 //! partial/                                  resumable downloads and their journals
 //! layers/                                   layers as mountable file systems
@@ -30,6 +31,7 @@ mod partial;
 pub(crate) mod record;
 pub mod rootfs;
 pub(crate) mod sending;
+mod spare;
 mod stack;
 mod uncached;
 mod unpack;
@@ -114,7 +116,7 @@ impl Store {
             lock.lock().map(|()| lock).map_err(StoreError::io("lock", &lock_path))
         };
         let _lock = (!path.join("oci-layout").exists()).then(lock).transpose()?;
-        let layout = Layout::create(path)?;
+        let layout = Layout::create(path)?.with_spare();
         Ok(Self {
             inner: Arc::new(Inner { layout, recent: Mutex::default() }),
             lease: Arc::default(),

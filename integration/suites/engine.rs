@@ -11,6 +11,8 @@ mod cdi;
 mod config;
 #[path = "engine/copy.rs"]
 mod copy;
+#[path = "engine/disks.rs"]
+mod disks;
 #[path = "engine/edges.rs"]
 mod edges;
 #[path = "engine/everyday.rs"]

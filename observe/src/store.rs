@@ -210,8 +210,12 @@ impl Host {
             marks.rings.extend(last.map(|last| (ring.name().to_owned(), last)));
             Ok(())
         })?;
-        folder.create()?;
-        marks.save(&folder).map(|()| kept + logs + metrics)
+        match folder.create().and_then(|()| marks.save(&folder)) {
+            // The samples in the rings stay visible, which must not keep a user from freeing space.
+            Err(StoreError::Io { source, .. }) if kernel::file::is_full(&source) => {}
+            saved => saved?,
+        }
+        Ok(kept + logs + metrics)
     }
 
     fn store_rings(&self, folder: &Folder) -> Result<(), StoreError> {

@@ -209,9 +209,9 @@ impl Engine {
             let path = data.join("state.json");
             let is_empty = || fs::metadata(&path).is_ok_and(|file| file.len() == 0);
             match file::load(&path) {
-                // A power failure has ended this one-off container, and emptied its unsynced state.
-                Err(_) if record.is_ephemeral() && is_empty() => {
-                    Ok(State { status: Status::Exited, exit_code: 255, ..State::created() })
+                // A power failure has ended this container, and emptied its unsynced state.
+                Err(_) if is_empty() => {
+                    Ok(State { status: Status::Exited, exit_code: 255, started: record.created, ..State::created() })
                 }
                 Err(error) if error.is_missing() => Ok(State::created()),
                 read => Ok(read?),
@@ -364,13 +364,13 @@ impl Engine {
 impl Locked {
     /// Writes `record.json` durably.
     pub fn save_record(&self) -> Result<(), EngineError> {
-        Ok(file::save(&self.container.data.join("record.json"), &self.container.record.sparse(), Durable::Yes)?)
+        Ok(file::save(&self.container.data.join("record.json"), &self.container.record.sparse(), Durable::Named)?)
     }
 
     /// Writes `state.json`. Call this only while the container has no monitor process, because a
     /// monitor writes the same file.
     pub fn save_state(&self) -> Result<(), EngineError> {
-        Ok(self.container.state.save(&self.container.data, &self.container.run, Durable::Yes)?)
+        Ok(self.container.state.save(&self.container.data, &self.container.run, Durable::Named)?)
     }
 
     /// Returns true if the container's monitor or init process is alive.

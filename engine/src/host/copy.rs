@@ -10,7 +10,9 @@ use nix::sys::stat::{
     utimensat,
 };
 use nix::sys::time::TimeSpec;
-use nix::unistd::{Gid, Uid, UnlinkatFlags, Whence, fchown, fchownat, linkat, lseek, symlinkat, unlinkat};
+use nix::unistd::{
+    Gid, Uid, UnlinkatFlags, Whence, fchown, fchownat, fsync, linkat, lseek, symlinkat, syncfs, unlinkat,
+};
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -24,6 +26,9 @@ use std::path::{Path, PathBuf};
 const DEPTH_MAX: usize = 200;
 /// Maximum number of attempts to replace a file that another process keeps recreating.
 const REPLACE_MAX: usize = 8;
+/// From this number of files on, a copy syncs their whole file system. That is faster than a sync
+/// of each file, but also waits for the writes of other programs.
+const SYNCS_MAX: usize = 64;
 /// Flags that open a directory, but not a symlink to one.
 const DIRECTORY: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
@@ -33,9 +38,12 @@ pub(crate) type Owners<'a> = &'a (dyn Fn(u32, u32) -> (u32, u32) + Sync);
 /// The mapping that preserves owners.
 pub(crate) const SAME: Owners<'static> = &|user, group| (user, group);
 
-/// Copies the content, owner, mode and attributes of one directory into another, empty one.
-pub(crate) fn tree(from: BorrowedFd<'_>, to: BorrowedFd<'_>, owners: Owners<'_>) -> io::Result<()> {
-    Copier::new(to, owners, true, false)?.directory(from, to, &mut Vec::new(), true)
+/// Copies the content, owner, mode and attributes of one directory into another, empty one. With
+/// `is_durable`, the copied files survive a power failure.
+pub(crate) fn tree(from: BorrowedFd<'_>, to: BorrowedFd<'_>, owners: Owners<'_>, is_durable: bool) -> io::Result<()> {
+    let mut copier = Copier::new(to, owners, true, false)?;
+    copier.directory(from, to, &mut Vec::new(), true)?;
+    if is_durable && !copier.written.is_empty() { copier.sync() } else { Ok(()) }
 }
 
 /// Options for copying into an existing tree.
@@ -68,6 +76,7 @@ impl Merge<'_> {
     pub(crate) fn entry(&self, from: BorrowedFd<'_>, name: &OsStr, to: BorrowedFd<'_>, new: &OsStr) -> io::Result<u64> {
         let mut copier = Copier::new(to, self.owners, self.attributes, true)?;
         copier.entry(from, name, to, &mut vec![new.to_owned()])?;
+        copier.sync()?;
         Ok(copier.bytes)
     }
 
@@ -76,6 +85,7 @@ impl Merge<'_> {
         let mut copier = Copier::new(to, self.owners, self.attributes, true)?;
         copier.unpacked = self.unpacked;
         copier.directory(from, to, &mut Vec::new(), false)?;
+        copier.sync()?;
         Ok(copier.bytes)
     }
 
@@ -83,6 +93,7 @@ impl Merge<'_> {
     pub(crate) fn whole(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<u64> {
         let mut copier = Copier::new(to, self.owners, self.attributes, true)?;
         copier.directory(from, to, &mut Vec::new(), true)?;
+        copier.sync()?;
         Ok(copier.bytes)
     }
 }
@@ -98,6 +109,8 @@ struct Copier<'a> {
     merge: bool,
     unpacked: Option<Unpacked<'a>>,
     bytes: u64,
+    /// The first [`SYNCS_MAX`] copied files on each device.
+    written: HashMap<u64, Vec<File>>,
 }
 
 impl<'a> Copier<'a> {
@@ -110,7 +123,22 @@ impl<'a> Copier<'a> {
             merge,
             unpacked: None,
             bytes: 0,
+            written: HashMap::new(),
         })
+    }
+
+    /// Writes the copy to the disk.
+    fn sync(&self) -> io::Result<()> {
+        // Some file systems have nothing to sync.
+        let tolerate = |result: nix::Result<()>| if result == Err(Errno::EINVAL) { Ok(()) } else { result };
+        for files in self.written.values() {
+            tolerate(if files.len() < SYNCS_MAX { files.iter().try_for_each(fsync) } else { syncfs(&files[0]) })?;
+        }
+        // The user may be allowed to write to the directory, but not to open it.
+        if let Ok(root) = openat(&self.root, ".", DIRECTORY, Mode::empty()) {
+            tolerate(fsync(root))?;
+        }
+        Ok(())
     }
 
     fn directory(
@@ -246,7 +274,12 @@ impl<'a> Copier<'a> {
         let mut source = File::from(openat(from, name, flags, Mode::empty())?);
         let mut target = File::from(self.target(to, new)?);
         self.bytes += content(&mut source, &mut target)?;
-        self.finish(source.as_fd(), target.as_fd(), &fstat(source.as_fd())?)
+        self.finish(source.as_fd(), target.as_fd(), &fstat(source.as_fd())?)?;
+        let written = self.written.entry(fstat(target.as_fd())?.st_dev).or_default();
+        if written.len() < SYNCS_MAX {
+            written.push(target);
+        }
+        Ok(())
     }
 
     fn target(&self, to: BorrowedFd<'_>, new: &OsStr) -> io::Result<OwnedFd> {

@@ -25,6 +25,11 @@ pub fn save<T: Serialize>(path: &Path, document: &T, durable: Durable) -> Result
     kernel::file::replace(path, &text, durable).map_err(FileError::io("write", path))
 }
 
+/// Writes a file, or the entries of a directory, to the disk.
+pub fn sync(path: &Path) -> Result<(), FileError> {
+    fs::File::open(path).and_then(|file| file.sync_all()).map_err(FileError::io("sync", path))
+}
+
 /// Reads and parses a JSON file.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
     parse(path, &read(path, DOCUMENT_BYTES_MAX)?)

@@ -8,6 +8,7 @@ pub mod local;
 
 pub use content::Usage;
 
+use crate::container::record::Record;
 use crate::host::copy;
 use crate::host::record::lives;
 use crate::host::rootfs::Rootfs;
@@ -15,6 +16,7 @@ use crate::roots::Roots;
 use crate::volume::options::{self, Source};
 use crate::volume::{ANONYMOUS, Error, Step, VERSION, Volume, check_name, is_name};
 use image::store::{clear_tree, label, remove_tree};
+use kernel::file::{is_full, sync_folder};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, Flock, FlockArg, OFlag, RenameFlags, renameat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -143,7 +145,9 @@ impl Volumes {
             fs::write(draft.join("volume.json"), serde_json::to_vec_pretty(volume)?)?;
             File::open(draft.join("volume.json"))?.sync_all()?;
             fill(&draft)?;
-            fs::rename(&draft, self.data.join(&volume.name))
+            fs::rename(&draft, self.data.join(&volume.name))?;
+            // The anonymous volume of a container reaches the disk with the container's record.
+            if volume.is_anonymous() && !volume.maker.is_empty() { Ok(()) } else { sync_folder(&self.data) }
         };
         let written = write();
         if written.is_err() {
@@ -235,7 +239,7 @@ impl Volumes {
     /// Replaces the record of an existing volume. The caller holds the volume's lock.
     fn rewrite(&self, volume: &Volume) -> Result<(), Error> {
         let path = self.data.join(&volume.name).join("volume.json");
-        crate::host::file::save(&path, volume, crate::host::file::Durable::Yes)
+        crate::host::file::save(&path, volume, crate::host::file::Durable::Named)
             .map_err(|error| Error::Record { path, reason: error.to_string() })
     }
 
@@ -386,7 +390,9 @@ impl Volumes {
             Err(source) => return Err(Error::Io { step: step(), source }),
         };
         let owners = move |user: u32, group: u32| (user.saturating_sub(first), group.saturating_sub(first));
-        let fill = |place: &Path| copy::tree(from.as_fd(), File::open(place)?.as_fd(), &owners);
+        // Files that a power failure empties would stay, because a volume is filled only once.
+        let is_durable = !self.is_one_off(volume);
+        let fill = |place: &Path| copy::tree(from.as_fd(), File::open(place)?.as_fd(), &owners, is_durable);
         if own {
             fs::create_dir(&draft).and_then(|()| fill(&draft)).step(step)?;
             // The staging directory now holds the volume's future content. Copy the SELinux label
@@ -395,6 +401,9 @@ impl Volumes {
             let label = label::Contexts::host().and_then(|_| label::of(&to));
             label.map_or(Ok(()), |label| label::give(&draft, &label)).step(step)?;
             fs::rename(&draft, &whole).and_then(|()| move_in(&whole, &to)).step(step)?;
+            if is_durable && fs::read_dir(&to).step(step)?.next().is_some() {
+                sync_folder(&to).step(step)?;
+            }
         } else {
             // A volume backed by a host directory or a mounted file system is filled directly,
             // without a staging directory. If the copy fails, the files copied so far remain.
@@ -424,9 +433,14 @@ impl Volumes {
         let _ = fs::remove_file(self.markers.join(name));
         self.unmount(&volume)?;
         let gone = self.data.join(format!(".old-{}", random_name().step(|| "read random bytes".to_owned())?));
-        fs::rename(self.data.join(name), &gone)
-            .and_then(|()| remove_tree(&gone))
-            .step(|| format!("remove volume {name}"))?;
+        let folder = self.data.join(name);
+        let removed = match fs::rename(&folder, &gone) {
+            // The new name may need a block, which a full disk does not have.
+            Err(error) if is_full(&error) => clear_tree(&folder.join("_data")).and_then(|()| remove_tree(&folder)),
+            renamed => renamed.and_then(|()| remove_tree(&gone)),
+        };
+        let sync = |()| if self.is_one_off(&volume) { Ok(()) } else { sync_folder(&self.data) };
+        removed.and_then(sync).step(|| format!("remove volume {name}"))?;
         drop(lock);
         Ok(volume)
     }
@@ -458,6 +472,12 @@ impl Volumes {
     /// Returns a volume's disk usage in bytes, or 0 if it has driver options.
     pub fn size(&self, volume: &Volume) -> u64 {
         if volume.options.is_empty() { image::store::bytes_below(&self.path(volume)) } else { 0 }
+    }
+
+    /// Returns true for the anonymous volume of a one-off container, which needs no syncs.
+    fn is_one_off(&self, volume: &Volume) -> bool {
+        let maker = || Record::load(&self.containers.join(&volume.maker).join("record.json"));
+        volume.is_anonymous() && maker().is_ok_and(|record| record.is_ephemeral())
     }
 
     fn unmount(&self, volume: &Volume) -> Result<(), Error> {
@@ -533,7 +553,7 @@ fn move_in(whole: &Path, to: &Path) -> io::Result<()> {
         }
     }
     clear_tree(whole)?;
-    copy::tree(File::open(whole)?.as_fd(), File::open(to)?.as_fd(), copy::SAME)?;
+    copy::tree(File::open(whole)?.as_fd(), File::open(to)?.as_fd(), copy::SAME, false)?;
     fs::remove_dir(whole)
 }
 

@@ -230,7 +230,8 @@ impl Core {
             expires: self.config.timeout.and_then(|timeout| now.clock.checked_add(timeout)),
             probing,
         });
-        self.save(Durable::No);
+        // `shoal boot` restarts only containers that it knows to have run.
+        self.save(Durable::Yes);
         self.emit("start", &[]);
         self.actions.push_back(Action::Broadcast(Reply::Started { pid: process.pid }));
         if self.state.stopped_by_hand {

@@ -113,7 +113,7 @@ pub fn save_layout(
         let mut copy = || -> io::Result<()> {
             let mut draft = Draft::new(&to)?;
             io::copy(&mut from, &mut draft.file)?;
-            draft.place(Durable::Yes)
+            draft.place(Durable::Named)
         };
         copy().map_err(StoreError::io("write the blob", &to))?;
     }

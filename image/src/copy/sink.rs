@@ -295,14 +295,14 @@ fn copy_verified(mut from: File, path: &Path, blob: &Descriptor) -> Result<(), C
             let message = format!("digest mismatch: got {found}, expected {}", blob.digest);
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        draft.place(Durable::Yes)
+        draft.place(Durable::Named)
     };
     copy().map_err(fail)
 }
 
 fn write_new(path: &Path, bytes: &[u8]) -> Result<(), CopyError> {
     let fail = |source| CopyError::File { step: "write", path: path.to_owned(), source };
-    kernel::file::replace(path, bytes, Durable::Yes).map_err(fail)
+    kernel::file::replace(path, bytes, Durable::Named).map_err(fail)
 }
 
 fn unwritable(place: &str, source: StoreError) -> CopyError {

@@ -4,7 +4,7 @@
 //! untrusted layout cannot expose host files through symlinks.
 
 use crate::hash::Hasher;
-use crate::store::StoreError;
+use crate::store::{StoreError, spare};
 use crate::sys;
 use kernel::file::{self, Durable};
 use oci::Digest;
@@ -25,13 +25,15 @@ const INDEX_BYTES_MAX: u64 = 64 * 1024 * 1024;
 pub struct Layout {
     path: PathBuf,
     dir: OwnedFd,
+    /// True if the layout keeps disk space for its next index.
+    has_spare: bool,
 }
 
 impl Layout {
     /// Opens a layout; it must exist.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let dir = sys::open_dir(path).map_err(StoreError::io("open the image layout", path))?;
-        let layout = Self { path: path.to_owned(), dir };
+        let layout = Self { path: path.to_owned(), dir, has_spare: false };
         let refused = |reason: &str| StoreError::NotALayout { path: path.to_owned(), reason: reason.to_owned() };
         let marker = layout.read_file("oci-layout", 4096)?.ok_or_else(|| refused("it has no file oci-layout"))?;
         #[derive(serde::Deserialize)]
@@ -58,13 +60,18 @@ impl Layout {
             // Create `index.json` before the `oci-layout` marker file. A crash in between then
             // cannot leave a directory that is marked as a layout but has no index.
             let dir = sys::open_dir(path).map_err(StoreError::io("open the image layout", path))?;
-            let layout = Self { path: path.to_owned(), dir };
+            let layout = Self { path: path.to_owned(), dir, has_spare: false };
             if layout.read_file("index.json", INDEX_BYTES_MAX)?.is_none() {
                 layout.write_index(&ImageIndex::new(Vec::new()))?;
             }
             layout.replace("oci-layout", LAYOUT_MARKER.as_bytes())?;
         }
         Self::open(path)
+    }
+
+    /// Makes the layout keep disk space for its next index.
+    pub(super) fn with_spare(self) -> Self {
+        Self { has_spare: true, ..self }
     }
 
     /// Returns the layout's directory.
@@ -161,9 +168,29 @@ impl Layout {
         Ok(result)
     }
 
+    /// Reserves space for the next index, in case the disk had none when the index was written.
+    pub(crate) fn renew_spare(&self) {
+        if let Ok(lock) = open_lock(&self.path.join("index.lock"))
+            && lock.try_lock().is_ok()
+            && let Ok(index) = self.path.join("index.json").metadata()
+        {
+            spare::reserve(&self.path, index.len());
+        }
+    }
+
     fn write_index(&self, index: &ImageIndex) -> Result<(), StoreError> {
         let raw = serde_json::to_vec(index).expect("an index has only string keys");
-        self.replace("index.json", &raw)
+        let shrinks = || self.path.join("index.json").metadata().is_ok_and(|old| old.len() > raw.len() as u64);
+        match self.replace("index.json", &raw) {
+            Err(full @ StoreError::NoSpace { .. }) if self.has_spare && shrinks() => {
+                spare::write_index(&self.path, &raw).map_err(|_| full)?;
+            }
+            written => written?,
+        }
+        if self.has_spare {
+            spare::reserve(&self.path, raw.len() as u64);
+        }
+        Ok(())
     }
 
     /// Replaces a small file of the layout.

@@ -50,7 +50,11 @@ pub(crate) struct Place {
 impl Place {
     /// Creates a host and loads the test image.
     pub(crate) fn new(what: &str) -> Self {
-        let host = Host::new(what);
+        Self::on(Host::new(what))
+    }
+
+    /// Loads the test image on `host`.
+    pub(crate) fn on(host: Host) -> Self {
         let podman = match std::env::var("SHOAL_ENGINE").as_deref() {
             Ok("podman") => Some(Podman::new(&host)),
             Ok("shoal" | "") | Err(_) => None,

@@ -57,3 +57,12 @@ fn exec_joins_the_cgroups_without_writing_to_cgroup_procs() {
         assert_eq!(trace.lines().find(|line| line.contains("cgroup.procs") && line.contains("O_WRONLY")), None);
     }
 }
+
+#[test]
+fn a_one_off_container_syncs_nothing() {
+    let place = Place::new("strace-sync");
+    let line = "run --rm --name job -v data:/etc BB true";
+    let _ = place.ok(line);
+    let trace = traced(&place, "fsync,fdatasync,syncfs", line);
+    assert!(!trace.contains("sync"), "{trace}");
+}

@@ -420,8 +420,8 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 /// Returns the files in a store that an empty store would not have.
 fn leaked(root: &Path) -> Vec<String> {
     let store = root.join("data/images");
-    const ALWAYS: [&str; 7] =
-        ["oci-layout", "index.json", "index.lock", "gc.lock", "gc.turn", "registry/version", "version"];
+    const ALWAYS: [&str; 8] =
+        ["oci-layout", "index.json", "index.lock", "index.spare", "gc.lock", "gc.turn", "registry/version", "version"];
     let mut left: Vec<String> = files(&store)
         .iter()
         .map(|path| path.strip_prefix(&store).expect("the path is under the root").display().to_string())

@@ -133,7 +133,7 @@ pub(super) fn file(
     let (file, draft) = open(path).map_err(BuildError::failed(action(path)))?;
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, Cancellable { file, cancel });
     write(&mut out)?;
-    let placed = out.flush().and_then(|()| draft.map_or(Ok(()), |draft| draft.place(Durable::Yes)));
+    let placed = out.flush().and_then(|()| draft.map_or(Ok(()), |draft| draft.place(Durable::Named)));
     placed.map_err(BuildError::failed(action(path)))
 }
 

@@ -152,11 +152,13 @@ impl Engine {
         // the container's name, so that a failure leaves no name to release.
         record.argv()?;
         record.name = self.claim_name(&config.name, id)?;
-        let durable = record.durable(Durable::Yes);
+        let durable = record.durable(Durable::Named);
         // A missing state means "created". A one-off container starts at once, so it needs none.
         let save_state = |record: &Record| match record.is_ephemeral() {
             true => Ok(()),
-            false => file::save(&data.join("state.json"), &State::created(), Durable::No),
+            false => file::save(&data.join("state.json"), &State::created(), Durable::Yes)
+                .and_then(|()| self.names().sync(&record.name))
+                .and_then(|()| file::sync(&self.roots.data.join("containers"))),
         };
         let saved = self
             .anonymous_volumes(&mut record)

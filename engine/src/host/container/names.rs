@@ -4,7 +4,9 @@
 //! name is stale, and can be reused, if that container has no `record.json` and is not locked by a
 //! command that is still creating it.
 
+use crate::container::record::Record;
 use crate::error::FileError;
+use crate::host::file;
 use crate::host::record::lives;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs;
@@ -136,10 +138,28 @@ impl Names {
     pub(crate) fn holder(&self, name: &str) -> Result<Option<String>, FileError> {
         let path = self.folder.join(name);
         match fs::read_to_string(&path) {
+            Ok(id) if id.is_empty() => Ok(Some(self.repair(name).unwrap_or_default())),
             Ok(id) => Ok(Some(id.trim().to_owned())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(FileError::io("read", &path)(error)),
         }
+    }
+
+    /// Makes the claim of `name`, and all earlier releases, survive a power failure.
+    pub(crate) fn sync(&self, name: &str) -> Result<(), FileError> {
+        file::sync(&self.folder.join(name))?;
+        file::sync(&self.folder)
+    }
+
+    /// Refills a name file that a power failure has emptied, and returns the id of its container.
+    fn repair(&self, name: &str) -> Option<String> {
+        let mut file = fs::File::options().write(true).open(self.folder.join(name)).ok()?;
+        let folders = fs::read_dir(&self.containers).ok()?.flatten();
+        let mut records = folders.filter_map(|folder| Record::load(&folder.path().join("record.json")).ok());
+        let id = records.find(|record| record.name == name)?.id;
+        // If the disk is full, the next lookup searches again.
+        file.write_all(id.as_bytes()).ok();
+        Some(id)
     }
 
     fn is_alive(&self, id: &str) -> bool {

@@ -79,11 +79,12 @@ impl Engine {
             return Err(EngineError::NameTaken { name: new.to_owned(), holder });
         }
         new.clone_into(&mut locked.container.record.name);
-        if let Err(error) = locked.save_record() {
+        if let Err(error) = self.names().sync(new).map_err(EngineError::from).and_then(|()| locked.save_record()) {
             self.names().release(new, &id).ok();
             return Err(error);
         }
         self.names().release(&former, &id)?;
+        self.names().sync(new)?;
         if locked.is_active() {
             let networks = self.networks();
             let attachments = self.attachments(&locked.container);

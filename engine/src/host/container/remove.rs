@@ -41,7 +41,7 @@ impl Engine {
         keep(mounts::unpin(&container.run).map_err(EngineError::io("unmount volume subpaths")));
         let unsaved = || container.state.status != Status::Removing && container.run.join(UNSAVED).exists();
         if unsaved() {
-            container.state.save(&container.data, &container.run, Durable::Yes).ok();
+            container.state.save(&container.data, &container.run, Durable::Named).ok();
         }
         // If the data disk is full, the container's latest state exists only in its run directory.
         // Keep that directory until the state has been saved to the data disk.
@@ -217,6 +217,7 @@ impl Engine {
         self.release_slots(&container);
         self.remove_streams(&container);
         remove_data(&data)?;
+        file::sync(&self.roots.data.join("containers"))?;
         Ok(self.names().sweep()?)
     }
 
@@ -248,6 +249,10 @@ impl Engine {
         self.event(&container.record, "destroy", &[("exitCode", &container.state.exit_code.to_string())]);
         self.names().release(container.name(), container.id())?;
         remove_data(&container.data)?;
+        // `shoal boot` repeats the removal of a container that has `--rm`.
+        if !container.record.config.remove {
+            file::sync(&self.roots.data.join("containers"))?;
+        }
         if !container.record.has_flat_cgroup && !self.has_nested_cgroups()? {
             self.remove_cgroup_parents();
         }

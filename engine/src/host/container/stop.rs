@@ -236,7 +236,7 @@ impl Engine {
         state.stopped_by_hand = true;
         state.exit_code = exit_code;
         state.finished = crate::host::clock::now();
-        state.save(&container.data, &container.run, crate::host::file::Durable::Yes)?;
+        state.save(&container.data, &container.run, crate::host::file::Durable::Named)?;
         Ok(())
     }
 

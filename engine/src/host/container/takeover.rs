@@ -38,7 +38,7 @@ impl Engine {
             let again = state.backoff.after_exit(policy, LOST_CODE, ran_ms, state.stopped_by_hand).is_some();
             state.status = if again { Status::Restarting } else { Status::Exited };
             state.restart_count += u32::from(again);
-            state.save(&container.data, &container.run, Durable::Yes)?;
+            state.save(&container.data, &container.run, Durable::Named)?;
         }
         if state.status == Status::Exited {
             locked.container = self.load(locked.container.id())?;

@@ -90,16 +90,24 @@ impl Images {
     /// Removes the unused images that match `filter`: those without a name, or all of them if `all`
     /// is set. Then collects garbage, and returns the effects and the number of bytes freed.
     pub fn prune(&self, all: bool, filter: &ImageFilter) -> Result<(Vec<Removed>, u64), StoreError> {
+        let options = image::gc::Options { hot_copies: true, ..Default::default() };
         let mut removed = Vec::new();
+        let mut bytes = 0;
         let protected = self.protected();
         for (image, _) in self.list(filter)? {
             if (all || is_dangling(&image)) && !protected.contains(&image.id) && self.store.users(&image)?.is_empty() {
-                self.store.forget_seen(&image)?;
+                match self.store.forget_seen(&image) {
+                    // Another program has taken the space of the previous index.
+                    Err(StoreError::NoSpace { .. }) => {
+                        bytes += image::gc::run(&self.store, options)?.bytes;
+                        self.store.forget_seen(&image)?;
+                    }
+                    forgotten => forgotten?,
+                }
                 removed.extend(self.report(&image, &image.names, true));
             }
         }
-        let options = image::gc::Options { hot_copies: true, ..Default::default() };
-        Ok((removed, image::gc::run(&self.store, options)?.bytes))
+        Ok((removed, bytes + image::gc::run(&self.store, options)?.bytes))
     }
 
     /// Records the events of a removal and returns its effects.

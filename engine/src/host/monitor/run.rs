@@ -294,7 +294,7 @@ impl Monitor {
                 let durable = match durable {
                     _ if self.plan.is_ephemeral => file::Durable::Never,
                     Durable::No => file::Durable::No,
-                    Durable::Yes => file::Durable::Yes,
+                    Durable::Yes => file::Durable::Named,
                 };
                 let state = self.core.state();
                 if state.status.is_active() {

@@ -74,7 +74,8 @@ impl Networks {
             fs::create_dir(&draft)?;
             fs::write(draft.join("network.json"), serde_json::to_vec_pretty(&network)?)?;
             File::open(draft.join("network.json"))?.sync_all()?;
-            fs::rename(&draft, self.data.join(&request.name))
+            fs::rename(&draft, self.data.join(&request.name))?;
+            kernel::file::sync_folder(&self.data)
         };
         write().step(|| format!("write the record of network {}", request.name))?;
         Ok(network)
@@ -182,8 +183,13 @@ impl Networks {
         // Rename the directory first, so that readers never see a partly deleted network.
         let gone = self.data.join(format!(".old-{}", network.id));
         let clear = || -> std::io::Result<()> {
-            fs::rename(self.data.join(&network.name), &gone)?;
-            fs::remove_dir_all(&gone)?;
+            let folder = self.data.join(&network.name);
+            match fs::rename(&folder, &gone) {
+                // The new name may need a block, which a full disk does not have.
+                Err(error) if kernel::file::is_full(&error) => fs::remove_dir_all(&folder)?,
+                renamed => renamed.and_then(|()| fs::remove_dir_all(&gone))?,
+            }
+            kernel::file::sync_folder(&self.data)?;
             absent(fs::remove_dir_all(self.run_folder(&network.id))).map(|_| ())
         };
         clear().step(|| format!("remove the record of network {}", network.name))?;

@@ -87,6 +87,7 @@ impl Volumes {
         self.begin_use(name)?;
         let path = self.prepare(&volume)?;
         let unpacked = unpack(&path, input)
+            .and_then(|()| Ok(nix::unistd::syncfs(File::open(&path)?)?))
             .step(|| format!("unpack the archive into volume {name}, which may now hold a part of it"));
         self.unmount_unused(&volume)?;
         unpacked
@@ -148,10 +149,6 @@ impl Volumes {
             // `fsync` for each file.
             nix::unistd::syncfs(File::open(draft)?).map_err(io::Error::from)
         })?;
-        // Sync the parent directory so that the new volume survives a power failure. The sending
-        // node stops using its own copy once we report success.
-        let synced = File::open(&self.data).and_then(|folder| folder.sync_all());
-        synced.step(|| format!("write the name of volume {name} to disk"))?;
         Ok(volume)
     }
 
@@ -213,7 +210,8 @@ impl Volumes {
         if let Some(to) = self.leaving(name) {
             return Err(Error::Leaving { name: name.to_owned(), to });
         }
-        match fs::remove_file(self.data.join(name).join(ARRIVED)) {
+        let folder = self.data.join(name);
+        match fs::remove_file(folder.join(ARRIVED)).and_then(|()| kernel::file::sync_folder(&folder)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(Error::Io { step: format!("record that volume {name} is used"), source: error })
             }

@@ -133,6 +133,6 @@ pub enum Action {
 pub enum Durable {
     /// Not synced; a power failure may lose the state.
     No,
-    /// Synced; a power failure leaves either the old or the new state.
+    /// Synced; the state survives a power failure.
     Yes,
 }
