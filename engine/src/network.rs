@@ -286,12 +286,17 @@ pub(crate) struct ServiceNames {
     /// Maps a service name to the DNS domain of the service's stack, or to an empty string if the
     /// service is not in a stack.
     ///
-    /// Containers of the same stack get the service's address immediately. For other containers,
-    /// the resolver asks the upstream DNS servers first. A name that is missing from this map
-    /// resolves immediately for every container. Older shoal versions do not write this field.
+    /// A name that is missing from this map resolves for every container. Older shoal versions do
+    /// not write this field.
     #[serde(default)]
     pub(crate) stacks: HashMap<String, String>,
+    #[serde(default)]
+    pub(crate) shared: SharedNetworks,
 }
+
+/// For each external network, the services that name it, each with its short names. All service
+/// names are in lower case.
+pub type SharedNetworks = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 
 /// An attached container, stored in `members/CONTAINER.json` for the resolver and
 /// `network inspect`.

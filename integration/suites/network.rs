@@ -285,7 +285,7 @@ fn names_and_aliases_resolve_and_the_resolver_exits_with_the_last_container() {
             })
             .count()
     };
-    assert_eq!(resolvers(), 1);
+    assert_eq!(resolvers(), 2, "a parent and its unprivileged child");
     let _ = host.shoal(["rm", "-f", "two"]).ok();
     eventually("the resolver ends", PATIENCE, || (resolvers() == 0).then_some(()));
 }
@@ -715,4 +715,67 @@ fn host_ipv6_and_loopback_reach_containers_with_and_without_ipv6() {
     six.serve_tcp(80, "six");
     assert!(ask(&netns, Ipv6Addr::LOCALHOST, 8090).is_some_and(|said| said.starts_with("six ")));
     assert!(ask(&netns, "fd99::1".parse::<Ipv6Addr>().expect("an address"), 8090).is_some());
+}
+
+#[test]
+fn the_host_end_of_a_veth_pair_takes_no_ip_packets() {
+    let host = host("port");
+    let ip = |line: &str| host.cmd("ip").args(line.split(' ')).ok();
+    let _ = host.shoal(["network", "create", "--internal", "--ipv6", "inner"]).ok();
+    let server = at(&host.netns_path(), || UdpSocket::bind("0.0.0.0:7000").expect("a free port"));
+    server.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    for network in ["bridge", "inner"] {
+        let container = run(&host, &["--network", network]);
+        let links: serde_json::Value = serde_json::from_str(&ip("-j link show type veth")).expect("JSON");
+        let port = links[0]["ifname"].as_str().expect("a name");
+        // Without the bridge, ordinary packets arrive on the host's end itself.
+        ip(&format!("link set {port} nomaster"));
+        ip(&format!("address add 192.0.2.1/24 dev {port}"));
+        let client = at(&container.netns, || {
+            let _ = Cmd::new("ip").args(["address", "add", "192.0.2.2/24", "dev", "eth0"]).ok();
+            UdpSocket::bind("192.0.2.2:0").expect("a free port")
+        });
+        client.send_to(b"1", "192.0.2.1:7000").expect("a route");
+        ip(&format!("link set {port} group default"));
+        client.send_to(b"2", "192.0.2.1:7000").expect("a route");
+        let mut received = [0];
+        server.recv(&mut received).expect("the firewall lets other groups pass");
+        assert_eq!(&received, b"2", "{network}");
+        assert_eq!(host.cmd("cat").arg(format!("/proc/sys/net/ipv6/conf/{port}/disable_ipv6")).ok().trim(), "1");
+
+        // An older release leaves its ports in the default group, and its rules without this chain.
+        ip(&format!("link set {port} master {}", links[0]["master"].as_str().expect("a bridge")));
+        let _ = host.cmd("nft").arg("delete chain inet shoal generation-8").ok();
+        let _ = host.shoal(["rm", "-f", &run(&host, &[]).id]).ok();
+        assert!(!ip("link show group default").contains("master"), "no port is left out after an upgrade");
+        let _ = host.shoal(["rm", "-f", &container.id]).ok();
+    }
+}
+
+#[test]
+fn the_resolver_is_confined_and_reads_new_names_with_any_umask() {
+    let host = host("confined");
+    let shoal =
+        |line: &str| host.cmd("sh").arg("-c").arg(format!("umask 077; {}", host.shoal(line.split(' ')).line())).ok();
+    let id = shoal("network create web");
+    shoal("run -d --name one --network web localhost/net:1 sleep 1000");
+    let file = host.root().join("run/networks").join(id.trim()).join("resolver.pid");
+    let record: serde_json::Value = serde_json::from_slice(&std::fs::read(file).expect("a file")).expect("JSON");
+    integration::user::assert_confined(&record["pid"], 0);
+    shoal("network create --subnet 10.77.0.0/24 later");
+    shoal("network connect --alias second later one");
+    let gateway = host.shoal(["network", "inspect", "-f", "{{(index .IPAM.Config 0).Gateway}}", "web"]).ok();
+    assert!(shoal(&format!("exec one nslookup -type=a second. {}", gateway.trim())).contains("10.77.0."));
+}
+
+#[test]
+fn idle_connections_do_not_block_the_resolver() {
+    let host = host("idle-dns");
+    let _ = host.shoal(["network", "create", "--subnet", "10.78.0.0/24", "web"]).ok();
+    let one = run(&host, &["--name", "one", "--network", "web"]);
+    let answer = at(&one.netns, || {
+        let _idle: Vec<_> = (0..40).map(|_| TcpStream::connect("10.78.0.1:53").expect("a connection")).collect();
+        Cmd::new("dig").args(["+tcp", "+tries=1", "+short", "@10.78.0.1", "one"]).ok()
+    });
+    assert_eq!(answer.trim(), one.ip(&host, "web").to_string());
 }

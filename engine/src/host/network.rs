@@ -8,6 +8,7 @@
 mod addresses;
 pub(crate) mod attach;
 mod firewall;
+mod interface;
 mod ipam;
 mod overlay;
 mod proxy;
@@ -28,10 +29,9 @@ pub use proxy::ProxyPorts;
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;
 
-use crate::network::{Error, FURTHER, FURTHER_VERSION, Member, Network, ServiceNames, Step, plan};
+use crate::network::{Error, FURTHER, FURTHER_VERSION, Member, Network, ServiceNames, SharedNetworks, Step, plan};
 use crate::roots::Roots;
 pub(crate) use ipam::absent;
-use kernel::file::Durable;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -153,25 +153,26 @@ impl Networks {
     /// `names` maps each service name to its addresses. A name with no addresses gets an empty
     /// reply instead of NXDOMAIN.
     ///
-    /// `stacks` maps a service name to the DNS domain of its stack. Containers of that stack get
-    /// the service's addresses immediately. For all other containers, the resolver asks the
-    /// upstream DNS servers first.
+    /// `stacks` maps a service name to the DNS domain of its stack. `shared` lists the services
+    /// that know each other's short names across stacks.
     pub fn set_names(
         &self,
         network: &Network,
         names: &BTreeMap<String, Vec<IpAddr>>,
         stacks: &BTreeMap<String, String>,
+        shared: &SharedNetworks,
     ) -> Result<(), Error> {
         let folder = self.run_folder(&network.id);
         let further = ServiceNames {
             version: FURTHER_VERSION,
             names: names.clone().into_iter().collect(),
             stacks: stacks.clone().into_iter().collect(),
+            shared: shared.clone(),
         };
         let path = folder.join(FURTHER);
         let write = || -> io::Result<()> {
             fs::create_dir_all(&folder)?;
-            kernel::file::replace(&path, &serde_json::to_vec(&further)?, Durable::No)
+            resolver::share(&self.run, &path, &serde_json::to_vec(&further)?)
         };
         write().step(|| format!("write the names of network {}", network.name))
     }

@@ -6,14 +6,20 @@
 //! 1. Services in the client's own stack, and that stack's containers on this host.
 //! 2. Containers on user-defined networks, starting with the resolver's own network.
 //! 3. Fully qualified service names, which end in `.mesh`.
-//! 4. The upstream DNS servers. The caller performs this step.
-//! 5. Services and local containers of other stacks (see [`Outcome::Fallback`]).
+//! 4. Services that share an external network with the client's service.
+//! 5. The upstream DNS servers. The caller performs this step.
+//! 6. Names of the form `STACK_SERVICE` (see [`Outcome::Fallback`]).
 
 use super::dns::{Answer, Code, Query, kind};
-use super::{DEFAULT, Member, ServiceNames};
+use super::{DEFAULT, Member, ServiceNames, SharedNetworks};
 use ipnet::IpNet;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
+
+/// The suffix of the domains of stacks, and of fully qualified service names.
+const MESH: &str = ".mesh";
+/// The prefix of the names that resolve to the instances of a service.
+const TASKS: &str = "tasks.";
 
 /// One container on one network.
 #[derive(Debug, Clone)]
@@ -21,6 +27,8 @@ struct Entry {
     names: Vec<String>,
     /// The name returned for PTR queries.
     canonical: String,
+    /// The service of an instance, whose container is named `SERVICE.SUFFIX`.
+    service: Option<String>,
     addresses: Vec<IpAddr>,
     /// The container's DNS domain. When the container looks up `NAME`, `NAME.DOMAIN` is tried
     /// first.
@@ -39,16 +47,35 @@ struct Services {
     /// Maps a service name to the DNS domain of its stack. A name without an entry is global and
     /// resolves the same way for every container.
     stacks: HashMap<String, String>,
-    /// All domains in `stacks`.
-    domains: HashSet<String>,
+    /// The domains that belong to no stack. A service `my_app` without a stack has `my.mesh`.
+    stackless: HashSet<String>,
+    shared: SharedNetworks,
 }
 
 impl Services {
-    /// Returns the compose stack that a container with the DNS domain `domain` belongs to. Stacks
-    /// are identified by their domain, so this returns `domain` if some stack uses it, and an empty
-    /// string otherwise.
+    /// Returns the domain of the stack of a container with the DNS domain `domain`, or an empty
+    /// string if it is in no stack. A container stays in its stack after the services are removed.
     fn stack<'a>(&self, domain: &'a str) -> &'a str {
-        if self.domains.contains(domain) { domain } else { "" }
+        if domain.ends_with(MESH) && !self.stackless.contains(domain) { domain } else { "" }
+    }
+
+    /// Returns the addresses of `name` among the services that share an external network with the
+    /// service `client`. A name that several stacks offer has none.
+    fn of_shared(&self, client: &str, name: &str) -> Option<Vec<IpAddr>> {
+        let (prefix, short) = name.strip_prefix(TASKS).map_or(("", name), |short| (TASKS, short));
+        let neighbours = self.shared.values().filter(|services| services.contains_key(client)).flatten();
+        let named = neighbours.filter(|(_, names)| names.iter().any(|known| known == short));
+        let owners: BTreeSet<&String> = named.map(|(service, _)| service).collect();
+        let stacks: BTreeSet<_> = owners.iter().map(|service| self.stacks.get(*service)).collect();
+        let addresses = owners.iter().filter_map(|service| self.addresses.get(&format!("{prefix}{service}{MESH}")));
+        (stacks.len() == 1).then(|| addresses.flatten().copied().collect())
+    }
+
+    /// Returns the addresses of `name` if it spells out its stack, as `shop_db` does.
+    fn of_named_stack(&self, name: &str) -> Option<&Vec<IpAddr>> {
+        let stack = self.stacks.get(name)?.strip_suffix(MESH)?;
+        let rest = name.strip_prefix(TASKS).unwrap_or(name).strip_prefix(stack)?;
+        self.addresses.get(name).filter(|_| rest.starts_with('_'))
     }
 
     /// Returns the addresses of the service `name` if that service belongs to `stack`.
@@ -89,7 +116,7 @@ pub(crate) struct Names {
 pub(crate) enum Outcome {
     /// The name was resolved locally.
     Answer(Answer),
-    /// The name belongs to a container or service outside the client's stack. The caller must ask
+    /// The name belongs to a service outside the client's stack. The caller must ask
     /// the upstream DNS servers first, and send this answer only if they do not know the name.
     Fallback(Answer),
     /// The name is not known locally.
@@ -129,6 +156,7 @@ impl Names {
             Entry {
                 names,
                 canonical,
+                service: member.name.split_once('.').map(|(service, _)| service.to_ascii_lowercase()),
                 addresses,
                 domain: member.attachment.domain.to_ascii_lowercase(),
                 outward: !member.attachment.gateways.is_empty(),
@@ -168,9 +196,14 @@ impl Names {
             let lower = |text: String| text.to_ascii_lowercase();
             let stacks: HashMap<String, String> =
                 further.stacks.into_iter().map(|(name, stack)| (lower(name), lower(stack))).collect();
+            let domains: HashSet<&String> = stacks.values().collect();
+            let unscoped = stacks.iter().filter(|(_, stack)| stack.is_empty());
+            let implied = unscoped.filter_map(|(name, _)| Some(format!("{}{MESH}", name.split_once('_')?.0)));
+            let stackless = implied.filter(|domain| !domains.contains(domain)).collect();
             Services {
                 addresses: further.names.into_iter().map(|(name, addresses)| (lower(name), addresses)).collect(),
-                domains: stacks.values().cloned().collect(),
+                stackless,
+                shared: further.shared,
                 stacks,
             }
         });
@@ -216,7 +249,7 @@ impl Names {
         // The plain service name resolves to a virtual IP that only containers can connect to. If
         // the query comes from the host instead, try `tasks.NAME` first, which resolves to the
         // addresses of the service's containers.
-        let instances = if self.knows(home, client) { None } else { look(&format!("tasks.{}", query.name)) };
+        let instances = if self.knows(home, client) { None } else { look(&format!("{TASKS}{}", query.name)) };
         let Some((addresses, is_first)) = instances.or_else(|| look(&query.name)) else { return Outcome::Unknown };
         let outcome = if is_first { Outcome::Answer } else { Outcome::Fallback };
         let mut fitting: Vec<IpAddr> = addresses
@@ -253,13 +286,19 @@ impl Names {
             .or_else(|| of_users().find_map(of_domain))
             .or_else(|| of_users().find_map(|zone| zone.find(name, |_| true)))
             .or_else(|| shared().find_map(|(_, services)| services.of_all(name).cloned()))
+            .or_else(|| shared().find_map(|(_, services)| services.of_shared(self.service(home, client)?, name)))
     }
 
-    /// Looks up `name` among the services and containers of all stacks. The result is used only if
-    /// the upstream DNS servers do not know the name.
+    /// Looks up a name of the form `STACK_SERVICE`. The result is used only if the upstream DNS
+    /// servers do not know the name.
     fn last(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
-        let mut shared = self.networks(home, client).filter_map(|zone| Some((zone, zone.services.as_ref()?)));
-        shared.find_map(|(zone, services)| services.addresses.get(name).cloned().or_else(|| zone.find(name, |_| true)))
+        self.networks(home, client).find_map(|zone| zone.services.as_ref()?.of_named_stack(name).cloned())
+    }
+
+    /// Returns the service of the client's container.
+    fn service(&self, home: &str, client: IpAddr) -> Option<&str> {
+        let container = self.clients.get(&(home.to_owned(), client))?;
+        self.zones.get(home)?.entries.get(container)?.service.as_deref()
     }
 
     /// Returns a client's upstream DNS servers. An empty list means the host's servers; `None`
@@ -427,6 +466,7 @@ mod tests {
         let addresses = |text: &str| text.split_whitespace().map(|text| text.parse().expect("an address")).collect();
         Some(ServiceNames {
             version: 1,
+            shared: SharedNetworks::new(),
             names: all.iter().map(|(name, address, _)| ((*name).to_owned(), addresses(address))).collect(),
             stacks: all
                 .iter()
@@ -477,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_the_own_stack_come_before_the_dns_servers_and_those_of_other_stacks_after_them() {
+    fn only_names_that_spell_out_their_stack_resolve_in_other_stacks() {
         let names = stacks();
         let (shop, blog, tool) = ("10.0.0.2", "10.0.0.3", "10.0.0.4");
         for (client, name, address) in [
@@ -493,12 +533,10 @@ mod tests {
             assert_eq!(addresses(ask(&names, client, name, kind::A)), [address], "{client} asks {name}");
         }
         assert_eq!(addresses(ask(&names, tool, "api", kind::A)), ["10.9.0.5", "10.9.0.6"], "both are without a stack");
-        for (client, name, address) in
-            [(shop, "blog_db", "10.9.0.3"), (shop, "cache", "10.9.0.4"), (shop, "host-b", "10.0.0.3")]
-        {
-            assert_eq!(fallback(ask(&names, client, name, kind::A)), [address], "{client} asks {name}");
+        assert_eq!(fallback(ask(&names, shop, "blog_db", kind::A)), ["10.9.0.3"]);
+        for name in ["cache", "host-b", "host-b.front", "api", "tasks.api", "tool"] {
+            assert_eq!(ask(&names, shop, name, kind::A), Outcome::Unknown, "{name} is outside the stack");
         }
-        assert_eq!(fallback(ask(&names, blog, "api", kind::A)).len(), 2);
         let host = "10.0.0.1";
         assert_eq!(addresses(ask(&names, host, "api", kind::A)), ["10.208.1.2"], "the host gets the instances");
         assert_eq!(fallback(ask(&names, host, "shop_db", kind::A)), ["10.9.0.2"]);

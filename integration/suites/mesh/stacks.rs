@@ -35,6 +35,33 @@ fn writer(client: &Path, node: Ipv4Addr, port: u16) -> TcpStream {
 }
 
 #[test]
+fn a_short_name_leaves_its_stack_only_through_a_shared_external_network() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let common = format!("image: {IMAGE}, command: sleep 1000, stop_signal: KILL");
+    let prod = format!(
+        "redis: {{{common}, hostname: cache, networks: {{default: {{aliases: [queue]}}}}}}, \
+         login: {{{common}, networks: {{sso: {{aliases: [auth]}}}}}}"
+    );
+    let test = format!("worker: {{{common}}}, web: {{{common}, networks: [sso]}}");
+    for (stack, services) in [("prod", prod), ("test", test)] {
+        let file = node.host.root().join("compose.yaml");
+        std::fs::write(&file, format!("services: {{{services}}}\nnetworks: {{sso: {{external: true}}}}")).unwrap();
+        let _ = node.shoal(["stack", "deploy", stack, "-c"]).arg(&file).deadline(SLOW).ok();
+    }
+    let [worker, web] = ["test_worker", "test_web"].map(|name| eventually(name, SLOW, || containers(node, name).pop()));
+    let resolves =
+        |id: &str, name: &str| !addresses_in(&lookup(node, Some(id), &format!("{name}."), ""), false).is_empty();
+    for name in ["worker", "prod_redis", "tasks.redis.prod.mesh", "login", "tasks.login", "auth"] {
+        eventually(name, SLOW, || resolves(&web, name).then_some(()));
+    }
+    for name in ["redis", "tasks.redis", "queue", "cache", "cache.mesh"] {
+        assert!(!resolves(&web, name), "{name}");
+    }
+    assert!(!resolves(&worker, "login"));
+}
+
+#[test]
 fn a_stack_is_deployed_named_reached_and_removed() {
     let mesh = Mesh::new();
     let first = &mesh.nodes[0];
@@ -137,7 +164,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let id = containers(node, "shop_web").pop().expect("one instance per node");
         let gateway = node.shoal(["network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", "mesh"]).ok();
         for name in ["shop_web", "tasks.shop_web", "web.shop.mesh", "tasks.web.shop.mesh", "web"] {
-            for container in [None, Some(id.as_str())] {
+            // The host is in no stack, so it does not know the short name.
+            for container in [None, Some(id.as_str())].into_iter().filter(|id| id.is_some() || name != "web") {
                 // Inside a container, a service name resolves to one virtual IP. On the host, where
                 // virtual IPs do not work, it resolves to the three replicas' addresses. `tasks.*`
                 // names always resolve to all three.

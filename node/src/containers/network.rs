@@ -148,8 +148,8 @@ impl port::Network for Host {
             network_state.holders = Some(traffic.holders.clone());
         }
         if network_state.names.as_ref() != Some(&traffic.names) {
-            let Names { addresses, stacks } = &traffic.names;
-            self.engine.networks().set_names(network, addresses, stacks).map_err(HostError::of)?;
+            let Names { addresses, stacks, shared } = &traffic.names;
+            self.engine.networks().set_names(network, addresses, stacks, shared).map_err(HostError::of)?;
             network_state.names = Some(traffic.names.clone());
         }
         applied

@@ -35,6 +35,8 @@ pub(super) struct Service {
     pub(super) stack: Option<String>,
     /// Its name within the stack, and its DNS aliases.
     pub(super) aliases: Vec<String>,
+    /// The external networks through which other stacks know its aliases.
+    pub(super) networks: BTreeSet<String>,
     pub(super) workload: Workload,
     /// The routes of `x-mesh.routes`.
     pub(super) routes: Vec<Route>,
@@ -105,6 +107,7 @@ impl Service {
         Self {
             stack: stack.map(str::to_owned),
             aliases: inner.map(str::to_owned).into_iter().chain(spec.aliases.iter().cloned()).collect(),
+            networks: scheduler::route::names::external_networks(spec).map(str::to_owned).collect(),
             workload: Workload { name: spec.name.clone(), labels, ports },
             routes: ingress::declared::owned(&spec.name, &spec.routes).collect(),
             instances,

@@ -1,6 +1,6 @@
 //! Resolves the names in routes to services and local containers.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, Service};
 use crate::port::{LocalContainer, compose_service};
 use ingress::route::Source;
 use scheduler::service::DOMAIN;
@@ -54,25 +54,35 @@ impl<'a> Names<'a> {
         self.cluster.services.contains_key(name) || self.containers(name).next().is_some()
     }
 
-    /// Returns the service or container that the host of a URL means in a route from `source`. The
-    /// names of the source's own project or stack come first, as they do in its DNS.
+    /// Returns the service or container that the host of a URL means in a route from `source`. As
+    /// in DNS, a short name leaves the source's stack only through a shared external network.
     pub(super) fn host(&self, host: &str, source: &Source) -> Option<String> {
         let owner = match source {
             Source::Command => "",
             Source::Compose(owner) | Source::Traefik(owner) => owner,
         };
-        let stack = self.cluster.services.get(owner).and_then(|service| service.stack.as_deref());
+        let own = self.cluster.services.get(owner);
+        let stack = own.and_then(|service| service.stack.as_deref());
+        let in_stack = |name: &str, stack: Option<&str>| self.by_alias(name, |other| other.stack.as_deref() == stack);
         let neighbour = || self.neighbour(self.containers(owner).next()?, host);
         let in_domain = || match host.strip_suffix(DOMAIN)?.strip_suffix('.')? {
             name if self.cluster.services.contains_key(name) => Some(name.to_owned()),
-            name => name.split_once('.').and_then(|(inner, stack)| self.by_alias(inner, Some(stack))),
+            name => name.split_once('.').and_then(|(inner, stack)| in_stack(inner, Some(stack))),
+        };
+        let is_shared = |other: &Service| own.is_some_and(|own| !own.networks.is_disjoint(&other.networks));
+        let is_visible = |other: &Service| {
+            is_shared(other) || other.stack.as_ref().is_some_and(|stack| host.starts_with(&format!("{stack}_")))
+        };
+        let is_full_name = match stack {
+            Some(_) => self.cluster.services.get(host).is_some_and(is_visible),
+            None => self.exists(host),
         };
         let is_short = !host.contains('.');
         neighbour()
-            .or_else(|| self.by_alias(host, Some(stack?)))
+            .or_else(|| in_stack(host, Some(stack?)))
             .or_else(in_domain)
-            .or_else(|| (is_short && self.exists(host)).then(|| host.to_owned()))
-            .or_else(|| self.by_alias(host, None).filter(|_| is_short))
+            .or_else(|| (is_short && is_full_name).then(|| host.to_owned()))
+            .or_else(|| in_stack(host, stack).or_else(|| self.by_alias(host, is_shared)).filter(|_| is_short))
     }
 
     /// Returns the container that has the DNS name `host` on one of the networks of `own`.
@@ -96,11 +106,13 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// Returns the only service with the alias `host` in `stack`, or in the whole mesh.
-    fn by_alias(&self, host: &str, stack: Option<&str>) -> Option<String> {
-        let mut found = self.cluster.services.iter().filter(|(_, service)| {
-            (stack.is_none() || service.stack.as_deref() == stack) && service.aliases.iter().any(|alias| alias == host)
-        });
+    /// Returns the only service with the alias `host` among those that `is_candidate` accepts.
+    fn by_alias(&self, host: &str, is_candidate: impl Fn(&Service) -> bool) -> Option<String> {
+        let mut found = self
+            .cluster
+            .services
+            .iter()
+            .filter(|(_, service)| is_candidate(service) && service.aliases.iter().any(|alias| alias == host));
         found.next().filter(|_| found.next().is_none()).map(|(name, _)| name.clone())
     }
 }

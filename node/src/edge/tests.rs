@@ -90,9 +90,26 @@ fn forward_authentication_prefers_the_own_project() {
     let (cluster, foreign) = (cluster("sso", "auth"), container("other", "auth", 3, &[]));
     let (_, pools) = derive(&cluster, &[foreign.clone(), web.clone(), container("shop", "auth", 2, &[])]);
     assert_eq!(pools, ["shop_auth:9091 shop-auth-2", "shop_web:80 shop-web-1"]);
+    assert_eq!(derive(&cluster, &[foreign.clone(), web.clone()]).1, ["shop_web:80 shop-web-1"]);
+    let mut web = web;
+    web.labels.insert(address.0.to_owned(), "http://auth.sso.mesh:9091/verify".to_owned());
     let (plan, pools) = derive(&cluster, &[foreign, web]);
     assert_eq!(pools, ["shop_web:80 shop-web-1", "sso_auth:9091 sso_auth.1"]);
     assert_eq!(plan.facts.endpoints.len(), 1, "the other nodes must open the service's port");
+}
+
+#[test]
+fn a_short_host_leaves_its_stack_only_through_a_shared_network() {
+    let mut both = cluster("test", "web");
+    both.services.extend(cluster("prod", "auth").services);
+    let source = Source::Compose("test_web".to_owned());
+    let resolve = |cluster: &Cluster, host: &str| Names::new(cluster, &[]).host(host, &source);
+    assert_eq!(resolve(&both, "prod_auth").as_deref(), Some("prod_auth"));
+    for name in ["test_web", "prod_auth"] {
+        assert_eq!(resolve(&both, "auth"), None);
+        both.services.get_mut(name).unwrap().networks.insert("sso".to_owned());
+    }
+    assert_eq!(resolve(&both, "auth").as_deref(), Some("prod_auth"));
 }
 
 #[test]

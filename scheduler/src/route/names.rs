@@ -7,18 +7,25 @@ use crate::service::{DOMAIN, STACK_LABEL, ServiceSpec, check_new_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+/// The label that lists the external networks of a service in a compose file, separated by commas.
+pub const EXTERNAL_NETWORKS_LABEL: &str = "shoal.external-networks";
+/// The label that lists the overlay networks of a service of the Docker API, separated by commas.
+pub const OVERLAY_NETWORKS_LABEL: &str = "shoal.overlay-networks";
+/// The most networks that count in one label. Each gets a copy of the service's names.
+const NETWORKS_MAX: usize = 256;
+
 /// The DNS names of all services, in lower case.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
     /// Maps each DNS name to its IP addresses. The list can be empty if the service has no healthy
     /// instance.
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// Maps each unqualified DNS name, such as `web`, to the domain of its service's stack, such as
-    /// `shop.mesh`. The value is empty for a service outside any stack.
-    ///
-    /// When a container of another stack looks up such a name, the host's DNS servers are asked
-    /// first.
+    /// Maps each unqualified DNS name, such as `shop_web`, to the domain of its service's stack.
+    /// The value is empty for a service outside any stack.
     pub stacks: BTreeMap<String, String>,
+    /// For each external network, the services that name it, each with its short names. These
+    /// services know each other's short names across stacks.
+    pub shared: BTreeMap<String, BTreeMap<String, Vec<String>>>,
 }
 
 /// Returns the DNS search domain for a service's containers, `STACK.mesh`. Returns an empty string
@@ -28,11 +35,25 @@ pub fn domain(spec: &ServiceSpec) -> String {
     spec.stack_and_name().map(|(stack, _)| format!("{stack}.{DOMAIN}").to_ascii_lowercase()).unwrap_or_default()
 }
 
+/// Returns the networks through which a service shares its short names with other stacks.
+pub fn external_networks(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let lists = [EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL].into_iter().filter_map(|key| spec.labels.get(key));
+    lists.flat_map(|list| list.split(',').take(NETWORKS_MAX)).filter(|name| !name.is_empty())
+}
+
+/// Returns the names of a service that have no dot.
+fn short_names(spec: &ServiceSpec) -> Vec<String> {
+    let inner = spec.stack_and_name().map(|(_, inner)| inner);
+    let own = inner.into_iter().chain([spec.name.as_str()]).filter(|name| check_new_name(name).is_ok());
+    let aliases = spec.aliases.iter().map(String::as_str).filter(|alias| !alias.contains('.'));
+    own.chain(aliases).map(str::to_ascii_lowercase).collect()
+}
+
 /// Returns the DNS names of all services.
 ///
 /// - A service `web` gets `web` and `web.mesh`.
-/// - A service `shop_web` in the stack `shop` also gets `web.shop.mesh`, and `web` if that is
-///   unambiguous.
+/// - A service `shop_web` in the stack `shop` also gets `web.shop.mesh`. The resolver appends a
+///   container's domain, so the short name `web` resolves only in that stack.
 /// - A legacy service with dots in its name gets only the `.mesh` name, so that it cannot shadow a
 ///   public domain.
 /// - An alias is treated like the short name `web`, but never hides a service's own name.
@@ -49,11 +70,7 @@ pub fn all<'a>(
     let services: Vec<&ServiceSpec> = services.collect();
     let stacks: BTreeSet<&str> =
         services.iter().filter_map(|spec| spec.labels.get(STACK_LABEL)).map(String::as_str).collect();
-    let unscoped = services.iter().filter(|spec| spec.stack_and_name().is_none()).flat_map(|spec| &spec.aliases);
-    let taken: BTreeSet<String> =
-        services.iter().map(|spec| &spec.name).chain(unscoped).map(|name| name.to_ascii_lowercase()).collect();
     let mut names = Names::default();
-    let mut short: BTreeMap<String, Vec<(&ServiceSpec, String)>> = BTreeMap::new();
     let mut aliases = Aliases::new();
     for spec in services {
         let lower = spec.name.to_ascii_lowercase();
@@ -67,14 +84,9 @@ pub fn all<'a>(
         if let Some((_, inner)) = spec.stack_and_name().filter(|(_, inner)| check_new_name(inner).is_ok()) {
             let inner = inner.to_ascii_lowercase();
             names.put(&known, spec, &format!("{inner}.{}", domain(spec)), None);
-            short.entry(inner).or_default().push((spec, home));
         }
-    }
-    for (inner, owners) in short {
-        if let [(owner, home)] = owners.as_slice()
-            && !taken.contains(&inner)
-        {
-            names.put(&known, owner, &inner, Some(home));
+        for network in external_networks(spec) {
+            names.shared.entry(network.to_owned()).or_default().insert(lower.clone(), short_names(spec));
         }
     }
     for (name, owners) in aliases {
@@ -101,7 +113,7 @@ fn add_aliases<'a>(aliases: &mut Aliases<'a>, spec: &'a ServiceSpec, home: &str)
         } else if is_short {
             aliases.entry(format!("{alias}.{DOMAIN}")).or_default().push((spec, None));
         }
-        if is_short {
+        if is_short && home.is_empty() {
             aliases.entry(alias).or_default().push((spec, Some(home.to_owned())));
         }
     }
@@ -161,17 +173,14 @@ mod tests {
         table.services.insert("my_shop_db".to_owned(), vec![backend("my_shop_db")]);
         let specs = [spec("my_shop_db", Some("my_shop")), spec("api", None)];
         let names = all(&table, &BTreeMap::new(), specs.iter());
-        for name in ["my_shop_db", "tasks.my_shop_db", "db.my_shop.mesh", "tasks.db.my_shop.mesh", "db"] {
+        for name in ["my_shop_db", "tasks.my_shop_db", "db.my_shop.mesh", "tasks.db.my_shop.mesh"] {
             assert_eq!(names.addresses.get(name), Some(&vec![address]), "{name}");
         }
         for name in ["api", "tasks.api", "api.mesh"] {
             assert_eq!(names.addresses.get(name), Some(&Vec::new()), "{name}");
         }
         let home = |name: &str| names.stacks.get(name).map(String::as_str);
-        assert_eq!(
-            [home("db"), home("tasks.my_shop_db"), home("api")],
-            [Some("my_shop.mesh"), Some("my_shop.mesh"), Some("")]
-        );
+        assert_eq!([home("db"), home("tasks.my_shop_db"), home("api")], [None, Some("my_shop.mesh"), Some("")]);
         assert_eq!([home("api.mesh"), home("db.my_shop.mesh")], [None, None], "names below .mesh belong to no stack");
         assert_eq!((domain(&specs[0]), domain(&specs[1])), ("my_shop.mesh".to_owned(), String::new()));
 
@@ -179,13 +188,6 @@ mod tests {
         let endpoints = BTreeMap::from([("my_shop_db".to_owned(), Endpoint::from([(own, [address].into())]))]);
         let names = all(&table, &endpoints, specs.iter()).addresses;
         assert_eq!((&names["db.my_shop.mesh"], &names["tasks.db.my_shop.mesh"]), (&vec![own], &vec![address]));
-    }
-
-    #[test]
-    fn short_name_resolves_only_if_unambiguous() {
-        let specs = [spec("shop_db", Some("shop")), spec("blog_db", Some("blog"))];
-        let names = |count| all(&RouteTable::default(), &BTreeMap::new(), specs[..count].iter()).addresses;
-        assert!(names(1).contains_key("db") && !names(2).contains_key("db"));
     }
 
     #[test]
@@ -207,15 +209,14 @@ mod tests {
             ("sql.shop.mesh", &[1][..]),
             ("sql.blog.mesh", &[3]),
             ("store.shop.mesh", &[1, 2]),
-            ("store", &[1, 2]),
             ("web.shop.mesh", &[2]),
             ("db.example.com.shop.mesh", &[1]),
             ("rest", &[4]),
         ] {
             assert_eq!(names.addresses[name], expected.iter().copied().map(address).collect::<Vec<_>>(), "{name}");
         }
-        assert_eq!((names.stacks["store"].as_str(), names.stacks["rest"].as_str()), ("shop.mesh", ""));
-        for name in ["sql", "db.example.com", "api.example.com"] {
+        assert_eq!(names.stacks["rest"], "");
+        for name in ["sql", "store", "tasks.store", "db.example.com", "api.example.com"] {
             assert!(!names.addresses.contains_key(name), "{name}");
         }
     }

@@ -1,7 +1,7 @@
 //! Translates the networks, aliases and ports of a compose project.
 //!
 //! The mesh has a single network on which all services reach each other, and a stack creates no
-//! others. Of the networks in a file, only `host` and `none` change a service.
+//! others. Of the networks in a file, only `host`, `none` and external ones change a service.
 
 use super::{Keys, Unencrypted};
 use crate::service::{Port, PortMode};
@@ -86,6 +86,13 @@ fn check_network(network: &Network, unencrypted: Unencrypted, keys: &mut Keys<'_
 fn outside_mesh(project: &Project, service: &Service) -> Option<&'static str> {
     let names = || service.networks.keys().filter_map(|key| project.networks.get(key)).map(|network| &network.name);
     [NONE, HOST].into_iter().find(|mode| service.network_mode == *mode || names().any(|name| name == mode))
+}
+
+/// Returns the names of a service's external networks, other than `host` and `none`.
+pub(super) fn external<'a>(project: &'a Project, service: &Service) -> Vec<&'a str> {
+    let networks = service.networks.keys().filter_map(|key| project.networks.get(key));
+    let names = networks.filter(|network| network.external).map(|network| network.name.as_str());
+    names.filter(|name| ![HOST, NONE].contains(name)).collect()
 }
 
 /// Returns the networks of a service's containers. An empty list selects the mesh's network.

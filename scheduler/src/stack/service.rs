@@ -1,6 +1,7 @@
 //! Translates one service of a compose project.
 
 use super::{Keys, deploy, files, network};
+use crate::route::names::EXTERNAL_NETWORKS_LABEL;
 use crate::service::{RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, ServiceSpec};
 use compose::model::{Project, Service, VolumeOptions};
 use container::{ContainerConfig, HealthCheck};
@@ -38,6 +39,10 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
         spec.placement.constraints.push(format!("node.platform.arch == {}", platform.architecture));
     }
     spec.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
+    let external = network::external(project, service);
+    if !external.is_empty() {
+        spec.labels.insert(EXTERNAL_NETWORKS_LABEL.to_owned(), external.join(","));
+    }
     report_keys_of_one_host(service, keys);
     spec
 }

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 /// The label of a service that lists the names of its overlay networks, separated by commas.
 /// Docker's documents do not show it. As a label, it can change without replacing any instance.
-pub const NETWORKS_LABEL: &str = "shoal.overlay-networks";
+pub const NETWORKS_LABEL: &str = scheduler::route::names::OVERLAY_NETWORKS_LABEL;
 
 /// The shortest prefix of an id that selects an overlay network.
 const ID_PREFIX_MIN: usize = 4;

@@ -13,15 +13,15 @@ pub(crate) use ports::settle;
 pub use ports::{Reservation, reserve, reserve_but};
 
 use super::firewall::Firewall;
+use super::interface::{self, disable_router_advertisements};
 use super::ipam::{Refusal, absent};
 use super::resolver;
 use crate::host::network::Networks;
 use crate::network::{
     ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, plan,
 };
-use bridge::{build, disable_router_advertisements, frames_are_filtered};
+use bridge::{build, frames_are_filtered};
 use ipnet::IpNet;
-use kernel::file::Durable;
 use kernel::netlink::link::{self, PortMode, VethEnd};
 use kernel::netlink::{Family, Socket, in_namespace, route};
 use ports::elements;
@@ -221,6 +221,7 @@ impl Networks {
         made.step(|| {
             format!("create the veth pair {} - {} on bridge {}", out.host_interface, out.interface, bridge.name)
         })?;
+        interface::seal(host, &out.host_interface).step(|| format!("turn off IP on {}", out.host_interface))?;
         let mode = PortMode { hairpin: frames_are_filtered(), isolated: !network.talks() };
         if mode != PortMode::default() {
             let port = &out.host_interface;
@@ -429,7 +430,7 @@ impl Networks {
         let path = folder.join(format!("{}.json", attachment.container));
         let write = || -> io::Result<()> {
             kernel::file::ensure_folder(&folder)?;
-            kernel::file::replace(&path, &serde_json::to_vec(&member)?, Durable::No)
+            resolver::share(&self.run, &path, &serde_json::to_vec(&member)?)
         };
         write().step(|| format!("write {}", path.display()))
     }
@@ -446,17 +447,6 @@ fn refused(refusal: Refusal, network: &Network, subnet: &Subnet, wanted: Option<
             Error::Exhausted { network: network.name.clone(), subnet: subnet.subnet }
         }
     }
-}
-
-/// Maximum size of the sysctl values that this module compares, which are single numbers.
-const SYSCTL_BYTES_MAX: u64 = 64;
-
-fn is(path: &str, value: &str) -> bool {
-    crate::host::file::read(Path::new(path), SYSCTL_BYTES_MAX).is_ok_and(|text| text.trim_ascii() == value.as_bytes())
-}
-
-fn set(path: &str, value: &str) -> io::Result<()> {
-    if is(path, value) { Ok(()) } else { fs::write(path, value) }
 }
 
 fn link_macvlan(

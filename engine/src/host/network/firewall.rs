@@ -90,6 +90,7 @@ impl Firewall {
                 // version of shoal did. In the second case, upgrade its rules.
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
                     if !firewall.current()? {
+                        super::interface::seal_all(&firewall.keys("bridges")?)?;
                         firewall.commit(table::upgrade())?;
                     }
                 }

@@ -5,12 +5,15 @@
 //! loop handles UDP. TCP connections are rare, so each gets its own thread.
 //!
 //! The process runs as `shoal-monitor resolver FOLDER`. [`ensure`] starts it when a container is
-//! attached.
+//! attached. It opens the sockets and sets up the firewall, and then only waits for a child. The
+//! child reads all queries and replies, without privileges and under a seccomp filter.
 
 mod forward;
 pub(crate) mod redirect;
 mod tcp;
 mod watch;
+
+pub(super) use watch::share;
 
 use crate::network::dns::{self, Answer, Code};
 use crate::network::names::{Names, Outcome};
@@ -19,8 +22,12 @@ use crate::process::ProcessId;
 use forward::Forwarder;
 use ipnet::IpNet;
 use kernel::file::Durable;
+use kernel::seccomp::FileAccess;
 use nix::fcntl::{Flock, FlockArg};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::Signal;
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -40,6 +47,9 @@ const BATCH: usize = 64;
 /// The resolver resumes serving if a container joins the network while it is shutting down. This
 /// constant limits how many times that can happen.
 const RESTARTS_MAX: usize = 16;
+
+/// The user and group id of the process that serves queries. Distributions do not assign it.
+const USER: u32 = 65_531;
 
 /// Resolver configuration, stored in `run/networks/ID/resolver.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +120,8 @@ fn spawn(program: &Path, folder: &Path) -> io::Result<()> {
         .stderr(Stdio::piped())
         .output()
         .map_err(|error| io::Error::new(error.kind(), format!("run {}: {error}", program.display())))?;
-    if output.status.success() {
+    // A failure after the process has daemonized shows only as a message.
+    if output.status.success() && output.stderr.is_empty() {
         return Ok(());
     }
     Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
@@ -136,8 +147,13 @@ pub(crate) fn lives(folder: &Path) -> bool {
 
 /// Kills a network's resolver.
 pub(crate) fn end(folder: &Path) {
-    if let Ok(process) = crate::host::file::load::<ProcessId>(&folder.join(PROCESS)) {
-        process.end(TIMEOUT);
+    let recorded = || crate::host::file::load::<ProcessId>(&folder.join(PROCESS)).ok();
+    let Some(process) = recorded() else { return };
+    process.end(TIMEOUT);
+    // Its parent holds the lock a moment longer, which would keep a new resolver from starting.
+    let deadline = Instant::now() + TIMEOUT;
+    while lives(folder) && recorded() == Some(process) && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(2));
     }
 }
 
@@ -148,7 +164,7 @@ pub(crate) fn end_outdated(folder: &Path) {
     // Compare the resolver's running executable with the installed one. `/proc/PID/exe` still
     // refers to the old file after an upgrade has replaced it.
     if process.alive() && are_different(Path::new(&format!("/proc/{}/exe", process.pid)), &program()) {
-        process.end(TIMEOUT);
+        end(folder);
     }
 }
 
@@ -214,13 +230,13 @@ pub fn main(arguments: &[OsString]) -> Result<(), Error> {
     if config.version != VERSION {
         return Err(Error::Record { path, reason: format!("version {} is not {VERSION}", config.version) });
     }
+    // Only root may enter the directories above `run/networks`, so the child needs relative paths.
+    std::env::set_current_dir(folder.join("..")).step(|| format!("enter the parent of {}", folder.display()))?;
+    let folder = Path::new(".").join(folder.file_name().unwrap_or_default());
     let mut server = Server::open(&config, &folder)?;
-    background().step(|| "daemonize".to_owned())?;
-    // Record our PID so that container monitor processes can wait for this resolver to exit and
-    // restart it. Ignore a write error, because the monitors then fall back to polling.
-    crate::host::file::save(&folder.join(PROCESS), &ProcessId::own(), crate::host::file::Durable::No).ok();
+    kernel::process::daemonize().step(|| "daemonize".to_owned())?;
     for _ in 0..RESTARTS_MAX {
-        server.serve()?;
+        serve_in_child(&mut server, &folder).step(|| "serve queries".to_owned())?;
         // The resolver is stopping, so remove the firewall entries that send the gateway's port 53
         // to it. They would otherwise take traffic away from a container that publishes port 53.
         redirect::close(&folder, config.listen.iter().copied()).ok();
@@ -264,15 +280,49 @@ fn is_needed(folder: &Path) -> bool {
     folder.join(KEPT).exists() || members.into_iter().any(|entry| watch::container(&entry.file_name()).is_some())
 }
 
-/// Daemonizes the process. The parent exits, which signals readiness to the process that spawned
-/// it.
-fn background() -> io::Result<()> {
-    kernel::process::daemonize()?;
-    std::env::set_current_dir("/")?;
-    let null = File::options().read(true).write(true).open("/dev/null")?;
-    nix::unistd::dup2_stdin(&null)?;
-    nix::unistd::dup2_stdout(&null)?;
-    nix::unistd::dup2_stderr(&null)?;
+/// Serves queries in an unprivileged child until the resolver is no longer needed.
+fn serve_in_child(server: &mut Server, folder: &Path) -> io::Result<()> {
+    let parent = Pid::this();
+    let child = kernel::process::fork(|| match confine(parent) {
+        Ok(()) => u8::from(server.serve().is_err()),
+        Err(error) => {
+            eprintln!("failed to drop the resolver's privileges: {error}");
+            1
+        }
+    })?;
+    // Container monitors wait for this process to exit, and then restart the resolver. Ignore a
+    // write error, because the monitors then fall back to polling.
+    if let Some(process) = ProcessId::of(child) {
+        crate::host::file::save(&folder.join(PROCESS), &process, Durable::No).ok();
+    }
+    detach_streams(&open_null()?)?;
+    match waitpid(Pid::from_raw(child), None)? {
+        WaitStatus::Exited(_, 0) => Ok(()),
+        _ => Err(io::Error::other("the child process failed")),
+    }
+}
+
+fn confine(parent: Pid) -> io::Result<()> {
+    let null = open_null()?;
+    kernel::user::drop_privileges(USER, 0)?;
+    // A change of user clears this setting, so it comes second.
+    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+    if Pid::parent() != parent {
+        return Err(io::Error::other("the parent process has exited"));
+    }
+    kernel::seccomp::restrict_to_server(FileAccess::Read)?;
+    detach_streams(&null)
+}
+
+fn open_null() -> io::Result<File> {
+    File::options().read(true).write(true).open("/dev/null")
+}
+
+/// Replaces the standard streams. [`spawn`] returns once both processes have done so.
+fn detach_streams(null: &File) -> io::Result<()> {
+    nix::unistd::dup2_stdin(null)?;
+    nix::unistd::dup2_stdout(null)?;
+    nix::unistd::dup2_stderr(null)?;
     Ok(())
 }
 
@@ -509,7 +559,7 @@ mod tests {
             beyond: Vec::new(),
         };
         let mut names = Names::default();
-        let further = r#"{"version":1,"names":{"shop":["10.9.0.1"]},"stacks":{"shop":"shop.mesh"}}"#;
+        let further = r#"{"version":1,"names":{"shop":["10.9.0.1"]},"stacks":{"shop":""}}"#;
         names.set_further("web", serde_json::from_str(further).ok());
         let mut shared = Shared { config: config(true), names: RwLock::new(names) };
         let code = |shared: &Shared, client: &str| match shared.decide(&dns::query(1, "shop", 1), ip(client), None, 1) {

@@ -2,7 +2,7 @@
 
 use super::super::firewall::table::{ForeignInterfaces, NetworkRules};
 use super::super::firewall::{Firewall, ForeignDrop};
-use super::{is, set};
+use super::super::interface::{disable_router_advertisements, is, set};
 use crate::network::{Driver, Error, Network, Step, plan};
 use ipnet::{IpNet, Ipv6Net};
 use kernel::netlink::{Family, Socket, link, route};
@@ -220,21 +220,6 @@ fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
             known.iter().try_for_each(|(ipv6, apart)| firewall.keep_apart(apart, *ipv6))
         }
         _ => Ok(()),
-    }
-}
-
-/// Disables router advertisements on an interface, or all of IPv6 if `ipv6` is false.
-///
-/// Otherwise any container on the link could make itself the default router of the host and the
-/// other containers.
-pub(super) fn disable_router_advertisements(interface: &str, ipv6: bool) -> io::Result<()> {
-    let folder = Path::new("/proc/sys/net/ipv6/conf").join(interface);
-    let values: &[(&str, &str)] =
-        if ipv6 { &[("accept_ra", "0"), ("autoconf", "0")] } else { &[("disable_ipv6", "1")] };
-    match values.iter().try_for_each(|(name, value)| set(&folder.join(name).to_string_lossy(), value)) {
-        // The kernel has no IPv6 support, so there is nothing to disable.
-        Err(_) if !folder.exists() => Ok(()),
-        done => done,
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Ports and networks are set elements, so the rules stay unchanged as containers start and stop.
 
+use crate::host::network::interface::PORT_GROUP;
 use crate::host::network::sources::LEASE;
 use container::Protocol;
 use ipnet::IpNet;
@@ -16,11 +17,11 @@ use std::net::{IpAddr, Ipv6Addr};
 pub(crate) const TABLE: &str = "shoal";
 /// Name of an empty chain that marks the version of the rules, so that a newer shoal can detect and
 /// replace older ones.
-pub(crate) const GENERATION: &str = "generation-7";
-/// Name of the chain that marked the previous version of the rules. It is still created, because
+pub(crate) const GENERATION: &str = "generation-8";
+/// Names of the chains that marked earlier versions of the rules. They are still created, because
 /// processes of the previous shoal release may keep running after an upgrade. If they did not find
-/// this chain, they would overwrite the new rules with their old ones.
-const BEFORE: &str = "generation-6";
+/// their chain, they would overwrite the new rules with their old ones.
+const BEFORE: [&str; 2] = ["generation-6", "generation-7"];
 
 /// Tag for packets that are forwarded from one of the host's own interfaces to another. The
 /// `forward` chain sets the tag, and the `apart` chain later drops tagged packets unless they use
@@ -136,7 +137,8 @@ fn sets(batch: &mut Batch<'_>) {
 fn chains(batch: &mut Batch<'_>) {
     batch
         .chain(GENERATION, None)
-        .chain(BEFORE, None)
+        .chain(BEFORE[0], None)
+        .chain(BEFORE[1], None)
         .chain("publish", None)
         .chain("raw", Some(prerouting("filter", -300)))
         .chain("prerouting", Some(prerouting("nat", -100)))
@@ -148,6 +150,10 @@ fn chains(batch: &mut Batch<'_>) {
 }
 
 fn rules(batch: &mut Batch<'_>) {
+    // All other rules know containers by their bridge, so no packet may arrive on a port itself.
+    let from_port = Rule::new().meta(meta::IIFGROUP, R1).equals(R1, &PORT_GROUP.to_ne_bytes());
+    batch.rule("raw", &from_port.verdict(Verdict::Drop));
+
     // Drop packets from containers to 127.0.0.0/8. shoal enables the `route_localnet` sysctl on its
     // bridges, so containers could otherwise reach servers on the host's loopback address.
     let from_bridge = || Rule::new().meta(meta::IIFNAME, R1).in_set("bridges", R1);

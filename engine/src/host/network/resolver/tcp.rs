@@ -5,9 +5,8 @@ use super::forward::{answers, host_servers, knows};
 use super::{Next, Shared};
 use crate::network::dns::{self, Code};
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Maximum concurrent connections, which limits thread stacks to 2 MiB in total.
@@ -17,31 +16,57 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum queries per connection.
 const QUESTIONS_MAX: usize = 64;
 
-static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
+/// The open connections. The one that has waited longest for its client comes first.
+static CONNECTIONS: Mutex<Vec<(Arc<TcpStream>, State)>> = Mutex::new(Vec::new());
 
-/// Serves a connection on a new thread, or closes it if the connection limit is reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// The connection waits for its client to send or to read.
+    Idle,
+    Resolving,
+}
+
+/// Serves a connection on a new thread. At the limit, it replaces the oldest idle connection, or is
+/// closed if there is none.
 pub(super) fn spawn(stream: TcpStream, client: SocketAddr, shared: &Arc<Shared>) {
-    if CONNECTIONS.fetch_add(1, Ordering::AcqRel) >= CONNECTIONS_MAX {
-        CONNECTIONS.fetch_sub(1, Ordering::AcqRel);
-        return;
+    let mut open = connections();
+    if open.len() >= CONNECTIONS_MAX {
+        let Some(oldest) = open.iter().position(|(_, state)| *state == State::Idle) else { return };
+        open.remove(oldest).0.shutdown(Shutdown::Both).ok();
     }
+    let stream = Arc::new(stream);
+    open.push((Arc::clone(&stream), State::Idle));
     let shared = Arc::clone(shared);
     let thread = std::thread::Builder::new().name("tcp".to_owned()).stack_size(64 * 1024).spawn(move || {
         // Errors affect only this connection, so ignore them.
-        let _ = serve(stream, client.ip(), &shared);
-        CONNECTIONS.fetch_sub(1, Ordering::AcqRel);
+        let _ = serve(&stream, client.ip(), &shared);
+        connections().retain(|(other, _)| !Arc::ptr_eq(other, &stream));
     });
     if thread.is_err() {
-        CONNECTIONS.fetch_sub(1, Ordering::AcqRel);
+        open.pop();
     }
 }
 
-fn serve(mut stream: TcpStream, client: IpAddr, shared: &Shared) -> io::Result<()> {
+fn connections() -> MutexGuard<'static, Vec<(Arc<TcpStream>, State)>> {
+    CONNECTIONS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Records the state of a connection. Fails if a new connection has replaced it.
+fn set_state(stream: &Arc<TcpStream>, state: State) -> io::Result<()> {
+    let mut open = connections();
+    let index = open.iter().position(|(other, _)| Arc::ptr_eq(other, stream));
+    open.remove(index.ok_or(io::ErrorKind::ConnectionAborted)?);
+    open.push((Arc::clone(stream), state));
+    Ok(())
+}
+
+fn serve(stream: &Arc<TcpStream>, client: IpAddr, shared: &Shared) -> io::Result<()> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     for number in 0..QUESTIONS_MAX {
-        let message = read_message(&mut stream)?;
+        let message = read_message(stream)?;
+        set_state(stream, State::Resolving)?;
         let random = crate::host::clock::now().wrapping_add(number as u64);
         let reply = match shared.decide(&message, client, Some(65_535), random) {
             (Next::Reply(reply), _) => reply,
@@ -66,17 +91,18 @@ fn serve(mut stream: TcpStream, client: IpAddr, shared: &Shared) -> io::Result<(
             }
             (Next::Forward(..) | Next::Drop, _) => return Ok(()),
         };
-        write_message(&mut stream, &reply)?;
+        set_state(stream, State::Idle)?;
+        write_message(stream, &reply)?;
     }
     Ok(())
 }
 
 fn ask(server: SocketAddr, message: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
+    let stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    write_message(&mut stream, message)?;
-    let reply = read_message(&mut stream)?;
+    write_message(&stream, message)?;
+    let reply = read_message(&stream)?;
     if reply.get(..2) == message.get(..2) && answers(&reply, message) {
         Ok(reply)
     } else {
@@ -84,7 +110,7 @@ fn ask(server: SocketAddr, message: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+fn read_message(mut stream: &TcpStream) -> io::Result<Vec<u8>> {
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
     let mut message = vec![0; usize::from(u16::from_be_bytes(length))];
@@ -92,7 +118,7 @@ fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     Ok(message)
 }
 
-fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+fn write_message(mut stream: &TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(|_| io::Error::other("the reply is longer than 65,535 bytes"))?;
     let mut framed = length.to_be_bytes().to_vec();
     framed.extend_from_slice(message);

@@ -5,12 +5,14 @@
 
 use crate::network::names::Names;
 use crate::network::{FURTHER, FURTHER_VERSION, Member, ServiceNames};
+use kernel::file::{Draft, Durable};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Maximum size of the JSON file that describes one attached container.
@@ -18,6 +20,10 @@ const MEMBER_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum size of the mesh service names file, enough for 100,000 services.
 const FURTHER_BYTES_MAX: u64 = 16 << 20;
+
+/// The events after which a file or directory may be readable for the first time.
+const APPEARS: AddWatchFlags =
+    AddWatchFlags::IN_CREATE.union(AddWatchFlags::IN_MOVED_TO).union(AddWatchFlags::IN_ATTRIB);
 
 /// An inotify watch on the networks' run directories, which hold the files that define container
 /// and service names.
@@ -39,12 +45,30 @@ pub(super) fn container(name: &OsStr) -> Option<&str> {
     name.strip_suffix(".json").filter(|id| !id.is_empty() && !id.starts_with('.'))
 }
 
+/// Replaces a file below `root`, which is `run/networks`, so that the unprivileged resolvers can
+/// read it whatever the umask is. The run directory keeps other users out.
+pub(crate) fn share(root: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    path.ancestors().skip(1).take_while(|folder| folder.starts_with(root)).try_for_each(make_readable)?;
+    let mut draft = Draft::new(path)?;
+    draft.file.set_permissions(fs::Permissions::from_mode(0o644))?;
+    draft.file.write_all(bytes)?;
+    draft.place(Durable::No)
+}
+
+fn make_readable(folder: &Path) -> io::Result<()> {
+    match fs::metadata(folder)?.permissions().mode() {
+        mode if mode & 0o005 == 0o005 => Ok(()),
+        mode => fs::set_permissions(folder, fs::Permissions::from_mode(mode | 0o055)),
+    }
+}
+
 impl Watch {
     /// Watches the network in `folder` and all sibling networks, and loads their members.
     pub(super) fn open(folder: &Path, names: &mut Names) -> io::Result<Self> {
         let root = folder.parent().unwrap_or(folder).to_owned();
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
-        let root_watch = inotify.add_watch(&root, AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO)?;
+        [root.as_path(), folder].into_iter().try_for_each(make_readable)?;
+        let root_watch = inotify.add_watch(&root, APPEARS)?;
         let mut watch = Self { inotify, root, root_watch, watches: HashMap::new() };
         watch.read_all(names)?;
         Ok(watch)
@@ -67,10 +91,10 @@ impl Watch {
     /// Watches a network's directory and its `members` subdirectory, and loads their contents.
     fn add_network(&mut self, id: &str, names: &mut Names) -> io::Result<()> {
         let folder = self.root.join(id);
-        if !folder.is_dir() {
+        if id.is_empty() || !folder.is_dir() {
             return Ok(());
         }
-        let changes = AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE;
+        let changes = APPEARS | AddWatchFlags::IN_DELETE;
         if let Ok(watch) = self.inotify.add_watch(&folder, changes) {
             self.watches.insert(watch, (id.to_owned(), false));
         }
