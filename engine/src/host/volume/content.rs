@@ -190,7 +190,7 @@ impl Volumes {
         let spare = self.markers.join(name);
         let done = match to {
             Some(to) if self.leaving(name).as_deref() == Some(to) => Ok(()),
-            Some(to) => kernel::file::replace(&path, to.as_bytes(), kernel::file::Durable::Yes)
+            Some(to) => kernel::file::replace(&path, to.as_bytes(), kernel::file::Durable::Named)
                 .or_else(|_| fs::create_dir_all(&self.markers).and_then(|()| fs::write(&spare, to))),
             None => [&spare, &path].into_iter().filter(|marker| marker.exists()).try_for_each(fs::remove_file),
         };
