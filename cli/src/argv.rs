@@ -82,6 +82,10 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
                 }
                 continue;
             }
+            if let Some((flag, number)) = attached_number(command, text) {
+                out.extend([flag, number].map(OsString::from));
+                continue;
+            }
             let takes = takes_the_next(definition, command, text);
             out.push(word);
             match takes {
@@ -110,6 +114,15 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     }
     out.extend(words);
     out
+}
+
+/// Splits a word such as `-C3` into flag and number, if clap would take it for a first positional
+/// argument that may begin with a hyphen.
+fn attached_number<'a>(command: &Command, word: &'a str) -> Option<(&'a str, &'a str)> {
+    let (flag, number) = word.split_at_checked(2).filter(|(_, number)| number.parse::<u64>().is_ok())?;
+    let arg = command.get_arguments().find(|arg| arg.get_short().is_some_and(|short| flag.ends_with(short)))?;
+    let is_ambiguous = command.get_positionals().next()?.is_allow_hyphen_values_set();
+    (is_ambiguous && arg.get_action().takes_values()).then_some((flag, number))
 }
 
 /// Parses a boolean flag with an explicit value, such as `--detach=false`. Returns the flag as

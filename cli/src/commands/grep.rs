@@ -1,5 +1,6 @@
 //! `shoal grep`: searches the logs of all nodes, or of this host if no node runs.
 
+mod context;
 pub(crate) mod print;
 pub(crate) mod source;
 
@@ -8,6 +9,7 @@ use crate::commands::mesh::client::HostFlag;
 use crate::commands::{Global, log_query};
 use crate::error::Error;
 use clap::ValueEnum;
+use context::Context;
 use observe::logs::{Case, Search};
 use print::{Layout, Printer};
 use source::Source;
@@ -16,6 +18,8 @@ use std::process::ExitCode;
 /// Number of lines to show by default, and when following without `--since`, as `tail -f` does.
 const LIMIT_DEFAULT: usize = 1_000;
 const LIMIT_FOLLOWING: usize = 10;
+/// Number of matches to show by default with their context, which costs searches for each.
+const LIMIT_WITH_CONTEXT: usize = 100;
 /// Maximum number of lines to show. All are held in memory, because the newest are found first.
 pub(crate) const LINES_MAX: usize = 100_000;
 /// Time for which each node searches unless `--timeout` is given.
@@ -51,9 +55,12 @@ pub(crate) struct Args {
     /// Search only this node
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Show at most the newest N matching lines [default: 1000, or 10 with -f and no --since]
+    /// Show at most the newest N matching lines [default: 1000; 100 with -A, -B or -C; 10 with -f
+    /// and no --since]
     #[arg(short = 'n', long, value_name = "N", conflicts_with_all = ["count", "histogram"])]
     limit: Option<usize>,
+    #[command(flatten)]
+    context: Context,
     /// Print the number of matching lines instead of the lines
     #[arg(short, long, conflicts_with = "histogram")]
     count: bool,
@@ -100,7 +107,13 @@ fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         printer.summary(&answer)?;
         answer
     } else {
-        let default = if args.follow && args.since.is_none() { LIMIT_FOLLOWING } else { LIMIT_DEFAULT };
+        let default = if args.follow && args.since.is_none() {
+            LIMIT_FOLLOWING
+        } else if args.context.is_wanted() {
+            LIMIT_WITH_CONTEXT
+        } else {
+            LIMIT_DEFAULT
+        };
         let limit = args.limit.unwrap_or(default);
         if limit > LINES_MAX {
             return Err(Error::new(format!("--limit must be at most {LINES_MAX}")).hint("get older lines with --until"));
@@ -108,7 +121,14 @@ fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         if args.follow {
             return source.follow(&search, limit, &mut printer).map(|()| ExitCode::SUCCESS);
         }
-        let answer = source.show(&search, limit, &mut printer)?;
+        let answer = if args.context.is_wanted() {
+            let answer = source.newest(&search, None, limit)?;
+            args.context.print(&source, &answer.lines, &mut printer)?;
+            printer.warn_of(&answer);
+            answer
+        } else {
+            source.show(&search, limit, &mut printer)?
+        };
         if answer.more && args.limit.is_none() {
             eprintln!("shoal: these are the newest {limit} matching lines; use --limit or --until for older ones");
         }
@@ -119,6 +139,9 @@ fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         eprintln!("shoal: no container with a log in this time range matches --service or --container");
     }
     let is_found = answer.more || !answer.lines.is_empty();
+    if !is_found && source.has_routes() {
+        eprintln!("shoal: the access logs of routes were not searched; `shoal route logs` prints them");
+    }
     // An incomplete search cannot tell that no line matches.
     Ok(ExitCode::from(if is_found { 0 } else { 1 + u8::from(!is_complete) }))
 }

@@ -66,6 +66,9 @@ fn one_host_searches_and_follows_rotated_removed_and_archived_logs() {
     let items: Vec<String> = (1..=500).map(|number| format!("item {number}")).collect();
     assert_eq!(follower.until("item 500")[1..], items);
     assert_eq!(texts(&grep(&["item", "--container", "job"]).ok()), items);
+    let around = texts(&grep(&["-C1", "/^item (7|8|500)$/"]).ok());
+    assert_eq!(around, ["item 6", "item 7", "item 8", "item 9", "--", "item 499", "item 500"]);
+    assert_eq!(texts(&grep(&["/^item 2$/", "-B3", "-A", "1"]).ok()), items[..3]);
 
     let files =
         |folder: &str| fs::read_dir(host.root().join("data/observe").join(folder)).into_iter().flatten().flatten();

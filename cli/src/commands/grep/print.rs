@@ -56,6 +56,17 @@ impl Printer {
         Ok(())
     }
 
+    /// Prints groups of lines. In text, `--` separates them.
+    pub(super) fn groups(&self, groups: &[Vec<Line>]) -> Result<(), Error> {
+        for (index, group) in groups.iter().enumerate() {
+            if index > 0 && self.layout != Layout::Json {
+                println!("--");
+            }
+            self.lines(group.iter())?;
+        }
+        Ok(())
+    }
+
     pub(super) fn batch(&mut self, batch: &Batch) -> Result<(), Error> {
         self.lines(batch.lines.iter())?;
         batch.warnings.iter().for_each(|warning| self.warn(warning));
