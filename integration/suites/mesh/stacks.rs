@@ -90,8 +90,16 @@ fn a_stack_is_deployed_named_reached_and_removed() {
     write(
         "services: {app: {image: a}, db: {image: a, volumes: ['data:/data']}}\nvolumes: {data: {driver_opts: {size: 1}}}",
     );
-    let out = deploy(&[]).expect_failure();
+    let out = deploy(&["--resolve-image", "never"]).expect_failure();
     assert!(out.stderr.contains("service shop_db") && out.stderr.contains("volume shop_data"), "{}", out.stderr);
+    // So must an image that neither a registry nor a node has.
+    write(&format!(
+        "services: {{app: {{image: '{IMAGE}', configs: [site]}}, db: {{image: '127.0.0.1:1/db'}}}}\n\
+         configs: {{site: {{content: text}}}}"
+    ));
+    let out = deploy(&["--detach"]).expect_failure();
+    assert!(out.stderr.contains("failed to find image 127.0.0.1:1/db"), "{}", out.stderr);
+    assert!(!first.shoal(["config", "ls"]).ok().contains("shop_"));
     assert!(!first.shoal(["service", "ls"]).ok().contains("shop_"));
 
     let compose = |version: &str, more: &str| {

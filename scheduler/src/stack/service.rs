@@ -127,7 +127,6 @@ fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
         ("attach", service.attach.is_some(), "`stack deploy` prints no logs"),
         ("build", service.build.is_some() && has_image, "the nodes pull the image"),
         ("container_name", !service.container_name.is_empty(), "instances are named STACK_SERVICE.SLOT"),
-        ("depends_on", keys.origin.has("depends_on"), "services do not wait for each other"),
         ("develop", service.develop.is_some(), "`stack deploy` watches no files"),
         ("expose", !service.expose.is_empty() && !has_traffic_keys, "services reach all of each other's ports"),
         ("links", !service.links.is_empty(), "services find each other by name and by the link's alias"),
@@ -141,6 +140,10 @@ fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
     ];
     for (key, _, reason) in harmless.into_iter().filter(|(_, is_set, _)| *is_set) {
         keys.warn(key, format!("not needed in a stack: {reason}"));
+    }
+    if keys.origin.has("depends_on") {
+        let effect = "all services start at once, so this one may get traffic before its dependencies are ready";
+        keys.warn("depends_on", format!("ignored in a stack: {effect}; give it a health check that waits for them"));
     }
     let other_node = "the other service may run on another node";
     let is_shared = |mode: &str| mode.starts_with("service:");

@@ -138,8 +138,9 @@ pub(crate) fn plan(global: &Global, plan: &Plan) -> Result<ExitCode, Error> {
     let client = Client::new(global, &plan.at)?;
     let mut stack = plan.file.read(plan.stack.as_deref())?;
     check_ports(&client, &stack)?;
+    pin_images(&client, &mut stack, plan.resolve_image)?;
     let files = file::store(&client, &mut stack, true)?;
-    let steps = steps(&client, &stack.name, stack.services, plan.prune, plan.resolve_image)?;
+    let steps = steps(&client, &stack.name, stack.services, plan.prune)?;
     files.iter().for_each(|file| println!("{file}"));
     steps.iter().for_each(|step| println!("{step}"));
     let changes = steps.iter().any(|step| !matches!(step, Step::Same(_)))
@@ -190,7 +191,7 @@ impl std::fmt::Display for Step {
 }
 
 /// Resolves an image tag to a digest, following the `--resolve-image` policy in `when`. If
-/// resolving fails, keeps the digest of the currently deployed image, `before`.
+/// resolving fails, keeps the digest of the currently deployed image, `before`, or else fails.
 fn pinned(client: &Client, image: &str, before: Option<&str>, when: ResolveImage) -> Result<String, Error> {
     let tag = |image: &str| image.split('@').next().and_then(|name| name.parse::<oci::Reference>().ok());
     let before = before.filter(|before| before.contains('@') && tag(before) == tag(image));
@@ -200,34 +201,35 @@ fn pinned(client: &Client, image: &str, before: Option<&str>, when: ResolveImage
         _ => {}
     }
     let pin: PinView = client.get(&format!("/v1/images/pin?image={}", encode(image)))?;
-    if let Some(warning) = &pin.warning {
-        eprintln!("WARNING: {warning}");
-    }
-    Ok(before.filter(|_| pin.warning.is_some()).map_or(pin.image, str::to_owned))
+    let Some(warning) = pin.warning else { return Ok(pin.image) };
+    eprintln!("WARNING: {warning}");
+    before.map(str::to_owned).ok_or_else(|| {
+        Error::new(format!("failed to find image {image} in its registry or on any node; nothing was changed"))
+            .hint("push the image or load it on a node; `--resolve-image never` deploys without this check")
+    })
 }
 
-fn steps(
-    client: &Client,
-    stack: &str,
-    specs: Vec<ServiceSpec>,
-    prune: bool,
-    when: ResolveImage,
-) -> Result<Vec<Step>, Error> {
+/// Pins the images of all services. Call it before storing anything, because it fails if an image
+/// is missing.
+fn pin_images(client: &Client, stack: &mut Stack, when: ResolveImage) -> Result<(), Error> {
+    let deployed = of_stack(client, &stack.name)?;
+    let mut resolved: BTreeMap<(String, Option<&str>), String> = BTreeMap::new();
+    for spec in &mut stack.services {
+        let before = deployed.iter().map(|view| &view.service.spec).find(|before| before.name == spec.name);
+        let before = before.map(|before| before.template.container.image.as_str());
+        let image = &mut spec.template.container.image;
+        let key = (image.clone(), before);
+        *image = resolved.get(&key).cloned().map_or_else(|| pinned(client, &key.0, before, when), Ok)?;
+        resolved.insert(key, image.clone());
+    }
+    Ok(())
+}
+
+fn steps(client: &Client, stack: &str, specs: Vec<ServiceSpec>, prune: bool) -> Result<Vec<Step>, Error> {
     let mut there: BTreeMap<String, ServiceView> =
         of_stack(client, stack)?.into_iter().map(|view| (view.service.spec.name.clone(), view)).collect();
     let mut out = Vec::new();
-    let mut asked: BTreeMap<(String, Option<String>), String> = BTreeMap::new();
     for mut spec in specs {
-        let before = there.get(&spec.name).map(|view| view.service.spec.template.container.image.clone());
-        let key = (spec.template.container.image.clone(), before);
-        spec.template.container.image = match asked.get(&key) {
-            Some(image) => image.clone(),
-            None => {
-                let image = pinned(client, &key.0, key.1.as_deref(), when)?;
-                asked.insert(key, image.clone());
-                image
-            }
-        };
         let Some(view) = there.remove(&spec.name) else {
             spec.check_creation()?;
             out.push(Step::Create(Box::new(spec)));
@@ -275,9 +277,10 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error
     let mut stack = deploy.file.read(deploy.stack.as_deref())?;
     stack.services.iter().for_each(|spec| warn_of_missing_sources(spec, &deploy.at));
     check_ports(&client, &stack)?;
+    pin_images(&client, &mut stack, deploy.resolve_image)?;
     let files = file::store(&client, &mut stack, deploy.dry_run)?;
     files.iter().for_each(|file| println!("{file}"));
-    let steps = steps(&client, &stack.name, stack.services, deploy.prune, deploy.resolve_image)?;
+    let steps = steps(&client, &stack.name, stack.services, deploy.prune)?;
     let mut names = Vec::new();
     for step in &steps {
         println!("{step}");
