@@ -29,6 +29,14 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
     ("init", "not supported"),
 ];
 
+/// Commands that shoal does not have yet, with the nearest alternative.
+const MISSING_COMMANDS: [(&str, &str); 4] = [
+    ("shoal cron", "let a systemd timer run a job again with `shoal service update --force JOB`"),
+    ("shoal alert", "let Prometheus scrape /metrics, or watch the exit code of `shoal mesh doctor`"),
+    ("shoal stack rollback", "deploy the earlier file, or run `shoal service rollback` for each service"),
+    ("shoal service run", "`shoal service exec SERVICE COMMAND` runs a command in a replica, with its secrets"),
+];
+
 /// Unsupported docker and podman flags, with an explanation or alternative.
 const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
     ("-H", "put it before the command: shoal -H ssh://HOST COMMAND"),
@@ -83,7 +91,10 @@ fn explained(mut error: clap::Error, words: &[OsString]) -> clap::error::Error<F
     definition.build();
     let command =
         &mut crate::argv::subcommands(&definition, words).last().map_or(&definition, |(last, _)| last).clone();
-    let hint = unsupported_hint(&error).map(str::to_owned).or_else(|| adding(&error, command));
+    let hint = unsupported_hint(&error)
+        .map(str::to_owned)
+        .or_else(|| missing_hint(&error, command))
+        .or_else(|| adding(&error, command));
     if let Some(hint) = hint {
         for kind in SUGGESTIONS {
             error.remove(kind);
@@ -106,6 +117,14 @@ fn unsupported_hint(error: &clap::Error) -> Option<&'static str> {
     let Some(ContextValue::String(word)) = word else { return None };
     let word = word.split('=').next()?;
     table.iter().find(|(name, _)| *name == word).map(|(_, instead)| *instead)
+}
+
+/// Returns a hint if the unknown subcommand of `parent` is in [`MISSING_COMMANDS`].
+fn missing_hint(error: &clap::Error, parent: &clap::Command) -> Option<String> {
+    let word = texts(error.get(ContextKind::InvalidSubcommand)).first()?;
+    let typed = format!("{} {word}", parent.get_bin_name().unwrap_or("shoal"));
+    let (_, alternative) = MISSING_COMMANDS.iter().find(|(name, _)| *name == typed)?;
+    Some(format!("`{typed}` does not exist yet: {alternative}"))
 }
 
 /// Suggests `--NAME-add` for an unknown flag `--NAME`, if the command has such a flag.
@@ -248,6 +267,16 @@ mod tests {
             let group = node.find_subcommand(group).expect("a group");
             look(group, &["shoal".to_owned(), group.get_name().to_owned()]);
         }
+    }
+
+    #[test]
+    fn missing_features_get_alternatives() {
+        for (line, alternative) in super::MISSING_COMMANDS {
+            let text = said(&line.split(' ').collect::<Vec<_>>());
+            assert!(text.contains(alternative) && !text.contains("did you mean"), "{text}");
+        }
+        let text = said(&["shoal", "network", "create", "-d", "overlay", "back"]);
+        assert!(text.contains("already share one network"), "{text}");
     }
 
     #[test]

@@ -51,6 +51,15 @@ impl Selection {
         self.since.is_some() || self.until.is_some() || self.metric.is_some()
     }
 
+    fn no_samples_message(&self) -> &'static str {
+        let selector = self.metric.as_ref().map(Selector::to_string).unwrap_or_default();
+        if ["shoal_route_", "shoal_backend_"].iter().any(|prefix| selector.contains(prefix)) {
+            "the metrics of routes are not stored; `shoal route stats` shows their current values"
+        } else {
+            "there are no samples in this period; try an earlier --since"
+        }
+    }
+
     fn period(&self) -> Result<Period, Error> {
         let now = clock::now();
         let millis = |nanos: u64| Millis::try_from(nanos / 1_000_000).unwrap_or(Millis::MAX);
@@ -134,7 +143,7 @@ impl<'a> History<'a> {
         }
         report.warnings.iter().for_each(warn);
         if !form.is_asked() && report.subjects.iter().all(|subject| subject.metrics.is_empty()) {
-            eprintln!("shoal: there are no samples in this period; try an earlier --since");
+            eprintln!("shoal: {}", self.selection.no_samples_message());
         }
         Ok(ExitCode::SUCCESS)
     }

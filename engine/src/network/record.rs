@@ -36,6 +36,11 @@ impl std::str::FromStr for Driver {
         match text {
             "bridge" => Ok(Self::Bridge),
             "macvlan" => Ok(Self::Macvlan),
+            "overlay" => Err(Error::Invalid {
+                reason: "the services of a mesh already share one network, and containers join it with \
+                         `--network mesh`; supported drivers are bridge and macvlan"
+                    .to_owned(),
+            }),
             _ => Err(Error::Invalid { reason: "supported drivers are bridge and macvlan".to_owned() }),
         }
     }
