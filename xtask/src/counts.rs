@@ -97,6 +97,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_DATA_ROUNDS"),
     },
     Count {
+        name: "operator",
+        round: "pairs of faults and commands on three hosts with PostgreSQL and a web service (--seed S, --from STEP)",
+        ci: 2,
+        soak: 200,
+        variable: Some("SHOAL_OPERATOR_STEPS"),
+    },
+    Count {
         name: "kills",
         round: "nodes killed under load; their replicas must be replaced and receive traffic",
         ci: 2,

@@ -43,6 +43,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "load" => load(number, counts::of("kills")?.soak),
         "kills" => load(0, number),
         "data" => data(number, args),
+        "operator" => operator(number, given("--seed")?, given("--from")?),
         "corpus" => corpus(number, args),
         "observe" => case("observe", "faults::", "SHOAL_OBSERVE_ROUNDS", number),
         "builds" => builds::run(number, args),
@@ -91,6 +92,17 @@ fn data(rounds: u32, args: &[String]) -> Result<()> {
     if let Some(seed) = crate::bench::value(args, "--seed") {
         command.env("SHOAL_DATA_SEED", seed);
     }
+    shell::status(command)
+}
+
+/// Mixes faults with an operator's commands, from step `first` of the sequence that `seed` selects.
+/// Without a seed, each run takes another sequence.
+fn operator(steps: u32, seed: Option<u32>, first: Option<u32>) -> Result<()> {
+    let mut command = Command::new(suite::binary("operator")?);
+    command.arg("--nocapture").env("SHOAL_BIN_DIR", shell::bin_dir());
+    command.env("SHOAL_OPERATOR_STEPS", steps.to_string());
+    command.env("SHOAL_OPERATOR_SEED", seed.unwrap_or_else(std::process::id).to_string());
+    command.env("SHOAL_OPERATOR_FROM", first.unwrap_or(1).to_string());
     shell::status(command)
 }
 
