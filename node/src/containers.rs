@@ -28,6 +28,7 @@ use super::blobs::{self, FetchError};
 use super::error::{HostError, StartError};
 use super::port::{Engine, Images, Volumes};
 use super::secrets::Secrets;
+use super::volumes::fetches::{Fetches, ImageState};
 use super::volumes::{VolumeError, homes};
 use super::{Handle, blocking};
 use container::HealthStatus;
@@ -216,6 +217,19 @@ impl Worker {
     /// Returns the engine.
     pub(crate) fn port(&self) -> Arc<dyn Engine> {
         Arc::clone(&self.port)
+    }
+
+    /// Returns a tracker for the images that this node fetches before a volume moves here.
+    pub(crate) fn fetches(&self) -> Fetches {
+        let worker = self.clone();
+        let fetcher = move |image: String| {
+            let worker = worker.clone();
+            futures::FutureExt::boxed(async move {
+                let fetched = worker.ensure_image(&image).await;
+                fetched.map_or_else(|error| ImageState::Failed(error.to_string()), |()| ImageState::Present)
+            })
+        };
+        Fetches::new(self.port(), Arc::new(fetcher))
     }
 
     /// Returns the container of an instance.

@@ -29,6 +29,7 @@ mod image_copies;
 pub mod journal;
 mod listeners;
 pub(crate) mod mirror;
+mod missing_volumes;
 mod paths;
 pub(crate) mod pin;
 mod policy;

@@ -122,7 +122,7 @@ impl Process {
             mesh: mesh.clone(),
             port: Arc::<dyn Engine>::clone(&port),
             copies: Arc::default(),
-            fetches: volumes::fetches::Fetches::new(worker.clone()),
+            fetches: worker.fetches(),
             tasks: tasks.spawner(),
         };
         volumes::serve(&volumes, &mut tasks).await?;
@@ -200,7 +200,7 @@ impl Process {
         tasks.spawn("mirror", mirror::follow(context));
         let context =
             volumes::moves::Context { volumes: volumes.clone(), handle: handle.clone(), clock, me: me.clone() };
-        tasks.spawn("volume checker", volumes::missing::follow(context.clone()));
+        tasks.spawn("volume checker", crate::missing_volumes::follow(context.clone()));
         tasks.spawn("image copies", crate::image_copies::copy(handle.clone(), worker.clone(), me.clone()));
         tasks.spawn("image protection", crate::image_copies::protect(handle.clone(), worker.clone()));
         tasks.spawn("volume mover", volumes::moves::follow(context));

@@ -5,7 +5,6 @@ mod error;
 pub(crate) mod fetches;
 pub(crate) mod homes;
 mod link;
-pub(crate) mod missing;
 pub(crate) mod moves;
 pub mod protocol;
 

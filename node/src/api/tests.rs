@@ -50,7 +50,7 @@ impl Bench {
             mesh: mesh.clone(),
             port: worker.port(),
             copies: Arc::default(),
-            fetches: crate::volumes::fetches::Fetches::new(worker.clone()),
+            fetches: worker.fetches(),
             tasks: tasks.spawner(),
         };
         let driver = Driver {

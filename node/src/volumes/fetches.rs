@@ -1,9 +1,9 @@
 //! Fetches the images of replicas that are about to move to this node with their volumes. A fetch
 //! can outlast a call between nodes, so the caller polls.
 
-use crate::containers::Worker;
+use crate::port::Images;
 use futures::FutureExt;
-use futures::future::Shared;
+use futures::future::{BoxFuture, Shared};
 use p2p::supervisor::Spawner;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -27,6 +27,9 @@ pub(crate) enum ImageState {
     Failed(String),
 }
 
+/// A function that fetches an image unless this host has it.
+type Fetcher = Arc<dyn Fn(String) -> BoxFuture<'static, ImageState> + Send + Sync>;
+
 struct Fetch {
     result: Shared<oneshot::Receiver<ImageState>>,
     polled: Instant,
@@ -35,18 +38,19 @@ struct Fetch {
 /// The running and recently finished fetches, by image.
 #[derive(Clone)]
 pub(crate) struct Fetches {
-    worker: Worker,
+    images: Arc<dyn Images>,
+    fetcher: Fetcher,
     fetches: Arc<Mutex<BTreeMap<String, Fetch>>>,
 }
 
 impl Fetches {
-    pub(crate) fn new(worker: Worker) -> Self {
-        Self { worker, fetches: Arc::default() }
+    pub(crate) fn new(images: Arc<dyn Images>, fetcher: Fetcher) -> Self {
+        Self { images, fetcher, fetches: Arc::default() }
     }
 
     /// Returns the state of an image, and starts to fetch it if needed.
     pub(super) async fn poll(&self, tasks: &Spawner, image: String) -> ImageState {
-        let port = self.worker.port();
+        let port = Arc::clone(&self.images);
         let name = image.clone();
         if crate::spawn_blocking(move || port.has_image(&name)).await.unwrap_or(false) {
             return ImageState::Present;
@@ -68,13 +72,9 @@ impl Fetches {
         if fetches.len() >= FETCHES_MAX && !fetches.contains_key(&image) {
             return None;
         }
-        let fetch = fetches.entry(image.clone()).or_insert_with(|| {
-            let worker = self.worker.clone();
-            let task = async move {
-                let fetched = worker.ensure_image(&image).await;
-                fetched.map_or_else(|error| ImageState::Failed(error.to_string()), |()| ImageState::Present)
-            };
-            Fetch { result: tasks.run("image fetch", task).shared(), polled: Instant::now() }
+        let fetch = fetches.entry(image.clone()).or_insert_with(|| Fetch {
+            result: tasks.run("image fetch", (self.fetcher)(image)).shared(),
+            polled: Instant::now(),
         });
         fetch.polled = Instant::now();
         Some(fetch.result.clone())

@@ -79,7 +79,7 @@ async fn prepare_new(port: Arc<dyn port::Volumes>, volume: String, must_be_empty
 }
 
 /// Returns true if a volume that has its home on this node has lost its data.
-pub(super) async fn is_data_missing(port: &Arc<dyn port::Volumes>, volume: &str) -> Result<bool, VolumeError> {
+pub(crate) async fn is_data_missing(port: &Arc<dyn port::Volumes>, volume: &str) -> Result<bool, VolumeError> {
     let port = Arc::clone(port);
     let volume = volume.to_owned();
     blocking(move || Ok(port.is_data_missing(&volume))).await
@@ -102,7 +102,7 @@ pub(super) fn homes(rows: Vec<Row>) -> impl Iterator<Item = (Row, VolumeHome)> {
 ///
 /// Callers use this to detect an outdated ownership record. A record can be outdated if both sides
 /// of a network partition moved the volume.
-pub(super) async fn gone_to(
+pub(crate) async fn gone_to(
     mesh: &Mesh,
     port: &Arc<dyn port::Volumes>,
     volume: &str,

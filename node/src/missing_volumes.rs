@@ -1,9 +1,9 @@
 //! Publishes the volumes that have their home on this node but lack their data.
 
-use super::homes::{gone_to, is_data_missing};
-use super::moves::Context;
 use crate::cluster;
 use crate::journal::{self, Subject};
+use crate::volumes::homes::{gone_to, is_data_missing};
+use crate::volumes::moves::Context;
 use scheduler::core::Core;
 use scheduler::model::Ms;
 use std::collections::BTreeMap;
