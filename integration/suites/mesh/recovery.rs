@@ -144,6 +144,13 @@ fn a_volume_moves_off_a_full_disk() {
     let [home, target] = &mesh.nodes[..] else { panic!("two nodes") };
     create_database(home);
     home.host.disk().fill();
-    let _ = shoal(target, "node drain --move-volumes --wait --wait-timeout 60s n1").ok();
+    std::thread::scope(|scope| {
+        let drain = scope.spawn(|| shoal(target, "node drain --move-volumes --wait --wait-timeout 60s n1").ok());
+        // Stopping the container frees a few blocks, so keep taking them.
+        eventually("the drain ends", 4 * PATIENCE, || {
+            home.host.disk().fill();
+            drain.is_finished().then_some(())
+        });
+    });
     assert_eq!(files(target), ROW);
 }
