@@ -107,7 +107,7 @@ impl Core {
     }
 
     /// Returns true if an instance that has to leave its node does not wait for a replacement.
-    fn stops_unreplaced(&self, known: &Known, row: &InstanceRow, assume_drain: bool) -> bool {
+    pub(super) fn stops_unreplaced(&self, known: &Known, row: &InstanceRow, assume_drain: bool) -> bool {
         let mode = known.service.spec.mode;
         let node = self.nodes.get(&row.node);
         let is_emptied = assume_drain

@@ -1,6 +1,7 @@
 //! Predicts where a node's instances would go if the node were drained, without changing any state.
 
 use super::homes::Affinity;
+use super::leaving::DrainWait;
 use super::{Core, Known};
 use crate::home;
 use crate::model::{Availability, InstanceRow, Node, NodeId, NodeLiveness, Phase, Slot};
@@ -65,14 +66,20 @@ impl Core {
         rows.sort_by(|a, b| (&a.service, &a.slot).cmp(&(&b.service, &b.slot)));
         let each = rows.into_iter().map(|row| {
             let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
-            let outcome =
-                known.ok_or_else(|| "its service was removed".to_owned()).and_then(|known| destination(known, row));
+            let wait =
+                self.drain_wait(row).filter(|_| known.is_some_and(|known| !self.stops_unreplaced(known, row, true)));
+            let outcome = match (known, &wait) {
+                (None, _) => Err("its service was removed".to_owned()),
+                (Some(known), None | Some(DrainWait::Starting | DrainWait::NoFit(_))) => destination(known, row),
+                (Some(_), Some(blocked)) => Err(blocked.to_string()),
+            };
             Move {
                 instance: row.slot.task_name(&row.service),
                 to: outcome.as_ref().ok().map(|to| self.name_of(to)),
+                awaits_replacement: wait.is_some()
+                    && (outcome.is_err() || known.is_some_and(|known| self.overlaps(known, row))),
                 why: outcome.err(),
                 service: row.service.clone(),
-                awaits_replacement: known.is_some_and(|known| self.awaits_replacement(known, row)),
                 interrupts_service: row.works() && known.is_some_and(|known| self.is_interrupted(known, from)),
             }
         });
@@ -95,9 +102,9 @@ impl Core {
         slots
     }
 
-    fn awaits_replacement(&self, known: &Known, row: &InstanceRow) -> bool {
-        let is_free = matches!((&row.slot, self.affinity(known, &row.slot)), (Slot::Number(_), Affinity::Free(_)));
-        row.works() && is_free && !known.service.spec.excludes_overlap()
+    /// Returns true if a drain starts the instance's replacement before it stops the instance.
+    fn overlaps(&self, known: &Known, row: &InstanceRow) -> bool {
+        !self.stops_unreplaced(known, row, true) && !known.service.spec.has_exclusive_mount()
     }
 
     /// Returns true if no replica of the service keeps serving while `drained` is drained.
@@ -105,7 +112,7 @@ impl Core {
         let keeps_serving = |row: &InstanceRow| {
             let node = self.nodes.get(&row.node).filter(|node| node.liveness == NodeLiveness::Alive || node.away);
             let stays = |node: &Node| node.id != *drained && node.policy.availability != Availability::Drain;
-            row.works() && node.is_some_and(|node| stays(node) || self.awaits_replacement(known, row))
+            row.works() && node.is_some_and(|node| stays(node) || self.overlaps(known, row))
         };
         !known.service.spec.mode.is_job() && !self.instances_of(&known.row.id).any(keeps_serving)
     }

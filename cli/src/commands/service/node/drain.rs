@@ -170,9 +170,12 @@ fn preview(
 }
 
 fn outage(step: &Move, verb: &str) -> Option<String> {
-    let end =
-        step.to.as_ref().map_or_else(|| "the node is active again".to_owned(), |to| format!("it has moved to {to}"));
-    step.interrupts_service.then(|| format!("service {} {verb} be unavailable until {end}", step.service))
+    let period = match &step.to {
+        Some(to) => format!("until it has moved to {to}"),
+        None if step.awaits_replacement => "while it is replaced".to_owned(),
+        None => "until the node is active again".to_owned(),
+    };
+    step.interrupts_service.then(|| format!("service {} {verb} be unavailable {period}", step.service))
 }
 
 /// Warns of the drain's effects and starts it, once the targets of volumes have their images.
@@ -182,7 +185,7 @@ fn start(client: &Client, node: &NodeView, patch: &NodePatch, progress: &mut Pro
     let mut warned = BTreeSet::new();
     loop {
         let moves = predict(client, &node.id, patch.volumes)?;
-        for warning in moves.iter().filter_map(|step| outage(step, "will").or_else(|| blockage(step))) {
+        for warning in moves.iter().flat_map(|step| [outage(step, "will"), blockage(step)]).flatten() {
             if warned.insert(warning.clone()) {
                 eprintln!("{}: {warning}", node.name);
             }
