@@ -73,3 +73,13 @@ fn a_release_that_never_becomes_ready_is_rolled_back_at_the_deadline() {
     assert_says(&update.expect_code(1), "rolled back: web.1 was not ready within 3s");
     assert!(containers(node).contains(before.trim()));
 }
+
+#[test]
+fn a_drain_during_a_failed_update_keeps_the_replica_and_says_why() {
+    let mesh = serving("--update-order start-first");
+    let node = &mesh.nodes[0];
+    let before = containers(node);
+    let _ = shoal(node, "service update --args false web").expect_code(1);
+    assert_says(&shoal(node, "node drain --wait --wait-timeout 3s n1").expect_failure(), "an update that failed");
+    assert_eq!(containers(node), before);
+}

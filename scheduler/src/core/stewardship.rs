@@ -30,6 +30,9 @@ const ROLLOUT_ROW_MS: u64 = 1_000;
 /// When a rollout record refers to a service update that this node has not seen, wait this long for
 /// the update to be replicated. After that, assume that the update was never written.
 const ROLLOUT_AHEAD_MS: u64 = 10_000;
+/// Time for which a new rollout waits for nodes that seem to be down. When a partition heals, a
+/// changed service can arrive before the news that the nodes of the other side are alive.
+const RETURN_MS: u64 = 3_000;
 /// Delay before retrying to schedule instances when this node has too many outstanding requests to
 /// other nodes.
 const CROWDED_MS: u64 = 100;
@@ -604,6 +607,10 @@ impl Core {
         let last = current.iter().flatten().max().copied();
         let monitored_at = last.map_or(0, |at| at.saturating_add(config.monitor_ms));
         let delay_at = last.map_or(0, |at| at.saturating_add(config.delay_ms));
+        let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
+        let misses_nodes =
+            self.placeable().any(|node| matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down));
+        let delay_at = if misses_nodes { delay_at.max(changed_at + RETURN_MS) } else { delay_at };
         let hopeless = self.hopeless(known, slots, wanted, pending, wake);
         self.check_deadline(known, slots, wanted.iter().filter(|slot| !hopeless.contains(slot)), wake);
         let failures = self.failures(known, slots);
@@ -640,7 +647,7 @@ impl Core {
             // The service's current revision has no rollout record yet. The node that updated the
             // service writes one too, and it may still be in transit. Wait for it before creating a
             // record here.
-            let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
+            //
             // If the rollout record is newer than our copy of the service, this node has missed a
             // service update. Wait longer in that case, because a network partition may be delaying
             // the update.

@@ -102,6 +102,23 @@ fn a_successor_takes_over_the_resources_of_its_predecessor() {
 }
 
 #[test]
+fn an_update_that_arrives_just_before_nodes_return_uses_them() {
+    let mut sim = Sim::new(3, 8);
+    let others_are =
+        |sim: &mut Sim, liveness| (1..3).for_each(|n| sim.broadcast(|_| Event::Member { node: id(n), liveness }));
+    others_are(&mut sim, NodeLiveness::Down);
+    sim.put_service(spec("a:1", 3), 1, None);
+    sim.run(20_000);
+    let mut next = spec("a:2", 3);
+    next.update.parallelism = 0;
+    sim.put_service(next, 2, None);
+    sim.run(500);
+    others_are(&mut sim, NodeLiveness::Alive);
+    sim.run(8_000);
+    assert_eq!((sim.count("a:2"), sim.on_node(0)), (3, 1));
+}
+
+#[test]
 fn nodes_of_an_older_release_are_updated_without_standby() {
     let mut sim = serving(spec("a:1", 3));
     (0..3).for_each(|n| drop(super::options::downgrade(&mut sim, n)));
