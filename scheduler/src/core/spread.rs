@@ -9,6 +9,8 @@ use crate::health::{Next, after_end};
 use crate::model::{InstanceRow, Ms, NodeId, Phase, Slot};
 use crate::place::{Placer, Used};
 use crate::reconcile::NodeEffect;
+use crate::rollout;
+use crate::service::UpdateOrder;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of nodes that one prediction examines, summed over the replicas. It keeps a burst
@@ -67,8 +69,13 @@ impl Core {
     /// Returns the numbered slots of a long-running service that wait for a node.
     fn unplaced<'a>(&'a self, known: &'a Known) -> impl Iterator<Item = Slot> + use<'a> {
         let spec = &known.service.spec;
+        // A start-first update puts each replacement beside the old instance.
+        let is_doubling = self.current_rollout(known).is_some_and(|row| {
+            row.state.is_running() && rollout::order(&known.service, Some(row)) == UpdateOrder::StartFirst
+        });
         let fills_slot = |row: &&InstanceRow| match row.phase.ended() {
             true => row.revision == known.service.revision && after_end(&spec.restart_policy(), row) == Next::Never,
+            false if is_doubling && row.revision != known.service.revision => false,
             false => self.standing_of(&known.service, row) == NodeEffect::Good,
         };
         let mut filled: BTreeSet<&Slot> =

@@ -21,6 +21,7 @@ const ROW_BYTES_MAX: usize = 240 * 1024;
 /// The revisions of a service. Every change of the spec, except of the replica count, makes one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ServiceHistory")]
+#[schemars(extend("x-public" = true))]
 pub struct History {
     /// The origin of the current spec. Absent until the first change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,6 +49,7 @@ pub struct RevisionOrigin {
 
 /// An earlier spec of a service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Revision {
     #[serde(flatten)]
     pub origin: RevisionOrigin,

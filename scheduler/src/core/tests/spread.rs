@@ -56,6 +56,24 @@ fn services_that_are_placed_at_once_spread_evenly() {
 }
 
 #[test]
+fn an_update_of_many_services_does_not_gather_them_on_the_node_with_the_image() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        let mut sim = Sim::new(3, 1);
+        give_image(&mut sim, 0);
+        for (generation, image) in [(1, "a:0"), (2, "a:1")] {
+            for name in (0..9).map(|number| format!("s{number}")) {
+                let mut spec = ServiceSpec { name: name.clone(), ..spec(image, 1) };
+                spec.update.order = order;
+                sim.put_service_as(&name, spec, generation, None);
+            }
+            sim.run(60_000);
+        }
+        assert_eq!(sim.count("a:1"), 9);
+        assert!(spread(&sim).iter().all(|count| (2..=4).contains(count)), "{order:?}: {:?}", spread(&sim));
+    }
+}
+
+#[test]
 fn a_replica_that_keeps_failing_tries_every_node() {
     let mut sim = Sim::new(3, 1);
     sim.put_service(spec("crash", 1), 1, None);
