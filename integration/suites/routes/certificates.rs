@@ -182,7 +182,7 @@ fn two_nodes_order_each_certificate_once_with_every_challenge_and_do_not_repeat_
 }
 
 #[test]
-fn a_key_rotation_replaces_the_account_and_the_certificate_and_revokes_the_old_one() {
+fn a_key_rotation_replaces_the_account_and_the_certificate() {
     let mesh = Mesh::with(&[&[]]);
     let node = &mesh.nodes[0];
     let pebble = Pebble::start(&mesh);
