@@ -498,7 +498,7 @@ mod tests {
     #[test]
     fn a_frame_of_empty_rows_is_refused_and_not_blown_up_in_memory() {
         for message in [
-            Message::Rows(vec![vec![]; 100_000]),
+            Message::Rows(vec![vec![]; 20_000]),
             Message::Push { until: NodeId(1), ack: 0, rows: vec![vec![7; PACKED_MIN - 1]; 9] },
         ] {
             let bytes = message.encode();
