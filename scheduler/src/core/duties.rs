@@ -148,6 +148,9 @@ impl Core {
             Some(row) if row.node == self.me && self.is_outdated_by(row, release) => {
                 Answer::Refused("the node has a newer generation of the service".to_owned())
             }
+            Some(row) if row.node == self.me && self.stays_on_faulty_disk(row) => {
+                Answer::Refused("the node cannot write to its disk".to_owned())
+            }
             Some(row) if row.node == self.me => {
                 self.stop(&release.id, &release.message);
                 Answer::Accepted

@@ -87,7 +87,7 @@ impl Core {
     /// true if its replacement is ready.
     pub(super) fn leaving(&mut self, row: &InstanceRow, known: &Known, replaced: bool) -> Option<String> {
         let now = self.now;
-        let is_leaving = self.standing_of(&known.service, row) == NodeEffect::Leaving;
+        let is_leaving = self.standing_of(&known.service, row) == NodeEffect::Leaving && !self.may_lack_labels();
         if is_leaving && (replaced || row.standby.is_some() || self.stops_unreplaced(known, row, false)) {
             return Some(MUST_LEAVE.to_owned());
         }

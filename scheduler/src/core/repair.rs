@@ -4,7 +4,7 @@
 //! it means nothing.
 
 use super::Core;
-use crate::model::{InstanceRow, Ms};
+use crate::model::{Availability, InstanceRow, Ms, Node};
 use std::collections::BTreeSet;
 
 /// Time that a node waits for a repair before it works with the rows that it has.
@@ -42,6 +42,12 @@ impl Core {
     pub(super) fn is_unclear(&self, service: &str) -> bool {
         self.unclear.contains(service)
             || (self.repair.missing.contains(service) && !self.services.contains_key(service))
+    }
+
+    /// Returns true if only a label that was lost may be the reason for instances to leave.
+    pub(super) fn may_lack_labels(&self) -> bool {
+        let stays = |node: &Node| node.policy.availability != Availability::Drain && node.facts.absence.is_none();
+        self.repair.is_pending && self.nodes.get(&self.me).is_some_and(stays)
     }
 
     /// Extends or ends the pause, and returns true while it lasts. A container without a row

@@ -20,11 +20,12 @@ const RETRY_MS: Ms = 1_000;
 
 impl Core {
     /// Returns the instances that must end before a standby instance of `slot` starts. An instance
-    /// that only has to leave its node is not among them, unless it writes to the same data.
+    /// that only has to leave its node is not among them, unless it writes to the same data. The
+    /// same holds for one that leaves a faulty disk, on which a stop may hang.
     pub(super) fn predecessors(&self, known: &Known, slot: &Slot) -> Vec<&InstanceRow> {
         let must_end = |row: &&InstanceRow| match self.standing_of(&known.service, row) {
             NodeEffect::Lost => false,
-            NodeEffect::Good => true,
+            NodeEffect::Good => !self.leaves_faulty_disk(row) || known.service.spec.has_exclusive_mount(),
             NodeEffect::Leaving => row.phase == Phase::Stopping || known.service.spec.has_exclusive_mount(),
         };
         self.instances_of(&known.row.id)
@@ -32,6 +33,23 @@ impl Core {
             .filter(|row| row.standby.is_none() || row.revision != known.service.revision)
             .filter(must_end)
             .collect()
+    }
+
+    /// Returns true if the instance's node has a disk fault and does not hold its successor.
+    fn leaves_faulty_disk(&self, row: &InstanceRow) -> bool {
+        let is_successor =
+            |other: &&InstanceRow| other.slot == row.slot && other.standby.is_some() && !other.phase.ended();
+        self.nodes.get(&row.node).is_some_and(|node| node.disk_fault().is_some())
+            && self.instances_of(&row.service_id).filter(is_successor).all(|other| other.node != row.node)
+    }
+
+    /// Returns true if a serving instance must not stop for an update, because its node could not
+    /// start it again.
+    pub(super) fn stays_on_faulty_disk(&self, row: &InstanceRow) -> bool {
+        let may_stay = |known: &Known| self.standing_of(&known.service, row) == NodeEffect::Good;
+        row.works()
+            && self.nodes.get(&row.node).is_some_and(|node| node.disk_fault().is_some())
+            && self.services.get(&row.service).is_some_and(may_stay)
     }
 
     /// Returns the resources that are reserved once the instances of `slot` have ended.

@@ -16,7 +16,11 @@ fn an_update_moves_replicas_off_a_full_disk() {
     sim.run(10_000);
     set_fault(&mut sim, 2, Some(DiskFaultKind::Full));
     sim.put_service(spec("a:2", 3), 2, Some(spec("a:1", 3)));
-    sim.run(60_000);
+    let old = sim.cores[2].as_ref().unwrap().instances().find(|row| row.node == id(2)).unwrap().clone();
+    for _ in 0..1_200 {
+        sim.run(50);
+        assert!(sim.slots().contains(&old.slot), "the replica stopped before its replacement ran");
+    }
     assert_eq!((sim.count("a:2"), sim.on_node(2)), (3, 0));
 }
 
