@@ -680,14 +680,20 @@ impl Mesh {
     }
 
     /// Applies a backup to the running cluster as ordinary writes and returns the number of rows
-    /// written. The whole document is validated first. The node keeps serving other requests
-    /// meanwhile.
+    /// written. The whole document is validated first. Rows that `select` rejects are left out. The
+    /// node keeps serving other requests meanwhile.
     ///
     /// # Errors
     /// [`Error::Refused`] when the document is not a backup.
-    pub async fn restore(&self, document: Vec<u8>, actor: Actor) -> Result<usize, Error> {
-        let rows =
+    pub async fn restore(
+        &self,
+        document: Vec<u8>,
+        actor: Actor,
+        select: impl FnMut(&Row) -> bool,
+    ) -> Result<usize, Error> {
+        let mut rows =
             tokio::task::spawn_blocking(move || crate::backup::read(&document)).await.map_err(|_| Error::Stopped)??;
+        rows.retain(select);
         let written = self.change(|answer| Command::Restore(rows, actor, answer)).await?;
         self.commands.send(Command::EndRepair).await.map_err(|_| Error::Stopped)?;
         Ok(written)

@@ -9,9 +9,10 @@ use super::{Call, Context, services};
 use crate::journal::{self, Subject};
 use crate::secrets::LockedKeys;
 use hyper::Response;
-use p2p::table::Table;
+use p2p::table::{Row, Table};
 use scheduler::core::Core;
 use serde::Deserialize;
+use std::collections::BTreeSet;
 
 type Answer = Result<Response<Body>, Problem>;
 
@@ -57,9 +58,35 @@ pub(super) async fn restore(context: &Context, call: &Call) -> Answer {
     if let Some(keys) = secret_keys {
         context.worker.secrets().import_keys(keys, passphrase).await?;
     }
-    let count = context.mesh.restore(document, call.actor.clone()).await?;
+    // A service that still exists gets its saved spec as an update. Writing the saved rows would
+    // erase its history and lower its generation, so that old failures count against the rollout.
+    let query = |core: &Core, _| -> BTreeSet<String> {
+        core.services().filter(|(row, _)| !row.spec.mode.is_job()).map(|(row, _)| row.spec.name.clone()).collect()
+    };
+    let existing = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    let mut updates = Vec::new();
+    let select = |row: &Row| {
+        let exists = existing.contains(row.key.id.as_str());
+        if exists && row.key.table == Table::SERVICE {
+            updates.push(row.clone());
+        }
+        !(exists && [Table::SERVICE, Table::ROLLOUT].contains(&row.key.table))
+    };
+    let mut count = context.mesh.restore(document, call.actor.clone(), select).await?;
+    let mut warnings = Vec::new();
+    let mut failures = Vec::new();
+    for saved in &updates {
+        match services::restore(context, call, saved).await {
+            Ok(None) => {}
+            Ok(Some(view)) => {
+                count += 1;
+                warnings.extend(view.warnings);
+            }
+            Err(problem) => failures.push(format!("failed to restore service {}: {}", saved.key.id, problem.detail())),
+        }
+    }
     let done = Done { subject: "backup".to_owned(), durability: None, count: Some(count) };
-    Ok(json(200, &Restored { done, waiting: waiting_volumes(context).await? }))
+    Ok(json(200, &Restored { done, warnings, failures, waiting: waiting_volumes(context).await? }))
 }
 
 /// Describes the volumes that replicas wait for, once the scheduler has seen the restored rows.

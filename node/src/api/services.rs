@@ -417,6 +417,25 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
     Ok(Some(json(200, &commit(context, call, change, Some(RolloutState::Updating), Vec::new()).await?)))
 }
 
+/// Updates an existing service to the spec in `saved`, its row in a backup. Returns `None` if it
+/// already has that spec.
+pub(super) async fn restore(context: &Context, call: &Call, saved: &Row) -> Result<Option<ServiceView>, Problem> {
+    let refused = |detail: String| Problem::new(422, "refused", detail);
+    let Stored { row: before, outcome, is_paused: _ } = stored(context, &saved.key.id).await?;
+    let saved = saved.body.parse::<ServiceRow>().ok().filter(|row| row.spec.name == before.spec.name);
+    let saved = saved.ok_or_else(|| refused("its row in the backup is malformed".to_owned()))?;
+    if saved.spec == before.spec {
+        return Ok(None);
+    }
+    saved.spec.check_mode_change(&before.spec).map_err(|error| refused(error.to_string()))?;
+    let service = saved.accept().map_err(|error| refused(error.to_string()))?;
+    let is_current = before.accept().is_ok_and(|old| old.revision == service.revision);
+    let state = (!is_current).then_some(RolloutState::Updating);
+    let row = before.updated(saved.spec, outcome, context.clock.unix_ms());
+    let change = Change { before: &before, row: &row, service: &service };
+    commit(context, call, change, state, Vec::new()).await.map(Some)
+}
+
 pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
     let name = match find(context, call.part("name")).await {
         Ok(view) => view.service.spec.name,

@@ -387,6 +387,12 @@ pub struct Restored {
     /// One line for each volume whose data a replica waits for, with the next command.
     #[serde(default)]
     pub waiting: Vec<String>,
+    /// The warnings about the updates of services that still existed.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// One line for each of those services whose update was refused.
+    #[serde(default)]
+    pub failures: Vec<String>,
 }
 
 /// Specifies what happens to a service when the node that stores its volume is drained.

@@ -397,9 +397,9 @@ async fn leaving_is_announced_and_backups_restore() {
     assert_eq!(value(&a, "keep").await, None);
     until("the deletion at the other node", || async { value(&b, "keep").await.is_none() }).await;
     until("equal digests", || async { equal(&[&a, &b]).await }).await;
-    assert_eq!(b.restore(backup, actor()).await.unwrap(), 1);
+    assert_eq!(b.restore(backup, actor(), |_| true).await.unwrap(), 1);
     until("the restored row", || async { value(&a, "keep").await.as_deref() == Some(b"old") }).await;
-    assert!(b.restore(b"{}".to_vec(), actor()).await.is_err());
+    assert!(b.restore(b"{}".to_vec(), actor(), |_| true).await.is_err());
     assert!(a.conflicts().await.unwrap().is_empty());
     assert!(a.resolve_conflict("nothing", Resolve::KeepCurrent, actor()).await.is_err());
     c.leave(actor()).await.unwrap();

@@ -75,13 +75,14 @@ pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Er
     if answer.status() == PASSPHRASE_REQUIRED {
         answer = send(Some(prompt("Passphrase of the backup: ")?))?;
     }
-    let Restored { done, waiting } = answer.json()?;
+    let Restored { done, waiting, warnings, failures } = answer.json()?;
     println!("{} rows written", done.count.unwrap_or(0));
-    waiting.iter().for_each(|line| eprintln!("WARNING: {line}"));
+    warnings.iter().chain(&waiting).for_each(|line| eprintln!("WARNING: {line}"));
     for (kind, FileView { name, .. }) in stored(&client)?.into_iter().filter(|(_, view)| !view.has_key) {
         eprintln!("WARNING: this node has no key for {kind} {name}; set it again: shoal {kind} update {name} FILE");
     }
-    Ok(ExitCode::SUCCESS)
+    failures.iter().for_each(|line| eprintln!("shoal: {line}"));
+    Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Returns the mesh's secrets and configs. A node of an older version reports none.
