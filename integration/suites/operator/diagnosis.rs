@@ -13,7 +13,7 @@ const STARTING: &[&str] = &["updating", "replica-starting", "replica-not-ready"]
 
 /// The result of `mesh doctor` on one node.
 pub(crate) struct Report {
-    node: usize,
+    pub(crate) node: usize,
     pub(crate) is_success: bool,
     /// The conditions that do not merely inform.
     problems: Vec<Value>,
@@ -43,6 +43,10 @@ impl Report {
 
     pub(crate) fn is_clean(&self) -> bool {
         self.is_success && self.problems.is_empty()
+    }
+
+    pub(crate) fn has_conflict(&self) -> bool {
+        self.of_kinds(&["write-conflict"]).next().is_some()
     }
 
     pub(crate) fn has_failed_update(&self, service: Service) -> bool {

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub(crate) const NODES: usize = 3;
 /// The node label that both services require.
@@ -17,7 +17,7 @@ pub(crate) const LABEL: &str = "tier=app";
 /// The time that a busy machine needs at most to start or repair the services.
 pub(crate) const SLOW: Duration = Duration::from_secs(120);
 
-/// The size of each disk. `mesh doctor` wants 1 GiB free. Only used blocks take memory.
+/// The size of each disk. Only used blocks take memory.
 const DISK_MIB: u64 = 2048;
 /// The time for which the operator waits for a command.
 const WAIT: &str = "--wait --wait-timeout 12s";
@@ -29,6 +29,8 @@ pub(crate) struct Site {
     pub(crate) mesh: Mesh,
     /// The indices of the nodes whose process runs.
     pub(crate) live: BTreeSet<usize>,
+    /// The time of each host's latest boot.
+    pub(crate) booted: [Instant; NODES],
     files: Scratch,
     releases: u32,
 }
@@ -36,7 +38,13 @@ pub(crate) struct Site {
 impl Site {
     pub(crate) fn new() -> Self {
         let mesh = Mesh::of((0..NODES).map(|_| (Host::new("node").with_disk(DISK_MIB), &[][..])).collect());
-        let site = Self { mesh, live: (0..NODES).collect(), files: Scratch::new("operator"), releases: 0 };
+        let site = Self {
+            mesh,
+            live: (0..NODES).collect(),
+            booted: [Instant::now(); NODES],
+            files: Scratch::new("operator"),
+            releases: 0,
+        };
         let _ = site.shoal(0, "load -i").arg(postgres::archive_in(site.files.path())).deadline(SLOW).ok();
         for node in &site.mesh.nodes {
             let _ = site.shoal(0, &format!("node update --label-add {LABEL} {}", node.name)).ok();
@@ -76,6 +84,13 @@ impl Site {
     pub(crate) fn back_up(&self) {
         let backup = self.shoal(0, "mesh backup --without-keys -").ok();
         fs::write(self.files.join("backup"), backup).expect("the scratch folder is writable");
+    }
+
+    /// Acknowledges all write conflicts, which keeps the versions that won.
+    pub(crate) fn resolve_conflicts(&self) {
+        for conflict in self.mesh.nodes[0].json(&["mesh", "conflicts", "ls"]).as_array().into_iter().flatten() {
+            let _ = self.shoal(0, "mesh conflicts resolve").args(conflict["id"].as_str()).run();
+        }
     }
 
     /// Returns the arguments of `command`. A drain or a change of labels applies to `node`.
@@ -173,6 +188,7 @@ impl Site {
         node.host.power_on();
         node.up(None);
         self.live.insert(index);
+        self.booted[index] = Instant::now();
     }
 
     /// Returns each node's view of the mesh and the end of its log. Thaws all disks first.
@@ -194,7 +210,8 @@ impl Site {
                 text += &format!("--- {}: {title}\n{output}", node.name);
             }
         }
-        text
+        // A power cut can leave zeros in a log.
+        text.replace('\0', "")
     }
 
     fn thaw(&self) {

@@ -186,6 +186,11 @@ impl<'a> Step<'a> {
                 return;
             }
             assert!(Instant::now() < deadline, "the mesh is not healthy {SLOW:?} after the repair: {reports:#?}");
+            // Commands on different nodes may conflict. Faults alone must not cause a conflict.
+            if self.commands().next().is_some() && reports.iter().all(Report::has_conflict) {
+                self.log(&format!("resolving conflicts: {:?}", reports[0]));
+                self.site.resolve_conflicts();
+            }
             // An update that failed stays failed. The operator answers with one good release.
             let has_failed = |service: &Service| reports.iter().all(|report| report.has_failed_update(*service));
             if let Some(at) = deployed.iter().position(has_failed) {
@@ -204,6 +209,7 @@ impl<'a> Step<'a> {
         if outages.is_empty() {
             return;
         }
+        let asked = Instant::now();
         let was_down = Service::ALL.map(|service| (service, self.clients.is_down_after(service, self.began)));
         let reports = Report::of_live_nodes(self.site);
         // A report may be clean because the outage has just ended. Only a later failure counts.
@@ -219,10 +225,14 @@ impl<'a> Step<'a> {
         };
         let mut diagnosed = Vec::new();
         for (client, outage) in &outages {
-            let Some(report) = reports.iter().find(|report| is_wrong(client, report)) else {
+            let wrong: Vec<&Report> = reports.iter().filter(|report| is_wrong(client, report)).collect();
+            if wrong.is_empty() {
                 diagnosed.push(*client);
-                continue;
-            };
+            }
+            // A node that has just booted has not seen the outage for long. It must report a
+            // problem now, and name the cause in a later round.
+            let is_early = |report: &Report| !report.is_success && asked < self.site.booted[report.node] + SILENCE_MAX;
+            let Some(report) = wrong.into_iter().find(|report| !is_early(report)) else { continue };
             eventually("the clients go on", PATIENCE, || self.clients.have_tried_since(answered).then_some(()));
             assert!(
                 self.clients.outages().get(client).is_none_or(|outage| outage.latest < answered),
