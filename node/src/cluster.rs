@@ -420,7 +420,8 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
         if known.get(&node).is_some_and(|before| *before < member.epoch) {
             handle.event(Event::Restarted(node.clone())).await;
         }
-        handle.event(Event::Member { node, liveness: liveness(member.liveness) }).await;
+        handle.event(Event::Member { node: node.clone(), liveness: liveness(member.liveness) }).await;
+        handle.event(Event::MemberName { node, name: member.name }).await;
     }
     for node in known.keys().filter(|node| !present.contains_key(*node)) {
         handle.event(Event::MemberGone(node.clone())).await;

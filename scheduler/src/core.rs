@@ -75,6 +75,9 @@ pub enum Event {
     /// The shoal process on a node restarted. An [`Event::Member`] with that node's liveness
     /// follows.
     Restarted(NodeId),
+    /// A node's name in the member list. The facts of peers are not stored, so after a restart this
+    /// is the only name of a peer that is down.
+    MemberName { node: NodeId, name: String },
     /// A node was removed from the mesh's member list.
     MemberGone(NodeId),
     /// A node published its description of itself (name, capacity, volumes and so on).
@@ -409,6 +412,11 @@ impl Core {
             Event::Tick => self.tick(),
             Event::Member { node, liveness } => self.member(node, liveness),
             Event::Restarted(node) => self.restarted(node),
+            Event::MemberName { node, name } => {
+                if let Some(known) = self.nodes.get_mut(&node).filter(|known| known.facts.name.is_empty()) {
+                    known.facts.name = name;
+                }
+            }
             Event::MemberGone(node) => self.member_gone(node),
             Event::Facts(node, facts) => self.facts_arrived(node, facts),
             Event::Path(node, path) => self.path_changed(&node, path),
