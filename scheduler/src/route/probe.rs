@@ -232,6 +232,7 @@ impl Prober {
     pub fn update(&mut self, targets: &BTreeMap<NodeId, Target>) {
         self.peers.retain(|node, _| targets.contains_key(node));
         for (node, target) in targets {
+            let is_new = !self.peers.contains_key(node);
             let fresh = || Peer { target: *target, small: Lane::default(), full: Lane::default() };
             let peer = self.peers.entry(node.clone()).or_insert_with(fresh);
             let before = std::mem::replace(&mut peer.target, *target);
@@ -245,7 +246,7 @@ impl Prober {
                 // again immediately.
                 peer.small.again();
             }
-            if before != *target {
+            if is_new || before != *target {
                 self.due_ms = None;
             }
         }
@@ -381,6 +382,16 @@ mod tests {
             }
             None
         }
+    }
+
+    #[test]
+    fn the_first_peer_is_probed_at_once() {
+        let mut prober = Prober::default();
+        assert!(prober.poll(0).is_empty());
+        let address = Ipv4Addr::LOCALHOST;
+        let target = Target { device: address, container: None, underlay: address, watch: Watch::Routed };
+        prober.update(&BTreeMap::from([("peer".to_owned(), target)]));
+        assert_eq!(prober.poll_timeout(), 0);
     }
 
     #[test]
