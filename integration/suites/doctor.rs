@@ -86,5 +86,5 @@ fn doctor_distinguishes_stopped_node_from_firewalled_node() {
         let _ = host.shoal(["mesh", "down"]).deadline(PATIENCE).attempt();
     }
     assert!(told.contains("refuses (the host is up, the node is not)"), "{told}");
-    assert!(told.contains("a firewall drops it") && told.contains("open 4700/tcp, and 4790/udp"), "{told}");
+    assert!(told.contains(":4700 (the host is off, or a firewall drops it)"), "{told}");
 }

@@ -373,8 +373,10 @@ fn cloned_node_key_is_detected_and_reported() {
     });
     let tells = |text: &str| text.contains("two machines") || text.contains("another machine");
     assert!(tells(&named), "{named}");
-    let doctor = node.shoal(["mesh", "doctor"]).run().stdout;
-    assert!(doctor.lines().any(|line| line.starts_with("BAD") && tells(line)), "{doctor}");
+    eventually("the doctor names the clone", PATIENCE, || {
+        let doctor = node.shoal(["mesh", "doctor"]).run().stdout;
+        doctor.lines().any(|line| line.starts_with("BAD") && tells(line)).then_some(())
+    });
     // The nodes whose private key was not cloned must still replicate writes.
     let _ = mesh.nodes[0].put("after", "clone");
     eventually("the healthy nodes agree", PATIENCE, || mesh.nodes[1].get("after"));
@@ -405,12 +407,9 @@ fn conflicting_writes_in_a_partition_are_listed_and_resolvable() {
     let id = conflicts[0]["id"].as_str().expect("an id").to_owned();
     let shown = second.shoal(["mesh", "conflicts", "show", &id, "-o", "json"]).ok();
     assert!(shown.contains("red") && shown.contains("blue"), "both sides: {shown}");
-    let doctor = second.shoal(["mesh", "doctor"]).run();
-    assert!(doctor.stdout.contains("BAD  1 write conflicts"), "{}", doctor.stdout);
-    let doctor = second.shoal(["mesh", "doctor", "-o", "json"]).run().stdout;
-    let checks: Value = serde_json::from_str(&doctor).expect("one document");
-    let lost = |check: &Value| check["ok"] == false && check["what"].to_string().contains("1 write conflicts");
-    assert!(checks.as_array().is_some_and(|all| all.iter().any(lost)), "{doctor}");
+    eventually("the doctor names the conflict", PATIENCE, || {
+        second.shoal(["mesh", "doctor"]).run().stdout.contains("BAD  mesh: 1 write conflicts").then_some(())
+    });
     // Resolve the conflict using only a prefix of its ID, because `mesh conflicts ls` shows
     // shortened IDs.
     let _ = second.shoal(["mesh", "conflicts", "resolve", "--take-lost", &id[..20]]).ok();
@@ -519,17 +518,10 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
     });
     assert!(rtt.contains("self"), "{rtt}");
     eventually("mesh doctor passes", PATIENCE, || {
-        let doctor = first.shoal(["mesh", "doctor"]).run().stdout;
-        [
-            "all 3 members answer",
-            "clocks agree",
-            "one version",
-            "all replicated rows are readable",
-            "there are no write conflicts",
-        ]
-        .iter()
-        .all(|words| doctor.contains(&format!("ok   {words}")))
-        .then_some(())
+        let doctor = first.shoal(["mesh", "doctor", "-o", "json"]).run().stdout;
+        let document: Value = serde_json::from_str(&doctor).expect("one document");
+        let is_clean = document["conditions"].as_array()?.iter().all(|condition| condition["severity"] == "info");
+        (is_clean && doctor.contains("all 3 members answer")).then_some(())
     });
 }
 

@@ -11,6 +11,8 @@ mod data;
 mod disks;
 #[path = "mesh/faults.rs"]
 mod faults;
+#[path = "mesh/health.rs"]
+mod health;
 #[path = "mesh/homes.rs"]
 mod homes;
 #[path = "mesh/hosts.rs"]

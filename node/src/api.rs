@@ -386,6 +386,7 @@ async fn execute(
         Op::Status => mesh::status(context).await,
         Op::Health => mesh::health(context).await,
         Op::Metrics => prometheus::mesh(context.process()).await,
+        Op::Conditions => mesh::conditions(context).await,
         Op::Members => mesh::members(context).await,
         Op::Sites => Ok(reply::json(200, &super::sites::all(&context.mesh).await?)),
         Op::Evict => mesh::evict(context, &call).await,

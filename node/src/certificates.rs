@@ -107,7 +107,12 @@ impl Certificates {
     /// Describes every certificate, and every name of this node's routes that still lacks one.
     pub(crate) async fn list(&self) -> Result<Vec<CertificateView>, CertificateError> {
         self.load().await?;
-        Ok(self.lock().views(self.0.acme.as_ref(), self.0.store.clock.unix_ms()))
+        Ok(self.loaded())
+    }
+
+    /// Returns the certificates as this node last read them from the table.
+    pub(crate) fn loaded(&self) -> Vec<CertificateView> {
+        self.lock().views(self.0.acme.as_ref(), self.0.store.clock.unix_ms())
     }
 
     /// Checks and stores a user's certificate.

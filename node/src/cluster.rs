@@ -291,7 +291,7 @@ pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &
 
 /// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
 /// locations are loaded before instances, because they restrict where an instance may run.
-pub const TABLES: [Table; 7] = [
+pub const TABLES: [Table; 8] = [
     Table::NODE_FACTS,
     Table::NODE_POLICY,
     Table::VOLUME_HOME,
@@ -299,6 +299,7 @@ pub const TABLES: [Table; 7] = [
     Table::CONFLICT,
     Table::ROLLOUT,
     Table::INSTANCE,
+    Table::NODE_REPORT,
 ];
 
 /// Forwards changes of the replicated tables and of the mesh membership to the scheduler for as
@@ -538,6 +539,7 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
     let owner = || row.key.owner().map(|id| id.to_string()).unwrap_or_default();
     Ok(Some(match table {
         Table::NODE_FACTS => Event::Facts(owner(), row.body.parse::<NodeFacts>()?),
+        Table::NODE_REPORT => Event::Report(owner(), Some(row.body.parse()?)),
         Table::NODE_POLICY => match policy::subject(&row.key.id) {
             (node, false) => Event::Policy(node.to_owned(), Some(row.body.parse::<NodePolicy>()?)),
             // This row holds only a node's labels. Return no event, because the scheduler's event
@@ -600,6 +602,7 @@ pub fn gone(table: Table, key: &Key) -> Option<Event> {
             let (node, labels) = policy::subject(&key.id);
             (!labels).then(|| Event::Policy(node.to_owned(), None))
         }
+        Table::NODE_REPORT => Some(Event::Report(key.owner()?.to_string(), None)),
         Table::SERVICE => Some(Event::ServiceGone(key.id.clone())),
         Table::CONFLICT => Some(Event::ConflictGone(key.id.clone())),
         Table::ROLLOUT => Some(Event::RolloutGone(key.id.clone())),

@@ -494,6 +494,11 @@ impl Worker {
         let count = listed.len();
         let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed);
         for (id, seen) in events {
+            if matches!(seen, Observed::Ended { code: Some(1..), .. })
+                && let Some(line) = self.last_log(&id).await
+            {
+                self.handle.event(Event::LastLog { id: id.clone(), line }).await;
+            }
             self.handle.event(Event::Container { id, seen }).await;
         }
         Some(count)
@@ -508,6 +513,15 @@ impl Worker {
         }
         let _permit = self.pulls.acquire().await;
         self.obtain(image).await
+    }
+
+    /// Returns the last line of an instance's output that is not blank. The report of its exit
+    /// waits for the result, so a slow disk gives `None`.
+    async fn last_log(&self, id: &str) -> Option<String> {
+        const WITHIN: Duration = Duration::from_millis(500);
+        let query = LogQuery { tail: 5, since: None, times: false, after: None };
+        let part = tokio::time::timeout(WITHIN, self.logs(id, query)).await.ok()?.ok()?;
+        part.lines.into_iter().rfind(|line| !line.trim().is_empty())
     }
 
     /// Gets an image from the peers that hold it, else from its registry.
@@ -624,7 +638,12 @@ mod tests {
     use super::*;
 
     fn running(id: &str) -> (String, String, Observed) {
-        let seen = Observed::Running { container: format!("c{id}"), health: Default::default(), addresses: vec![] };
+        let seen = Observed::Running {
+            container: format!("c{id}"),
+            health: Default::default(),
+            addresses: vec![],
+            oom_kills: 0,
+        };
         (id.to_owned(), format!("c{id}"), seen)
     }
 

@@ -375,7 +375,7 @@ impl Node {
 
 /// Shortens an untrusted text and replaces its control characters.
 fn plain(text: &str) -> String {
-    text.chars().take(TEXT_CHARS_MAX).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
+    scheduler::condition::one_line(text, TEXT_CHARS_MAX)
 }
 
 /// Returns the system time.

@@ -22,6 +22,7 @@ pub mod edge;
 pub mod error;
 pub(crate) mod exec;
 pub mod fleet;
+mod health;
 pub mod host;
 #[cfg(test)]
 mod idle;
@@ -299,7 +300,8 @@ impl Driver {
                 if let Event::Container { id, seen } | Event::Prepared { id, failure: Some(seen) } = &event {
                     self.span(id).in_scope(|| tell(seen));
                 }
-                let tells = !matches!(event, Event::Tick | Event::Reserved { .. });
+                let tells =
+                    !matches!(event, Event::Tick | Event::Reserved { .. } | Event::Report(..) | Event::Observation(_));
                 self.core.handle(now, event);
                 if tells {
                     self.changed.notify_one();
@@ -335,6 +337,7 @@ impl Driver {
         let subject = match self.core.service(name) {
             Some((_, service)) => Subject::Service(name, Some(&service.revision)),
             None if name.parse::<p2p::NodeId>().is_ok() || name == "mesh" => Subject::Node(name),
+            None if self.core.nodes().any(|node| node.name() == name) => Subject::Node(name),
             None => Subject::Service(name, None),
         };
         journal::note(note.kind, subject, &note.message);

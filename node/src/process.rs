@@ -14,7 +14,7 @@ use crate::volumes::Volumes;
 use crate::{
     Clock, Driver, End, Handle, INPUTS_MAX, NodeError, Options, absence, api, blobs, cluster, containers, exec,
 };
-use crate::{capacity, disk, edge, host, mirror, paths, sites, socket, traffic, volumes};
+use crate::{capacity, disk, edge, health, host, mirror, paths, sites, socket, traffic, volumes};
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
 use scheduler::core::{Config, Core};
@@ -176,7 +176,19 @@ impl Process {
             traffic: Arc::clone(&changed),
         };
         tasks.spawn("HTTP routes", edge::task::follow(context));
+        let (symptoms, network) = tokio::sync::watch::channel(Vec::new());
+        let context = health::Context {
+            mesh: mesh.clone(),
+            handle: handle.clone(),
+            clock,
+            edge: edge.clone(),
+            certificates: certificates.clone(),
+            network,
+            folder: options.mesh.dir.clone(),
+        };
+        tasks.spawn("health", health::follow(context));
         let context = traffic::Context {
+            symptoms,
             mesh: mesh.clone(),
             options: options.clone(),
             port: Arc::clone(&port),

@@ -7,6 +7,7 @@
 
 use super::containers::listening::{self, Held};
 use super::edge::Edge;
+use super::health::brief;
 use super::journal::{self, Subject};
 use super::paths::{self, Targets};
 use super::port::Engine;
@@ -17,6 +18,7 @@ use container::{HostPort, Protocol};
 use ipnet::Ipv4Net;
 use p2p::Mesh;
 use p2p::table::Table;
+use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
 use scheduler::model::{
     InstanceRow, Node, NodeFacts, NodeId, NodeLiveness, OverlayFacts, ServiceRow, image_key, short_digest,
@@ -316,6 +318,8 @@ pub(crate) struct Context {
     /// Tells the connectivity probing task which peers to ping.
     pub(crate) targets: watch::Sender<Targets>,
     pub(crate) edge: Edge,
+    /// Tells the health task what currently fails.
+    pub(crate) symptoms: watch::Sender<Vec<Symptom>>,
 }
 
 /// Keeps this node's published description and its overlay network configuration up to date until
@@ -335,12 +339,13 @@ pub(crate) async fn follow(mut context: Context) {
                 context.targets.send_if_modified(|targets| std::mem::take(targets) != Targets::default());
             }
         }
+        context.symptoms.send_replace(data_path.symptoms());
         tokio::select! {
             () = context.changed.notified(), if own.is_some() => tokio::time::sleep(SETTLE).await,
             host_state = &mut poll_host => {
                 data_path.is_due = true;
                 let HostState { unanswered, inventory, underlay } = host_state;
-                report_resolver_error(&context, unanswered, &mut data_path.said);
+                record_error(&context, unanswered, &mut data_path.resolver_error);
                 let moved = refresh(&mut context, inventory, underlay).await;
                 poll_host = begin_poll(&context);
                 if moved {
@@ -358,9 +363,12 @@ pub(crate) async fn follow(mut context: Context) {
 #[derive(Default)]
 struct DataPath {
     applied: Option<Traffic>,
-    /// The last error message that was logged. It is kept so that the same error is not logged
-    /// again.
-    said: String,
+    /// The reason why the desired configuration is not applied.
+    apply_error: Option<String>,
+    /// The reason why the DNS resolver does not run.
+    resolver_error: Option<String>,
+    /// The service that publishes each port.
+    publishers: BTreeMap<HostPort, String>,
     /// Published service ports that are not forwarded, because a process on this host already
     /// listens on them.
     held: Vec<Held>,
@@ -371,6 +379,18 @@ struct DataPath {
 }
 
 impl DataPath {
+    fn symptoms(&self) -> Vec<Symptom> {
+        let is_off = || std::fs::read("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.starts_with(b"0"));
+        let has_replicas = self.applied.as_ref().is_some_and(|applied| !applied.standing.is_empty());
+        let forwarding = (has_replicas && is_off()).then_some("the kernel does not forward packets");
+        let errors = [self.apply_error.as_deref(), self.resolver_error.as_deref(), forwarding].into_iter().flatten();
+        let ports = self.held.iter().map(|held| Symptom::PortHeld {
+            text: brief(&held.to_string()),
+            services: self.publishers.get(&held.port).into_iter().cloned().collect(),
+        });
+        errors.map(|error| Symptom::Network { error: brief(error) }).chain(ports).collect()
+    }
+
     /// Computes the desired network configuration and applies it if it has changed. Returns `None`
     /// if the node is shutting down.
     async fn update(&mut self, context: &Context, own: OverlayFacts) -> Option<()> {
@@ -392,6 +412,7 @@ impl DataPath {
         let (mut next, targets) = context.handle.look(look).await?.unzip();
         if let Some(next) = &mut next {
             let had = self.applied.as_ref().map(|applied| applied.ports.keys().copied().collect()).unwrap_or_default();
+            self.publishers.clone_from(&next.holders);
             skip_held_ports(context, next, &had, &mut self.held).await;
         }
         // `next` is the desired network configuration. After a restart it is `None` until the
@@ -399,6 +420,8 @@ impl DataPath {
         // already in the kernel keep working.
         if let Some(next) = next.filter(|next| self.applied.as_ref() != Some(next)) {
             self.apply(context, next).await;
+        } else {
+            self.apply_error = None;
         }
         if let Some(targets) = targets {
             context.targets.send_if_modified(|known| std::mem::replace(known, targets) != *known);
@@ -411,18 +434,14 @@ impl DataPath {
         match blocking(move || port.route(&traffic)).await {
             Ok(()) => {
                 sweep(context);
-                self.said.clear();
+                self.apply_error = None;
                 if self.applied.replace(next).is_none() {
-                    report_resolver_error(context, tend(&context.port).await, &mut self.said);
+                    record_error(context, tend(&context.port).await, &mut self.resolver_error);
                 }
             }
             Err(error) => {
-                let text = error.to_string();
-                if text != self.said {
-                    let fault = format!("the data path could not be changed: {text}");
-                    journal::fault("traffic", Subject::Node(&context.me), &fault);
-                    self.said = text;
-                }
+                let text = format!("the data path could not be changed: {error}");
+                record_error(context, Some(text), &mut self.apply_error);
             }
         }
     }
@@ -486,11 +505,12 @@ async fn tend(port: &Arc<dyn Engine>) -> Option<String> {
     Some(format!("this node's DNS resolver could not be started: {error}"))
 }
 
-fn report_resolver_error(context: &Context, text: Option<String>, said: &mut String) {
-    if let Some(text) = text.filter(|text| text != said) {
-        journal::fault("traffic", Subject::Node(&context.me), &text);
-        *said = text;
+/// Replaces `last` with `error`, and writes a new error into the journal.
+fn record_error(context: &Context, error: Option<String>, last: &mut Option<String>) {
+    if let Some(text) = error.as_ref().filter(|_| error != *last) {
+        journal::fault("traffic", Subject::Node(&context.me), text);
     }
+    *last = error;
 }
 
 /// Republishes this node's description if its images, networks, volumes or addresses have changed.

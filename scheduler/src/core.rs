@@ -9,6 +9,7 @@
 mod absence;
 mod brake;
 pub mod causes;
+pub mod conditions;
 mod conflicts;
 mod duties;
 mod gate;
@@ -31,6 +32,7 @@ mod stewardship;
 pub use brake::MassFailure;
 pub use readiness::NOT_CHECKED;
 
+use crate::condition::report::{Observation, Report};
 use crate::conflict::{LostVersion, Settlement};
 use crate::model::{
     Answer, InstanceRow, Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path, Release, Reserve, RolloutRow,
@@ -84,6 +86,10 @@ pub enum Event {
     Facts(NodeId, NodeFacts),
     /// Probes over the overlay network have determined whether a node is reachable.
     Path(NodeId, Path),
+    /// A node published its findings; `None` if its report was removed.
+    Report(NodeId, Option<Report>),
+    /// This node has finished a round of its own health checks.
+    Observation(Observation),
     /// An operator changed a node's policy; `None` if the policy was removed.
     Policy(NodeId, Option<NodePolicy>),
     /// A service was created or updated.
@@ -134,6 +140,13 @@ pub enum Event {
         id: String,
         /// The reason why the instance cannot start on this node.
         failure: Option<Observed>,
+    },
+    /// The last line of output of a local container that has failed. It precedes the
+    /// [`Event::Container`] that reports the exit.
+    LastLog {
+        /// The instance id.
+        id: String,
+        line: String,
     },
     /// The readiness checks of a local instance have a new result.
     Checked {
@@ -278,6 +291,8 @@ struct LocalInstance {
     /// service appears in this node's copy of the replicated table.
     reserved_with: Option<Box<Known>>,
     running_since: Option<Ms>,
+    /// The last line of output, which is published if the exit turns out to be a failure.
+    last_log: Option<String>,
     /// The health that the engine last reported, without the effect of readiness checks.
     health: Option<HealthStatus>,
     /// True once the engine has reported a container for the instance.
@@ -361,6 +376,7 @@ pub struct Core {
     absences: absence::Absences,
     brake: brake::Brake,
     rebalance: rebalance::Rebalance,
+    health: conditions::Health,
     actions: VecDeque<Action>,
 }
 
@@ -400,6 +416,7 @@ impl Core {
             absences: absence::Absences::default(),
             brake: brake::Brake::default(),
             rebalance: rebalance::Rebalance::default(),
+            health: conditions::Health::default(),
             actions: VecDeque::new(),
         }
     }
@@ -420,6 +437,8 @@ impl Core {
             Event::MemberGone(node) => self.member_gone(node),
             Event::Facts(node, facts) => self.facts_arrived(node, facts),
             Event::Path(node, path) => self.path_changed(&node, path),
+            Event::Report(node, report) => self.report_changed(node, report),
+            Event::Observation(observation) => self.observed(observation),
             Event::Policy(node, policy) => self.policy_changed(node, policy),
             Event::Service(row) => self.service_changed(*row),
             Event::ServiceUnclear(name) => {
@@ -463,6 +482,7 @@ impl Core {
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),
             Event::Container { id, seen } => self.container_seen(&id, seen),
             Event::Prepared { id, failure } => self.prepared(&id, failure),
+            Event::LastLog { id, line } => self.last_log_read(&id, &line),
             Event::Checked { id, failure } => self.readiness_changed(&id, failure),
             Event::CheckedServices(services) => self.checked = services,
             Event::ContainersListed => self.containers_listed(),

@@ -99,6 +99,8 @@ pub(crate) mod tests {
             no_image: false,
             rebalancing: false,
             failure: None,
+            last_log: None,
+            oom: None,
             ran_ms: 0,
             created_ms: 0,
             changed_ms: 0,

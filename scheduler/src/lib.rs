@@ -4,6 +4,7 @@
 //! nodes deterministically. [`core::Core`] makes the decisions for one node, and the `node` crate
 //! carries them out.
 
+pub mod condition;
 pub mod conflict;
 pub mod core;
 pub mod disk;

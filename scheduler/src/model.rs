@@ -251,6 +251,14 @@ pub enum Standby {
     Prepared,
 }
 
+/// The processes of one container that the kernel has killed for lack of memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OomKills {
+    pub count: u64,
+    /// Time at which the node noticed the last kill, in ms since 1970.
+    pub last_ms: Ms,
+}
+
 /// The replicated record of one service instance. Only the node that runs the instance writes it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]
@@ -323,6 +331,12 @@ pub struct InstanceRow {
     /// The kind of failure, if a retry cannot fix it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<FailureKind>,
+    /// The last line that the container printed, if the instance has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_log: Option<String>,
+    /// Present if the kernel has killed a process of the running container for lack of memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oom: Option<OomKills>,
     /// Total run time in milliseconds, set when the instance ends.
     #[serde(default)]
     pub ran_ms: Ms,
@@ -518,7 +532,7 @@ pub struct ServiceChange {
 }
 
 /// The reachability of another node over the overlay network, as measured by pings from this node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 #[schemars(rename = "NodePath")]
 pub enum Path {

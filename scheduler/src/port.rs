@@ -36,6 +36,8 @@ pub enum Observed {
         health: HealthStatus,
         /// The container's IP addresses in the mesh.
         addresses: Vec<IpAddr>,
+        /// Number of the container's processes that the kernel has killed for lack of memory.
+        oom_kills: u64,
     },
     /// This node could not get the image.
     NoImage {

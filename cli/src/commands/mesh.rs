@@ -4,6 +4,7 @@ mod acme_flags;
 pub(super) mod audit;
 pub(super) mod backup;
 pub(crate) mod client;
+pub(crate) mod conditions;
 pub(super) mod doctor;
 pub(super) mod kv;
 pub(crate) mod lost;

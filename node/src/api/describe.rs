@@ -215,6 +215,7 @@ pub(super) fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
     let of = match op {
         Op::Status => json_of::<StatusView>,
         Op::Health => json_of::<HealthView>,
+        Op::Conditions => json_of::<Vec<scheduler::condition::Condition>>,
         Op::Members => json_of::<Vec<MemberView>>,
         Op::EvictCompromised => json_of::<Recovery>,
         Op::RotateKeys => json_of::<KeyRotation>,

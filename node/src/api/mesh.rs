@@ -46,6 +46,11 @@ pub(super) async fn health(context: &Context) -> Answer {
     Ok(json(200, &HealthView { status: "ok".to_owned() }))
 }
 
+pub(super) async fn conditions(context: &Context) -> Answer {
+    let roots = |core: &Core, now| core.conditions(now).roots().cloned().collect::<Vec<_>>();
+    Ok(json(200, &context.handle.look(roots).await.ok_or_else(Problem::ending)?))
+}
+
 pub(super) async fn members(context: &Context) -> Answer {
     let mut means = capacity::of_all(&context.mesh).await?;
     let look = |core: &Core, _| -> BTreeMap<String, (Option<Absence>, Path)> {

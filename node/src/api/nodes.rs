@@ -146,13 +146,15 @@ async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
         members.into_iter().map(|member| (member.id.to_string(), member.addresses)).collect();
     let me = context.mesh.id().to_string();
     let mut means = capacity::of_all(&context.mesh).await?;
-    let look = move |core: &Core, _| {
+    let look = move |core: &Core, now| {
+        let all = core.conditions(now);
         let mut kept = drain::kept(core);
         core.nodes()
             .map(|node| {
                 let addresses = addresses.get(&node.id).cloned().unwrap_or_default();
                 let volumes = kept.remove(&node.id).unwrap_or_default();
-                NodeView { means: means.remove(&node.id), volumes, ..view(core, node, &me, addresses) }
+                let conditions = Some(all.of_node(node.name()));
+                NodeView { means: means.remove(&node.id), volumes, conditions, ..view(core, node, &me, addresses) }
             })
             .collect()
     };
@@ -184,6 +186,7 @@ fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView 
         version: node.facts.version.clone(),
         addresses,
         is_self: node.id == me,
+        conditions: None,
         means: None,
         volumes: BTreeMap::new(),
     }

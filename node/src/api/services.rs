@@ -694,7 +694,8 @@ fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceVie
         guarantee: if job.is_some() { JOB_GUARANTEE } else { GUARANTEE }.to_owned(),
         durability: None,
         warnings: Vec::new(),
-        lost_ports: lost_ports(core, row),
+        lost_ports: core.lost_ports(row),
+        conditions: Some(core.service_conditions(&row.spec.name, now)),
         virtual_addresses: Vec::new(),
         conflicts: core.conflicts(&row.spec.name).map(|version| conflict(core, version)).collect(),
     }
@@ -725,23 +726,6 @@ fn with_addresses(core: &Core, cluster: &str, mut views: Vec<ServiceView>) -> Ve
 fn route_table(core: &Core) -> RouteTable {
     let nodes = core.nodes().map(|node| (node.id.clone(), node)).collect();
     table::build(core.services().map(|(row, _)| row), core.instances(), &nodes)
-}
-
-/// Returns a message for each published port of this service that an older service also publishes.
-/// The older service gets the traffic. Such a clash arises if the services were created
-/// concurrently or during a network partition.
-fn lost_ports(core: &Core, row: &ServiceRow) -> Vec<String> {
-    let age = |row: &ServiceRow| (row.created_ms, row.spec.name.clone());
-    let own = age(row);
-    let mut lost = Vec::new();
-    for port in row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
-        let same = |other: &&Port| other.mode == PortMode::Ingress && other.on_host().overlaps(&port.on_host());
-        let older = core.services().map(|(other, _)| other).filter(|other| other.id != row.id && age(other) < own);
-        if let Some(other) = older.into_iter().find(|other| other.spec.ports.iter().any(|port| same(&port))) {
-            lost.push(format!("port {} is taken by service {}", port.on_host(), other.spec.name));
-        }
-    }
-    lost
 }
 
 fn instance_view(core: &Core, row: &InstanceRow, now: Ms) -> InstanceView {

@@ -12,6 +12,7 @@ use crate::capacity::HostCapacity;
 use container::{Amount, DeviceCatalog};
 use p2p::NodeId;
 use p2p::table::{Scope, Version};
+use scheduler::condition::Condition;
 use scheduler::core::causes::Cause;
 use scheduler::core::jobs::JobStatus;
 use scheduler::mirror::{Policy, State};
@@ -60,6 +61,10 @@ pub struct ServiceView {
     /// first, followed by instance failures from newest to oldest.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub causes: Vec<Cause>,
+    /// The health conditions that affect the service: the most severe root cause first, and
+    /// consequences last. Absent if the node runs a release without conditions.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub conditions: Option<Vec<Condition>>,
     /// A description of the service's behaviour during a network partition.
     pub guarantee: String,
     /// In the response to a write: `replicated` if peers have confirmed the change, `local` if it
@@ -174,6 +179,10 @@ pub struct NodeView {
     /// The planned stop or reboot that the node has announced, if it is still in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
+    /// The health conditions of the node and of the paths to it, the most severe first. Absent if
+    /// the answering node runs a release without conditions.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub conditions: Option<Vec<Condition>>,
     /// `active`, `pause` or `drain`.
     pub availability: scheduler::model::Availability,
     /// The node's labels, including changes by operators.

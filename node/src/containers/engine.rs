@@ -117,6 +117,7 @@ impl Host {
                     Some(status) => status,
                 },
                 addresses: self.addresses(container),
+                oom_kills: if state.oom_killed { self.engine.reading(container).oom_kills.max(1) } else { 0 },
             },
             Status::Exited => {
                 let memory = if state.oom_killed { "killed by the kernel: out of memory" } else { "" };

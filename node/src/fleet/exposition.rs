@@ -5,8 +5,11 @@ use crate::edge::peers::{self, Ask};
 use observe::Host;
 use observe::exposition::{Exposition, label_name};
 use p2p::membership::Member;
+use scheduler::condition::Severity;
 use scheduler::core::Core;
+use scheduler::core::conditions::Conditions;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 /// Asks for the text of a node's `/metrics`.
@@ -93,12 +96,32 @@ pub(crate) async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetEr
     ] {
         page.add(name, help, &[], counter.load(Ordering::Relaxed) as f64);
     }
+    let conditions = process.handle.look(Core::conditions).await.ok_or(p2p::mesh::Error::Stopped)?;
+    add_conditions(&conditions, &mut page);
     process.mesh.members().await?.iter().for_each(|member| add_member(member, &mut page));
     let own = process.mesh.id().to_string();
     if let Ok(Some(stats)) = peers::ask(&process.mesh, &process.edge, &own, Ask::Stats).await {
         page.merge(&ingress::stats::prometheus(&[stats]), &[]).map_err(FleetError::failed)?;
     }
     Ok(page)
+}
+
+fn add_conditions(conditions: &Conditions, page: &mut Exposition) {
+    for severity in [Severity::Info, Severity::Warning, Severity::Unknown, Severity::Critical] {
+        let count = conditions.roots().filter(|condition| condition.severity == severity).count();
+        let help = "Health conditions of the mesh, without consequences.";
+        page.add("shoal_conditions", help, &[("severity", &severity.to_string())], count as f64);
+    }
+    let mut keys = BTreeSet::new();
+    for condition in conditions.roots().filter(|condition| keys.insert(condition.key())) {
+        let kind = condition.kind.to_string();
+        let severity = condition.severity.to_string();
+        let of_type = condition.subject.of_type.to_string();
+        let labels =
+            [("kind", &*kind), ("severity", &severity), ("type", &of_type), ("subject", &condition.subject.name)];
+        let help = "Start of a health condition, in seconds since 1970.";
+        page.add("shoal_condition_start_time_seconds", help, &labels, condition.since_ms as f64 / 1e3);
+    }
 }
 
 fn add_member(member: &Member, page: &mut Exposition) {

@@ -109,6 +109,8 @@ tables! {
     /// Records which node holds the data of each service replica's local volume. The key is the
     /// volume name and the replica number.
     VOLUME_HOME = 30 "volume-home" Anyone false;
+    /// The problems that each node observes on its own host and on its paths to other nodes.
+    NODE_REPORT = 31 "node-report" Owner false;
 }
 
 /// The protocol feature level that this build supports. A table may be written only when every

@@ -4,13 +4,19 @@
 //! longer apply are omitted.
 
 use super::{Core, Known};
+use crate::condition::one_line;
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
-use crate::model::{FailureKind, InstanceRow, Ms, Node, NodeLiveness, Phase, Slot};
+use crate::model::{FailureKind, InstanceRow, Ms, Node, NodeLiveness, Phase, ServiceRow, Slot};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
 use crate::reconcile::wanted;
+use crate::service::{Port, PortMode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::fmt;
+
+/// Maximum length of the log line in the row of a failed instance.
+const LOG_CHARS_MAX: usize = 200;
 
 /// A reason why a service does not run as requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -30,9 +36,49 @@ pub struct Cause {
     /// True if the problem is permanent, so retrying cannot fix it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hopeless: bool,
+    /// The last line that the container of the latest failure printed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_log: Option<String>,
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.node {
+            Some(node) if self.count > 1 => write!(f, "failed {} times, the last on {node}: ", self.count)?,
+            Some(node) => write!(f, "failed on {node}: ")?,
+            None => {}
+        }
+        f.write_str(&self.text)?;
+        self.last_log.iter().try_for_each(|line| write!(f, "; last log line: {line}"))
+    }
 }
 
 impl Core {
+    /// Keeps the last line of a local container's output until its exit is reported.
+    pub(super) fn last_log_read(&mut self, id: &str, line: &str) {
+        if let Some(own) = self.own.get_mut(id) {
+            own.last_log = Some(one_line(line.trim(), LOG_CHARS_MAX));
+        }
+    }
+
+    /// Returns a message for each published port of this service that an older service also
+    /// publishes. The older service gets the traffic. Such a clash arises if the services were
+    /// created concurrently or during a network partition.
+    #[must_use]
+    pub fn lost_ports(&self, row: &ServiceRow) -> Vec<String> {
+        let age = |row: &ServiceRow| (row.created_ms, row.spec.name.clone());
+        let own = age(row);
+        let mut lost = Vec::new();
+        for port in row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
+            let same = |other: &&Port| other.mode == PortMode::Ingress && other.on_host().overlaps(&port.on_host());
+            let older = self.services().map(|(other, _)| other).filter(|other| other.id != row.id && age(other) < own);
+            if let Some(other) = older.into_iter().find(|other| other.spec.ports.iter().any(|port| same(&port))) {
+                lost.push(format!("port {} is taken by service {}", port.on_host(), other.spec.name));
+            }
+        }
+        lost
+    }
+
     /// Returns the reasons why a service does not run as requested. If a replica cannot be
     /// scheduled on any node, that reason comes first. Instance failures follow, newest first.
     #[must_use]
@@ -47,7 +93,7 @@ impl Core {
             let open = self.open_slots(known);
             let empty: Vec<&Slot> = open.iter().filter(|slot| !finished.contains(slot) && !runs(slot)).collect();
             let hopeless = empty.iter().any(|slot| !self.can_ever_fit(known, slot));
-            Cause { text, count: empty.len().max(1), node: None, age_ms: 0, hopeless }
+            Cause { text, count: empty.len().max(1), node: None, age_ms: 0, hopeless, last_log: None }
         });
         let mut failures: BTreeMap<String, Cause> = BTreeMap::new();
         for last in slots.iter().filter_map(|slot| self.last_end(known, slot)) {
@@ -61,11 +107,13 @@ impl Core {
             let age_ms = now.saturating_sub(last.changed_ms);
             let node = self.nodes.get(&last.node).map_or(last.node.as_str(), Node::name).to_owned();
             let hopeless = self.is_hopeless(known, last);
-            let cause = failures.entry(text.clone()).or_insert(Cause { text, count: 0, node: None, age_ms, hopeless });
+            let first = Cause { text: text.clone(), count: 0, node: None, age_ms, hopeless, last_log: None };
+            let cause = failures.entry(text).or_insert(first);
             cause.count += count;
             cause.hopeless |= hopeless;
             if cause.node.is_none() || age_ms < cause.age_ms {
                 (cause.node, cause.age_ms) = (Some(node), age_ms);
+                cause.last_log.clone_from(&last.last_log);
             }
         }
         let mut failures: Vec<Cause> = failures.into_values().collect();

@@ -6,7 +6,7 @@
 use super::homes::Affinity;
 use super::readiness::{self, NOT_CHECKED};
 use super::{Action, Core, HISTORY_MAX, Known, LocalInstance, standby};
-use crate::model::{Answer, FailureKind, InstanceRow, Ms, Phase, Release, Reserve, Slot, Standby};
+use crate::model::{Answer, FailureKind, InstanceRow, Ms, OomKills, Phase, Release, Reserve, Slot, Standby};
 use crate::place::{Used, admit, choose_devices};
 use crate::port::Observed;
 use crate::presence::Presence;
@@ -131,6 +131,8 @@ impl Core {
             no_image: false,
             rebalancing: false,
             failure: None,
+            last_log: None,
+            oom: None,
             ran_ms: 0,
             created_ms: self.now,
             changed_ms: self.now,
@@ -205,7 +207,7 @@ impl Core {
             Observed::NoImage { .. } | Observed::NoSource { .. } => {}
             Observed::Preparing => advance(&mut row, Phase::Preparing),
             Observed::Starting => advance(&mut row, Phase::Starting),
-            Observed::Running { container, health, addresses } => {
+            Observed::Running { container, health, addresses, oom_kills } => {
                 own.start_sent = true;
                 own.running_since.get_or_insert(now);
                 if own.stop_sent && row.phase == Phase::Stopping {
@@ -219,6 +221,9 @@ impl Core {
                 }
                 row.health = readiness::health(health, &row);
                 row.addresses = addresses;
+                if oom_kills > row.oom.map_or(0, |oom| oom.count) {
+                    row.oom = Some(OomKills { count: oom_kills, last_ms: now });
+                }
                 advance(&mut row, Phase::Running);
                 let restarts = row.ready != Some(Readiness::Healthcheck);
                 if health == HealthStatus::Unhealthy && restarts && own.failing.is_none() {
@@ -249,6 +254,7 @@ impl Core {
                     (None, false, Some(0)) => Phase::Complete,
                     (None, false, _) => Phase::Failed,
                 };
+                row.last_log = own.last_log.take().filter(|_| row.phase == Phase::Failed);
                 if row.phase == Phase::Failed && matches!(code, Some(NOT_EXECUTABLE | NOT_FOUND)) {
                     row.failure = Some(FailureKind::MissingProgram);
                 }

@@ -5,6 +5,7 @@ use crate::model::{Availability, Phase, RolloutState};
 use crate::service::{FailureAction, Mode, ServiceSpec, UpdateOrder};
 use std::collections::BTreeSet;
 
+mod conditions;
 mod disks;
 mod ends;
 mod homes;
@@ -186,7 +187,7 @@ impl Sim {
                     }
                 }
                 let health = if image.contains("unready") { HealthStatus::Starting } else { HealthStatus::None };
-                let seen = Observed::Running { container: format!("c{id}"), health, addresses: vec![] };
+                let seen = Observed::Running { container: format!("c{id}"), health, addresses: vec![], oom_kills: 0 };
                 (n, Event::Container { id, seen })
             }
             Due::Ended(n, id, code) => {
@@ -679,7 +680,8 @@ fn restarted_node_adopts_running_containers_and_replaces_missing_ones() {
     let lost = mine[0].clone();
     sim.running.remove(&(0, lost.clone()));
     for id in mine.iter().filter(|id| **id != lost) {
-        let seen = Observed::Running { container: id.clone(), health: Default::default(), addresses: vec![] };
+        let seen =
+            Observed::Running { container: id.clone(), health: Default::default(), addresses: vec![], oom_kills: 0 };
         core.handle(sim.now, Event::Container { id: id.clone(), seen });
     }
     core.handle(sim.now, Event::TablesRead);
@@ -726,7 +728,7 @@ fn actions(core: &mut Core) -> Vec<Action> {
 }
 
 fn seen_running(id: &str) -> Observed {
-    Observed::Running { container: format!("c{id}"), health: Default::default(), addresses: vec![] }
+    Observed::Running { container: format!("c{id}"), health: Default::default(), addresses: vec![], oom_kills: 0 }
 }
 
 #[test]

@@ -352,7 +352,12 @@ impl Services {
     fn report(&mut self, at: usize, id: &str) {
         let Some(container) = self.workers[at].containers.get(id) else { return };
         let seen = if container.running {
-            Observed::Running { container: format!("c-{id}"), health: Default::default(), addresses: vec![] }
+            Observed::Running {
+                container: format!("c-{id}"),
+                health: Default::default(),
+                addresses: vec![],
+                oom_kills: 0,
+            }
         } else {
             Observed::Starting
         };

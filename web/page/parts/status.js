@@ -8,25 +8,39 @@ import { Badge } from "./basics.js";
 /** @param {Status} status */
 export const badge = ([tone, text]) => html`<${Badge} tone=${tone}>${text}<//>`;
 
+/** @param {Api.Condition} condition @returns {Status} */
+export const conditionStatus = ({ kind, severity }) => [
+  severity === "critical" ? "bad" : severity === "info" ? "idle" : "warn",
+  kind.replaceAll("-", " "),
+];
+
+/** @param {Api.Condition} condition */
+export const isProblem = ({ severity }) => severity !== "info";
+
 /** @param {Api.ServiceView} view @returns {Status} */
-export function serviceStatus({ job, rollout, running, wanted, current, finished = 0, causes = [], no_fit }) {
-  if (job)
-    return job.completed === job.total ? ["good", "completed"] : job.failed ? ["bad", "failing"] : ["good", "running"];
-  if (rollout?.state.endsWith("paused")) return ["bad", "update paused"];
-  if (current + finished === wanted && running === current) return running ? ["good", "running"] : ["idle", "stopped"];
+export function serviceStatus({ conditions, job, rollout, running, wanted }) {
+  if (!conditions) return ["warn", "unknown"];
+  const problem = conditions.find(isProblem);
+  if (problem) return conditionStatus(problem);
+  if (job) return ["good", job.completed === job.total ? "completed" : "running"];
   if (rollout?.state === "updating") return ["warn", "updating"];
   if (rollout?.state === "rollback_started") return ["warn", "rolling back"];
-  if (causes.length || no_fit) return running ? ["warn", "degraded"] : ["bad", no_fit ? "pending" : "failing"];
-  return ["warn", running > wanted ? "stopping" : "starting"];
+  if (running > wanted) return ["warn", "stopping"];
+  return running ? ["good", "running"] : ["idle", "stopped"];
 }
 
 /** @param {Api.ServiceView} view */
 export const replicas = ({ job, running, wanted }) =>
   job ? `${job.completed} / ${job.total} done` : `${running} / ${wanted}`;
 
-/** @param {{liveness: string, availability: string}} node @returns {Status} */
-export function nodeStatus({ liveness, availability }) {
+/**
+ * @param {{liveness: string, availability: string, conditions?: Api.Condition[] | null}} node
+ * @returns {Status}
+ */
+export function nodeStatus({ liveness, availability, conditions }) {
   if (liveness !== "alive") return [liveness === "down" ? "bad" : liveness === "left" ? "idle" : "warn", liveness];
+  const problem = conditions?.find(isProblem);
+  if (problem) return conditionStatus(problem);
   return availability === "active" ? ["good", "active"] : ["warn", availability === "drain" ? "drained" : "paused"];
 }
 

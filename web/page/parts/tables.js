@@ -24,7 +24,7 @@ export const serviceTable = (views, full) =>
     [
       "State",
       (view) =>
-        html`${badge(serviceStatus(view))}${full && html`<small>${view.no_fit ?? view.causes?.[0]?.text}</small>`}`,
+        html`${badge(serviceStatus(view))}${full && html`<small>${view.conditions?.[0]?.cause}</small>`}`,
     ],
     ["Replicas", replicas, "number"],
     ["Image", (view) => shortImage(view.service.spec.template.image), "long optional muted"],

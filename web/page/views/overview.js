@@ -5,9 +5,10 @@ import { byName, bytes, plural } from "../lib/format.js";
 import { html, useState } from "../lib/html.js";
 import { url } from "../lib/router.js";
 import { Card, Empty, Heading, Meter, Notice, Pending, table, Time } from "../parts/basics.js";
+import { Conditions } from "../parts/conditions.js";
 import { HostGraphs } from "../parts/graphs.js";
 import { currentRange, RangePicker } from "../parts/range.js";
-import { badge, nodeStatus, serviceStatus } from "../parts/status.js";
+import { badge, isProblem, nodeStatus, serviceStatus } from "../parts/status.js";
 import { containerTable, FIRST_CONTAINER, FIRST_SERVICE, serviceTable } from "../parts/tables.js";
 
 const EVENTS_SHOWN = 20;
@@ -27,7 +28,11 @@ export default function Overview({ mesh }) {
   /** @type {{data?: Api.ContainersView, error?: Error}} */
   const { data, error } = useQuery("/v1/containers?removed=0", 10_000);
   const containers = data?.containers;
+  /** @type {{data?: Api.Condition[], error?: Error}} */
+  const conditions = useQuery(mesh && "/v1/conditions");
   return html`<${Heading} title="Overview"><${RangePicker} range=${range} /><//>
+    ${conditions.error && html`<${Notice} tone="warn">The health of the mesh is unknown: ${conditions.error.message}<//>`}
+    <${Conditions} conditions=${conditions.data?.filter(isProblem) ?? []} />
     <div class="tiles">
       ${mesh && tile("Nodes alive", "/nodes", nodes, (node) => node.liveness === "alive")}
       ${mesh && tile("Services as desired", "/services", services.data, (view) => ["good", "idle"].includes(serviceStatus(view)[0]))}
@@ -92,7 +97,7 @@ const Nodes = ({ nodes = [] }) =>
     ${table("Nodes", mostUrgent([...nodes].sort(byName), nodeStatus), (node) => node.id, [
       ["Name", ({ name }) => html`<a href=${url("/containers", { node: name })}>${name}</a>`],
       ["State", (node) => badge(nodeStatus(node))],
-      ["Runs", (node) => plural(node.instances, "task"), "number"],
+      ["Runs", (node) => (node.liveness === "alive" ? plural(node.instances, "task") : "unknown"), "number"],
       ["Memory reserved", reservedMemory, "optional"],
     ])}
   <//>`;

@@ -4,7 +4,8 @@ import { useQuery } from "../lib/api.js";
 import { commandLine, duration, plural, shoal, shortImage } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { containerUrl, param, url } from "../lib/router.js";
-import { Card, Choice, Empty, Facts, Heading, Notice, Pending, table, tags, Time } from "../parts/basics.js";
+import { Card, Choice, Empty, Facts, Heading, Pending, table, tags, Time } from "../parts/basics.js";
+import { Conditions } from "../parts/conditions.js";
 import { ContainerGraphs } from "../parts/graphs.js";
 import { LogCard } from "../parts/log.js";
 import { currentRange, RangePicker, sinceCreation } from "../parts/range.js";
@@ -31,7 +32,7 @@ function Details({ view }) {
   const deployments = useQuery(`/v1/services/${encodeURIComponent(name)}/deployments`, 5000).data ?? [];
   const changes = describe(deployments);
   const marks = changes.map(({ at_ms, generation, text }) => ({ at: at_ms, text: `Version ${generation}: ${text}` }));
-  return html`<${Problems} view=${view} />
+  return html`<${Conditions} conditions=${view.conditions ?? []} />
     <div class="row spread">
       <small>Dashed vertical lines mark deployments. Drag over a graph to zoom.</small>
       <${RangePicker} range=${range} />
@@ -71,28 +72,6 @@ function describe(deployments) {
     ];
     return { ...now, text: changes.filter(Boolean).join(", ") || "new service settings" };
   });
-}
-
-/** Tells why the service is not in its desired state. @param {{view: Api.ServiceView}} props */
-function Problems({ view: { causes = [], no_fit, rollout, lost_ports = [], conflicts = [], service } }) {
-  const problems = [
-    ...causes.map(
-      ({ text, count, node }) => `${node ? `${node}: ` : ""}${text}${count > 1 ? ` (${count} times)` : ""}`,
-    ),
-    no_fit && !causes.some(({ text }) => text.includes(no_fit)) && no_fit,
-    rollout?.state.endsWith("paused") && `The update is paused: ${rollout.message}`,
-    ...lost_ports,
-    ...conflicts.map(
-      ({ id, writer }) => `An update by ${writer} was overwritten. See: ${shoal("mesh", "conflicts", "show", id)}`,
-    ),
-  ].filter(Boolean);
-  return (
-    problems.length > 0 &&
-    html`<${Notice} tone="warn">
-    ${problems.map((text) => html`<p>${text}</p>`)}
-    <p><code>${shoal("service", "explain", service.spec.name)}</code> tells more.</p>
-  <//>`
-  );
 }
 
 /** @param {{name: string}} props */

@@ -1,22 +1,20 @@
-//! `shoal mesh doctor`: checks the host and the mesh for common problems.
+//! `shoal mesh doctor`: checks this host, and prints the health conditions of the whole mesh.
 //!
-//! The checks inspect `/proc`, `/sys`, the data directory, port 4700 and the node's API. Each
-//! prints one line, plus a hint if it fails. The only changes to the host are a temporary file and
-//! temporary cgroups, which are removed immediately.
+//! The host checks inspect `/proc` and `/sys`. Without a node, they also inspect the data directory
+//! and port 4700. The only changes to the host are a temporary file and temporary cgroups, which
+//! are removed immediately.
 
 use super::client::{Client, HostFlag, roots};
+use super::conditions;
 use super::show::{Form, print_document};
 use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
-use container::HostPort;
 use engine::Roots;
-use node::api::view::{MemberView, MirrorView, NodeView, ServiceView};
-use node::containers::listening::{self, Held};
-use p2p::membership::{Liveness, Member};
-use scheduler::service::{PortMode, check_new_name};
+use node::api::view::{MemberView, ServiceView};
+use p2p::membership::Liveness;
+use scheduler::condition::{Condition, Kind};
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -25,9 +23,8 @@ use std::time::Duration;
 
 /// The default mesh port.
 const PORT: u16 = 4700;
-/// Maximum tolerated clock skew between nodes. With a larger skew, log lines and concurrent edits
-/// from different nodes may be ordered wrongly.
-const CLOCK_APART_MS: i64 = 1_000;
+/// Maximum number of silent members whose port is tried, each by its own thread.
+const DIALS_MAX: usize = 16;
 /// Timeout for connecting to a member's port.
 const DIAL: Duration = Duration::from_secs(2);
 /// Minimum free disk space. With less, a pull is likely to fail.
@@ -38,7 +35,10 @@ const OPEN_FILES_MIN: u64 = 4_096;
 /// Minimum MTU: the 1280 bytes that IPv6 requires plus 50 bytes of VXLAN overhead.
 const MTU_MIN: u32 = 1_280 + 50;
 
-/// Check this host and the mesh for common problems
+/// Check this host and show the health conditions of the whole mesh
+///
+/// Exits with 1 if a check fails, if a service is not served as specified, or if the state of a
+/// node is unknown.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
     /// Output format
@@ -64,32 +64,39 @@ fn bad(what: impl Into<String>, hint: impl Into<String>) -> Check {
     Check { ok: false, what: what.into(), hint: Some(hint.into()) }
 }
 
-/// Suffix for hints that suggest evicting a member.
-const EVICT_HINT: &str = "; to remove it permanently: shoal mesh evict ";
-/// An alarm counts as active if it was raised within this many milliseconds. The node raises an
-/// alarm again every minute while the cause persists.
-const ALARM_ACTIVE_MS: u64 = 180_000;
+/// The output of the command.
+#[derive(Debug, Serialize)]
+struct Diagnosis {
+    checks: Vec<Check>,
+    /// The root causes of the mesh's problems, the most severe first.
+    conditions: Vec<Condition>,
+}
 
-/// Runs all checks. Returns exit code 1 if any fails.
+/// Runs all checks. Returns exit code 1 if one fails or the mesh has a problem.
 pub(crate) fn run(global: &Global, doctor: &Doctor) -> Result<ExitCode, Error> {
-    let roots = roots(global)?;
     let client = Client::new(global, &doctor.at)?;
-    let up = client.get::<p2p::mesh::Status>("/v1/status").is_ok();
-    let mut checks = host(&roots);
-    if up {
-        checks.extend(mesh(&client)?);
-    } else {
-        checks.push(port_is_free());
-        checks.push(bad("no node answers on this host", "start it: shoal mesh up --detach"));
+    let mut diagnosis = Diagnosis { checks: host(), conditions: Vec::new() };
+    match client.get::<Vec<MemberView>>("/v1/members") {
+        Ok(members) => {
+            diagnosis.conditions = client.get("/v1/conditions")?;
+            diagnosis.checks.extend(passed(&members, &client.get::<Vec<_>>("/v1/services")?));
+            dial_silent(&members, &mut diagnosis.conditions);
+        }
+        Err(_) => diagnosis.checks.extend(without_node(&roots(global)?)),
     }
-    let found = checks.iter().filter(|check| check.hint.is_some()).count();
+    let failed = diagnosis.checks.iter().filter(|check| !check.ok).map(|check| check.what.clone());
+    let problems = diagnosis.conditions.iter().filter(|condition| condition.is_problem()).map(conditions::line);
+    let found: Vec<String> = failed.chain(problems).collect();
     match doctor.output {
-        Form::Table => print_checks(&checks),
-        Form::Name => checks.iter().filter(|check| check.hint.is_some()).for_each(|check| println!("{}", check.what)),
-        form => print_document(form, &checks)?,
+        Form::Table => {
+            print_checks(&diagnosis.checks);
+            diagnosis.conditions.iter().for_each(|condition| println!("{}", conditions::block(condition)));
+        }
+        Form::Name => found.iter().for_each(|line| println!("{line}")),
+        form => print_document(form, &diagnosis)?,
     }
-    eprintln!("{} checks, {found} bad", checks.len());
-    Ok(if found == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    eprintln!("{} checks, {} bad", diagnosis.checks.len() + diagnosis.conditions.len(), found.len());
+    Ok(if found.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 fn print_checks(checks: &[Check]) {
@@ -102,18 +109,25 @@ fn print_checks(checks: &[Check]) {
 }
 
 /// Runs the checks that do not need a running node.
-fn host(roots: &Roots) -> Vec<Check> {
+fn host() -> Vec<Check> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let mut checks = vec![
+    vec![
         kernel(&read("/proc/sys/kernel/osrelease"), &read("/proc/filesystems")),
         forwarding(&read("/proc/sys/net/ipv4/ip_forward")),
         cgroups(&read("/proc/self/mounts")),
-        writes(&roots.data),
         open_files(&read("/proc/self/limits")),
         helpers(),
-    ];
+        mtu(&links(Path::new("/sys/class/net"))),
+    ]
+}
+
+/// Looks for reasons why no node runs. A running node checks the disk itself, so that this command
+/// does not hang on a stalled one.
+fn without_node(roots: &Roots) -> Vec<Check> {
+    let mut checks = vec![writes(&roots.data)];
     checks.extend(disk_space(&roots.data));
-    checks.push(mtu(&links(Path::new("/sys/class/net"))));
+    checks.push(port_is_free());
+    checks.push(bad("no node answers on this host", "start it: shoal mesh up --detach"));
     checks
 }
 
@@ -314,180 +328,40 @@ fn port_is_free() -> Check {
     )
 }
 
-/// Runs the checks that query the node about the mesh.
-fn mesh(client: &Client) -> Result<Vec<Check>, Error> {
-    let status: p2p::mesh::Status = client.get("/v1/status")?;
-    let views: Vec<MemberView> = client.get("/v1/members")?;
-    let members: Vec<Member> = views.iter().map(|view| view.member.clone()).collect();
-    let nodes: Vec<NodeView> = client.get("/v1/nodes")?;
-    let services: Vec<ServiceView> = client.get("/v1/services")?;
-    let conflicts: Vec<serde_json::Value> = client.get("/v1/conflicts")?;
-    let mut checks = match &status.expelled {
-        Some(why) => vec![bad(why.clone(), "rejoin as a new member: shoal mesh leave, then shoal mesh join TOKEN")],
-        None => reach(&members),
-    };
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    let stands = |alarm: &&p2p::mesh::Alarm| match alarm.kind.as_str() {
-        "alone" => true,
-        "cloned-key" => u128::from(alarm.at_ms + ALARM_ACTIVE_MS) > now.as_millis(),
-        _ => false,
-    };
-    checks.extend(
-        status
-            .alarms
-            .iter()
-            .filter(stands)
-            .map(|alarm| bad(alarm.text.clone(), "an alarm of this node: shoal mesh status")),
-    );
-    checks.extend(paths(&views));
-    checks.push(clocks(&members));
-    checks.push(versions(&members));
-    checks.push(names(&members));
-    let unknown: Vec<&str> = nodes.iter().filter(|node| node.arch.is_empty()).map(|node| node.id.as_str()).collect();
-    checks.push(if unknown.is_empty() {
-        good("every node has reported its capacity")
-    } else {
-        bad(
-            format!("nodes have not reported their capacity yet: {}", unknown.join(", ")),
-            "wait a moment, then look at: shoal node ls",
-        )
-    });
-    checks.push(if status.quarantined.is_empty() {
-        good("all replicated rows are readable")
-    } else {
-        bad("some rows come from a newer version", "upgrade this host; shoal mesh status names the rows")
-    });
-    checks.push(if conflicts.is_empty() {
-        good("there are no write conflicts")
-    } else {
-        bad(format!("{} write conflicts are unresolved", conflicts.len()), "review them: shoal mesh conflicts ls")
-    });
-    let stuck: Vec<String> = services.iter().filter_map(|view| view.no_fit.clone()).collect();
-    checks.push(if stuck.is_empty() {
-        good("every service can be scheduled")
-    } else {
-        bad(stuck.join("; "), "free some resources, add a node, or loosen the constraint")
-    });
-    checks.push(dotted(services.iter().map(|view| view.service.spec.name.as_str())));
-    checks.push(ports(&services, &listening::held(&ingress(&services), &[])));
-    checks.push(mirrors(&client.get::<Vec<MirrorView>>("/v1/mirrors")?, &nodes));
-    Ok(checks)
+/// Returns a passed check for the members and one for the services, if all of them are well.
+fn passed(members: &[MemberView], services: &[ServiceView]) -> impl Iterator<Item = Check> + use<> {
+    let answer = members.iter().all(|view| view.member.liveness == Liveness::Alive);
+    let are_served = !services.iter().flat_map(|view| view.conditions.iter().flatten()).any(Condition::is_problem);
+    let members = answer.then(|| good(format!("all {} members answer", members.len())));
+    members.into_iter().chain(are_served.then(|| good("every service is served as specified")))
 }
 
-fn ingress(services: &[ServiceView]) -> Vec<HostPort> {
-    let all = services.iter().flat_map(|view| &view.service.spec.ports);
-    all.filter(|port| port.mode == PortMode::Ingress).map(scheduler::service::Port::on_host).collect()
-}
-
-/// Reports existing services whose names are no longer allowed (`localhost` or a name with a dot).
-/// DNS resolves such a service only as `NAME.mesh`.
-fn dotted<'a>(services: impl Iterator<Item = &'a str>) -> Check {
-    let old: Vec<String> =
-        services.filter(|name| check_new_name(name).is_err()).map(|name| format!("{name}.mesh")).collect();
-    if old.is_empty() {
-        return good("no service name looks like an internet host name");
-    }
-    bad(
-        format!(
-            "services with a dot in their name, or called localhost, are reachable under these names only: {}",
-            old.join(", ")
-        ),
-        "create each under a new name without a dot, then remove the old one: shoal service rm NAME",
-    )
-}
-
-/// Checks for published ports that conflict with another service or a program on this host.
-fn ports(services: &[ServiceView], held: &[Held]) -> Check {
-    let mut wrong: Vec<String> = services
-        .iter()
-        .flat_map(|view| view.lost_ports.iter().map(|lost| format!("{lost}, not {}'s", view.service.spec.name)))
-        .collect();
-    let of_host = |held: &Held| {
-        format!("{held} on this host and also published by a service; whichever came first gets the traffic")
-    };
-    wrong.extend(held.iter().map(of_host));
-    if wrong.is_empty() {
-        return good("published ports have no conflicts");
-    }
-    bad(
-        wrong.join("; "),
-        "stop the program, or publish another port: shoal service update --publish-rm … --publish-add …",
-    )
-}
-
-/// Reports image mirroring jobs that are failing or have no live node to run on.
-fn mirrors(views: &[MirrorView], nodes: &[NodeView]) -> Check {
-    let trouble = |view: &MirrorView| -> Option<String> {
-        let name = &view.policy.name;
-        let place = |node: &NodeView| {
-            node.liveness == scheduler::model::NodeLiveness::Alive
-                && view.policy.site.as_ref().is_none_or(|site| *site == node.site)
-        };
-        if !nodes.iter().any(place) {
-            let site = view.policy.site.as_deref().unwrap_or("the mesh");
-            return Some(format!("mirror {name}: no node of {site} is alive to run it"));
+/// Connects to the port of each silent member, and adds the result to the member's condition.
+fn dial_silent(members: &[MemberView], conditions: &mut [Condition]) {
+    let silent = conditions.iter_mut().filter(|condition| matches!(condition.kind, Kind::NodeDown | Kind::NodeStopped));
+    std::thread::scope(|scope| {
+        for condition in silent.take(DIALS_MAX) {
+            let named = members.iter().filter(|view| view.member.name == condition.subject.name);
+            let Some(address) = named.flat_map(|view| &view.member.addresses).find_map(|text| dialled(text)) else {
+                continue;
+            };
+            scope.spawn(move || {
+                let answer = TcpStream::connect_timeout(&address, DIAL).map(drop).map_err(|error| error.kind());
+                condition.cause += &format!("; {}", silence(address, answer));
+            });
         }
-        let state = view.state.as_ref()?;
-        let reason = Some(&state.error).filter(|error| !error.is_empty()).or_else(|| state.report.reasons.first())?;
-        Some(format!("mirror {name} fails: {reason}"))
-    };
-    let wrong: Vec<String> = views.iter().filter_map(trouble).collect();
-    match (views.len(), wrong.is_empty()) {
-        (0, _) => good("there are no continuous mirrors"),
-        (count, true) => good(format!("{count} continuous mirrors are working")),
-        _ => bad(wrong.join("; "), "details: shoal image mirror status NAME; its nodes: shoal node ls"),
-    }
-}
-
-/// Probes the port of each unresponsive member and returns a failed check for it. Returns one
-/// passed check if all members are alive.
-fn reach(members: &[Member]) -> Vec<Check> {
-    let silent = members.iter().filter(|member| !member.is_self && member.liveness != Liveness::Alive);
-    // If no other member responds, the problem is probably on this host. In that case, remove the
-    // suggestion to evict the silent members from the hints.
-    let alone = !members.iter().any(|member| !member.is_self && member.liveness == Liveness::Alive);
-    let checks: Vec<Check> = silent
-        .map(|member| {
-            let address = member.addresses.iter().find_map(|text| dialled(text));
-            let answer =
-                address.map(|address| TcpStream::connect_timeout(&address, DIAL).map(drop).map_err(|e| e.kind()));
-            let mut check = silence(&member.name, address, answer);
-            if let Some(hint) = check.hint.as_mut().filter(|_| alone) {
-                hint.truncate(hint.find(EVICT_HINT).unwrap_or(hint.len()));
-            }
-            check
-        })
-        .collect();
-    if checks.is_empty() {
-        return vec![good(format!("all {} members answer", members.len()))];
-    }
-    checks
+    });
 }
 
 /// Diagnoses an unresponsive member from the result of connecting to its port.
-fn silence(name: &str, address: Option<SocketAddr>, answer: Option<Result<(), std::io::ErrorKind>>) -> Check {
-    let what = format!("{name} does not answer");
-    let (Some(address), Some(answer)) = (address, answer) else {
-        return bad(what, format!("it has no address: shoal mesh members{EVICT_HINT}{name}"));
-    };
-    let port = address.port();
+fn silence(address: SocketAddr, answer: Result<(), std::io::ErrorKind>) -> String {
     match answer {
-        Ok(()) => bad(
-            format!("{what}, but its port {address} is open"),
-            format!("the node there hangs, or has left: shoal mesh status on {name}{EVICT_HINT}{name}"),
-        ),
-        Err(std::io::ErrorKind::ConnectionRefused) => bad(
-            format!("{what}: {address} refuses (the host is up, the node is not)"),
-            format!("start it there: shoal mesh up --detach{EVICT_HINT}{name}"),
-        ),
-        Err(std::io::ErrorKind::TimedOut | std::io::ErrorKind::WouldBlock) => bad(
-            format!("{what}: nothing comes back from {address} (a firewall drops it, or the host is off)"),
-            format!("open {port}/tcp, and 4790/udp for services, between the hosts{EVICT_HINT}{name}"),
-        ),
-        Err(kind) => bad(
-            format!("{what}: {address}: {kind}"),
-            format!("look at the route: ip route get {}{EVICT_HINT}{name}", address.ip()),
-        ),
+        Ok(()) => format!("its port {address} is open (the node hangs, or has left)"),
+        Err(std::io::ErrorKind::ConnectionRefused) => format!("{address} refuses (the host is up, the node is not)"),
+        Err(std::io::ErrorKind::TimedOut | std::io::ErrorKind::WouldBlock) => {
+            format!("nothing comes back from {address} (the host is off, or a firewall drops it)")
+        }
+        Err(kind) => format!("{address}: {kind}"),
     }
 }
 
@@ -500,64 +374,6 @@ fn dialled(address: &str) -> Option<SocketAddr> {
         .flatten()
 }
 
-/// Returns a failed check for each live member whose containers are unreachable, or one passed
-/// check if there is none.
-fn paths(views: &[MemberView]) -> Vec<Check> {
-    let heard = views.iter().filter(|view| !view.member.is_self && view.member.liveness == Liveness::Alive);
-    let broken = heard.filter_map(|view| {
-        let trouble = view.path.trouble()?;
-        Some(bad(format!("{}: {}", view.member.name, trouble.what), trouble.hint))
-    });
-    let checks: Vec<Check> = broken.collect();
-    if checks.is_empty() { vec![good("no path to containers of other members is broken")] } else { checks }
-}
-
-fn clocks(members: &[Member]) -> Check {
-    let apart: Vec<String> = members
-        .iter()
-        .filter_map(|member| member.clock_offset_ms.map(|offset| (member, offset)))
-        .filter(|(_, offset)| offset.abs() > CLOCK_APART_MS)
-        .map(|(member, offset)| format!("{} ({offset:+} ms)", member.name))
-        .collect();
-    if apart.is_empty() {
-        good("clocks agree within a second")
-    } else {
-        bad(
-            format!("clocks differ from this host's: {}", apart.join(", ")),
-            "run an NTP client on each host: timedatectl set-ntp true",
-        )
-    }
-}
-
-fn versions(members: &[Member]) -> Check {
-    let versions: BTreeSet<&str> = members.iter().map(|member| member.version.as_str()).collect();
-    let list = versions.iter().copied().collect::<Vec<_>>().join(", ");
-    if versions.len() <= 1 {
-        good(format!("one version runs everywhere ({list})"))
-    } else {
-        bad(
-            format!("several versions run: {list}"),
-            "upgrade the older hosts one by one: shoal mesh members -o json shows each version",
-        )
-    }
-}
-
-fn names(members: &[Member]) -> Check {
-    let mut ids: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for member in members {
-        ids.entry(member.name.as_str()).or_default().push(member.id.to_string());
-    }
-    let twice: Vec<String> =
-        ids.iter().filter(|(_, ids)| ids.len() > 1).map(|(name, ids)| format!("{name} ({})", ids.join(", "))).collect();
-    if twice.is_empty() {
-        return good("every node has a unique name");
-    }
-    bad(
-        format!("nodes share a name: {}", twice.join("; ")),
-        "start one with another name: shoal mesh up --name NAME; if one is gone for good: shoal mesh evict ID",
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -567,42 +383,11 @@ mod tests {
     fn unresponsive_member_is_diagnosed_by_its_connect_result() {
         let address = dialled("/ip4/10.0.0.2/tcp/4700/p2p/abc");
         assert_eq!(address, Some(SocketAddr::from(([10, 0, 0, 2], 4700))));
-        let said = |answer| silence("n2", address, Some(answer));
-        assert!(said(Err(ErrorKind::ConnectionRefused)).what.contains("the node is not"));
-        assert!(said(Err(ErrorKind::TimedOut)).hint.is_some_and(|hint| hint.contains("4700/tcp, and 4790/udp")));
-        assert!(said(Ok(())).what.contains("its port 10.0.0.2:4700 is open"));
+        let text = |answer| silence(address.unwrap(), answer);
+        assert!(text(Err(ErrorKind::ConnectionRefused)).contains("the node is not"));
+        assert!(text(Err(ErrorKind::TimedOut)).contains("the host is off"));
+        assert!(text(Ok(())).contains("its port 10.0.0.2:4700 is open"));
         assert!(dialled("/dns4/host/tcp/1").is_none());
-    }
-
-    #[test]
-    fn a_mirror_that_fails_or_has_no_node_is_bad() {
-        let view = |site: &str, error: &str| -> MirrorView {
-            serde_json::from_value(serde_json::json!({
-                "policy": {"v": 1, "name": "m", "from": "a/b", "to": "c/d", "every_ms": 1000, "site": site},
-                "state": {"v": 1, "policy_id": "p", "name": "m", "running": false, "began_ms": 0, "error": error},
-            }))
-            .expect("a view")
-        };
-        let node: NodeView = serde_json::from_value(serde_json::json!({
-            "id": "n", "name": "n", "site": "a", "liveness": "alive", "availability": "active", "labels": {}, "arch": "amd64",
-            "capacity": {}, "reserved": {}, "instances": 0, "version": "1", "addresses": [], "is_self": true,
-        }))
-        .expect("a node");
-        let nodes = std::slice::from_ref(&node);
-        assert!(mirrors(&[view("a", "")], nodes).hint.is_none());
-        assert!(mirrors(&[view("a", "refused")], nodes).what.contains("mirror m fails: refused"));
-        assert!(mirrors(&[view("far", "")], nodes).what.contains("no node of far"));
-        assert!(mirrors(&[], nodes).hint.is_none());
-        let held = Held { port: HostPort::any(80, container::Protocol::Tcp), program: "nginx (7)".to_owned() };
-        assert!(ports(&[], &[held]).what.contains("port 80/tcp is held by nginx (7)"));
-        assert!(ports(&[], &[]).hint.is_none());
-    }
-
-    #[test]
-    fn services_with_a_dot_in_their_name_are_listed() {
-        let check = dotted(["web", "api.stripe.com", "localhost"].into_iter());
-        assert!(check.what.ends_with("only: api.stripe.com.mesh, localhost.mesh"), "{}", check.what);
-        assert!(check.hint.is_some() && dotted(["web"].into_iter()).hint.is_none());
     }
 
     #[test]

@@ -1,14 +1,17 @@
 //! Output formatting for mesh commands: docker-style tables or `-o json|yaml|name`.
 
+use super::conditions;
 use super::token::now_ms;
 use crate::error::Error;
 use crate::output::format::Format;
 use crate::output::template::Template;
 use clap::{Args, ValueEnum};
 use oci::quantity::show_ago;
+use scheduler::condition::Condition;
 use scheduler::model::{Absence, AbsenceKind};
 use serde::Serialize;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Output flags of list commands.
@@ -56,6 +59,18 @@ impl Output {
     pub(crate) fn print<T: Serialize>(&self, headings: &[&str], entries: &[Entry], values: &[T]) -> Result<(), Error> {
         print!("{}", self.text(headings, entries, values)?);
         Ok(())
+    }
+
+    /// Prints each root cause among `conditions` once as a warning, unless the output is meant for
+    /// a program.
+    pub(crate) fn warn<'a>(&self, conditions: impl IntoIterator<Item = &'a Condition>) {
+        if self.quiet || self.format.is_some() || self.output != Form::Table {
+            return;
+        }
+        let roots = conditions.into_iter().filter(|condition| condition.is_problem() && condition.caused_by.is_none());
+        let lines: BTreeSet<String> =
+            roots.map(|root| format!("{}; {}", conditions::line(root), root.remedy)).collect();
+        lines.iter().for_each(|line| eprintln!("WARNING: {line}"));
     }
 
     /// Returns the text that [`Self::print`] prints.

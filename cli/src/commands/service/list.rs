@@ -3,6 +3,7 @@
 use super::wait::job_progress;
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::mesh::conditions;
 use crate::commands::mesh::show::{Entry, Inspection, Output, short};
 use crate::error::Error;
 use api::docker::document::catalog::Catalog;
@@ -78,7 +79,7 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
 /// Prints services in the format of `docker service ls`.
 pub(crate) fn print_services(output: &Output, services: &[ServiceView]) -> Result<ExitCode, Error> {
     print!("{}", services_text(output, services)?);
-    tell_conflicts(services);
+    output.warn(services.iter().flat_map(|view| view.conditions.iter().flatten()));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -92,38 +93,14 @@ fn services_text(output: &Output, services: &[ServiceView]) -> Result<String, Er
                 tail_of(&view.service.id, output.no_trunc),
                 view.service.spec.name.clone(),
                 mode(view).to_owned(),
-                format!("{}{}", replicas(view), if view.conflicts.is_empty() { "" } else { " (conflict)" }),
+                replicas(view),
                 shown_image(&view.service.spec.template.container.image, output.no_trunc),
                 ports(&view.service.spec.ports),
+                conditions::cell(view.conditions.as_deref()),
             ],
         })
         .collect();
-    output.text(&["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"], &entries, services)
-}
-
-/// Prints a warning for each service version that was overwritten by a concurrent write.
-fn tell_conflicts(services: &[ServiceView]) {
-    services.iter().flat_map(conflicts).for_each(|line| eprintln!("WARNING: {line}"));
-}
-
-/// Describes each write conflict of a service, with the commands to inspect and resolve it.
-pub(super) fn conflicts(view: &ServiceView) -> impl Iterator<Item = String> {
-    view.conflicts.iter().map(move |lost| {
-        let what = match &lost.image {
-            Some(image) => format!("a version with image {image}"),
-            None => "its removal".to_owned(),
-        };
-        let saw = match lost.seen_alive {
-            0 => String::new(),
-            1 => ", which saw no other member alive,".to_owned(),
-            count => format!(", which saw {count} members alive,"),
-        };
-        let (name, id, writer) = (&view.service.spec.name, &lost.id, &lost.writer);
-        format!(
-            "{name}: {what} written on {writer}{saw} lost to another one written at the same time; \
-             compare: shoal mesh conflicts show {id}; acknowledge: shoal mesh conflicts resolve {id}"
-        )
-    })
+    output.text(&["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS", "HEALTH"], &entries, services)
 }
 
 /// Names each source of a bind mount that this host lacks, before any instance of `spec` starts.
@@ -232,7 +209,7 @@ pub(crate) fn ps_of(
             });
         }
         all.extend(instances);
-        tell_conflicts(std::slice::from_ref(&view));
+        output.warn(view.conditions.iter().flatten());
     }
     let filters = Filters::new(filter, &["node", "name", "desired-state", "id"])?;
     all.retain(|view| {
@@ -304,13 +281,15 @@ fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> R
     Ok(ExitCode::SUCCESS)
 }
 
-/// Truncates an error to the width of docker's ERROR column.
+/// Shortens a long error in the middle, because its reason is at the end.
 fn shortened(error: &str) -> String {
-    const CHARS_MAX: usize = 30;
-    if error.chars().count() <= CHARS_MAX {
+    const HEAD_CHARS: usize = 20;
+    const TAIL_CHARS: usize = 40;
+    let count = error.chars().count();
+    if count <= HEAD_CHARS + TAIL_CHARS {
         return error.to_owned();
     }
-    error.chars().take(CHARS_MAX - 2).chain("…\"".chars()).collect()
+    error.chars().take(HEAD_CHARS - 1).chain(['…']).chain(error.chars().skip(count - TAIL_CHARS)).collect()
 }
 
 /// Prints the details of services.
@@ -441,6 +420,12 @@ mod tests {
         let job = serde_json::json!({"replicated-job": {"completions": 5, "max_concurrent": 2}});
         assert_eq!(shown(job), "1/2 (3/5 completed, 1 failed)");
         assert_eq!(shown("global-job".into()), "1/1 (3/5 completed, 1 failed)");
+    }
+
+    #[test]
+    fn a_long_error_keeps_its_end() {
+        let error = "GET /healthz on port 8000 failed three times in a row, the last time with status 500";
+        assert!(shortened(error).starts_with("GET /healthz") && shortened(error).ends_with("with status 500"));
     }
 
     #[test]

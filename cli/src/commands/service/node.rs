@@ -6,6 +6,7 @@ use super::each;
 use super::list::{Filters, print_instances};
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::mesh::conditions;
 use crate::commands::mesh::show::{Entry, Inspection, Output, absent};
 use crate::commands::mesh::{confirmed, lost};
 use crate::error::Error;
@@ -308,13 +309,26 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
                     memory,
                     view.means.as_ref().map_or_else(|| "-".to_owned(), disk),
                     view.version.clone(),
+                    conditions::cell(view.conditions.as_deref()),
                 ],
             }
         })
         .collect();
-    let headings =
-        ["ID", "HOSTNAME", "STATUS", "AVAILABILITY", "SITE", "INSTANCES", "CPUS", "MEMORY", "DISK", "VERSION"];
+    let headings = [
+        "ID",
+        "HOSTNAME",
+        "STATUS",
+        "AVAILABILITY",
+        "SITE",
+        "INSTANCES",
+        "CPUS",
+        "MEMORY",
+        "DISK",
+        "VERSION",
+        "HEALTH",
+    ];
     ls.output.print(&headings, &entries, &nodes)?;
+    ls.output.warn(nodes.iter().flat_map(|view| view.conditions.iter().flatten()));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,15 +4,16 @@
 
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::mesh::conditions;
 use crate::error::Error;
 use api::docker::document::service::state_word;
 use clap::Args;
 use node::api::view::ServiceView;
 use oci::quantity::{parse_duration_ms, show_duration};
-use scheduler::core::causes::Cause;
+use scheduler::condition::{Condition, Kind, SubjectType};
 use scheduler::core::jobs::JobStatus;
 use scheduler::model::RolloutState;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -118,9 +119,8 @@ struct Progress {
     name: String,
     /// The last progress line printed.
     shown: String,
-    /// Maps each failure message already printed to how often that failure had occurred when it was
-    /// printed.
-    told: BTreeMap<String, usize>,
+    /// The lines about conditions that have been printed.
+    printed: BTreeSet<String>,
     /// `true` once a poll has seen a rolling update in progress. Until then, a reported "paused" or
     /// "rolled back" state may belong to an earlier update instead of the one being waited for.
     begun: bool,
@@ -142,20 +142,7 @@ impl Progress {
             news.push(line.clone());
             self.shown = line;
         }
-        for cause in &view.causes {
-            let before = self.told.get(&cause.text).copied().unwrap_or_default();
-            // Print each failure cause when it first appears. If instances keep failing for that
-            // cause, print it again each time the number of failures has doubled.
-            if before == 0 || (cause.node.is_some() && cause.count >= 2 * before) {
-                self.told.insert(cause.text.clone(), cause.count.max(1));
-                let logs = if before == 0 && cause.text.starts_with(CODE) {
-                    format!(" (logs: shoal service logs {})", self.name)
-                } else {
-                    String::new()
-                };
-                news.push(format!("{}{logs}", told(cause)));
-            }
-        }
+        news.extend(obstacles(view).into_iter().filter(|line| self.printed.insert(line.clone())));
         (news, self.verdict(view, now))
     }
 
@@ -167,7 +154,7 @@ impl Progress {
             Some(_) if view.converged() => return Ok(Verdict::Done),
             Some(job) if job.failed > 0 => {
                 let why = view.causes.iter().find(|cause| cause.hopeless);
-                let why = why.map_or_else(String::new, |cause| format!(" ({})", told(cause)));
+                let why = why.map_or_else(String::new, |cause| format!(" ({cause})"));
                 return Err(Error::new(format!("job {name} failed: {}{why}", job_progress(job)))
                     .hint(format!("to run it again: shoal service update --force {name}")));
             }
@@ -185,7 +172,7 @@ impl Progress {
                 return Ok(Verdict::Wait);
             }
             let message = view.rollout.as_ref().map_or("", |rollout| rollout.message.as_str());
-            let why = view.causes.first().map_or_else(String::new, |cause| format!(" ({})", told(cause)));
+            let why = view.causes.first().map_or_else(String::new, |cause| format!(" ({cause})"));
             return Err(Error::new(format!("{name}: {}: {message}{why}", state_word(state)))
                 .hint(format!("for details, run: shoal service explain {name}")));
         }
@@ -201,7 +188,7 @@ impl Progress {
             // Report a permanent failure only after it has persisted for a while, because a
             // rollback or a successful retry may still clear it.
             Some(cause) if lasts(&mut self.hopeless_since) => {
-                return Err(Error::new(format!("{name} cannot reach its desired state: {}", told(cause)))
+                return Err(Error::new(format!("{name} cannot reach its desired state: {cause}"))
                     .hint(format!("for details, run: shoal service explain {name}")));
             }
             Some(_) => {}
@@ -209,7 +196,7 @@ impl Progress {
         }
         if matches!(state, Some(RolloutState::Updating | RolloutState::RollbackStarted)) {
             (self.converged_since, self.begun) = (None, true);
-        } else if !view.converged() {
+        } else if !is_done(view) {
             self.converged_since = None;
         } else if lasts_for(&mut self.converged_since, steady(view)) {
             // Report success only after the service has stayed in its desired state for a while,
@@ -220,22 +207,30 @@ impl Progress {
     }
 }
 
-/// Prefix of the failure message that the node reports when an instance's process exits on its own.
-const CODE: &str = "exit code";
+/// Describes the conditions of a service, except those that every normal start has.
+fn obstacles(view: &ServiceView) -> Vec<String> {
+    let Some(all) = &view.conditions else { return view.causes.iter().map(ToString::to_string).collect() };
+    let is_normal = |condition: &Condition| {
+        let kind = condition.caused_by.as_ref().map_or(condition.kind, |root| root.kind);
+        let kinds = [Kind::ReplicaStarting, Kind::ReplicaMissing, Kind::RouteNoBackend];
+        kinds.contains(&kind) || !condition.is_problem()
+    };
+    let describe = |condition: &Condition| match condition.subject.of_type {
+        SubjectType::Service => format!("{} ({})", condition.cause, condition.remedy),
+        _ => format!("{} ({})", conditions::line(condition), condition.remedy),
+    };
+    all.iter().filter(|condition| !is_normal(condition)).map(describe).collect()
+}
+
+/// Returns true if the replicas run as specified, each on a node that may run it.
+fn is_done(view: &ServiceView) -> bool {
+    view.converged() && !view.conditions.iter().flatten().any(|condition| condition.kind == Kind::ConstraintViolated)
+}
 
 /// Returns the time for which a service must stay converged before waiting ends.
 fn steady(view: &ServiceView) -> Duration {
     let has_check = view.service.spec.template.container.healthcheck.is_some();
     if has_check || view.running == 0 { STEADY } else { STEADY_UNCHECKED }
-}
-
-/// Formats a failure cause as one line.
-fn told(cause: &Cause) -> String {
-    match &cause.node {
-        Some(node) if cause.count > 1 => format!("failed {} times, the last on {node}: {}", cause.count, cause.text),
-        Some(node) => format!("failed on {node}: {}", cause.text),
-        None => cause.text.clone(),
-    }
 }
 
 /// Returns the failure that triggered a rollback, or `None` for a manual rollback.
@@ -250,14 +245,16 @@ pub(super) fn job_progress(job: JobStatus) -> String {
     format!("{completed}/{total} completed{failed}")
 }
 
-fn progress(view: &ServiceView) -> String {
+/// Formats the counts of a service, such as `2/3 running` or `3 serving, 1 of 3 updated`.
+pub(super) fn progress(view: &ServiceView) -> String {
     if let Some(job) = view.job {
         return format!("{}, {} running", job_progress(job), view.running);
     }
-    let mut line = format!("{}/{} running", view.current, view.wanted);
-    if view.running > view.current {
-        line.push_str(&format!(", {} more", view.running - view.current));
-    }
+    let ServiceView { running, current, wanted, .. } = view;
+    let mut line = match running > current && current < wanted {
+        true => format!("{running} serving, {current} of {wanted} updated"),
+        false => format!("{running}/{wanted} running"),
+    };
     if view.finished > 0 {
         line.push_str(&format!(", {} done", view.finished));
     }
@@ -305,7 +302,7 @@ mod tests {
         // Keep waiting after an instance has crashed, because its next start may succeed.
         let crash = view(1, None, json!([cause("exit code 3", false)]));
         let (news, verdict) = progress.look(&crash, at(0));
-        assert_eq!(news, ["1/2 running", "failed on n1: exit code 3 (logs: shoal service logs web)"]);
+        assert_eq!(news, ["1/2 running", "failed on n1: exit code 3"]);
         assert_eq!(verdict.expect("it goes on"), Verdict::Wait);
         let mut again = cause("exit code 3", false);
         again["count"] = json!(2);
@@ -320,6 +317,12 @@ mod tests {
         assert!(verdict.is_ok(), "it may have been pushed a moment ago");
         let error = progress.look(&missing, at(602_200)).1.expect_err("no attempt can help");
         assert!(format!("{error:?}").contains("no such tag"), "{error:?}");
+    }
+
+    #[test]
+    fn an_update_counts_the_old_replicas_as_serving() {
+        let view = ServiceView { running: 2, ..view(0, Some("updating"), json!([])) };
+        assert_eq!(progress(&view), "2 serving, 0 of 2 updated, updating");
     }
 
     #[test]

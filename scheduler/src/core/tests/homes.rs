@@ -5,7 +5,7 @@ use crate::model::{Absence, AbsenceKind, ServiceChange, VolumeFacts};
 use crate::volume_wait::VolumeCause;
 use container::{Mount, MountKind};
 
-fn with_volume(image: &str, replicas: u32) -> ServiceSpec {
+pub(super) fn with_volume(image: &str, replicas: u32) -> ServiceSpec {
     let mut spec = spec(image, replicas);
     let (source, target) = ("data".to_owned(), "/data".to_owned());
     spec.template.container.mounts = vec![Mount { kind: MountKind::Volume, source, target, ..Mount::default() }];
@@ -351,8 +351,12 @@ fn the_node_of_a_running_replica_becomes_the_home_after_the_upgrade() {
     let instances: Vec<(usize, String)> = sim.running.keys().cloned().collect();
     sim.homes.clear();
     restart(&mut sim, home);
-    let seen =
-        |id: &str| Observed::Running { container: format!("c{id}"), health: Default::default(), addresses: vec![] };
+    let seen = |id: &str| Observed::Running {
+        container: format!("c{id}"),
+        health: Default::default(),
+        addresses: vec![],
+        oom_kills: 0,
+    };
     for (n, id) in &instances {
         // Pass the container's state to the scheduler directly instead of queueing it. It must
         // arrive before the `ContainersListed` event, which `restart` has already queued.

@@ -1,0 +1,43 @@
+//! Prints health conditions. Every status command uses these functions.
+
+use super::token::now_ms;
+use oci::quantity::show_duration;
+use scheduler::condition::{Condition, Severity};
+use std::time::Duration;
+
+/// Explains the absence of conditions in the answer of a node.
+pub(crate) const NOT_REPORTED: &str = "the node runs an older release that reports no health conditions";
+
+/// Formats a condition as one line with its subject and cause.
+pub(crate) fn line(condition: &Condition) -> String {
+    format!("{}: {}", condition.subject, condition.cause)
+}
+
+/// Formats a condition as three lines: the cause, the remedy, and its kind, age and services.
+pub(crate) fn block(condition: &Condition) -> String {
+    let Condition { kind, severity, remedy, since_ms, affects, caused_by, .. } = condition;
+    let mark = match severity {
+        Severity::Info => "note",
+        Severity::Unknown => "??? ",
+        Severity::Warning | Severity::Critical => "BAD ",
+    };
+    let age = show_duration(Duration::from_secs(now_ms().saturating_sub(*since_ms) / 1_000));
+    let others: Vec<&str> =
+        affects.iter().map(String::as_str).filter(|name| **name != condition.subject.name).collect();
+    let relation = match caused_by {
+        Some(root) => format!(", caused by {} of {}", root.kind, root.subject),
+        None if others.is_empty() => String::new(),
+        None => format!(", affects {}", others.join(", ")),
+    };
+    format!("{mark} {}\n     hint: {remedy}\n     {kind} ({severity}) for {age}{relation}", line(condition))
+}
+
+/// Formats the column `HEALTH`: the kind of the most severe condition, `ok` or `unknown`.
+pub(crate) fn cell(conditions: Option<&[Condition]>) -> String {
+    match conditions {
+        None => "unknown".to_owned(),
+        Some([]) => "ok".to_owned(),
+        Some([first, ..]) if first.is_problem() => first.kind.to_string(),
+        Some([first, ..]) => format!("ok ({})", first.kind),
+    }
+}

@@ -1,0 +1,189 @@
+//! The task that checks this host, and gives the findings to the scheduler and to all peers.
+//!
+//! This module only observes. [`scheduler::condition`] decides what the findings mean.
+
+mod routes;
+
+use crate::certificates::Certificates;
+use crate::certificates::view::{CertificateState, CertificateView};
+use crate::edge::Edge;
+use crate::{Clock, Handle, mirror};
+use p2p::Mesh;
+use p2p::membership::{Liveness, Member};
+use p2p::mesh::Status;
+use p2p::table::{Body, Key, Table};
+use scheduler::condition::one_line;
+use scheduler::condition::report::{Observation, Onsets, Report, Symptom};
+use scheduler::core::{Core, Event};
+use scheduler::mirror::{Policy, State};
+use scheduler::model::{Ms, NodeId, NodeLiveness, Path};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+
+/// The interval between two rounds of checks.
+const ROUND_EVERY: Duration = Duration::from_secs(2);
+/// Maximum length of an error text in a finding, which keeps the published row small.
+const TEXT_CHARS_MAX: usize = 400;
+/// With a larger difference between clocks, log lines and concurrent edits may be ordered wrongly.
+const CLOCK_SKEW_MS_MAX: u64 = 1_000;
+/// The mesh repeats the alarm about a cloned key every minute while the clone runs.
+const CLONE_ALARM_MS: Ms = 180_000;
+/// With less free space a pull is likely to fail. A small disk must keep a tenth free instead.
+const FREE_BYTES_MIN: u64 = 1 << 30;
+
+/// The node components that [`follow`] checks.
+pub(crate) struct Context {
+    pub(crate) mesh: Mesh,
+    pub(crate) handle: Handle,
+    pub(crate) clock: Clock,
+    pub(crate) edge: Edge,
+    pub(crate) certificates: Certificates,
+    /// The current problems of the task that maintains container networking.
+    pub(crate) network: watch::Receiver<Vec<Symptom>>,
+    /// A folder on the file system of the data directory.
+    pub(crate) folder: PathBuf,
+}
+
+/// Checks this host until the node stops.
+pub(crate) async fn follow(context: Context) {
+    let mut rounds = tokio::time::interval(ROUND_EVERY);
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut onsets = Onsets::default();
+    let mut routes = routes::Monitor::default();
+    loop {
+        rounds.tick().await;
+        if context.round(&mut onsets, &mut routes).await.is_none() {
+            return;
+        }
+    }
+}
+
+impl Context {
+    /// Runs all checks once. Returns `None` if the node is shutting down.
+    async fn round(&self, onsets: &mut Onsets, routes: &mut routes::Monitor) -> Option<()> {
+        let status = self.mesh.status().await.ok()?;
+        let members = self.mesh.members().await.ok()?;
+        let me = status.id.to_string();
+        let folder = self.folder.clone();
+        let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
+        symptoms.extend(self.network.borrow().iter().cloned());
+        symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
+        symptoms.extend(self.handle.look(move |core, _| paths(core, &me)).await?);
+        symptoms.extend(crate::spawn_blocking(move || disk(&folder)).await.ok()?);
+        symptoms.extend(self.certificates.loaded().into_iter().filter_map(certificate));
+        symptoms.extend(self.shared_rows(&members).await?);
+
+        let findings = onsets.update(symptoms, self.clock.now());
+        let published = findings.iter().filter(|finding| finding.symptom.is_published()).cloned().collect();
+        let epochs = members.iter().map(|member| (member.id.to_string(), member.epoch)).collect();
+        self.handle.event(Event::Observation(Observation { findings, epochs })).await;
+        self.publish(&Report { v: 1, epoch: status.epoch, findings: published }).await
+    }
+
+    /// Returns the symptoms in the rows that the scheduler does not read: mirrors and conflicts.
+    async fn shared_rows(&self, members: &[Member]) -> Option<Vec<Symptom>> {
+        let policies = mirror::policies(&self.mesh).await?;
+        let states = mirror::read_states(&self.mesh).await?;
+        let conflicts = self.mesh.conflicts().await.ok()?;
+        let services: BTreeSet<String> =
+            self.handle.look(|core, _| core.services().map(|(row, _)| row.spec.name.clone()).collect()).await?;
+        let is_of_service = |key: &Key| key.table == Table::SERVICE && services.contains(&key.id);
+        let count = conflicts.iter().filter(|conflict| !is_of_service(&conflict.key)).count();
+        let sites = members.iter().filter(|member| member.liveness == Liveness::Alive);
+        let sites = sites.map(|member| member.site.as_str()).collect();
+        let mirrors = policies.iter().filter_map(|policy| failing_mirror(policy, &states, &sites));
+        Some(mirrors.chain((count > 0).then_some(Symptom::Conflicts { count })).collect())
+    }
+
+    /// Writes the report if it differs from the stored one. The next round repeats a failed write.
+    async fn publish(&self, report: &Report) -> Option<()> {
+        let key = Key::owned(Table::NODE_REPORT, self.mesh.id(), "");
+        let body = Body::json(report).expect("the value serializes to JSON");
+        if self.mesh.get(key.clone()).await.ok()?.is_none_or(|row| row.body != body) {
+            let _ = tokio::time::timeout(ROUND_EVERY, self.mesh.put(key, body)).await;
+        }
+        Some(())
+    }
+}
+
+/// Shortens an error for a finding.
+pub(crate) fn brief(text: &str) -> String {
+    one_line(text, TEXT_CHARS_MAX)
+}
+
+fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
+    let alarms = status.alarms.iter().filter_map(|alarm| match alarm.kind.as_str() {
+        "alone" => Some(Symptom::Alone { text: brief(&alarm.text) }),
+        "cloned-key" if now < alarm.at_ms + CLONE_ALARM_MS => Some(Symptom::Cloned { text: brief(&alarm.text) }),
+        _ => None,
+    });
+    let clocks = members
+        .iter()
+        .filter(|member| member.liveness == Liveness::Alive)
+        .filter(|member| member.clock_offset_ms.is_some_and(|offset| offset.unsigned_abs() > CLOCK_SKEW_MS_MAX))
+        .map(|member| Symptom::ClockSkew { peer: member.id.to_string() });
+    let expelled = status.expelled.as_deref().map(|reason| Symptom::Expelled { reason: brief(reason) });
+    let unreadable = (!status.quarantined.is_empty()).then_some(Symptom::RowsUnreadable);
+    alarms.chain(clocks).chain(expelled).chain(unreadable).collect()
+}
+
+/// Returns the paths to live peers that are not known to work. A peer without replicas is pinged
+/// rarely, so a missing result counts only for the others.
+fn paths(core: &Core, me: &NodeId) -> Vec<Symptom> {
+    let serving: BTreeSet<&NodeId> = core.instances().filter(|row| row.works()).map(|row| &row.node).collect();
+    core.placeable()
+        .filter(|node| node.id != *me && node.liveness == NodeLiveness::Alive && !core.is_reader(me))
+        .filter(|node| node.path.trouble().is_some() || (node.path == Path::Unknown && serving.contains(&node.id)))
+        .map(|node| Symptom::Path { peer: node.id.clone(), path: node.path })
+        .collect()
+}
+
+fn disk(folder: &std::path::Path) -> Option<Symptom> {
+    let disk = rustix::fs::statvfs(folder).ok()?;
+    let bytes = disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN.min(disk.f_blocks * disk.f_frsize / 10);
+    let inodes = disk.f_favail < disk.f_files / 50;
+    (bytes || inodes).then_some(Symptom::DiskLow { inodes })
+}
+
+fn certificate(view: CertificateView) -> Option<Symptom> {
+    let expired = (view.state == CertificateState::Expired).then_some("it has expired");
+    let error = brief(view.error.as_deref().or(expired)?);
+    Some(Symptom::Certificate { name: view.name, error, is_usable: view.state == CertificateState::Valid })
+}
+
+/// `sites` holds the sites that have a live node.
+fn failing_mirror(policy: &Policy, states: &[(NodeId, State)], sites: &BTreeSet<&str>) -> Option<Symptom> {
+    let error = match policy.site.as_deref() {
+        Some(site) if !sites.contains(site) => format!("no node of {site} is alive to run it"),
+        _ => {
+            let runs = states.iter().map(|(_, state)| state).filter(|state| state.policy_id == policy.id);
+            let last = runs.max_by_key(|state| (state.ended_ms, state.began_ms))?;
+            brief(std::iter::once(&last.error).chain(&last.report.reasons).find(|error| !error.is_empty())?)
+        }
+    };
+    Some(Symptom::Mirror { name: policy.name.clone(), error })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_mirror_that_fails_or_has_no_node_is_a_symptom() {
+        let check = |site: &str, error: &str| {
+            let policy =
+                json!({"v": 1, "id": "p", "name": "m", "from": "a/b", "to": "c/d", "every_ms": 1000, "site": site});
+            let state = json!({"v": 1, "policy_id": "p", "name": "m", "running": false, "began_ms": 0, "error": error});
+            let states = [("n".to_owned(), from_value(state).unwrap())];
+            failing_mirror(&from_value(policy).unwrap(), &states, &BTreeSet::from(["a"]))
+        };
+        let failing = |error: &str| Some(Symptom::Mirror { name: "m".to_owned(), error: error.to_owned() });
+        assert_eq!(check("a", ""), None);
+        assert_eq!(check("a", "refused"), failing("refused"));
+        assert_eq!(check("far", ""), failing("no node of far is alive to run it"));
+    }
+}

@@ -1,0 +1,142 @@
+//! The problems that only a node itself can observe, such as a proxy that does not answer.
+//!
+//! Each node publishes its findings as a [`Report`], version 1 of the table `node-report`. Every
+//! node can therefore compute the conditions of the whole mesh without asking another.
+
+use crate::model::{Ms, NodeId, Path};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of findings of one node. It keeps the row small while a whole site fails.
+pub const FINDINGS_MAX: usize = 64;
+
+/// The findings that a node has published.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// Format version, 1.
+    pub v: u32,
+    /// The start counter of the writing process. A report of an earlier process is ignored.
+    pub epoch: u64,
+    pub findings: Vec<Finding>,
+}
+
+/// The result of one round of this node's own checks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Observation {
+    pub findings: Vec<Finding>,
+    /// The current start counter of each member.
+    pub epochs: BTreeMap<NodeId, u64>,
+}
+
+/// A symptom that has lasted long enough to be reported.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    pub symptom: Symptom,
+    /// Time of the first observation in ms since 1970, by the observer's clock.
+    pub since_ms: Ms,
+}
+
+/// A problem as one node observes it. If a node has too many, it drops the later variants.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub enum Symptom {
+    /// The other members refuse this node.
+    Expelled { reason: String },
+    /// Two machines use one node's key.
+    Cloned { text: String },
+    /// This node has found none of the other members since its start.
+    Alone { text: String },
+    /// The data directory is running out of bytes or inodes.
+    DiskLow { inodes: bool },
+    /// Forwarding, the packet filter or the resolver could not be set up.
+    Network { error: String },
+    /// The proxy does not serve the current routes, which lead to `services`.
+    Proxy { error: String, services: BTreeSet<String> },
+    /// Another program listens on a port that `services` need.
+    PortHeld { text: String, services: BTreeSet<String> },
+    /// This node cannot parse some rows.
+    RowsUnreadable,
+    /// Conflicting writes to rows other than services are unresolved.
+    Conflicts { count: usize },
+    /// A route cannot be served as it is written.
+    RouteInvalid { route: String, fault: String, services: BTreeSet<String> },
+    /// A target of a route has no ready backend.
+    RouteNoBackend { route: String, target: String },
+    /// A large share of a route's recent answers had a status of 500 or more.
+    RouteErrors { route: String, services: BTreeSet<String> },
+    /// A certificate was not obtained or renewed.
+    Certificate { name: String, error: String, is_usable: bool },
+    /// The last run of a mirror failed, or no node can run it.
+    Mirror { name: String, error: String },
+    /// Pings to the containers of a live peer have failed, or have no result.
+    Path { peer: NodeId, path: Path },
+    /// A peer's clock differs from this node's by more than a second.
+    ClockSkew { peer: NodeId },
+    /// A symptom of a newer release.
+    #[serde(other)]
+    Other,
+}
+
+impl Symptom {
+    /// Returns false if every node observes the symptom itself, so that none has to publish it.
+    #[must_use]
+    pub fn is_published(&self) -> bool {
+        !matches!(self, Self::Conflicts { .. } | Self::Mirror { .. } | Self::ClockSkew { .. })
+    }
+
+    /// Returns the time for which the symptom must last before it is reported.
+    fn delay_ms(&self) -> Ms {
+        match self {
+            // The first pings to a peer take a few seconds.
+            Self::Path { path: Path::Unknown, .. } => 10_000,
+            // A dead host misses pings before it misses heartbeats. Without the delay, it would
+            // first be diagnosed as a closed port.
+            Self::Path { .. } => 3_000,
+            // These occur briefly while a proxy or a container starts.
+            Self::Proxy { .. } | Self::RouteNoBackend { .. } | Self::ClockSkew { .. } => 1_000,
+            _ => 0,
+        }
+    }
+}
+
+/// The time at which this node first observed each of its current symptoms.
+#[derive(Debug, Default)]
+pub struct Onsets(BTreeMap<Symptom, Ms>);
+
+impl Onsets {
+    /// Takes the symptoms of one round, and returns those that have lasted long enough.
+    pub fn update(&mut self, symptoms: Vec<Symptom>, now: Ms) -> Vec<Finding> {
+        let before = std::mem::take(&mut self.0);
+        for symptom in symptoms {
+            let since_ms = before.get(&symptom).copied().unwrap_or(now);
+            self.0.insert(symptom, since_ms);
+        }
+        self.0
+            .iter()
+            .filter(|(symptom, since_ms)| now >= *since_ms + symptom.delay_ms())
+            .map(|(symptom, since_ms)| Finding { symptom: symptom.clone(), since_ms: *since_ms })
+            .take(FINDINGS_MAX)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_path_is_reported_only_if_it_stays_silent() {
+        let silent = || vec![Symptom::Path { peer: "n2".to_owned(), path: Path::Silent }];
+        let mut onsets = Onsets::default();
+        assert_eq!(onsets.update(silent(), 0), []);
+        assert_eq!(onsets.update(Vec::new(), 2_000), []);
+        assert_eq!(onsets.update(silent(), 4_000), []);
+        assert_eq!(onsets.update(silent(), 8_000)[0].since_ms, 4_000);
+    }
+
+    #[test]
+    fn a_symptom_of_a_newer_release_is_kept_as_unknown() {
+        let finding: Finding = serde_json::from_str(r#"{"symptom":{"type":"fan","rpm":0},"since_ms":1}"#).unwrap();
+        assert_eq!(finding.symptom, Symptom::Other);
+    }
+}

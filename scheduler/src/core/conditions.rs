@@ -1,0 +1,185 @@
+//! Computes the health conditions of the whole mesh, and records when each begins and ends.
+//!
+//! Nodes and paths are examined first, then services, then routes. A later condition names an
+//! earlier one as its cause if that explains it. The root cause then takes over its severity and
+//! its services.
+
+mod findings;
+mod nodes;
+mod paths;
+mod replicas;
+mod services;
+
+use super::Core;
+use crate::condition::report::{FINDINGS_MAX, Finding, Observation, Report};
+use crate::condition::{Condition, Key, SubjectType};
+use crate::model::{Ms, Node, NodeId, NodeLiveness};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// This node's own findings count as unknown if its checks have not finished for this long.
+const OBSERVATION_MS_MAX: Ms = 20_000;
+/// A condition becomes an event once it has lasted this long, so that a normal start causes none.
+const EVENT_AFTER_MS: Ms = 3_000;
+/// Maximum number of names that one text lists.
+const NAMES_MAX: usize = 5;
+
+/// The inputs of conditions beside the scheduler's rows, and the conditions of the last round.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    reports: BTreeMap<NodeId, Report>,
+    observation: Observation,
+    observed_ms: Option<Ms>,
+    active: BTreeMap<Key, Active>,
+}
+
+#[derive(Debug)]
+struct Active {
+    since_ms: Ms,
+    /// True if an event has announced the condition, so that its end needs one too.
+    is_announced: bool,
+}
+
+/// A set of conditions with their consequences, the most severe first.
+#[derive(Debug, Clone)]
+pub struct Conditions(Vec<Condition>);
+
+impl Conditions {
+    /// Returns the root causes.
+    pub fn roots(&self) -> impl Iterator<Item = &Condition> {
+        self.0.iter().filter(|condition| condition.caused_by.is_none())
+    }
+
+    /// Returns the root causes that are about the node `name` or the path to it.
+    #[must_use]
+    pub fn of_node(&self, name: &str) -> Vec<Condition> {
+        let subjects = [SubjectType::Node.named(name), SubjectType::Path.named(name)];
+        self.roots().filter(|condition| subjects.contains(&condition.subject)).cloned().collect()
+    }
+}
+
+impl Core {
+    /// Returns the conditions of the whole mesh.
+    #[must_use]
+    pub fn conditions(&self, now: Ms) -> Conditions {
+        Conditions(Diagnosis::run(self, self.services.keys().chain(&self.unclear).map(String::as_str).collect(), now))
+    }
+
+    /// Returns the conditions that affect one service, each as severe as it is for that service.
+    /// The most severe root cause comes first, and consequences come last.
+    #[must_use]
+    pub fn service_conditions(&self, name: &str, now: Ms) -> Vec<Condition> {
+        let mut conditions = Diagnosis::run(self, BTreeSet::from([name]), now);
+        conditions.retain(|condition| condition.affects.contains(name));
+        conditions
+    }
+
+    pub(super) fn report_changed(&mut self, node: NodeId, report: Option<Report>) {
+        match report {
+            Some(mut report) => {
+                report.findings.truncate(FINDINGS_MAX);
+                self.health.reports.insert(node, report);
+            }
+            None => drop(self.health.reports.remove(&node)),
+        }
+    }
+
+    /// Stores this node's findings, and emits an event for each root cause that began or ended.
+    pub(super) fn observed(&mut self, observation: Observation) {
+        self.health.observation = observation;
+        self.health.observed_ms = Some(self.now);
+        let conditions = self.conditions(self.now);
+        let mut before = std::mem::take(&mut self.health.active);
+        for condition in conditions.0 {
+            let key = condition.key();
+            if self.health.active.contains_key(&key) {
+                continue;
+            }
+            let was_announced = before.remove(&key).is_some_and(|active| active.is_announced);
+            let has_lasted = self.now >= condition.since_ms + EVENT_AFTER_MS;
+            let is_due = has_lasted && condition.caused_by.is_none() && self.settled();
+            if is_due && !was_announced {
+                let Condition { severity, kind, cause, .. } = &condition;
+                self.note("condition", &key.subject.name, format!("{severity} {kind}: {cause}"));
+            }
+            let active = Active { since_ms: condition.since_ms, is_announced: was_announced || is_due };
+            self.health.active.insert(key, active);
+        }
+        for (key, _) in before.into_iter().filter(|(_, active)| active.is_announced) {
+            self.note("condition", &key.subject.name, format!("resolved {}", key.kind));
+        }
+    }
+}
+
+/// One computation of conditions.
+struct Diagnosis<'a> {
+    core: &'a Core,
+    now: Ms,
+    found: Vec<Condition>,
+    /// For each node that is silent or cannot write, the condition that says so.
+    node_faults: BTreeMap<&'a NodeId, Condition>,
+    /// For each node, the nodes that cannot reach its containers, and the condition of each path.
+    cut_off: BTreeMap<&'a NodeId, BTreeMap<&'a NodeId, Condition>>,
+}
+
+impl<'a> Diagnosis<'a> {
+    fn run(core: &'a Core, services: BTreeSet<&str>, now: Ms) -> Vec<Condition> {
+        let mut diagnosis =
+            Self { core, now, found: Vec::new(), node_faults: BTreeMap::new(), cut_off: BTreeMap::new() };
+        diagnosis.examine_nodes();
+        diagnosis.examine_paths();
+        for name in services {
+            diagnosis.examine_service(name);
+        }
+        diagnosis.examine_findings();
+        diagnosis.finish()
+    }
+
+    /// Returns the current findings of a node, or `None` if they are not known.
+    fn findings_of(&self, node: &Node) -> Option<&'a [Finding]> {
+        let health = &self.core.health;
+        if node.id == self.core.me {
+            let is_fresh = health.observed_ms.is_some_and(|at| self.now < at + OBSERVATION_MS_MAX);
+            return is_fresh.then_some(&health.observation.findings);
+        }
+        let report = health.reports.get(&node.id)?;
+        let is_current = health.observation.epochs.get(&node.id).is_none_or(|epoch| report.epoch >= *epoch);
+        let is_trusted = node.liveness == NodeLiveness::Alive && !self.core.is_reader(&node.id);
+        (is_current && is_trusted).then_some(&report.findings)
+    }
+
+    /// Returns the current findings of all nodes, each with its observer.
+    fn findings(&self) -> Vec<(&'a Node, &'a Finding)> {
+        let of_node = |node| self.findings_of(node).into_iter().flatten().map(move |finding| (node, finding));
+        self.core.nodes().flat_map(of_node).collect()
+    }
+
+    /// Dates the conditions, adds each consequence to its root cause, and sorts them.
+    fn finish(mut self) -> Vec<Condition> {
+        let mut consequences: BTreeMap<Key, Vec<Condition>> = BTreeMap::new();
+        for condition in &mut self.found {
+            let first_seen = self.core.health.active.get(&condition.key()).map_or(self.now, |active| active.since_ms);
+            condition.since_ms = condition.since_ms.min(first_seen);
+            if let Some(root) = &condition.caused_by {
+                consequences.entry(root.clone()).or_default().push(condition.clone());
+            }
+        }
+        for root in self.found.iter_mut().filter(|condition| condition.caused_by.is_none()) {
+            for consequence in consequences.remove(&root.key()).unwrap_or_default() {
+                root.severity = root.severity.max(consequence.severity);
+                root.affects.extend(consequence.affects);
+            }
+        }
+        self.found.sort_by_key(|each| (each.caused_by.is_some(), Reverse(each.severity), each.key()));
+        self.found
+    }
+}
+
+/// Lists distinct names in order, such as `n1, n2, n3, n4, n5 and 2 more`.
+fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let names: Vec<&str> = names.into_iter().collect::<BTreeSet<_>>().into_iter().collect();
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}

@@ -1,0 +1,129 @@
+//! Turns the findings of all nodes into conditions of nodes, routes, certificates and mirrors.
+
+use super::nodes::{about, free_space};
+use super::{Diagnosis, listed};
+use crate::condition::report::Symptom;
+use crate::condition::{Condition, Kind, Severity, SubjectType, TEXT_CHARS_MAX, one_line};
+use crate::model::Node;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Diagnosis<'_> {
+    /// Adds a condition for each finding. Equal findings of several nodes become one.
+    pub(super) fn examine_findings(&mut self) {
+        let mut merged: BTreeMap<_, (Condition, Vec<&str>)> = BTreeMap::new();
+        for (node, finding) in self.findings() {
+            let Some(condition) = self.describe(node, &finding.symptom) else { continue };
+            let identity = (condition.key(), condition.cause.clone());
+            let (condition, observers) = merged.entry(identity).or_insert_with(|| (condition, Vec::new()));
+            condition.since_ms = condition.since_ms.min(finding.since_ms);
+            observers.push(node.name());
+        }
+        for (mut condition, observers) in merged.into_values() {
+            if condition.subject.of_type == SubjectType::Route {
+                condition.cause += &one_line(&format!(" (on {})", listed(observers)), TEXT_CHARS_MAX);
+            }
+            self.found.push(condition);
+        }
+    }
+
+    fn describe(&self, node: &Node, symptom: &Symptom) -> Option<Condition> {
+        let name = node.name();
+        let fault = self.node_faults.get(&node.id);
+        let mesh = SubjectType::Mesh.named("mesh");
+        Some(match symptom {
+            Symptom::Expelled { reason } => {
+                about(node, Kind::NodeExpelled, reason).severity(Severity::Critical).remedy(
+                    "if a copy of this host runs, switch it off and restart this node; if this node was evicted: \
+                         shoal mesh leave, then shoal mesh join TOKEN",
+                )
+            }
+            Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)
+                .remedy("switch the copy off; evict the node only if its key was stolen"),
+            Symptom::Alone { text } => about(node, Kind::NodeAlone, text).remedy("details: shoal mesh status"),
+            Symptom::DiskLow { inodes } => {
+                let resource = if *inodes { "inodes" } else { "space" };
+                about(node, Kind::DiskLow, &format!("the data directory of {name} is running out of {resource}"))
+                    .remedy(&free_space(node))
+                    .caused_by(fault)
+            }
+            Symptom::Network { error } => {
+                let local = self.core.instances().filter(|row| row.node == node.id && row.works());
+                self.failing(about(node, Kind::NetworkFailing, error), local.map(|row| &row.service))
+                    .remedy(&format!("check the host: shoal mesh doctor on {name}"))
+                    .caused_by(fault)
+            }
+            Symptom::Proxy { error, services } => self
+                .failing(about(node, Kind::ProxyFailing, &format!("the HTTP proxy fails: {error}")), services)
+                .remedy(&format!("the node restarts it; if this lasts: shoal route ls on {name}"))
+                .caused_by(fault),
+            Symptom::PortHeld { text, services } => self
+                .failing(about(node, Kind::PortHeld, &format!("{text} on {name}")), services)
+                .severity(Severity::Warning)
+                .remedy("stop that program, or use another port"),
+            Symptom::RowsUnreadable => about(node, Kind::RowsUnreadable, "some rows come from a newer version")
+                .remedy(&format!("upgrade {name}; shoal mesh status there names the rows")),
+            Symptom::Conflicts { count } => {
+                Condition::new(Kind::WriteConflict, mesh, &format!("{count} write conflicts are unresolved"))
+                    .remedy("review them: shoal mesh conflicts ls")
+            }
+            Symptom::RouteInvalid { route, fault, services } => self
+                .failing(Condition::new(Kind::RouteInvalid, SubjectType::Route.named(route), fault), services)
+                .remedy("correct the route; shoal route ls shows where it is defined"),
+            Symptom::RouteNoBackend { route, target } => self.no_backend(route, target)?,
+            Symptom::RouteErrors { route, services } => self.route_errors(route, services),
+            Symptom::Certificate { name, error, is_usable } => {
+                Condition::new(Kind::CertificateFailing, SubjectType::Certificate.named(name), error)
+                    .severity(if *is_usable { Severity::Warning } else { Severity::Critical })
+                    .remedy("details: shoal route cert ls")
+            }
+            Symptom::Mirror { name, error } => {
+                Condition::new(Kind::MirrorFailing, SubjectType::Mirror.named(name), error)
+                    .remedy(&format!("details: shoal image mirror status {name}"))
+            }
+            Symptom::ClockSkew { peer } => {
+                let cause = format!("its clock differs from that of {name} by more than a second");
+                about(self.core.nodes.get(peer)?, Kind::ClockSkew, &cause)
+                    .remedy("run an NTP client on each host: timedatectl set-ntp true")
+            }
+            Symptom::Other => about(node, Kind::Other, &format!("{name} reports a problem of a newer release"))
+                .severity(Severity::Unknown)
+                .remedy(&format!("ask that node: shoal mesh doctor on {name}")),
+            Symptom::Path { .. } => return None,
+        })
+    }
+
+    /// Marks a condition as one that fails the clients of `services`.
+    fn failing<'a>(&self, condition: Condition, services: impl IntoIterator<Item = &'a String>) -> Condition {
+        let affects = services.into_iter().filter(|name| self.core.services.contains_key(*name)).cloned().collect();
+        Condition { affects, ..condition.severity(Severity::Critical) }
+    }
+
+    fn no_backend(&self, route: &str, target: &String) -> Option<Condition> {
+        let is_stopped = |(_, service): (_, &crate::service::Service)| service.spec.replicas() == Some(0);
+        if self.core.service(target).is_some_and(is_stopped) {
+            return None;
+        }
+        let cause = format!("its target {target} has no ready backend");
+        let condition = Condition::new(Kind::RouteNoBackend, SubjectType::Route.named(route), &cause)
+            .remedy(&format!("start {target}, or remove the route: shoal route rm {route}"));
+        Some(self.explained(self.failing(condition, [target])))
+    }
+
+    fn route_errors(&self, route: &str, services: &BTreeSet<String>) -> Condition {
+        let cause = "at least a quarter of the recent answers had a status of 500 or more";
+        let condition = Condition::new(Kind::RouteErrors, SubjectType::Route.named(route), cause)
+            .remedy("find the failing requests: shoal route logs");
+        self.explained(self.failing(condition, services))
+    }
+
+    /// Makes the condition of a route a consequence of an outage of its services, if they have one.
+    fn explained(&self, condition: Condition) -> Condition {
+        let outage = self
+            .found
+            .iter()
+            .filter(|other| other.severity == Severity::Critical || other.kind == Kind::ReplicaStarting)
+            .find(|other| !other.affects.is_disjoint(&condition.affects));
+        let caused_by = outage.map(|outage| outage.caused_by.clone().unwrap_or_else(|| outage.key()));
+        Condition { caused_by, ..condition }
+    }
+}

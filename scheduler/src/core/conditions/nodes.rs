@@ -1,0 +1,116 @@
+//! The conditions of nodes that follow from membership and from their published facts.
+
+use super::{Diagnosis, listed};
+use crate::condition::{Condition, Kind, Severity, SubjectType};
+use crate::disk::DiskFaultKind;
+use crate::model::{AbsenceKind, Node, NodeLiveness};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Diagnosis<'_> {
+    pub(super) fn examine_nodes(&mut self) {
+        let members: Vec<&Node> = self.core.nodes().filter(|node| node.liveness != NodeLiveness::Left).collect();
+        let is_alone = !members.iter().any(|node| node.id != self.core.me && node.liveness == NodeLiveness::Alive);
+        for node in &members {
+            if let Some(fault) = silence(node, is_alone).or_else(|| disk_fault(node)) {
+                self.node_faults.insert(&node.id, fault.clone());
+                self.found.push(fault);
+            } else if self.findings_of(node).is_none() && !self.core.is_reader(&node.id) {
+                self.found.push(unreported(node));
+            }
+            self.found.extend(table_repair(node));
+        }
+        self.found.extend(shared_names(&members));
+        self.found.extend(versions(&members));
+    }
+}
+
+/// Creates a warning about `node`.
+pub(super) fn about(node: &Node, kind: Kind, cause: &str) -> Condition {
+    Condition::new(kind, SubjectType::Node.named(node.name()), cause)
+}
+
+/// Returns the advice for a node that is short of disk space.
+pub(super) fn free_space(node: &Node) -> String {
+    format!("free space on {}: shoal system df, shoal system prune", node.name())
+}
+
+fn silence(node: &Node, is_alone: bool) -> Option<Condition> {
+    if node.liveness == NodeLiveness::Alive {
+        return None;
+    }
+    let name = node.name();
+    let start = format!("start the node on {name}: shoal mesh up --detach");
+    let condition = if node.away {
+        about(node, Kind::NodeStopped, &format!("{name} does not answer: its node process was stopped")).remedy(&start)
+    } else if node.announces(AbsenceKind::Reboot) {
+        about(node, Kind::NodeDown, &format!("{name} does not answer: it announced a reboot"))
+            .remedy(&format!("wait for the host, then {start}"))
+    } else if is_alone {
+        about(node, Kind::NodeDown, &format!("{name} does not answer, and this node reaches no other member"))
+            .remedy(&format!("check the network of this host, then {start}"))
+    } else {
+        about(node, Kind::NodeDown, &format!("{name} does not answer")).remedy(&format!(
+            "check its power and network, and {start}; if it is gone for good: shoal mesh evict {name}"
+        ))
+    };
+    Some(condition.since(node.silent_since_ms))
+}
+
+fn disk_fault(node: &Node) -> Option<Condition> {
+    let fault = node.disk_fault()?;
+    let name = node.name();
+    let repair = format!("check the disk of {name} (dmesg), or move its work: shoal node drain --move-volumes {name}");
+    let (kind, remedy) = match fault.kind {
+        DiskFaultKind::Full => (Kind::DiskFull, free_space(node)),
+        _ => (Kind::DiskFailing, repair),
+    };
+    let cause = format!("{name} cannot write to its disk and takes no new replicas: {}", fault.message);
+    Some(about(node, kind, &cause).remedy(&remedy).since(fault.since_ms))
+}
+
+fn table_repair(node: &Node) -> Option<Condition> {
+    let repair = node.facts.table_repair.as_ref().filter(|_| node.liveness == NodeLiveness::Alive)?;
+    let condition = about(node, Kind::TableDamaged, &repair.message).since(repair.since_ms);
+    Some(match repair.repaired_ms {
+        Some(_) => condition
+            .severity(Severity::Info)
+            .remedy(&format!("the table is repaired; check the disk of {} (dmesg)", node.name())),
+        None => condition
+            .severity(Severity::Unknown)
+            .remedy("start another member, or restore a backup: shoal mesh restore FILE"),
+    })
+}
+
+fn unreported(node: &Node) -> Condition {
+    let name = node.name();
+    let cause = format!("{name} has not reported its health: it is starting, hangs, or runs an older release");
+    about(node, Kind::NodeUnknown, &cause)
+        .severity(Severity::Unknown)
+        .remedy(&format!("wait a moment; if this lasts, upgrade or restart the node on {name}"))
+}
+
+fn shared_names(members: &[&Node]) -> Vec<Condition> {
+    let mut by_name: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
+    for node in members {
+        by_name.entry(node.name()).or_default().push(node);
+    }
+    by_name
+        .into_values()
+        .filter(|nodes| nodes.len() > 1)
+        .map(|nodes| {
+            let ids = listed(nodes.iter().map(|node| node.id.as_str()));
+            about(nodes[0], Kind::NameShared, &format!("the nodes {ids} share this name"))
+                .remedy("rename one: shoal mesh up --name NAME; if one is gone for good: shoal mesh evict ID")
+        })
+        .collect()
+}
+
+fn versions(members: &[&Node]) -> Option<Condition> {
+    let versions: BTreeSet<&str> =
+        members.iter().map(|node| node.facts.version.as_str()).filter(|version| !version.is_empty()).collect();
+    (versions.len() > 1).then(|| {
+        let cause = format!("several versions run: {}", listed(versions));
+        Condition::new(Kind::VersionsDiffer, SubjectType::Mesh.named("mesh"), &cause)
+            .remedy("upgrade the older hosts one by one; shoal node ls shows each version")
+    })
+}

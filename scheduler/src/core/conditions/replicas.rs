@@ -1,0 +1,302 @@
+//! The conditions of a service's replicas and their volumes.
+//!
+//! A replica that does not serve always gives a condition. If no cause is known, its kind is
+//! [`Kind::ReplicaMissing`].
+
+use super::services::{about, read_logs};
+use super::{Diagnosis, listed};
+use crate::condition::{Condition, Kind, Severity, SubjectType};
+use crate::core::Known;
+use crate::core::causes::{Cause, reason};
+use crate::core::leaving::DrainWait;
+use crate::model::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, Slot};
+use crate::place::allowed;
+use crate::place::filter::Obstacle;
+use crate::presence::Presence;
+use crate::reconcile::{NodeEffect, wanted};
+use crate::volume_wait::{VolumeCause, VolumeWait};
+use container::HealthStatus;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A replica that has been starting for longer counts as not ready.
+const STARTING_MS_MAX: Ms = 10_000;
+
+/// The instances of one service that have not ended, sorted by their use to clients.
+struct Replicas<'a> {
+    known: &'a Known,
+    serving: Vec<&'a InstanceRow>,
+    /// Instances on live nodes that get no traffic.
+    waiting: Vec<&'a InstanceRow>,
+    /// Instances on silent nodes.
+    lost: Vec<&'a InstanceRow>,
+    /// The wanted replicas that have no serving instance.
+    missing: BTreeSet<Slot>,
+}
+
+impl Diagnosis<'_> {
+    pub(super) fn of_replicas(&self, known: &Known) -> Vec<Condition> {
+        let replicas = self.replicas(known);
+        let mut found = self.obstacles(&replicas);
+        if known.service.spec.mode.is_job() {
+            found.extend(self.failed_job(known));
+            return found;
+        }
+        found.extend(self.lost(&replicas));
+        found.extend(self.waiting(&replicas));
+        if !replicas.missing.is_empty() && !found.iter().any(Condition::is_problem) {
+            let cause = format!("no instance serves as {}", tasks(known, &replicas.missing));
+            found.push(about(known, Kind::ReplicaMissing, &cause));
+        }
+        if replicas.serving.is_empty() && !replicas.missing.is_empty() {
+            found.iter_mut().filter(|each| each.is_problem()).for_each(|each| each.severity = Severity::Critical);
+        }
+        found.extend(self.without_node(known));
+        found.extend(self.failed_moves(&replicas));
+        let by_node: BTreeMap<&NodeId, &InstanceRow> = replicas.serving.iter().map(|row| (&row.node, *row)).collect();
+        for row in by_node.values() {
+            found.extend(self.impaired(known, row));
+            found.extend(self.unreachable(&replicas, row));
+            found.extend(self.misplaced(known, row));
+        }
+        found
+    }
+
+    fn replicas<'a>(&'a self, known: &'a Known) -> Replicas<'a> {
+        let wanted: BTreeSet<Slot> = wanted(&known.service, self.core.placeable()).into_iter().collect();
+        let missing = &wanted - &self.core.finished(&known.row.spec.name);
+        let mut replicas = Replicas { known, serving: Vec::new(), waiting: Vec::new(), lost: Vec::new(), missing };
+        for row in self.core.instances_of(&known.row.id).filter(|row| !row.phase.ended()) {
+            match self.core.nodes.get(&row.node).map(Presence::of) {
+                Some(Presence::Ready | Presence::Away) if row.works() => {
+                    replicas.missing.remove(&row.slot);
+                    replicas.serving.push(row);
+                }
+                Some(Presence::Ready) => replicas.waiting.push(row),
+                _ => replicas.lost.push(row),
+            }
+        }
+        replicas
+    }
+
+    /// Reports the reasons why replicas are not placed or keep failing.
+    fn obstacles(&self, replicas: &Replicas<'_>) -> Vec<Condition> {
+        let known = replicas.known;
+        let name = &known.row.spec.name;
+        let is_settled = |row: &&InstanceRow| row.revision == known.service.revision && row.attempt == 0;
+        if replicas.missing.is_empty() && replicas.serving.iter().all(is_settled) {
+            // Looking for obstacles takes a pass over the instances of all services.
+            return Vec::new();
+        }
+        let waits = self.core.volume_waits(name);
+        let mut found: Vec<Condition> = waits.iter().map(|wait| self.volume(wait)).collect();
+        for cause in self.core.causes(name, self.now) {
+            match cause.node {
+                _ if !waits.is_empty() && (cause.node.is_none() || waits.len() >= replicas.missing.len()) => {}
+                None => found.push(self.unschedulable(known, &cause)),
+                Some(_) => found.push(self.failure(known, &cause)),
+            }
+        }
+        found
+    }
+
+    fn volume(&self, wait: &VolumeWait) -> Condition {
+        let (kind, since_ms) = match wait.cause {
+            VolumeCause::DataMissing { since_ms, .. } => (Kind::VolumeMissing, since_ms),
+            VolumeCause::HomeGone { .. } => (Kind::VolumeMissing, self.now),
+            VolumeCause::Moving { .. } => (Kind::VolumeMoving, self.now),
+            _ => (Kind::VolumeUnavailable, self.now),
+        };
+        // Missing data stays missing when its node has recovered, so it is a root cause too.
+        let fault = wait.home().and_then(|home| self.node_faults.get(home)).filter(|_| kind != Kind::VolumeMissing);
+        Condition::new(kind, SubjectType::Volume.named(&wait.volume), &wait.problem())
+            .remedy(&wait.remedy())
+            .since(since_ms)
+            .caused_by(fault)
+    }
+
+    fn failed_moves(&self, replicas: &Replicas<'_>) -> Vec<Condition> {
+        let mut found = Vec::new();
+        for row in &replicas.serving {
+            let Slot::Number(slot) = row.slot else { continue };
+            for kept in crate::home::kept(&replicas.known.service.spec, &row.service_id, &row.slot) {
+                let home = self.core.home(&kept.volume, slot);
+                let Some(failure) = home.and_then(|home| home.move_failure.as_ref()) else { continue };
+                let cause = format!("its move to {} failed: {}", self.core.name_of(&failure.to), failure.message);
+                let node = self.core.name_of(&row.node);
+                let remedy = format!(
+                    "try again: shoal node drain --move-volumes {node}; or keep it: shoal node activate {node}"
+                );
+                let condition = Condition::new(Kind::MoveFailed, SubjectType::Volume.named(&kept.volume), &cause);
+                found.push(condition.remedy(&remedy).since(failure.at_ms));
+            }
+        }
+        found
+    }
+
+    fn unschedulable(&self, known: &Known, cause: &Cause) -> Condition {
+        let fault = self.fault_of_allowed_node(known).filter(|_| !cause.hopeless);
+        let remedy =
+            fault.map_or("add or activate a node, free resources, or loosen the constraints", |root| &root.remedy);
+        about(known, Kind::Unschedulable, &cause.text).remedy(remedy).caused_by(fault)
+    }
+
+    /// Reports a global service that no node can run. It wants no replica, so none is missing.
+    fn without_node(&self, known: &Known) -> Option<Condition> {
+        let is_unplaced =
+            known.service.spec.replicas().is_none() && wanted(&known.service, self.core.placeable()).is_empty();
+        is_unplaced.then(|| {
+            about(known, Kind::Unschedulable, "no live and active node meets its constraints")
+                .remedy("add or activate a node, or loosen the constraints")
+                .caused_by(self.fault_of_allowed_node(known))
+        })
+    }
+
+    fn fault_of_allowed_node(&self, known: &Known) -> Option<&Condition> {
+        let mut nodes = self.core.placeable().filter(|node| allowed(&known.service, node).is_ok());
+        nodes.find_map(|node| self.node_faults.get(&node.id))
+    }
+
+    fn failure(&self, known: &Known, cause: &Cause) -> Condition {
+        let ended = self.core.instances_of(&known.row.id).filter(|row| row.phase.ended() && reason(row) == cause.text);
+        let last = ended.max_by_key(|row| row.changed_ms);
+        let condition = match last.filter(|row| row.no_image) {
+            Some(_) => about(known, Kind::ImageUnavailable, &cause.to_string())
+                .remedy("check the image's name and the nodes' shoal login, or load it on one node: shoal load"),
+            None => about(known, Kind::ReplicaFailing, &cause.to_string()).remedy(&read_logs(known)),
+        };
+        let fault = last.and_then(|row| self.node_faults.get(&row.node).filter(|fault| is_of_disk(fault)));
+        condition.since(self.now.saturating_sub(cause.age_ms)).caused_by(fault)
+    }
+
+    fn failed_job(&self, known: &Known) -> Option<Condition> {
+        let name = &known.row.spec.name;
+        let job = self.core.job_status(name).filter(|job| job.failed > 0)?;
+        let cause = format!("{} of its {} tasks failed", job.failed, job.total);
+        let remedy = format!("{}; run it again: shoal service update --force {name}", read_logs(known));
+        Some(about(known, Kind::JobFailed, &cause).remedy(&remedy))
+    }
+
+    /// Reports the replicas that ran on a silent node and have no serving replacement yet.
+    fn lost(&self, replicas: &Replicas<'_>) -> Vec<Condition> {
+        let mut by_node: BTreeMap<&NodeId, BTreeSet<Slot>> = BTreeMap::new();
+        for row in replicas.lost.iter().filter(|row| replicas.missing.contains(&row.slot)) {
+            by_node.entry(&row.node).or_default().insert(row.slot.clone());
+        }
+        let conditions = by_node.into_iter().filter_map(|(node, slots)| {
+            let fault = self.node_faults.get(node)?;
+            let cause = format!("{} ran on {}", tasks(replicas.known, &slots), fault.subject.name);
+            Some(about(replicas.known, Kind::ReplicaMissing, &cause).caused_by(Some(fault)))
+        });
+        conditions.collect()
+    }
+
+    /// Reports the instances that get no traffic. Those that wait for one reason share a condition.
+    fn waiting(&self, replicas: &Replicas<'_>) -> Vec<Condition> {
+        let known = replicas.known;
+        let is_needed = |row: &InstanceRow| replicas.missing.contains(&row.slot);
+        let mut by_reason: BTreeMap<String, Vec<&InstanceRow>> = BTreeMap::new();
+        for row in replicas.waiting.iter().filter(|row| is_needed(row) || row.phase != Phase::Stopping) {
+            by_reason.entry(waits_for(known, row)).or_default().push(row);
+        }
+        let conditions = by_reason.into_iter().map(|(reason, rows)| {
+            let oldest = rows[0];
+            let more = if rows.len() > 1 { format!(" ({} more too)", rows.len() - 1) } else { String::new() };
+            let is_late =
+                oldest.phase == Phase::Running && self.now.saturating_sub(oldest.changed_ms) > STARTING_MS_MAX;
+            let cause = format!("{} {reason}{more}", self.located(oldest));
+            let lost = replicas.lost.iter().filter(|lost| !is_late && lost.slot == oldest.slot);
+            let fault = std::iter::once(&oldest).chain(lost).find_map(|row| self.node_faults.get(&row.node));
+            let condition = match is_late {
+                true => about(known, Kind::ReplicaNotReady, &cause).remedy(&read_logs(known)),
+                false if rows.iter().any(|row| is_needed(row)) => about(known, Kind::ReplicaStarting, &cause),
+                false => about(known, Kind::ReplicaStarting, &cause).severity(Severity::Info),
+            };
+            condition.caused_by(fault)
+        });
+        conditions.collect()
+    }
+
+    /// Reports a serving instance whose node cannot write, or whose node process is stopped.
+    fn impaired(&self, known: &Known, row: &InstanceRow) -> Option<Condition> {
+        let fault = self.node_faults.get(&row.node)?;
+        let has_data = !crate::home::kept(&known.service.spec, &row.service_id, &row.slot).is_empty();
+        let (severity, effect) = match is_of_disk(fault) {
+            true if has_data => (Severity::Critical, "may be unable to write its data"),
+            true => (Severity::Warning, "may be unable to write files and logs"),
+            false => (Severity::Unknown, "gets traffic, but nothing checks or restarts it"),
+        };
+        let condition = about(known, Kind::ReplicaImpaired, &format!("{} {effect}", self.located(row)));
+        Some(condition.severity(severity).remedy(&fault.remedy).caused_by(Some(fault)))
+    }
+
+    /// Reports a serving instance that some nodes cannot reach. Their clients fail if they reach no
+    /// other instance either.
+    fn unreachable(&self, replicas: &Replicas<'_>, row: &InstanceRow) -> Vec<Condition> {
+        let mut by_path: BTreeMap<_, (&Condition, Vec<&NodeId>)> = BTreeMap::new();
+        for (from, path) in self.cut_off.get(&row.node).into_iter().flatten() {
+            by_path.entry(path.key()).or_insert_with(|| (path, Vec::new())).1.push(from);
+        }
+        let reaches_none = |from: &&NodeId| {
+            replicas.serving.iter().all(|other| self.cut_off.get(&other.node).is_some_and(|all| all.contains_key(from)))
+        };
+        let conditions = by_path.into_values().map(|(path, sources)| {
+            let (severity, verb) = match path.kind {
+                Kind::PathUnknown => (Severity::Unknown, "may be"),
+                _ if sources.iter().any(reaches_none) => (Severity::Critical, "is"),
+                _ => (Severity::Warning, "is"),
+            };
+            let names = listed(sources.iter().map(|from| self.core.nodes[*from].name()));
+            let cause = format!("{} {verb} unreachable from {names}", self.located(row));
+            about(replicas.known, Kind::ReplicaUnreachable, &cause).severity(severity).caused_by(Some(path))
+        });
+        conditions.collect()
+    }
+
+    /// Reports a serving instance that stays on a node which it should leave.
+    fn misplaced(&self, known: &Known, row: &InstanceRow) -> Option<Condition> {
+        let node = self.core.nodes.get(&row.node).filter(|node| node.liveness == NodeLiveness::Alive)?;
+        if self.core.standing_of(&known.service, row) != NodeEffect::Leaving {
+            return None;
+        }
+        let name = node.name();
+        let wait = self.core.drain_wait(row);
+        if let Err(Obstacle::Constraint(constraint)) = allowed(&known.service, node) {
+            let why = wait.map_or_else(String::new, |wait| format!("; {wait}"));
+            let cause = format!("{} still runs, although {name} does not meet {constraint}{why}", self.located(row));
+            let remedy = "label a node (shoal node update --label-add), or drop the constraint (shoal service update \
+                          --constraint-rm)";
+            return Some(about(known, Kind::ConstraintViolated, &cause).remedy(remedy));
+        }
+        let cause = format!("{} cannot leave its node: {}", self.located(row), wait.filter(DrainWait::is_blocked)?);
+        Some(
+            about(known, Kind::DrainBlocked, &cause)
+                .remedy(&format!("remove that cause, or: shoal node activate {name}")),
+        )
+    }
+}
+
+fn is_of_disk(fault: &Condition) -> bool {
+    matches!(fault.kind, Kind::DiskFull | Kind::DiskFailing)
+}
+
+/// Lists replicas by their names, such as `web.1, web.2`.
+fn tasks(known: &Known, slots: &BTreeSet<Slot>) -> String {
+    let names: Vec<String> = slots.iter().map(|slot| slot.task_name(&known.row.spec.name)).collect();
+    listed(names.iter().map(String::as_str))
+}
+
+/// Describes why an instance on a live node gets no traffic.
+fn waits_for(known: &Known, row: &InstanceRow) -> String {
+    let has_check = known.service.spec.template.container.healthcheck.is_some();
+    let text = match (row.phase, &row.unready, row.health) {
+        (Phase::Stopping, ..) => return format!("is stopping: {}", row.message),
+        (Phase::Running, Some(cause), _) => return format!("has not passed its readiness check: {cause}"),
+        (Phase::Running, None, HealthStatus::Starting) if has_check => "has not passed its health check yet",
+        (Phase::Running, None, HealthStatus::Starting) => "does not listen on its ports yet",
+        (Phase::Running, ..) => "fails its health check",
+        (Phase::Preparing, ..) => "is fetching its image",
+        (Phase::Starting, ..) => "is being started",
+        _ => "waits for its node to start it",
+    };
+    text.to_owned()
+}

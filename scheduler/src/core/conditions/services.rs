@@ -1,0 +1,176 @@
+//! The conditions of a service as a whole: its update, failures, ports, image and conflicts.
+
+use super::Diagnosis;
+use crate::condition::{Condition, Kind, Severity, SubjectType};
+use crate::conflict::LostVersion;
+use crate::core::Known;
+use crate::model::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState};
+use crate::service::check_new_name;
+use oci::quantity::{show_duration, show_memory};
+use std::time::Duration;
+
+/// Restarts and kills for lack of memory are shown for this long.
+const RECENT_MS: Ms = 600_000;
+/// After a change, the nodes have this long to make the second copy of the service's image.
+const IMAGE_COPY_MS: Ms = 120_000;
+
+/// Creates a warning about a service.
+pub(super) fn about(known: &Known, kind: Kind, cause: &str) -> Condition {
+    let name = &known.row.spec.name;
+    Condition::new(kind, SubjectType::Service.named(name), cause).remedy(&format!("details: shoal service ps {name}"))
+}
+
+/// Returns the advice for a service whose program fails.
+pub(super) fn read_logs(known: &Known) -> String {
+    format!("read its output: shoal service logs {}", known.row.spec.name)
+}
+
+impl Diagnosis<'_> {
+    pub(super) fn examine_service(&mut self, name: &str) {
+        let conditions = match self.core.services.get(name).filter(|_| !self.core.unclear.contains(name)) {
+            Some(known) => self.of_service(known),
+            None => vec![
+                Condition::new(Kind::RowsUnreadable, SubjectType::Service.named(name), "this node cannot read its row")
+                    .severity(Severity::Unknown)
+                    .remedy("upgrade this host; shoal mesh events has the reason"),
+            ],
+        };
+        for mut condition in conditions {
+            condition.affects.insert(name.to_owned());
+            self.found.push(condition);
+        }
+    }
+
+    fn of_service(&self, known: &Known) -> Vec<Condition> {
+        let name = &known.row.spec.name;
+        let mut found = self.of_replicas(known);
+        if let Some(update) = self.update(known) {
+            // A failed update quotes the failure of its replicas.
+            let is_quoted = |each: &&mut Condition| {
+                let kinds =
+                    [Kind::ReplicaFailing, Kind::ReplicaNotReady, Kind::ReplicaStarting, Kind::ImageUnavailable];
+                update.kind == Kind::UpdateFailed && each.caused_by.is_none() && kinds.contains(&each.kind)
+            };
+            found.iter_mut().filter(is_quoted).for_each(|each| each.caused_by = Some(update.key()));
+            found.push(update);
+        }
+        if !found.iter().any(Condition::is_problem) {
+            found.extend(self.restarts(known));
+        }
+        found.extend(self.out_of_memory(known));
+        found.extend(self.single_image(known));
+        found.extend(self.core.conflicts(name).map(|version| self.conflict(known, version)));
+        found.extend(self.core.lost_ports(&known.row).iter().map(|lost| {
+            about(known, Kind::PortConflict, &format!("{lost}, which is older"))
+                .severity(Severity::Critical)
+                .remedy(&format!("publish another: shoal service update --publish-rm … --publish-add … {name}"))
+        }));
+        if check_new_name(name).is_err() {
+            let cause = format!("its name looks like a host on the internet, so only {name}.mesh resolves");
+            let remedy = format!("create it under a name without a dot, then: shoal service rm {name}");
+            found.push(about(known, Kind::NameUnresolvable, &cause).remedy(&remedy));
+        }
+        found
+    }
+
+    fn update(&self, known: &Known) -> Option<Condition> {
+        let spec = &known.service.spec;
+        let name = &spec.name;
+        let rollout = self.core.rollout(name).filter(|row| row.service_id == known.row.id && !spec.mode.is_job())?;
+        let message = &rollout.message;
+        let running = |what: &str, monitor_ms| {
+            let monitor = show_duration(Duration::from_millis(monitor_ms));
+            about(
+                known,
+                Kind::Updating,
+                &format!("{what} is in progress; it ends {monitor} after the last replica is ready"),
+            )
+            .severity(Severity::Info)
+            .remedy(&format!("follow it: shoal service wait {name}"))
+        };
+        let paused = |what: &str| {
+            about(known, Kind::UpdateFailed, &format!("{what} failed and is paused: {message}")).remedy(&format!(
+                "go back: shoal service rollback {name}; or correct it: shoal service update … {name}"
+            ))
+        };
+        let condition = match rollout.state {
+            RolloutState::Updating => running("an update", spec.update.monitor_ms),
+            RolloutState::RollbackStarted => running("a rollback", spec.rollback.monitor_ms),
+            RolloutState::Paused => paused("the update"),
+            RolloutState::RollbackPaused => paused("the rollback"),
+            RolloutState::RollbackCompleted if !message.is_empty() => {
+                about(known, Kind::RolledBack, &format!("the last update failed and was rolled back: {message}"))
+                    .severity(Severity::Info)
+                    .remedy(&format!("compare the revisions: shoal service history {name}"))
+            }
+            RolloutState::Completed | RolloutState::RollbackCompleted => return None,
+        };
+        Some(condition.since(rollout.changed_ms))
+    }
+
+    /// Returns the instances of the service's current revision, including those that have ended.
+    fn current_instances<'a>(&'a self, known: &'a Known) -> impl Iterator<Item = &'a InstanceRow> {
+        self.core.instances_of(&known.row.id).filter(|row| row.revision == known.service.revision)
+    }
+
+    fn is_recent(&self, at: Ms) -> bool {
+        self.now.saturating_sub(at) < RECENT_MS
+    }
+
+    /// Reports a crash from which the service has recovered, so that a slow crash loop is seen.
+    fn restarts(&self, known: &Known) -> Option<Condition> {
+        let crashes = self.current_instances(known).filter(|row| row.phase == Phase::Failed && row.exit_code.is_some());
+        let last = crashes.filter(|row| self.is_recent(row.changed_ms)).max_by_key(|row| row.changed_ms)?;
+        let cause = format!("{} failed and was replaced: {}", self.located(last), crate::core::causes::reason(last));
+        let condition = about(known, Kind::ReplicaRestarted, &cause).severity(Severity::Info);
+        Some(condition.remedy(&read_logs(known)).since(last.changed_ms))
+    }
+
+    /// Reports that the kernel killed a process of a replica, even if the replica has survived.
+    fn out_of_memory(&self, known: &Known) -> Option<Condition> {
+        let kills = self.current_instances(known).filter_map(|row| Some((row, row.oom?)));
+        let (row, oom) = kills.filter(|(_, oom)| self.is_recent(oom.last_ms)).max_by_key(|(_, oom)| oom.last_ms)?;
+        let limit = match known.service.spec.template.container.resources.limits.memory_bytes {
+            0 => "it has no limit, so the host is short of memory".to_owned(),
+            bytes => format!("its limit is {}", show_memory(bytes)),
+        };
+        let cause = format!("{} ran out of memory, and the kernel killed a process; {limit}", self.located(row));
+        let remedy = format!("set the limit: shoal service update --limit-memory SIZE {}", row.service);
+        Some(about(known, Kind::OutOfMemory, &cause).remedy(&remedy).since(oom.last_ms))
+    }
+
+    fn single_image(&self, known: &Known) -> Option<Condition> {
+        let image = &known.service.spec.template.container.image;
+        let live = self.core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+        if self.now < known.row.updated_ms.saturating_add(IMAGE_COPY_MS) || live.count() < 2 {
+            return None;
+        }
+        let [holder] = self.core.image_holders(image)[..] else { return None };
+        let cause = format!("only {} has its image, so a failover depends on a registry", holder.name());
+        let condition = about(known, Kind::ImageSingleCopy, &cause).severity(Severity::Info);
+        Some(condition.remedy("another node fetches a copy; if this lasts, shoal mesh events there has the reason"))
+    }
+
+    fn conflict(&self, known: &Known, version: &LostVersion) -> Condition {
+        let what = match &version.row {
+            Some(row) => format!("a version with image {}", row.spec.template.container.image),
+            None => "its removal".to_owned(),
+        };
+        let saw = match version.row.as_ref().map_or(0, |row| row.alive()) {
+            0 => String::new(),
+            1 => ", which saw no other member alive,".to_owned(),
+            count => format!(", which saw {count} members alive,"),
+        };
+        let writer = self.core.name_of(&version.writer);
+        let cause = format!("{what} written on {writer}{saw} lost to another one written at the same time");
+        let id = &version.id;
+        about(known, Kind::WriteConflict, &cause)
+            .remedy(&format!("compare: shoal mesh conflicts show {id}; acknowledge: shoal mesh conflicts resolve {id}"))
+            .since(version.at_ms)
+    }
+
+    /// Names an instance with its node, such as `web.1 on n2`.
+    pub(super) fn located(&self, row: &InstanceRow) -> String {
+        format!("{} on {}", row.slot.task_name(&row.service), self.core.name_of(&row.node))
+    }
+}

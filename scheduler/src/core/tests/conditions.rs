@@ -1,0 +1,138 @@
+//! Tests that conditions name the root cause, hide its consequences, and end with the repair.
+
+use super::homes::with_volume;
+use super::*;
+use crate::condition::report::{Finding, Symptom};
+use crate::condition::{Condition, Kind};
+use crate::disk::{DiskFault, DiskFaultKind};
+
+impl Sim {
+    /// Starts three nodes with one service.
+    fn serving(spec: ServiceSpec) -> Self {
+        let mut sim = Self::new(3, 1);
+        sim.put_service(spec, 1, None);
+        sim.run(20_000);
+        sim
+    }
+
+    /// Lets each node report its share of `symptoms`. Returns the problems, on which all live nodes
+    /// must agree.
+    fn diagnose(&mut self, symptoms: &[(usize, Symptom)]) -> Vec<String> {
+        for n in 0..self.cores.len() {
+            let own = symptoms.iter().filter(|(node, _)| *node == n);
+            let findings: Vec<_> =
+                own.map(|(_, symptom)| Finding { symptom: symptom.clone(), since_ms: self.now }).collect();
+            self.broadcast(|_| Event::Report(id(n), Some(Report { v: 1, epoch: 1, findings: findings.clone() })));
+            let observation = Observation { findings, epochs: BTreeMap::new() };
+            self.at(self.now + 1, Due::Event(n, Box::new(Event::Observation(observation))));
+        }
+        self.run(1);
+        let views: BTreeSet<Vec<String>> = self.cores.iter().flatten().map(|core| problems(core, self.now)).collect();
+        assert_eq!(views.len(), 1, "{views:?}");
+        views.into_iter().next().unwrap()
+    }
+
+    fn explanation(&self) -> Vec<Condition> {
+        self.cores.iter().flatten().next().unwrap().service_conditions("web", self.now)
+    }
+
+    fn first_instance(&self) -> (usize, String) {
+        self.running.keys().next().unwrap().clone()
+    }
+}
+
+fn problems(core: &Core, now: Ms) -> Vec<String> {
+    let line = |each: &Condition| {
+        format!(
+            "{} {} {} [{}]",
+            each.severity,
+            each.kind,
+            each.subject.name,
+            Vec::from_iter(each.affects.clone()).join(" ")
+        )
+    };
+    core.conditions(now).roots().filter(|each| each.is_problem()).map(line).collect()
+}
+
+fn silent(peer: usize) -> Symptom {
+    Symptom::Path { peer: id(peer), path: Path::Silent }
+}
+
+#[test]
+fn a_node_without_a_current_report_is_unknown() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    assert!(sim.diagnose(&[]).is_empty());
+    let core = sim.cores[0].as_mut().unwrap();
+    assert_eq!(problems(core, sim.now + 60_000), ["unknown node-unknown n0 []"], "its own checks hang");
+    let restarted = Observation { findings: Vec::new(), epochs: BTreeMap::from([(id(1), 2)]) };
+    core.handle(sim.now, Event::Observation(restarted));
+    assert_eq!(problems(core, sim.now), ["unknown node-unknown n1 []"]);
+}
+
+#[test]
+fn a_dead_host_hides_its_paths_volumes_and_routes() {
+    let mut sim = Sim::serving(with_volume("a:1", 1));
+    let (home, _) = sim.first_instance();
+    sim.kill(home);
+    sim.run(60_000);
+    let other = (home + 1) % 3;
+    let route = Symptom::RouteNoBackend { route: "shop".to_owned(), target: "web".to_owned() };
+    assert_eq!(sim.diagnose(&[(other, silent(home)), (other, route)]), [format!("critical node-down n{home} [web]")]);
+    let explanation = sim.explanation();
+    assert_eq!((explanation[0].kind, explanation[0].since_ms), (Kind::NodeDown, 20_000));
+    assert!(explanation[1].remedy.contains("--force-new-volume"), "{explanation:?}");
+}
+
+#[test]
+fn a_closed_port_is_one_condition_with_an_event_at_each_end() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    let symptoms = [(0, silent(2)), (1, silent(2)), (2, silent(0)), (2, silent(1))];
+    for _ in 0..3 {
+        assert_eq!(sim.diagnose(&symptoms), ["warning path-broken n2 [web]"]);
+        sim.run(4_000);
+    }
+    assert!(sim.diagnose(&[]).is_empty());
+    let events = |start: &str| sim.notes.iter().filter(|note| note.message.starts_with(start)).count();
+    assert_eq!((events("warning path-broken"), events("resolved path-broken")), (3, 3), "one on each node");
+}
+
+#[test]
+fn a_full_disk_under_a_database_is_critical_on_every_node() {
+    let mut sim = Sim::serving(with_volume("a:1", 1));
+    let (home, _) = sim.first_instance();
+    let mut facts = sim.cores[home].as_ref().unwrap().nodes[&id(home)].facts.clone();
+    facts.disk_fault = Some(DiskFault { kind: DiskFaultKind::Full, message: "\x1b[2Jfull".to_owned(), since_ms: 1 });
+    sim.broadcast(|_| Event::Facts(id(home), facts.clone()));
+    let found = sim.diagnose(&[(home, Symptom::DiskLow { inodes: false })]);
+    assert_eq!(found, [format!("critical disk-full n{home} [web]")]);
+    assert!(!sim.explanation()[0].cause.contains('\x1b'), "a peer must not control the terminal");
+}
+
+#[test]
+fn a_crash_loop_is_never_healthy() {
+    let mut sim = Sim::new(3, 1);
+    sim.put_service(spec("crash:1", 1), 1, None);
+    sim.run(5_000);
+    for _ in 0..400 {
+        sim.run(50);
+        assert!(sim.explanation().iter().any(|each| each.kind == Kind::ReplicaFailing), "at {}", sim.now);
+    }
+}
+
+#[test]
+fn a_kill_for_lack_of_memory_is_shown_for_ten_minutes() {
+    let mut sim = Sim::serving(spec("a:1", 1));
+    let (n, id) = sim.first_instance();
+    let seen = Observed::Running { container: id.clone(), health: HealthStatus::None, addresses: vec![], oom_kills: 1 };
+    sim.at(sim.now, Due::Event(n, Box::new(Event::Container { id, seen })));
+    sim.run(1_000);
+    assert_eq!(sim.diagnose(&[]), ["warning out-of-memory web [web]"]);
+    sim.run(600_000);
+    assert!(sim.diagnose(&[]).is_empty());
+}
+
+#[test]
+fn a_service_with_a_dot_in_its_name_is_reported() {
+    let mut sim = Sim::serving(ServiceSpec::new("api.example.com", "a:1"));
+    assert_eq!(sim.diagnose(&[]), ["warning name-unresolvable api.example.com [api.example.com]"]);
+}
