@@ -121,7 +121,7 @@ impl VolumeWait {
             _ => format!("use one of these copies ({}), ", adopt("NODE")),
         };
         let restore = |node: &str| match volume.starts_with('/') {
-            true => format!("restore the folder from a backup (then {})", adopt(node)),
+            true => format!("restore a backup beside the folder and rename it (then {})", adopt(node)),
             false => format!("restore a backup (`shoal volume import {node}:{volume} FILE`)"),
         };
         match &self.cause {

@@ -154,3 +154,27 @@ fn a_volume_moves_off_a_full_disk() {
     });
     assert_eq!(files(target), ROW);
 }
+
+#[test]
+fn a_failed_import_does_not_end_the_wait_for_a_volume() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    create_database(node);
+    let root = node.host.root();
+    let data = root.join("data/volumes/data/_data");
+    eventually("the node has seen the data", PATIENCE, || {
+        fs::read_to_string(root.join("data/service-volumes.json")).ok()?.to_lowercase().contains("filled").then_some(())
+    });
+    node.kill();
+    eventually("the host is off", PATIENCE, || container(node).is_none().then_some(()));
+    let script = format!(
+        "cd \"$0\"; seq 99999 > rest; tar cf \"$1/whole\" {ROW} rest; rm *; head -c 9000 \"$1/whole\" > \"$1/cut\""
+    );
+    let _ = Cmd::new("sh").args(["-ec", &script]).arg(&data).arg(root).ok();
+    assert!(!shoal(node, "volume import data").arg(root.join("cut")).run().status.success());
+    assert!(data.join(ROW).exists(), "the import has left a file");
+    node.up(None);
+    expect_wait(node, "volume data is missing on node n1");
+    let _ = shoal(node, "volume import data").arg(root.join("whole")).ok();
+    expect_text(&files(node), "rest");
+}

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::time::SystemTime;
 use std::{fs, io};
 
@@ -38,15 +39,18 @@ impl Contents {
     }
 
     /// Returns true if the volume has lost its data. Otherwise records its current content.
-    pub(super) fn is_missing(&mut self, engine: &Engine, volume: &str) -> bool {
+    pub(super) fn is_missing(contents: &Mutex<Self>, engine: &Engine, volume: &str) -> bool {
+        // Read before locking, so that one hanging disk does not block the volumes on other disks.
         let (content, folder) = inspect(engine, volume);
+        let content = if engine.volumes().is_partial(volume) { content.min(Content::Empty) } else { content };
+        let mut contents = contents.lock().expect("the lock is not poisoned");
         // A program may empty its own folder, such as a queue or a folder for sockets.
-        let is_same_folder = folder.is_some() && self.folders.get(volume) == folder.as_ref();
-        if content < self.volumes.get(volume).copied().unwrap_or(Content::Empty) && !is_same_folder {
+        let is_same_folder = folder.is_some() && contents.folders.get(volume) == folder.as_ref();
+        if content < contents.volumes.get(volume).copied().unwrap_or(Content::Empty) && !is_same_folder {
             return true;
         }
-        self.folders.extend(folder.map(|folder| (volume.to_owned(), folder)));
-        self.record(engine, volume, content);
+        contents.folders.extend(folder.map(|folder| (volume.to_owned(), folder)));
+        contents.record(engine, volume, content);
         false
     }
 
@@ -93,17 +97,18 @@ mod tests {
     fn an_empty_folder_is_missing_its_data_unless_it_was_emptied_in_place() {
         let root = tempfile::tempdir().unwrap();
         let engine = Engine::open(&::engine::Roots::below(root.path())).unwrap();
-        let mut contents = Contents::load(&engine);
-        assert!(contents.is_missing(&engine, "data"));
-        contents.record(&engine, "data", Content::Absent);
-        assert!(!contents.is_missing(&engine, "data"), "it is about to be created");
+        let load = || Mutex::new(Contents::load(&engine));
+        let contents = load();
+        assert!(Contents::is_missing(&contents, &engine, "data"));
+        contents.lock().unwrap().record(&engine, "data", Content::Absent);
+        assert!(!Contents::is_missing(&contents, &engine, "data"), "it is about to be created");
         let volume = engine.volumes().create("data", &BTreeMap::new(), &BTreeMap::new()).unwrap();
         let file = engine.volumes().path(&volume).join("rows");
         fs::write(&file, "one").unwrap();
-        assert!(!contents.is_missing(&engine, "data"));
+        assert!(!Contents::is_missing(&contents, &engine, "data"));
         fs::remove_file(&file).unwrap();
-        assert!(Contents::load(&engine).is_missing(&engine, "data"), "a new process did not see it being emptied");
-        assert!(!contents.is_missing(&engine, "data"));
-        assert!(!Contents::load(&engine).is_missing(&engine, "data"));
+        assert!(Contents::is_missing(&load(), &engine, "data"), "a new process did not see it being emptied");
+        assert!(!Contents::is_missing(&contents, &engine, "data"));
+        assert!(!Contents::is_missing(&load(), &engine, "data"));
     }
 }

@@ -411,7 +411,7 @@ impl port::Volumes for Host {
     }
 
     fn is_data_missing(&self, volume: &str) -> bool {
-        let is_missing = self.contents.lock().expect("the lock is not poisoned").is_missing(&self.engine, volume);
+        let is_missing = contents::Contents::is_missing(&self.contents, &self.engine, volume);
         if is_missing {
             self.filled.lock().expect("the lock is not poisoned").remove(volume);
         }

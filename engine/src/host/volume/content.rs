@@ -28,6 +28,8 @@ const READING: &str = "reading";
 /// Name of the marker file in a volume that was received from another node and has not been used
 /// yet. The file contains the identifier that the sending node gave to the transferred data.
 const ARRIVED: &str = "arrived";
+/// Name of the marker file in a volume that holds nothing but the files of an unfinished import.
+const PARTIAL: &str = "partial";
 /// Name prefix of the temporary files that store a volume's data while it is being received from
 /// another node.
 pub(super) const PART: &str = ".part-";
@@ -84,13 +86,25 @@ impl Volumes {
         if mark.try_lock().is_err() {
             return Err(importing(name));
         }
-        self.begin_use(name)?;
+        self.begin_change(name)?;
         let path = self.prepare(&volume)?;
+        let is_empty = |entries: fs::ReadDir| entries.flatten().all(|entry| entry.file_name() == "lost+found");
+        if fs::read_dir(&path).is_ok_and(is_empty) {
+            kernel::file::replace(&self.data.join(name).join(PARTIAL), b"", kernel::file::Durable::Yes)
+                .step(|| format!("record the import into volume {name}"))?;
+        }
         let unpacked = unpack(&path, input)
             .and_then(|()| Ok(nix::unistd::syncfs(File::open(&path)?)?))
             .step(|| format!("unpack the archive into volume {name}, which may now hold a part of it"));
         self.unmount_unused(&volume)?;
-        unpacked
+        unpacked?;
+        self.remove_marker(name, PARTIAL)
+    }
+
+    /// Returns true if an import into the empty volume has not succeeded, and no container has
+    /// used the volume since.
+    pub fn is_partial(&self, name: &str) -> bool {
+        is_name(name) && self.data.join(name).join(PARTIAL).exists()
     }
 
     /// Like [`Self::import`], but creates the volume if it does not exist. A new volume appears
@@ -204,14 +218,24 @@ impl Volumes {
             .ok()
     }
 
-    /// Records that a volume is about to be used, by deleting the marker file that flags it as
-    /// newly received from another node. Fails if the volume is being moved to another node.
+    /// Records that a container is about to use a volume. Fails if the volume is being moved.
     pub(super) fn begin_use(&self, name: &str) -> Result<(), Error> {
+        self.begin_change(name)?;
+        if self.is_importing(name) { Ok(()) } else { self.remove_marker(name, PARTIAL) }
+    }
+
+    /// Deletes the marker file that flags a volume as newly received from another node. Fails if
+    /// the volume is being moved to another node.
+    fn begin_change(&self, name: &str) -> Result<(), Error> {
         if let Some(to) = self.leaving(name) {
             return Err(Error::Leaving { name: name.to_owned(), to });
         }
+        self.remove_marker(name, ARRIVED)
+    }
+
+    fn remove_marker(&self, name: &str, marker: &str) -> Result<(), Error> {
         let folder = self.data.join(name);
-        match fs::remove_file(folder.join(ARRIVED)).and_then(|()| kernel::file::sync_folder(&folder)) {
+        match fs::remove_file(folder.join(marker)).and_then(|()| kernel::file::sync_folder(&folder)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(Error::Io { step: format!("record that volume {name} is used"), source: error })
             }
