@@ -36,6 +36,8 @@ pub enum VolumeCause {
     SeveralCopies { copies: Vec<VolumeCopy> },
     /// The service update that abandoned the volume has not reached this node.
     UpdatePending,
+    /// The volume has no home in this node's table, which is damaged and may have lost that row.
+    TableIncomplete,
 }
 
 /// A node's id and display name.
@@ -63,7 +65,10 @@ impl VolumeWait {
             | VolumeCause::DataMissing { home, .. }
             | VolumeCause::Moving { home, .. }
             | VolumeCause::Split { home, .. } => Some(&home.id),
-            VolumeCause::HomeGone { .. } | VolumeCause::SeveralCopies { .. } | VolumeCause::UpdatePending => None,
+            VolumeCause::HomeGone { .. }
+            | VolumeCause::SeveralCopies { .. }
+            | VolumeCause::UpdatePending
+            | VolumeCause::TableIncomplete => None,
         }
     }
 
@@ -103,6 +108,9 @@ impl VolumeWait {
             ),
             VolumeCause::SeveralCopies { copies } => {
                 format!("{task} waits: several nodes have a volume {volume} with data: {}", list(copies))
+            }
+            VolumeCause::TableIncomplete => {
+                format!("{task} waits: the damaged table does not say which node has its volume {volume}")
             }
             VolumeCause::UpdatePending => format!("{task} waits for the latest service update to be replicated"),
         }
@@ -162,6 +170,7 @@ impl VolumeWait {
                 "choose one with `shoal service update --constraint-add node.name==NODE {service}`, or remove the \
                  others with `shoal volume rm NODE:{volume}`"
             ),
+            VolumeCause::TableIncomplete => "start another member, or use `shoal mesh restore FILE`".to_owned(),
             VolumeCause::UpdatePending => "wait a moment".to_owned(),
         }
     }

@@ -208,6 +208,10 @@ impl Core {
         if let Some((node, volume)) = at {
             return Affinity::At(node.clone(), volume.to_owned());
         }
+        let runs = |row: &InstanceRow| row.slot == *slot && row.phase == Phase::Running;
+        if self.repair.is_pending && !self.instances_of(&known.row.id).any(runs) {
+            return nowhere(&first.volume, VolumeCause::TableIncomplete);
+        }
         if let Some(row) = self.on_older_node(known, slot) {
             return Affinity::At(row.node.clone(), first.volume.clone());
         }

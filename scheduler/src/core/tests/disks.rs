@@ -64,3 +64,15 @@ fn a_lost_row_neither_stops_nor_doubles_a_replica_before_the_repair_ends() {
         assert_eq!(sim.count("a:1"), usize::from(has_service));
     }
 }
+
+#[test]
+fn a_replica_gets_no_new_volume_while_the_table_may_have_lost_its_home() {
+    let mut sim = Sim::new(1, 1);
+    sim.broadcast(|_| Event::Repairing(true));
+    sim.put_service(super::homes::with_volume("a:1", 1), 1, None);
+    sim.run(120_000);
+    assert_eq!(sim.starts, 0);
+    sim.broadcast(|_| Event::Repairing(false));
+    sim.run(30_000);
+    assert_eq!(sim.starts, 1);
+}
