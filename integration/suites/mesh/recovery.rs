@@ -119,6 +119,10 @@ fn a_move_that_cannot_succeed_stops_nothing() {
     let _ = Cmd::new("fallocate").args(["-l", "100M"]).arg(home.host.root().join("data/volumes/data/_data/big")).ok();
     expect_text(&refusal("node drain --dry-run --move-volumes n1"), "its disk has space for");
     expect_text(&refusal("service update -d --constraint-add node.name==n2 db"), "excludes node n1");
+    let _ = refusal("service update --mount-add type=bind,src=/absent,dst=/absent,ro --update-deadline 3s db");
+    eventually("the failed update forbids the move", PATIENCE, || {
+        refusal("node drain --move-volumes n1").contains("shoal service rollback db").then_some(())
+    });
     assert_eq!(container(home), running);
 }
 

@@ -91,6 +91,13 @@ enum Readiness {
 /// Chooses and checks targets for the service volumes on `node`, and changes nothing in the table.
 /// With a `deadline`, also has the targets fetch the images, and waits for them until then.
 pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Instant>) -> Result<Targets, Problem> {
+    let source = node.clone();
+    if let Some(name) =
+        context.handle.look(move |core, _| core.unmovable_service(&source).map(str::to_owned)).await.flatten()
+    {
+        let reason = format!("service {name} would start again with an update that failed");
+        return Err(refused(&format!("{reason}; run `shoal service rollback {name}` first")));
+    }
     let mut refusals = Refusals::new();
     'plan: loop {
         let source = node.clone();

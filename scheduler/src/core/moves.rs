@@ -86,6 +86,17 @@ impl Core {
         each.collect()
     }
 
+    /// Returns a service that serves from a volume on `node` and whose update has failed. A move
+    /// would replace its instance with one of the failed revision.
+    #[must_use]
+    pub fn unmovable_service(&self, node: &NodeId) -> Option<&str> {
+        let is_unmovable = |slot: &SlotWithData<'_>| {
+            let mut serving = self.instances_of(slot.service_id).filter(|row| row.node == *node && row.works());
+            self.is_paused(&slot.service.spec.name) && serving.any(|row| row.revision != slot.service.revision)
+        };
+        self.slots_with_data(node).into_iter().find(is_unmovable).map(|slot| slot.service.spec.name.as_str())
+    }
+
     /// Returns the replicas that have volumes at home on `node`.
     #[must_use]
     pub fn slots_with_data(&self, node: &NodeId) -> Vec<SlotWithData<'_>> {
