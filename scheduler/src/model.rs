@@ -356,6 +356,13 @@ impl InstanceRow {
         self.phase == Phase::Running && matches!(self.health, HealthStatus::None | HealthStatus::Healthy)
     }
 
+    /// Returns true if the container ran and then vanished without an exit code, as in a power cut.
+    /// That says nothing about its program.
+    #[must_use]
+    pub fn has_vanished(&self) -> bool {
+        self.phase == Phase::Failed && self.container.is_some() && self.exit_code.is_none()
+    }
+
     /// Returns true if this instance should be kept and its duplicate `other` stopped. The instance
     /// that is further along wins, in the order healthy, running, starting, reserved. If both are
     /// equally far, the older one wins.

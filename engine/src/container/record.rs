@@ -192,6 +192,9 @@ pub struct State {
 }
 
 impl State {
+    /// The `error` of a container that ended with its host.
+    pub const HOST_RESTARTED: &str = "the host was restarted";
+
     /// Returns the state of a newly created container.
     pub fn created() -> Self {
         Self { version: STATE_VERSION, ..Self::default() }
@@ -226,7 +229,7 @@ impl State {
             self.exit_code = 255;
         }
         if !is_told {
-            (if same_boot { "its monitor was killed and its exit code lost" } else { "the host was restarted" })
+            (if same_boot { "its monitor was killed and its exit code lost" } else { Self::HOST_RESTARTED })
                 .clone_into(&mut self.error);
         }
         self

@@ -11,7 +11,7 @@ use super::{exec, listening, volumes};
 use crate::error::{HostError, StartError};
 use crate::port::{self, Containers, FileContent, Running};
 use crate::subnets::NETWORK;
-use ::engine::container::record::Status;
+use ::engine::container::record::{State, Status};
 use ::engine::host::network::host_addresses;
 use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
@@ -119,6 +119,9 @@ impl Host {
                 addresses: self.addresses(container),
                 oom_kills: if state.oom_killed { self.engine.reading(container).oom_kills.max(1) } else { 0 },
             },
+            Status::Exited if state.error == State::HOST_RESTARTED => {
+                Observed::Ended { code: None, message: state.error.clone() }
+            }
             Status::Exited => {
                 let memory = if state.oom_killed { "killed by the kernel: out of memory" } else { "" };
                 let message = if state.error.is_empty() { memory.to_owned() } else { state.error.clone() };

@@ -120,14 +120,15 @@ impl Core {
         let failed: Vec<&InstanceRow> = self
             .instances_of(&known.row.id)
             .filter(|row| row.phase == Phase::Failed && row.revision == known.service.revision)
-            .filter(|row| row.generation >= progress.generation)
+            .filter(|row| row.generation >= progress.generation && !row.has_vanished())
             .filter(|row| {
                 row.failure != Some(FailureKind::MissingSource) || self.lacks_source_everywhere(known, &row.slot)
             })
             .collect();
         let (kind, cause) = if let Some(row) = failed.first() {
             let cause = format!("{} failed on {}: {}", row.slot.task_name(name), self.name_of(&row.node), reason(row));
-            (RolloutFailure::InstanceFailed, cause)
+            let log = row.last_log.as_ref().map_or_else(String::new, |line| format!("; last log line: {line}"));
+            (RolloutFailure::InstanceFailed, cause + &log)
         } else if let Some(slot) = progress.overdue.first() {
             let deadline =
                 show_duration(Duration::from_millis(known.service.spec.update_deadline().unwrap_or_default()));

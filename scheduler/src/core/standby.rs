@@ -11,6 +11,7 @@ use super::{Action, Core, Known};
 use crate::model::{InstanceRow, Ms, NodeId, Phase, Release, Slot, Standby};
 use crate::place::{Used, eligible};
 use crate::port::Observed;
+use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, SlotView};
 use crate::service::Feature;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,10 +78,26 @@ impl Core {
     /// Stops the predecessors of all instances that are prepared.
     pub(super) fn hand_over(&mut self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>, wake: &mut Wake) {
         for row in slots.values().flat_map(|view| &view.current).filter(|row| row.standby == Some(Standby::Prepared)) {
-            if self.nodes.get(&row.node).is_some_and(|node| eligible(&known.service, node).is_ok()) {
+            let can_start = self.nodes.get(&row.node).is_some_and(|node| eligible(&known.service, node).is_ok());
+            if can_start && !self.is_last_survivor(known, &row.slot) {
                 self.release_predecessors(known, &row.slot, wake);
             }
         }
+    }
+
+    /// Returns true if `slot` serves, and all other serving replicas died with their nodes and can
+    /// be replaced. The operator was not warned of an outage, so the replacements go first.
+    fn is_last_survivor(&self, known: &Known, slot: &Slot) -> bool {
+        let spec = &known.service.spec;
+        let ready = self.instances_of(&known.row.id).filter(|row| row.works() && row.slot.belongs_to(spec.mode));
+        let (own, others): (Vec<_>, Vec<_>) = ready.partition(|row| row.slot == *slot);
+        let is_dead =
+            |row: &&InstanceRow| self.nodes.get(&row.node).is_none_or(|node| Presence::of(node) == Presence::Gone);
+        spec.replicas().is_some()
+            && !own.iter().all(is_dead)
+            && !others.is_empty()
+            && others.iter().all(is_dead)
+            && self.no_fit(&spec.name).is_none()
     }
 
     /// Asks the nodes of a slot's predecessors to stop them, but not for a revision that failed.

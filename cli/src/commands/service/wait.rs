@@ -172,7 +172,8 @@ impl Progress {
                 return Ok(Verdict::Wait);
             }
             let message = view.rollout.as_ref().map_or("", |rollout| rollout.message.as_str());
-            let why = view.causes.first().map_or_else(String::new, |cause| format!(" ({cause})"));
+            let unquoted = view.causes.first().filter(|cause| !message.contains(&cause.text));
+            let why = unquoted.map_or_else(String::new, |cause| format!(" ({cause})"));
             return Err(Error::new(format!("{name}: {}: {message}{why}", state_word(state)))
                 .hint(format!("for details, run: shoal service explain {name}")));
         }

@@ -162,6 +162,9 @@ impl Diagnosis<'_> {
         let condition = match last.filter(|row| row.no_image) {
             Some(_) => about(known, Kind::ImageUnavailable, &cause.to_string())
                 .remedy("check the image's name and the nodes' shoal login, or load it on one node: shoal load"),
+            None if last.is_some_and(InstanceRow::has_vanished) => {
+                about(known, Kind::ReplicaFailing, &cause.to_string())
+            }
             None => about(known, Kind::ReplicaFailing, &cause.to_string()).remedy(&read_logs(known)),
         };
         let fault = last.and_then(|row| self.node_faults.get(&row.node).filter(|fault| is_of_disk(fault)));

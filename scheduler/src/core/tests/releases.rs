@@ -222,3 +222,42 @@ fn exactly_the_updates_with_downtime_are_announced() {
         }
     }
 }
+
+/// Starts an update to `a:2`, and returns its first instance once `is_reached` accepts it.
+fn update_until(sim: &mut Sim, replicas: u32, is_reached: fn(&InstanceRow) -> bool) -> InstanceRow {
+    sim.put_service(spec("a:2", replicas), 2, Some(spec("a:1", replicas)));
+    let step = |_| {
+        sim.run(5);
+        let mut rows = sim.cores.iter().flatten().flat_map(Core::instances);
+        rows.find(|row| row.image == "a:2" && is_reached(row)).cloned()
+    };
+    (0..2_000).find_map(step).unwrap()
+}
+
+#[test]
+fn an_update_keeps_the_last_survivor_of_a_host_failure() {
+    let mut sim = serving(spec("a:1", 2));
+    let successor = update_until(&mut sim, 2, |_| true);
+    let other = index(&observer(&sim).instances().find(|row| row.slot != successor.slot).unwrap().node);
+    sim.kill(other);
+    for _ in 0..2_000 {
+        sim.run(50);
+        let mut rows = sim.cores.iter().flatten().next().unwrap().instances();
+        assert!(rows.any(|row| row.works() && row.node != id(other)), "nothing serves at {}", sim.now);
+    }
+    assert_eq!(sim.count("a:2"), 2);
+}
+
+#[test]
+fn a_reboot_does_not_fail_an_update_and_a_crash_does() {
+    for (code, state) in [(None, RolloutState::Completed), (Some(3), RolloutState::Paused)] {
+        let mut sim = serving(spec("a:1", 2));
+        let row = update_until(&mut sim, 2, InstanceRow::works);
+        let log = Event::LastLog { id: row.id.clone(), line: "no such table".to_owned() };
+        sim.at(sim.now, Due::Event(index(&row.node), Box::new(log)));
+        sim.at(sim.now, Due::Ended(index(&row.node), row.id, code));
+        sim.run(100_000);
+        assert_eq!(rollout(&sim).state, state);
+        assert_eq!(rollout(&sim).message.ends_with("exit code 3; last log line: no such table"), code.is_some());
+    }
+}
