@@ -642,7 +642,7 @@ mod tests {
             container: format!("c{id}"),
             health: Default::default(),
             addresses: vec![],
-            oom_kills: 0,
+            details: Default::default(),
         };
         (id.to_owned(), format!("c{id}"), seen)
     }

@@ -1,4 +1,4 @@
-//! Lists the listening TCP ports (IPv4 and IPv6) in this process's network namespace.
+//! Lists the listening TCP ports (IPv4 and IPv6) of this host or of a container.
 //!
 //! Uses sock_diag(7) and falls back to `/proc/net/tcp`. The fallback makes the kernel walk its
 //! whole connection table, which takes about 10 ms per family even on an idle host.
@@ -6,14 +6,17 @@
 use kernel::netlink::{Family, Socket};
 use std::collections::BTreeSet;
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// The netlink message type `SOCK_DIAG_BY_FAMILY`, see sock_diag(7).
 const BY_FAMILY: u16 = 20;
 /// Length of `struct inet_diag_req_v2`.
 const REQUEST_BYTES: usize = 56;
+/// The address family `AF_INET`.
+const INET: u8 = 2;
 /// `AF_INET` and `AF_INET6`, each with the `/proc` file to read if the netlink query fails.
-const FAMILIES: [(u8, &str); 2] = [(2, "/proc/net/tcp"), (10, "/proc/net/tcp6")];
+const FAMILIES: [(u8, &str); 2] = [(INET, "/proc/net/tcp"), (10, "/proc/net/tcp6")];
 /// The protocol number `IPPROTO_TCP`.
 const TCP: u8 = 6;
 /// The kernel's socket state `TCP_LISTEN`.
@@ -25,27 +28,41 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 pub(crate) fn ports() -> BTreeSet<u16> {
     let mut found = BTreeSet::new();
     for (family, path) in FAMILIES {
-        if ask(family, &mut found).is_err() {
-            read(&std::fs::read_to_string(path).unwrap_or_default(), &mut found);
+        match ask(family) {
+            Ok(sockets) => found.extend(sockets.iter().map(SocketAddr::port)),
+            Err(_) => read(&std::fs::read_to_string(path).unwrap_or_default(), &mut found),
         }
     }
     found
 }
 
-/// Queries netlink for the listening TCP ports of one address family and adds them to `found`.
-fn ask(family: u8, found: &mut BTreeSet<u16>) -> io::Result<()> {
+/// Returns the ports in the network namespace of process `pid`, except those on loopback.
+#[cfg(feature = "engine")]
+pub(crate) fn reachable_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
+    let namespace = format!("/proc/{pid}/ns/net");
+    let [four, six] = kernel::netlink::in_namespace(namespace.as_ref(), || FAMILIES.map(|(family, _)| ask(family)))?;
+    let sockets = four?.into_iter().chain(six?);
+    Ok(sockets.filter(|socket| !socket.ip().to_canonical().is_loopback()).map(|socket| socket.port()).collect())
+}
+
+/// Queries netlink for the listening TCP sockets of one address family.
+fn ask(family: u8) -> io::Result<Vec<SocketAddr>> {
     let mut socket = Socket::open(Family::Sockets)?;
     socket.set_timeout(ANSWER_WITHIN)?;
     let mut request = [0; REQUEST_BYTES];
     request[..2].copy_from_slice(&[family, TCP]);
     request[4..8].copy_from_slice(&(1u32 << LISTEN).to_ne_bytes());
     let answers = socket.dump(BY_FAMILY, &request)?;
-    // In `struct inet_diag_msg`, the big-endian source port follows four one-byte fields.
-    found.extend(answers.iter().filter_map(|answer| {
-        let port = answer.payload.get(4..6)?;
-        Some(u16::from_be_bytes([port[0], port[1]]))
-    }));
-    Ok(())
+    // `struct inet_diag_msg` has the big-endian source port at byte 4, and the address at byte 8.
+    let sockets = answers.iter().filter_map(|answer| {
+        let port = u16::from_be_bytes(*answer.payload.get(4..)?.first_chunk()?);
+        let address = answer.payload.get(8..)?;
+        Some(match family {
+            INET => SocketAddr::from((*address.first_chunk::<4>()?, port)),
+            _ => SocketAddr::from((*address.first_chunk::<16>()?, port)),
+        })
+    });
+    Ok(sockets.collect())
 }
 
 /// Adds the listening ports (state `0A`) from the text of `/proc/net/tcp` or `tcp6` to `found`.

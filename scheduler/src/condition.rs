@@ -116,6 +116,7 @@ pub enum Kind {
     ReplicaFailing,
     Unschedulable,
     ReplicaNotReady,
+    ReplicaNotListening,
     ReplicaUnreachable,
     ReplicaImpaired,
     ConstraintViolated,

@@ -101,6 +101,8 @@ pub(crate) mod tests {
             failure: None,
             last_log: None,
             oom: None,
+            listening: None,
+            paused: false,
             ran_ms: 0,
             created_ms: 0,
             changed_ms: 0,

@@ -337,6 +337,13 @@ pub struct InstanceRow {
     /// Present if the kernel has killed a process of the running container for lack of memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oom: Option<OomKills>,
+    /// The TCP ports on which the container accepts connections from outside. Absent if it was
+    /// started without a published or routed TCP port, or if they could not be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listening: Option<BTreeSet<u16>>,
+    /// True while the container is frozen by `shoal pause`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
     /// Total run time in milliseconds, set when the instance ends.
     #[serde(default)]
     pub ran_ms: Ms,
@@ -354,6 +361,15 @@ impl InstanceRow {
     #[must_use]
     pub fn works(&self) -> bool {
         self.phase == Phase::Running && matches!(self.health, HealthStatus::None | HealthStatus::Healthy)
+    }
+
+    /// Returns true if the container listens on no TCP port, or on none that `spec` publishes.
+    #[must_use]
+    pub fn refuses_connections(&self, spec: &ServiceSpec) -> bool {
+        let mut published = spec.ports.iter().filter(|port| port.protocol == container::Protocol::Tcp).peekable();
+        self.listening.as_ref().is_some_and(|open| {
+            open.is_empty() || (published.peek().is_some() && !published.any(|port| open.contains(&port.target)))
+        })
     }
 
     /// Returns true if the container ran and then vanished without an exit code, as in a power cut.

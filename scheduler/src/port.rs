@@ -36,8 +36,7 @@ pub enum Observed {
         health: HealthStatus,
         /// The container's IP addresses in the mesh.
         addresses: Vec<IpAddr>,
-        /// Number of the container's processes that the kernel has killed for lack of memory.
-        oom_kills: u64,
+        details: RunDetails,
     },
     /// This node could not get the image.
     NoImage {
@@ -54,6 +53,16 @@ pub enum Observed {
         /// Details beyond the exit code, or empty.
         message: String,
     },
+}
+
+/// The signs that a running container does not serve, apart from its health check.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RunDetails {
+    /// Number of the container's processes that the kernel has killed for lack of memory.
+    pub oom_kills: u64,
+    /// See [`InstanceRow::listening`].
+    pub listening: Option<BTreeSet<u16>>,
+    pub paused: bool,
 }
 
 /// The inputs for creating the container of a local instance.

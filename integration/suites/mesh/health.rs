@@ -78,3 +78,25 @@ fn crashes_memory_kills_and_failing_routes_are_named_on_another_node() {
         output(second, "service ls").contains("route-errors").then_some(())
     });
 }
+
+#[test]
+fn a_replica_that_takes_no_connections_replaces_none_and_is_named() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let flags = "--health-cmd true --health-interval 300ms --update-order start-first --update-monitor 100ms";
+    create(node, &format!("--name web -p 8080:8000 {flags}"), &SERVE);
+    let container = output(node, "ps -q").trim().to_owned();
+    let update = ["service", "update", "--update-deadline", "6s", "--args", "httpd -f -p 127.0.0.1:8000", "web"];
+    let update = node.shoal(update).run().expect_code(1).stderr;
+    assert!(update.contains("it listens on none of its ports"), "{update}");
+    assert!(mesh.ask(node, 8080).is_some());
+    let _ = node.shoal(["service", "rollback", "-d", "web"]).ok();
+
+    let _ = node.shoal(["pause", &container]).ok();
+    doctor_names(node, "web.1 on n1 is paused");
+    let _ = node.shoal(["unpause", &container]).ok();
+    let _ = node.shoal(["network", "disconnect", "mesh", &container]).ok();
+    doctor_names(node, "web.1 on n1 is connected to no network");
+    create(node, &format!("-d --name typo -p 8081:81 {flags}"), &SERVE);
+    doctor_names(node, "typo.1 on n1 listens on none of its ports");
+}

@@ -23,6 +23,7 @@ use scheduler::exec::Ask;
 use scheduler::model::FailureKind;
 use scheduler::port::{
     InstanceConfig, Inventory, LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, LABEL_SERVICE, LogPart, LogQuery, Observed,
+    RunDetails,
 };
 use scheduler::service::{PortMode, ServiceSpec};
 use std::collections::BTreeSet;
@@ -117,7 +118,11 @@ impl Host {
                     Some(status) => status,
                 },
                 addresses: self.addresses(container),
-                oom_kills: if state.oom_killed { self.engine.reading(container).oom_kills.max(1) } else { 0 },
+                details: RunDetails {
+                    oom_kills: if state.oom_killed { self.engine.reading(container).oom_kills.max(1) } else { 0 },
+                    listening: open_ports(container),
+                    paused: state.status == Status::Paused,
+                },
             },
             Status::Exited if state.error == State::HOST_RESTARTED => {
                 Observed::Ended { code: None, message: state.error.clone() }
@@ -193,6 +198,14 @@ fn begins(container: &Container) -> bool {
     // `ran` is the time since the container started. It is zero if the system clock has been set
     // back to before the start.
     ran < LISTEN_MAX && !listening::everywhere(container.state.process.pid, ports)
+}
+
+/// Returns the TCP ports that a container has open to the outside, if its service needs one.
+fn open_ports(container: &Container) -> Option<BTreeSet<u16>> {
+    /// The list is part of the instance's row. A container on the host's network can have more.
+    const PORTS_MAX: usize = 32;
+    container.record.config.labels.get(LABEL_LISTEN).filter(|ports| ports.contains("/tcp"))?;
+    crate::listeners::reachable_ports(container.state.process.pid).ok().filter(|ports| ports.len() <= PORTS_MAX)
 }
 
 impl port::Engine for Host {

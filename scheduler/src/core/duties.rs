@@ -8,7 +8,7 @@ use super::readiness::{self, NOT_CHECKED};
 use super::{Action, Core, HISTORY_MAX, Known, LocalInstance, standby};
 use crate::model::{Answer, FailureKind, InstanceRow, Ms, OomKills, Phase, Release, Reserve, Slot, Standby};
 use crate::place::{Used, admit, choose_devices};
-use crate::port::Observed;
+use crate::port::{Observed, RunDetails};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
 use crate::rollout;
@@ -133,6 +133,8 @@ impl Core {
             failure: None,
             last_log: None,
             oom: None,
+            listening: None,
+            paused: false,
             ran_ms: 0,
             created_ms: self.now,
             changed_ms: self.now,
@@ -207,13 +209,23 @@ impl Core {
             Observed::NoImage { .. } | Observed::NoSource { .. } => {}
             Observed::Preparing => advance(&mut row, Phase::Preparing),
             Observed::Starting => advance(&mut row, Phase::Starting),
-            Observed::Running { container, health, addresses, oom_kills } => {
+            Observed::Running {
+                container,
+                health,
+                addresses,
+                details: RunDetails { oom_kills, listening, paused },
+            } => {
                 own.start_sent = true;
                 own.running_since.get_or_insert(now);
                 if own.stop_sent && row.phase == Phase::Stopping {
                     return;
                 }
                 row.container = Some(container);
+                row.listening = listening;
+                row.paused = paused;
+                let is_held = health != HealthStatus::Unhealthy && (paused || self.must_listen_first(&row));
+                let health = if is_held { HealthStatus::Starting } else { health };
+                let own = self.own.entry(id.to_owned()).or_default();
                 own.health = Some(health);
                 let is_checked = matches!(row.ready, Some(Readiness::Check(_))) || self.checked.contains(&row.service);
                 if row.phase < Phase::Running && is_checked {

@@ -155,6 +155,9 @@ impl Core {
         let cause = match (row.phase, row.standby) {
             (_, Some(Standby::Prepared)) => "the old instance has not stopped",
             (Phase::Preparing, _) => "the image is still being fetched",
+            (Phase::Running, _) if row.unready.is_none() && row.refuses_connections(&known.service.spec) => {
+                "it listens on none of its ports"
+            }
             (Phase::Running, _) => row.unready.as_deref().unwrap_or("its health check has not passed"),
             _ => "its container has not started",
         };

@@ -11,6 +11,15 @@ use container::HealthStatus;
 pub const NOT_CHECKED: &str = "the check has no result yet";
 
 impl Core {
+    /// Returns true if a new instance refuses connections, although an instance of another revision
+    /// has accepted them. Services that never listen on their ports may still become ready.
+    pub(super) fn must_listen_first(&self, row: &InstanceRow) -> bool {
+        let has_listened = |other: &InstanceRow| other.listening.as_ref().is_some_and(|open| !open.is_empty());
+        !row.works()
+            && self.services.get(&row.service).is_some_and(|known| row.refuses_connections(&known.service.spec))
+            && self.instances_of(&row.service_id).any(|other| other.revision != row.revision && has_listened(other))
+    }
+
     /// Records the result of an instance's checks.
     pub(super) fn readiness_changed(&mut self, id: &str, failure: Option<String>) {
         // After a restart of the node, the engine's report may still be missing. The caller repeats

@@ -187,7 +187,12 @@ impl Sim {
                     }
                 }
                 let health = if image.contains("unready") { HealthStatus::Starting } else { HealthStatus::None };
-                let seen = Observed::Running { container: format!("c{id}"), health, addresses: vec![], oom_kills: 0 };
+                let seen = Observed::Running {
+                    container: format!("c{id}"),
+                    health,
+                    addresses: vec![],
+                    details: Default::default(),
+                };
                 (n, Event::Container { id, seen })
             }
             Due::Ended(n, id, code) => {
@@ -680,8 +685,12 @@ fn restarted_node_adopts_running_containers_and_replaces_missing_ones() {
     let lost = mine[0].clone();
     sim.running.remove(&(0, lost.clone()));
     for id in mine.iter().filter(|id| **id != lost) {
-        let seen =
-            Observed::Running { container: id.clone(), health: Default::default(), addresses: vec![], oom_kills: 0 };
+        let seen = Observed::Running {
+            container: id.clone(),
+            health: Default::default(),
+            addresses: vec![],
+            details: Default::default(),
+        };
         core.handle(sim.now, Event::Container { id: id.clone(), seen });
     }
     core.handle(sim.now, Event::TablesRead);
@@ -728,7 +737,12 @@ fn actions(core: &mut Core) -> Vec<Action> {
 }
 
 fn seen_running(id: &str) -> Observed {
-    Observed::Running { container: format!("c{id}"), health: Default::default(), addresses: vec![], oom_kills: 0 }
+    Observed::Running {
+        container: format!("c{id}"),
+        health: Default::default(),
+        addresses: vec![],
+        details: Default::default(),
+    }
 }
 
 #[test]

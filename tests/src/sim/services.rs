@@ -356,7 +356,7 @@ impl Services {
                 container: format!("c-{id}"),
                 health: Default::default(),
                 addresses: vec![],
-                oom_kills: 0,
+                details: Default::default(),
             }
         } else {
             Observed::Starting

@@ -50,6 +50,7 @@ impl Diagnosis<'_> {
         if replicas.serving.is_empty() && !replicas.missing.is_empty() {
             found.iter_mut().filter(|each| each.is_problem()).for_each(|each| each.severity = Severity::Critical);
         }
+        found.extend(replicas.serving.iter().find_map(|row| self.not_listening(known, row)));
         found.extend(self.without_node(known));
         found.extend(self.failed_moves(&replicas));
         let by_node: BTreeMap<&NodeId, &InstanceRow> = replicas.serving.iter().map(|row| (&row.node, *row)).collect();
@@ -187,7 +188,11 @@ impl Diagnosis<'_> {
         }
         let conditions = by_node.into_iter().filter_map(|(node, slots)| {
             let fault = self.node_faults.get(node)?;
-            let cause = format!("{} ran on {}", tasks(replicas.known, &slots), fault.subject.name);
+            let cause = format!(
+                "{} ran on {}, and no replacement serves yet",
+                tasks(replicas.known, &slots),
+                fault.subject.name
+            );
             Some(about(replicas.known, Kind::ReplicaMissing, &cause).caused_by(Some(fault)))
         });
         conditions.collect()
@@ -217,6 +222,21 @@ impl Diagnosis<'_> {
             condition.caused_by(fault)
         });
         conditions.collect()
+    }
+
+    /// Reports an instance that counts as ready, but to which no client can connect.
+    fn not_listening(&self, known: &Known, row: &InstanceRow) -> Option<Condition> {
+        let spec = &known.service.spec;
+        let has_overlay = self.core.nodes.get(&row.node)?.facts.overlay.is_some();
+        let (problem, remedy) = if row.refuses_connections(spec) {
+            ("listens on none of its ports", "let it listen on 0.0.0.0, or publish the port that it uses".to_owned())
+        } else if has_overlay && row.addresses.is_empty() && spec.template.container.networks.is_empty() {
+            ("is connected to no network", format!("replace it: shoal service restart {}", spec.name))
+        } else {
+            return None;
+        };
+        let condition = about(known, Kind::ReplicaNotListening, &format!("{} {problem}", self.located(row)));
+        Some(condition.severity(Severity::Critical).remedy(&remedy))
     }
 
     /// Reports a serving instance whose node cannot write, or whose node process is stopped.
@@ -293,8 +313,13 @@ fn waits_for(known: &Known, row: &InstanceRow) -> String {
     let has_check = known.service.spec.template.container.healthcheck.is_some();
     let text = match (row.phase, &row.unready, row.health) {
         (Phase::Stopping, ..) => return format!("is stopping: {}", row.message),
+        (Phase::Running, ..) if row.paused => "is paused; `shoal unpause` there resumes it",
         (Phase::Running, Some(cause), _) => return format!("has not passed its readiness check: {cause}"),
-        (Phase::Running, None, HealthStatus::Starting) if has_check => "has not passed its health check yet",
+        (Phase::Running, None, HealthStatus::Starting)
+            if has_check && !row.refuses_connections(&known.service.spec) =>
+        {
+            "has not passed its health check yet"
+        }
         (Phase::Running, None, HealthStatus::Starting) => "does not listen on its ports yet",
         (Phase::Running, ..) => "fails its health check",
         (Phase::Preparing, ..) => "is fetching its image",

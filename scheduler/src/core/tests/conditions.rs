@@ -5,6 +5,7 @@ use super::*;
 use crate::condition::report::{Finding, Symptom};
 use crate::condition::{Condition, Kind};
 use crate::disk::{DiskFault, DiskFaultKind};
+use crate::port::RunDetails;
 
 impl Sim {
     /// Starts three nodes with one service.
@@ -123,7 +124,8 @@ fn a_crash_loop_is_never_healthy() {
 fn a_kill_for_lack_of_memory_is_shown_for_ten_minutes() {
     let mut sim = Sim::serving(spec("a:1", 1));
     let (n, id) = sim.first_instance();
-    let seen = Observed::Running { container: id.clone(), health: HealthStatus::None, addresses: vec![], oom_kills: 1 };
+    let details = RunDetails { oom_kills: 1, ..RunDetails::default() };
+    let seen = Observed::Running { container: id.clone(), health: HealthStatus::None, addresses: vec![], details };
     sim.at(sim.now, Due::Event(n, Box::new(Event::Container { id, seen })));
     sim.run(1_000);
     assert_eq!(sim.diagnose(&[]), ["warning out-of-memory web [web]"]);

@@ -355,7 +355,7 @@ fn the_node_of_a_running_replica_becomes_the_home_after_the_upgrade() {
         container: format!("c{id}"),
         health: Default::default(),
         addresses: vec![],
-        oom_kills: 0,
+        details: Default::default(),
     };
     for (n, id) in &instances {
         // Pass the container's state to the scheduler directly instead of queueing it. It must

@@ -66,7 +66,8 @@ fn a_health_check_that_only_tells_readiness_restarts_nothing() {
     sim.put_service(spec, 1, None);
     sim.run(20_000);
     for health in [HealthStatus::Unhealthy, HealthStatus::Healthy] {
-        let seen = Observed::Running { container: "c".to_owned(), health, addresses: Vec::new(), oom_kills: 0 };
+        let seen =
+            Observed::Running { container: "c".to_owned(), health, addresses: Vec::new(), details: Default::default() };
         let id = row(&sim, "a:1").id;
         sim.broadcast(|_| Event::Container { id: id.clone(), seen: seen.clone() });
         sim.run(60_000);
