@@ -125,7 +125,7 @@ impl VolumeWait {
         let adopt = |node: &str| format!("`shoal volume adopt {node}:{volume}`");
         let use_copy = |copies: &[VolumeCopy]| match copies {
             [] => String::new(),
-            [copy] => format!("use that copy ({}), ", adopt(&copy.node.name)),
+            [copy] => format!("use that copy, which may lack the last writes ({}), ", adopt(&copy.node.name)),
             _ => format!("use one of these copies ({}), ", adopt("NODE")),
         };
         let restore = |node: &str| match volume.starts_with('/') {

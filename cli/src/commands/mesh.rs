@@ -89,6 +89,8 @@ pub(crate) fn confirmed(question: &str, yes: bool) -> Result<(), Error> {
 }
 
 pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Error> {
+    let volumes = lost::volumes(&client::Client::new(global, &confirm.at)?, "self")?;
+    lost::warning("this node", &volumes).iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     confirmed(
         "This node will leave the mesh permanently and its services will move to other nodes. Continue?",
         confirm.yes,

@@ -182,3 +182,18 @@ fn a_failed_import_does_not_end_the_wait_for_a_volume() {
     let _ = shoal(node, "volume import data").arg(root.join("whole")).ok();
     expect_text(&files(node), "rest");
 }
+
+#[test]
+fn commands_check_the_volume_of_a_running_replica_first() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    create_database(node);
+    let _ = shoal(node, "service wait db").ok();
+    let running = container(node);
+    let data = node.host.root().join("data");
+    fs::rename(data.join("volumes/data"), data.join("unmounted")).expect("the volume exists");
+    expect_text(&shoal(node, "service restart db").run().expect_code(1).stderr, "missing");
+    assert_eq!(container(node), running);
+    let _ = shoal(node, "volume adopt n1:typo").run().expect_failure();
+    expect_text(&shoal(node, "mesh leave --yes").run().expect_success().stderr, "only data on this node: data");
+}

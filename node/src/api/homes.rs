@@ -128,6 +128,11 @@ impl Adoption {
             row.volume == *volume && self.replica.is_none_or(|replica| replica == u64::from(row.slot) + 1)
         };
         let selected: Vec<&VolumeHome> = core.homes().filter(is_selected).collect();
+        if self.force && selected.is_empty() {
+            return Err(Problem::not_found(format!(
+                "no such replica has had a volume {volume}; see `shoal volume ls`"
+            )));
+        }
         if selected.iter().any(|row| row.home() == Some(&self.node)) {
             return Ok(Vec::new());
         }

@@ -51,7 +51,7 @@ impl Core {
                 Err("its service runs once on each node, and every other node has its own".to_owned())
             }
             Affinity::At(_, volume) => {
-                targets.get(&volume).cloned().ok_or_else(|| format!("its volume {volume} has its data on this node"))
+                targets.get(&volume).cloned().ok_or_else(|| format!("its volume {volume} exists only on this node"))
             }
             Affinity::Nowhere(wait) => Err(wait.problem()),
             Affinity::Free(but) => {

@@ -341,7 +341,7 @@ pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<ExitCode, Error> {
     let replica = adopt.replica.map(|replica| format!("&replica={replica}")).unwrap_or_default();
     let done = request_adoption(&Client::new(global, &adopt.at)?, &adopt.volume, &format!("&force=1{replica}"))?;
     if done.count == Some(0) {
-        eprintln!("nothing was changed: {} already belongs to a replica, or no replica had that volume", done.subject);
+        eprintln!("nothing was changed: {} already belongs to a replica", done.subject);
     }
     println!("{}", done.subject);
     Ok(ExitCode::SUCCESS)
