@@ -68,6 +68,8 @@ fn crashes_memory_kills_and_failing_routes_are_named_on_another_node() {
     let _ = first.shoal(["route", "add", "/", "-s", "shop:8000"]).ok();
 
     doctor_names(second, "exit code 3; last log line: no such table: orders");
+    create(first, "-d --name quoted", &["/bin/redis --password \"hunter2\""]);
+    assert!(!doctor_names(second, "/bin/redis").contains("hunter2"), "readers see conditions");
     doctor_names(second, "worker.1 on n1 ran out of memory");
     eventually("the kill is an event", PATIENCE, || {
         let journal = std::fs::read_to_string(second.host.root().join("data/mesh/journal.jsonl")).ok()?;

@@ -54,6 +54,22 @@ impl fmt::Display for Cause {
 }
 
 impl Core {
+    /// Cuts the arguments out of an error that readers will see. The runtime quotes a program that
+    /// it cannot find, which is the whole command line if that was given as one word.
+    pub(super) fn without_arguments(&self, row: &InstanceRow, mut message: String) -> String {
+        let reserved = self.known_for(row);
+        let known = self.services.get(&row.service).into_iter().chain(&reserved);
+        for container in known.flat_map(|known| known.row.specs()).map(|spec| &spec.template.container) {
+            for word in container.entrypoint.iter().flatten().take(1).chain(container.args.first()) {
+                if let Some((program, _)) = word.split_once(char::is_whitespace) {
+                    let short = format!("{program} …");
+                    message = message.replace(&format!("{word:?}"), &format!("{short:?}")).replace(word, &short);
+                }
+            }
+        }
+        message
+    }
+
     /// Keeps the last line of a local container's output until its exit is reported.
     pub(super) fn last_log_read(&mut self, id: &str, line: &str) {
         if let Some(own) = self.own.get_mut(id) {

@@ -250,6 +250,7 @@ impl Core {
                 // so that a replacement instance also starts here. The record can be missing if an
                 // older shoal release started the instance.
                 self.claim_homes(&row);
+                let message = self.without_arguments(&row, message);
                 let is_task = self.is_current_task(&row);
                 let own = self.own.entry(id.to_owned()).or_default();
                 row.ran_ms = own.running_since.map_or(row.ran_ms, |since| now - since);
