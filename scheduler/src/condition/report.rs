@@ -78,10 +78,10 @@ pub enum Symptom {
 }
 
 impl Symptom {
-    /// Returns false if every node observes the symptom itself, so that none has to publish it.
+    /// Returns false if every node observes the symptom itself, or if no peer would accept the row.
     #[must_use]
     pub fn is_published(&self) -> bool {
-        !matches!(self, Self::Conflicts { .. } | Self::Mirror { .. } | Self::ClockSkew { .. })
+        !matches!(self, Self::Expelled { .. } | Self::Conflicts { .. } | Self::Mirror { .. } | Self::ClockSkew { .. })
     }
 
     /// Returns the time for which the symptom must last before it is reported.

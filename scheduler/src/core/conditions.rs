@@ -12,7 +12,7 @@ mod services;
 
 use super::Core;
 use crate::condition::report::{FINDINGS_MAX, Finding, Observation, Report};
-use crate::condition::{Condition, Key, SubjectType};
+use crate::condition::{Condition, Key, Kind, SubjectType};
 use crate::model::{Ms, Node, NodeId, NodeLiveness};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,11 +50,15 @@ impl Conditions {
         self.0.iter().filter(|condition| condition.caused_by.is_none())
     }
 
-    /// Returns the root causes that are about the node `name` or the path to it.
+    /// Returns the root causes that are about the node `name` or the path to it. An expelled node
+    /// knows nothing current about any node, so its expulsion applies to all.
     #[must_use]
     pub fn of_node(&self, name: &str) -> Vec<Condition> {
         let subjects = [SubjectType::Node.named(name), SubjectType::Path.named(name)];
-        self.roots().filter(|condition| subjects.contains(&condition.subject)).cloned().collect()
+        self.roots()
+            .filter(|condition| subjects.contains(&condition.subject) || condition.kind == Kind::NodeExpelled)
+            .cloned()
+            .collect()
     }
 }
 
@@ -126,6 +130,10 @@ impl<'a> Diagnosis<'a> {
     fn run(core: &'a Core, services: BTreeSet<&str>, now: Ms) -> Vec<Condition> {
         let mut diagnosis =
             Self { core, now, found: Vec::new(), node_faults: BTreeMap::new(), cut_off: BTreeMap::new() };
+        if let Some(expulsion) = diagnosis.own_expulsion() {
+            // This node's rows no longer say anything about the mesh.
+            return vec![Condition { affects: services.into_iter().map(str::to_owned).collect(), ..expulsion }];
+        }
         diagnosis.examine_nodes();
         diagnosis.examine_paths();
         for name in services {

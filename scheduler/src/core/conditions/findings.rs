@@ -26,6 +26,14 @@ impl Diagnosis<'_> {
         }
     }
 
+    /// Returns a condition if the other members refuse this node.
+    pub(super) fn own_expulsion(&self) -> Option<Condition> {
+        let me = self.core.nodes.get(&self.core.me)?;
+        let finding =
+            self.findings_of(me)?.iter().find(|finding| matches!(finding.symptom, Symptom::Expelled { .. }))?;
+        Some(self.describe(me, &finding.symptom)?.since(finding.since_ms))
+    }
+
     fn describe(&self, node: &Node, symptom: &Symptom) -> Option<Condition> {
         let name = node.name();
         let fault = self.node_faults.get(&node.id);
@@ -34,7 +42,7 @@ impl Diagnosis<'_> {
             Symptom::Expelled { reason } => {
                 about(node, Kind::NodeExpelled, reason).severity(Severity::Critical).remedy(
                     "if a copy of this host runs, switch it off and restart this node; if this node was evicted: \
-                         shoal mesh leave, then shoal mesh join TOKEN",
+                         shoal mesh backup FILE, shoal mesh leave, then shoal mesh join TOKEN",
                 )
             }
             Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)

@@ -9,7 +9,7 @@ use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::core::Known;
 use crate::core::causes::{Cause, reason};
 use crate::core::leaving::DrainWait;
-use crate::model::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, Slot};
+use crate::model::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, Slot, Standby};
 use crate::place::allowed;
 use crate::place::filter::Obstacle;
 use crate::presence::Presence;
@@ -209,12 +209,13 @@ impl Diagnosis<'_> {
         let conditions = by_reason.into_iter().map(|(reason, rows)| {
             let oldest = rows[0];
             let more = if rows.len() > 1 { format!(" ({} more too)", rows.len() - 1) } else { String::new() };
-            let is_late =
-                oldest.phase == Phase::Running && self.now.saturating_sub(oldest.changed_ms) > STARTING_MS_MAX;
+            let is_late = matches!(oldest.phase, Phase::Preparing | Phase::Running)
+                && self.now.saturating_sub(oldest.changed_ms) > STARTING_MS_MAX;
             let cause = format!("{} {reason}{more}", self.located(oldest));
             let lost = replicas.lost.iter().filter(|lost| !is_late && lost.slot == oldest.slot);
             let fault = std::iter::once(&oldest).chain(lost).find_map(|row| self.node_faults.get(&row.node));
             let condition = match is_late {
+                true if oldest.phase == Phase::Preparing => about(known, Kind::ReplicaNotReady, &cause),
                 true => about(known, Kind::ReplicaNotReady, &cause).remedy(&read_logs(known)),
                 false if rows.iter().any(|row| is_needed(row)) => about(known, Kind::ReplicaStarting, &cause),
                 false => about(known, Kind::ReplicaStarting, &cause).severity(Severity::Info),
@@ -322,7 +323,8 @@ fn waits_for(known: &Known, row: &InstanceRow) -> String {
         }
         (Phase::Running, None, HealthStatus::Starting) => "does not listen on its ports yet",
         (Phase::Running, ..) => "fails its health check",
-        (Phase::Preparing, ..) => "is fetching its image",
+        (Phase::Preparing, ..) if row.standby == Some(Standby::Prepared) => "waits for the old instance to stop",
+        (Phase::Preparing, ..) => return format!("is fetching the image {}", row.image),
         (Phase::Starting, ..) => "is being started",
         _ => "waits for its node to start it",
     };

@@ -138,3 +138,12 @@ fn a_service_with_a_dot_in_its_name_is_reported() {
     let mut sim = Sim::serving(ServiceSpec::new("api.example.com", "a:1"));
     assert_eq!(sim.diagnose(&[]), ["warning name-unresolvable api.example.com [api.example.com]"]);
 }
+
+#[test]
+fn an_evicted_node_reports_only_its_eviction() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    sim.kill(1);
+    sim.kill(2);
+    let evicted = Symptom::Expelled { reason: "evicted".to_owned() };
+    assert_eq!(sim.diagnose(&[(0, evicted)]), ["critical node-expelled n0 [web]"]);
+}
