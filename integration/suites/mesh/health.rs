@@ -50,7 +50,7 @@ fn a_removed_label_and_a_dead_host_are_named_by_every_command() {
     }
     let curl = first.host.cmd("curl").args(["-s", "http://node/metrics", "--unix-socket"]);
     let metrics = curl.arg(first.host.root().join("run/node.sock")).ok();
-    assert!(metrics.contains(r#"{kind="node-down",severity="critical",type="node",subject="n2"}"#), "{metrics}");
+    assert!(metrics.contains(r#"{kind="node-down",severity="critical",subject="n2",type="node"}"#), "{metrics}");
 }
 
 #[test]

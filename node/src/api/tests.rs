@@ -435,6 +435,7 @@ async fn answers_about_a_service() {
 async fn an_answer_about_a_node() {
     let bench = Bench::start().await;
     bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
+    bench.context.handle.event(scheduler::core::Event::Observation(Default::default())).await;
     let node = nodes::find(&bench.context, "n1").await;
     insta::assert_snapshot!(document(node.map(|node| reply::json(200, &node))).await);
 }

@@ -111,7 +111,10 @@ await withBrowser(async (browser) => {
     await tab.heading("Services");
     await shell('shoal service create --detach --name huge --reserve-memory 900g "$IMAGE" true');
     await tab.visit("/services/huge", "huge");
-    await tab.sees("memory", ".notice.warn");
+    await tab.sees("memory", ".notice.bad");
+    await tab.visit("/", "Overview");
+    await tab.sees("short of memory", ".notice.bad");
+    await tab.audit();
   });
 
   await tab.step("terminal on another node", async () => {
