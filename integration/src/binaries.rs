@@ -47,10 +47,14 @@ pub fn probe() -> PathBuf {
 /// # Panics
 /// Panics if the clients are not installed.
 pub fn clients() -> PathBuf {
-    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
-    let folder = std::env::var_os("CARGO_TARGET_DIR").map_or_else(default, PathBuf::from).join("clients");
+    let folder = clients_folder();
     assert!(folder.join("bin/devcontainer").exists(), "the clients are not installed; run: cargo xtask clients");
     folder
+}
+
+pub(crate) fn clients_folder() -> PathBuf {
+    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
+    std::env::var_os("CARGO_TARGET_DIR").map_or_else(default, PathBuf::from).join("clients")
 }
 
 /// Returns the path of a tool from Debian, looked up in PATH and the sbin folders.

@@ -4,6 +4,8 @@
 //! Everything goes below `target/clients`, with a link to each program in its `bin` folder.
 //! Prometheus, docker-compose 1.29 and tmux are Debian packages, listed in `.ci/packages`.
 
+pub(crate) mod dockerd;
+
 use crate::corpus;
 use crate::shell::{self, Result, find};
 use std::fs;
@@ -169,15 +171,18 @@ fn install_once(name: &str, packages: &[&str], installer: impl Fn(&Path) -> Comm
 
 /// Makes `bin/NAME` a symbolic link to `program`.
 fn link(name: &str, program: &Path) -> Result<()> {
+    link_into(&folder().join("bin"), name, program)
+}
+
+fn link_into(bin: &Path, name: &str, program: &Path) -> Result<()> {
     let program = program.canonicalize().map_err(|error| format!("find {}: {error}", program.display()))?;
-    let bin = folder().join("bin");
     let path = bin.join(name);
     if fs::read_link(&path).is_ok_and(|target| target == program) {
         return Ok(());
     }
     // The link may not exist yet. Any other error is reported when the new link is created.
     let _ = fs::remove_file(&path);
-    fs::create_dir_all(&bin)
+    fs::create_dir_all(bin)
         .and_then(|()| std::os::unix::fs::symlink(program, &path))
         .map_err(|error| format!("link {}: {error}", path.display()))
 }

@@ -44,6 +44,7 @@ const HELP: &str = "cargo xtask COMMAND
                         (observe cpu|memory|disk|search runs one part; --quick shrinks the load)
                         (proxy cpu|latency|memory|restart runs one part)
   clients               install the programs that the `clients` and `page` suites run, into target/clients
+  dockerd               install dockerd 28.5, buildx and compose 5.5 for the soak tests, into target/clients
   corpus FOLDER         compare `shoal compose config` with docker compose on every YAML file below FOLDER
   soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
@@ -81,6 +82,7 @@ fn main() -> ExitCode {
         Some("demo") => shell::run("./demo", rest),
         Some("bench") => bench::run(rest),
         Some("clients") => clients::install(),
+        Some("dockerd") => clients::dockerd::install(),
         Some("corpus") => corpus::run(rest),
         Some("soak") => soak::run(rest),
         Some("fuzz") => fuzz::run(rest),

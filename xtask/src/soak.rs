@@ -138,6 +138,7 @@ fn dockerfile(files: u32) -> Result<()> {
 /// gives the same results again.
 fn api(runs: u32) -> Result<()> {
     crate::clients::install()?;
+    crate::clients::dockerd::install()?;
     let suite = suite::binary("clients")?;
     for run in 0..runs {
         let mut command = Command::new(&suite);

@@ -1,7 +1,7 @@
 //! Starts a server of the Docker API on a simulated host, and sends requests to it.
 
 use integration::image::Builder;
-use integration::{Cmd, Host, binaries, eventually};
+use integration::{Cmd, Dockerd, Host, binaries, eventually};
 use serde_json::Value;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -20,10 +20,15 @@ pub(crate) fn is_dockerd() -> bool {
 
 /// A host on which a server listens.
 pub(crate) struct Api {
+    /// Comes first, so that it is dropped before its host.
+    server: Server,
     pub(crate) host: Host,
     pub(crate) socket: PathBuf,
-    server: Child,
-    is_dockerd: bool,
+}
+
+enum Server {
+    Shoal(Child),
+    Docker(Box<Dockerd>),
 }
 
 /// A response.
@@ -49,22 +54,24 @@ impl Answer {
 impl Api {
     /// Starts a server that has [`IMAGE`].
     pub(crate) fn start() -> Self {
-        Self::start_server(is_dockerd())
+        Self::start_server(|host| {
+            if is_dockerd() { Server::Docker(Box::new(Dockerd::start(host))) } else { Server::Shoal(spawn(host)) }
+        })
     }
 
-    /// Like [`Self::start`], but the server is always dockerd.
+    /// Like [`Self::start`], but the server is always the machine's dockerd.
     pub(crate) fn start_dockerd() -> Self {
-        Self::start_server(true)
+        Self::start_server(|host| Server::Docker(Box::new(Dockerd::start_system(host))))
     }
 
-    fn start_server(is_dockerd: bool) -> Self {
+    fn start_server(start: impl FnOnce(&Host) -> Server) -> Self {
         let host = Host::new("api");
         let socket = host.root().join("docker.sock");
-        let mut api = Self { server: spawn(&host, &socket, is_dockerd), host, socket, is_dockerd };
+        let api = Self { server: start(&host), host, socket };
         api.wait_until_ready();
         let archive = Builder::busybox(IMAGE).archive_in(api.host.root());
         let _ = api.host.shoal(["load", "-i"]).arg(&archive).deadline(PATIENCE).ok();
-        if is_dockerd {
+        if matches!(api.server, Server::Docker(_)) {
             // dockerd 20.10 cannot read OCI archives, so shoal converts the image.
             let _ = api.host.shoal(["save", IMAGE, "-o"]).arg(&archive).ok();
             let _ = api.docker(["load", "-i"]).arg(&archive).ok();
@@ -74,22 +81,22 @@ impl Api {
 
     /// Kills the server with SIGKILL and starts a new one.
     pub(crate) fn kill_and_restart(&mut self) {
-        self.server.kill().and_then(|()| self.server.wait()).expect("the server is our child");
-        self.server = spawn(&self.host, &self.socket, self.is_dockerd);
+        let Server::Shoal(server) = &mut self.server else { panic!("only shoal's server can be restarted") };
+        server.kill().and_then(|()| server.wait()).expect("the server is our child");
+        *server = spawn(&self.host);
         self.wait_until_ready();
     }
 
     /// Returns the server's process id.
     pub(crate) fn pid(&self) -> u32 {
-        self.server.id()
+        match &self.server {
+            Server::Shoal(server) => server.id(),
+            Server::Docker(server) => server.pid(),
+        }
     }
 
-    fn wait_until_ready(&mut self) {
+    fn wait_until_ready(&self) {
         eventually("the server answers", 3 * PATIENCE, || {
-            // On a busy machine, dockerd gives up waiting for its containerd and exits.
-            if self.is_dockerd && self.server.try_wait().is_ok_and(|status| status.is_some()) {
-                self.server = spawn(&self.host, &self.socket, true);
-            }
             let is_listening = UnixStream::connect(&self.socket).is_ok();
             (is_listening && self.curl("GET", "/_ping").run().status.success()).then_some(())
         });
@@ -139,17 +146,9 @@ impl Api {
     }
 }
 
-fn spawn(host: &Host, socket: &std::path::Path, is_dockerd: bool) -> Child {
-    let address = format!("unix://{}", socket.display());
-    let command = if is_dockerd {
-        let mut command = host.cmd("unshare").arg("-m").arg(binaries::tool("dockerd", "docker.io"));
-        for (flag, name) in [("--data-root", "docker"), ("--exec-root", "x"), ("--pidfile", "dockerd.pid")] {
-            command = command.arg(flag).arg(host.root().join(name));
-        }
-        command.args(["--storage-driver", "vfs", "--log-level", "fatal", "-H", &address])
-    } else {
-        host.shoal(["system", "service", "--listen", &address])
-    };
+fn spawn(host: &Host) -> Child {
+    let address = format!("unix://{}", host.root().join("docker.sock").display());
+    let command = host.shoal(["system", "service", "--listen", &address]);
     let log = std::fs::File::options().create(true).append(true).open(host.root().join("server.log"));
     let log = log.expect("the scratch folder is writable");
     command.command().stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("the server starts")
@@ -160,12 +159,9 @@ impl Drop for Api {
         if std::thread::panicking() {
             eprintln!("{}", std::fs::read_to_string(self.host.root().join("server.log")).unwrap_or_default());
         }
-        if self.is_dockerd {
-            let _ = self.client("sh").args(["-c", "docker ps -aq | xargs -r docker rm -f"]).attempt();
-            let _ = Cmd::new("kill").arg(self.pid().to_string()).attempt();
-        } else {
-            let _ = self.server.kill();
+        if let Server::Shoal(server) = &mut self.server {
+            let _ = server.kill();
+            let _ = server.wait();
         }
-        let _ = self.server.wait();
     }
 }
