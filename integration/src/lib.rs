@@ -13,6 +13,7 @@ mod dockerd;
 pub mod host;
 pub mod image;
 mod overlay;
+mod random;
 pub mod scratch;
 pub mod user;
 
@@ -21,4 +22,5 @@ pub use deadline::{eventually, pace, soon, unchanged};
 pub use disk::Disk;
 pub use dockerd::Dockerd;
 pub use host::Host;
+pub use random::Random;
 pub use scratch::Scratch;

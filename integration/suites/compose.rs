@@ -6,6 +6,8 @@
 
 #[path = "compose/app.rs"]
 mod app;
+#[path = "compose/sequences.rs"]
+mod sequences;
 
 use app::{App, PATIENCE};
 use integration::eventually;

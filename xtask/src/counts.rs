@@ -125,6 +125,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_CORPUS_FILES"),
     },
     Count {
+        name: "compose",
+        round: "generated sequences of commands, compared with docker compose (--seed S, --from N, --only N,…)",
+        ci: 0,
+        soak: 300,
+        variable: None,
+    },
+    Count {
         name: "dockerfile",
         round: "generated Dockerfiles that our parser must read as BuildKit's does",
         ci: 0,

@@ -44,6 +44,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "kills" => load(0, number),
         "data" => data(number, args),
         "operator" => operator(number, given("--seed")?, given("--from")?),
+        "compose" => compose(number, given("--seed")?, given("--from")?, args),
         "corpus" => corpus(number, args),
         "observe" => case("observe", "faults::", "SHOAL_OBSERVE_ROUNDS", number),
         "builds" => builds::run(number, args),
@@ -103,6 +104,19 @@ fn operator(steps: u32, seed: Option<u32>, first: Option<u32>) -> Result<()> {
     command.env("SHOAL_OPERATOR_STEPS", steps.to_string());
     command.env("SHOAL_OPERATOR_SEED", seed.unwrap_or_else(std::process::id).to_string());
     command.env("SHOAL_OPERATOR_FROM", first.unwrap_or(1).to_string());
+    shell::status(command)
+}
+
+/// Compares `shoal compose` with docker compose on `count` generated sequences of commands, from
+/// number `first`. `--only N,…` lists the sequences instead.
+fn compose(count: u32, seed: Option<u32>, first: Option<u32>, args: &[String]) -> Result<()> {
+    crate::clients::dockerd::install()?;
+    let range: Vec<String> = (first.unwrap_or(1)..=u32::MAX).take(count as usize).map(|n| n.to_string()).collect();
+    let range = range.join(",");
+    let mut command = Command::new(suite::binary("compose")?);
+    command.args(["generated_sequences", "--ignored", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+    command.env("SHOAL_COMPOSE_SEED", seed.unwrap_or(1).to_string());
+    command.env("SHOAL_COMPOSE_SEQUENCES", crate::bench::value(args, "--only").unwrap_or(&range));
     shell::status(command)
 }
 

@@ -1,6 +1,6 @@
 //! The seeded generator of steps. A step depends only on the seed and its number.
 
-use sha2::{Digest, Sha256};
+use integration::Random;
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,10 +127,10 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn generate(seed: u32, step: u32) -> Self {
-        let mut random = Random(Sha256::digest(format!("{seed} {step}")).into());
+        let mut random = Random::new(&format!("{seed} {step}"));
         loop {
-            let first = random.action();
-            let second = random.action();
+            let first = action(&mut random);
+            let second = action(&mut random);
             if can_follow(first, second) {
                 return Self {
                     actions: vec![first, second],
@@ -149,43 +149,33 @@ fn can_follow(first: (Action, usize), second: (Action, usize)) -> bool {
     earlier != Fault::PowerCutOfAll && (first.1 != second.1 || is_external && earlier != later)
 }
 
-/// A chain of hashes, which gives the same numbers with every version of every library.
-struct Random([u8; 32]);
+fn action(random: &mut Random) -> (Action, usize) {
+    let choices = [Action::Fault(random.pick(&FAULTS)), Action::Command(command(random))];
+    let action = random.pick(&choices);
+    (action, if action == Action::Fault(Fault::MissingVolumes) { 0 } else { random.pick(&[0, 0, 1, 2]) })
+}
 
-impl Random {
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        self.0 = Sha256::digest(self.0).into();
-        choices[usize::from(self.0[0]) % choices.len()]
-    }
-
-    fn action(&mut self) -> (Action, usize) {
-        let choices = [Action::Fault(self.pick(&FAULTS)), Action::Command(self.command())];
-        let action = self.pick(&choices);
-        (action, if action == Action::Fault(Fault::MissingVolumes) { 0 } else { self.pick(&[0, 0, 1, 2]) })
-    }
-
-    fn command(&mut self) -> Command {
-        let service = self.pick(&Service::ALL);
-        let on_failure = self.pick(&["--update-failure-action pause", "--update-failure-action rollback"]);
-        let shape = self.pick(&[
-            "--replicas 1 --update-order start-first",
-            "--replicas 1 --update-order stop-first",
-            "--replicas 2 --update-order start-first",
-            "--replicas 3 --update-order stop-first",
-        ]);
-        self.pick(&[
-            Command::Update(Service::Web, Release::Good, shape),
-            Command::Update(Service::Database, Release::Good, on_failure),
-            Command::Update(service, Release::Crashing, on_failure),
-            Command::Update(service, Release::NeverReady, on_failure),
-            Command::Update(service, Release::MissingImage, on_failure),
-            Command::Rollback(service),
-            Command::Drain(""),
-            Command::Drain("--leave-volumes"),
-            Command::Drain("--move-volumes"),
-            Command::Drain("--move-volumes"),
-            Command::RemoveLabel,
-            Command::Restore,
-        ])
-    }
+fn command(random: &mut Random) -> Command {
+    let service = random.pick(&Service::ALL);
+    let on_failure = random.pick(&["--update-failure-action pause", "--update-failure-action rollback"]);
+    let shape = random.pick(&[
+        "--replicas 1 --update-order start-first",
+        "--replicas 1 --update-order stop-first",
+        "--replicas 2 --update-order start-first",
+        "--replicas 3 --update-order stop-first",
+    ]);
+    random.pick(&[
+        Command::Update(Service::Web, Release::Good, shape),
+        Command::Update(Service::Database, Release::Good, on_failure),
+        Command::Update(service, Release::Crashing, on_failure),
+        Command::Update(service, Release::NeverReady, on_failure),
+        Command::Update(service, Release::MissingImage, on_failure),
+        Command::Rollback(service),
+        Command::Drain(""),
+        Command::Drain("--leave-volumes"),
+        Command::Drain("--move-volumes"),
+        Command::Drain("--move-volumes"),
+        Command::RemoveLabel,
+        Command::Restore,
+    ])
 }
