@@ -256,6 +256,11 @@ pub struct Attachment {
 pub const ATTACHMENT_VERSION: u32 = 1;
 
 impl Attachment {
+    /// Returns true if container names resolve on the network. See [`Network::has_names`].
+    pub fn has_names(&self) -> bool {
+        self.network != DEFAULT && self.driver == Driver::Bridge && !usernet::is_one(self)
+    }
+
     /// Returns the first IPv4 address.
     pub fn ipv4(&self) -> Option<Ipv4Addr> {
         self.addresses.iter().find_map(|net| match net.addr() {

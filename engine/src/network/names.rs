@@ -11,6 +11,7 @@
 //! 6. Names of the form `STACK_SERVICE` (see [`Outcome::Fallback`]).
 
 use super::dns::{Answer, Code, Query, kind};
+use super::resolv::EMBEDDED;
 use super::{DEFAULT, Member, ServiceNames, SharedNetworks};
 use ipnet::IpNet;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -150,6 +151,10 @@ impl Names {
         for address in &addresses {
             self.clients.insert((network_id.to_owned(), *address), container.clone());
         }
+        // A loopback address in `--dns` means the container itself, never the host.
+        let servers = member.attachment.dns.iter().filter(|server| **server != EMBEDDED);
+        let dns = servers.filter_map(|server| if server.is_loopback() { addresses.first() } else { Some(server) });
+        let dns = dns.copied().collect();
         let canonical = format!("{}.{}", member.name, member.attachment.network);
         zone.entries.insert(
             container.clone(),
@@ -160,7 +165,7 @@ impl Names {
                 addresses,
                 domain: member.attachment.domain.to_ascii_lowercase(),
                 outward: !member.attachment.gateways.is_empty(),
-                dns: member.attachment.dns.clone(),
+                dns,
             },
         );
         self.places.entry(container.clone()).or_default().push(network_id.to_owned());

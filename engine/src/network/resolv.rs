@@ -1,8 +1,33 @@
 //! Generates a container's `resolv.conf` from the host's file, the networks' resolvers and the
 //! user's options.
 
+use super::Attachment;
 use std::fmt::Write;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+
+/// The address of Docker's embedded DNS server, which many images have in their configuration.
+pub const EMBEDDED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+/// The addresses with which a container's queries to [`EMBEDDED`] leave the container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Redirect {
+    pub source: Ipv4Addr,
+    pub resolver: Ipv4Addr,
+}
+
+impl Redirect {
+    /// Selects the first network that resolves names over IPv4. Its resolver also knows the names
+    /// on the container's other networks.
+    pub fn of(attachments: &[Attachment]) -> Option<Self> {
+        attachments.iter().filter(|attachment| attachment.has_names()).find_map(|attachment| {
+            let subnet = attachment.addresses.first()?;
+            match (subnet.addr(), attachment.nameservers.iter().find(|server| subnet.contains(*server))?) {
+                (IpAddr::V4(source), IpAddr::V4(resolver)) => Some(Self { source, resolver: *resolver }),
+                _ => None,
+            }
+        })
+    }
+}
 
 /// DNS settings from `--dns`, `--dns-search` and `--dns-option`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -58,6 +58,9 @@ const FRA_FWMASK: u16 = 16;
 const FRA_TABLE: u16 = 15;
 const FR_ACT_TO_TBL: u8 = 1;
 
+/// The index of `lo` in every network namespace (the kernel's `LOOPBACK_IFINDEX`).
+pub const LOOPBACK_INDEX: u32 = 1;
+
 fn family(address: IpAddr) -> u8 {
     if address.is_ipv4() { AF_INET } else { AF_INET6 }
 }
@@ -176,6 +179,20 @@ impl Route {
 /// Adds or replaces a route.
 pub fn route_add(socket: &mut Socket, route: &Route) -> io::Result<()> {
     link::apply(socket, &route.encode(RTM_NEWROUTE, ACK | CREATE | REPLACE))
+}
+
+/// Makes `source` the default source address of packets to the loopback address `destination`.
+pub fn set_loopback_source(socket: &mut Socket, destination: Ipv4Addr, source: Ipv4Addr) -> io::Result<()> {
+    const RT_TABLE_LOCAL: u8 = 255;
+    const RT_SCOPE_HOST: u8 = 254;
+    const RTN_LOCAL: u8 = 2;
+    const RTA_PREFSRC: u16 = 7;
+    let header = [AF_INET, 32, 0, 0, RT_TABLE_LOCAL, RTPROT_STATIC, RT_SCOPE_HOST, RTN_LOCAL, 0, 0, 0, 0];
+    let mut b = Buffer::message(RTM_NEWROUTE, ACK | CREATE | REPLACE, &header);
+    b.raw(RTA_DST, &destination.octets());
+    b.raw(RTA_PREFSRC, &source.octets());
+    b.u32(RTA_OIF, LOOPBACK_INDEX);
+    link::apply(socket, &b)
 }
 
 /// Adds an `unreachable` route for a network. The kernel answers packets that match no better route

@@ -3,6 +3,7 @@
 use super::{Container, Engine};
 use crate::container::hosts::{self, Link, edited};
 use crate::error::EngineError;
+use crate::host::network::resolver::embedded;
 use crate::network::{Attachment, Mode, resolv};
 use oci::spec::Mount;
 use std::fs;
@@ -63,14 +64,18 @@ impl Engine {
             .collect())
     }
 
-    /// Updates a running container's `hosts` and `resolv.conf` after a network change. Preserves
-    /// edits made inside the container.
+    /// Updates a running container's `hosts`, `resolv.conf` and DNS redirect after a network
+    /// change. Preserves edits made inside the container.
     pub(super) fn update_network_files(
         &self,
         container: &Container,
         before: &[Attachment],
         after: &[Attachment],
     ) -> Result<(), EngineError> {
+        let redirect = resolv::Redirect::of(after);
+        if redirect.or(resolv::Redirect::of(before)).is_some() {
+            embedded::set(&container.run.join("netns"), redirect)?;
+        }
         let mode = Mode::Networks(Vec::new());
         let name = container.record.hostname();
         let hosts = |attachments| self.hosts(container, &mode, attachments, &name);
@@ -122,8 +127,10 @@ impl Engine {
             search: config.dns_search.clone(),
             options: config.dns_options.clone(),
         };
-        let resolvers: Vec<IpAddr> =
-            attachments.iter().flat_map(|attachment| &attachment.nameservers).copied().collect();
+        let resolvers: Vec<IpAddr> = match resolv::Redirect::of(attachments) {
+            Some(_) => vec![resolv::EMBEDDED.into()],
+            None => attachments.iter().flat_map(|attachment| &attachment.nameservers).copied().collect(),
+        };
         Ok(resolv::conf(&host_resolver(), &resolvers, &wanted, matches!(mode, Mode::Host)))
     }
 }

@@ -11,6 +11,7 @@ use crate::host::file::{self, Durable};
 use crate::host::monitor::client::Client;
 use crate::host::monitor::lock;
 use crate::host::netns;
+use crate::host::network::resolver::embedded;
 use crate::host::network::{loopback, reserve, settle, usernet};
 use crate::host::trace;
 use crate::monitor::protocol::{Reply, Request};
@@ -320,6 +321,9 @@ impl Engine {
             self.attachment_event(&attachment, "connect");
             attachments.push(attachment);
             self.save_attachments(container, &attachments)?;
+        }
+        if let Some(redirect) = network::resolv::Redirect::of(&attachments) {
+            trace::timed("dns", || embedded::set(&file, Some(redirect)))?;
         }
         Ok(Some(file.to_string_lossy().into_owned()))
     }

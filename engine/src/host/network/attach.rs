@@ -32,9 +32,6 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-/// The index of `lo` in every network namespace (the kernel's `LOOPBACK_IFINDEX`).
-const LOOPBACK_INDEX: u32 = 1;
-
 /// A function that disconnects the named network interface, either by deleting it or by setting it
 /// down.
 type CutLink = fn(&mut Socket, &str) -> io::Result<()>;
@@ -477,7 +474,7 @@ fn link_macvlan(
 
 /// Sets up the container's side: loopback, the interface, addresses, default routes.
 fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Attachment) -> Result<(), Error> {
-    link::up(inside, LOOPBACK_INDEX).step(|| "set lo up".to_owned())?;
+    link::up(inside, route::LOOPBACK_INDEX).step(|| "set lo up".to_owned())?;
     let found = link::find(inside, &out.interface).step(|| format!("look up {}", out.interface))?;
     let interface = found.ok_or_else(|| Error::NotFound { name: out.interface.clone() })?.index;
     let has_ipv6 = out.ipv6().is_some();
@@ -508,7 +505,7 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
 pub fn loopback(netns: &Path) -> Result<(), Error> {
     let step = || format!("set lo up in {}", netns.display());
     let mut inside = Socket::open_in(Family::Route, netns).step(step)?;
-    link::up(&mut inside, LOOPBACK_INDEX).step(step)
+    link::up(&mut inside, route::LOOPBACK_INDEX).step(step)
 }
 
 /// Returns the first free name of `eth0`, `eth1` and so on.

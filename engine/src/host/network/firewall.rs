@@ -113,11 +113,7 @@ impl Firewall {
 
     /// Commits one transaction.
     pub(crate) fn commit(&mut self, batch: Batch<'_>) -> io::Result<()> {
-        let (buffer, last) = batch.finish();
-        match self.socket.transaction(&buffer, last)?.first() {
-            None => Ok(()),
-            Some((_, code)) => Err(io::Error::from_raw_os_error(*code)),
-        }
+        commit(&mut self.socket, batch)
     }
 
     /// Adds a network's bridge name and subnets to the nftables sets. Calling it twice is harmless.
@@ -319,6 +315,15 @@ impl Firewall {
             })
         });
         Ok(found)
+    }
+}
+
+/// Commits one transaction on any table in the network namespace of `socket`.
+pub(super) fn commit(socket: &mut Socket, batch: Batch<'_>) -> io::Result<()> {
+    let (buffer, last) = batch.finish();
+    match socket.transaction(&buffer, last)?.first() {
+        None => Ok(()),
+        Some((_, code)) => Err(io::Error::from_raw_os_error(*code)),
     }
 }
 

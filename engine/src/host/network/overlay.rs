@@ -355,12 +355,7 @@ fn remove_stale_routes(socket: &mut Socket, local: &Local, device: u32, peers: &
 }
 
 fn commit(batch: Batch<'_>, what: &str) -> Result<(), Error> {
-    let (buffer, last) = batch.finish();
-    let committed = Socket::open(Family::Netfilter).and_then(|mut socket| socket.transaction(&buffer, last));
-    let committed = committed.and_then(|failed| match failed.first() {
-        None => Ok(()),
-        Some((_, code)) => Err(io::Error::from_raw_os_error(*code)),
-    });
+    let committed = Socket::open(Family::Netfilter).and_then(|mut socket| super::firewall::commit(&mut socket, batch));
     committed.step(|| what.to_owned())
 }
 

@@ -8,6 +8,8 @@
 //! attached. It opens the sockets and sets up the firewall, and then only waits for a child. The
 //! child reads all queries and replies, without privileges and under a seccomp filter.
 
+#[cfg(feature = "client")]
+pub(crate) mod embedded;
 mod forward;
 pub(crate) mod redirect;
 mod tcp;
