@@ -36,8 +36,7 @@ pub struct RootfsRequest {
     /// with `volatile`, which skips syncing to disk. That option is not used for an idmapped
     /// rootfs, or on old kernels that need mount(2). It also uses the copies of hot layers.
     pub ephemeral: bool,
-    /// A directory that shows where no layer has a file. It is left out of an idmapped rootfs, and
-    /// if the kernel refuses it.
+    /// A directory that shows where no layer has a file. It is left out if the kernel refuses it.
     pub bottom: Option<PathBuf>,
 }
 
@@ -156,18 +155,19 @@ fn make(
         // to mount while that marker exists.
         let marker = work.join("work/incompat");
         crate::tree::remove_tree(&marker).map_err(StoreError::io("remove", &marker))?;
-        match mapping {
-            None => {
-                let (target, is_volatile) = (request.mount.as_path(), request.ephemeral);
-                let overlay = Overlay { upper: &upper, work: &work, target, label, is_volatile, is_layer: false };
-                // The kernel refuses a lower directory on a file system that is stacked too deep.
-                let mounts_with =
-                    |bottom| mount_overlay(&[&lower, std::slice::from_ref(bottom)].concat(), overlay).is_ok();
-                if !request.bottom.as_ref().is_some_and(mounts_with) {
-                    mount_overlay(&lower, overlay)?;
-                }
-            }
-            Some(mapping) => mount_mapped(&lower, &request.dir, &request.mount, mapping, label)?,
+        let (target, is_volatile) = (request.mount.as_path(), request.ephemeral);
+        let overlay = Overlay { upper: &upper, work: &work, target, label, is_volatile, is_layer: false };
+        let mount = |lower: &[PathBuf]| match mapping {
+            None => mount_overlay(lower, overlay),
+            Some(mapping) => mount_mapped(lower, &request.dir, target, mapping, label),
+        };
+        // The kernel refuses a lower directory on a file system that is stacked too deep.
+        let mounts_with = |bottom: &PathBuf| {
+            label::Contexts::host().is_none_or(|contexts| label::settle(bottom, &contexts.read_only).is_ok())
+                && mount(&[lower.as_slice(), std::slice::from_ref(bottom)].concat()).is_ok()
+        };
+        if !request.bottom.as_ref().is_some_and(mounts_with) {
+            mount(&lower)?;
         }
     }
     Ok(Rootfs { path: request.mount.clone(), upper, lower })

@@ -149,11 +149,11 @@ fn one_off_containers_share_mount_points_but_not_what_they_write_beside_them() {
     let first = run("7", "echo /* /etc/*; read name </etc/hostname; echo $name").command();
     let seen = integration::Cmd::new("sh").args(["-c", "umask 077; exec \"$@\"", "sh"]).arg(first.get_program());
     let seen = seen.args(first.get_args()).env("SHOAL_ROOT", place.host.root()).ok();
-    assert_eq!(seen, "/dev /etc /proc /sh /sys /etc/hostname /etc/hosts /etc/resolv.conf\nbox\n");
+    assert_eq!(seen, "/dev /etc /proc /sh /sys /etc/hostname /etc/hosts /etc/mtab /etc/resolv.conf\nbox\n");
     let _ = run("0", "echo >/etc/mine && echo >/mine && echo other >/etc/hostname").ok();
     assert_eq!(run("7", "echo /* /etc/*; read name </etc/hostname; echo $name").ok(), seen);
     // The runtime could have created the same mount points, so mark the shared directory.
-    let shared = place.host.root().join("run/mount-points");
+    let shared = place.host.root().join("data/mount-points");
     fs::create_dir_all(shared.join("marker")).expect("the test has permission");
     assert_eq!(run("0", "echo /mark*").ok(), "/marker\n");
     assert!(shared.join("proc").is_dir());

@@ -138,8 +138,7 @@ impl Engine {
         };
         let (label, (uids, gids)) = (self.labels(container)?.files, self.id_mappings(container)?);
         // Without the shared mount points, the runtime creates its own in the writable layer.
-        let shares_mount_points = record.is_ephemeral() && label.is_none() && uids.is_empty();
-        let bottom = shares_mount_points.then(|| mount_points::shared(&self.roots().run).ok()).flatten();
+        let bottom = mount_points::shared(&self.roots().data).ok();
         let request = RootfsRequest { label, bottom, ..self.rootfs_request(record) };
         let plain = || rootfs::prepare(&store, &image, &request, &Silent).map_err(failed);
         if uids.is_empty() {
