@@ -5,7 +5,7 @@ use container::ContainerConfig;
 use std::net::IpAddr;
 
 /// The first lines of `/etc/hosts` for a container with its own network namespace.
-pub(crate) const LOOPBACK: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
+pub(crate) const LOOPBACK: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\nff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
 /// A container linked with `--link`.
 pub(crate) struct Link {
@@ -36,13 +36,10 @@ pub(crate) fn text(
     for Link { address, names } in links {
         text.push_str(&format!("{address}\t{names}\n"));
     }
+    let full = if config.domainname.is_empty() { name.to_owned() } else { format!("{name}.{}", config.domainname) };
+    let short = full.split_once('.').map(|(short, _)| format!(" {short}")).unwrap_or_default();
     for address in attachments.iter().flat_map(|attachment| &attachment.addresses) {
-        let domain = &config.domainname;
-        if domain.is_empty() {
-            text.push_str(&format!("{}\t{name}\n", address.addr()));
-        } else {
-            text.push_str(&format!("{}\t{name}.{domain} {name}\n", address.addr()));
-        }
+        text.push_str(&format!("{}\t{full}{short}\n", address.addr()));
     }
     text
 }

@@ -39,6 +39,7 @@ pub use copy::{CopyOptions, PathStat, UnpackOptions};
 pub use create::Created;
 pub use early_attach::{Attaching, EarlyAttach};
 pub use exec::ExecInstance;
+pub use files::hostname;
 pub use images::FoundImage;
 pub use launch::{Launch, Streams};
 pub use list::Listed;

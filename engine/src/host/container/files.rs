@@ -2,6 +2,7 @@
 
 use super::{Container, Engine};
 use crate::container::hosts::{self, Link, edited};
+use crate::container::record::Record;
 use crate::error::EngineError;
 use crate::host::network::resolver::embedded;
 use crate::network::{Attachment, Mode, resolv};
@@ -15,7 +16,30 @@ use std::path::Path;
 /// because they cannot reach systemd-resolved on the host's loopback address.
 const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 
+/// The longest chain of `--network container:` that is followed. Renaming can produce a cycle.
+const JOINS_MAX: usize = 16;
+
+/// Returns a container's host name. On the host's network, the default is the host's name.
+pub fn hostname(record: &Record) -> String {
+    let config = &record.config;
+    if config.hostname.is_empty() && (config.uts == "host" || config.networks == ["host"]) {
+        return nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
+    }
+    record.hostname()
+}
+
 impl Engine {
+    /// Returns the container whose network `--network container:NAME` joins in the end.
+    pub(super) fn network_owner(&self, name: &str) -> Result<Container, EngineError> {
+        let mut owner = self.find(name)?;
+        for _ in 0..JOINS_MAX {
+            let Mode::Container(next) = Mode::parse(&owner.record.config.networks)? else { break };
+            let Ok(next) = self.find(&next) else { break };
+            owner = next;
+        }
+        Ok(owner)
+    }
+
     /// Writes `hostname`, `hosts` and `resolv.conf` and returns their mounts.
     ///
     /// The files are stored on disk in the data directory, not in the run directory. A container
@@ -31,18 +55,13 @@ impl Engine {
             // Containers that share a network namespace also share `hostname`, `hosts` and
             // `resolv.conf`.
             Mode::Container(name) => {
-                let other = self.find(name)?;
+                let other = self.network_owner(name)?;
                 // Use the other container's `hosts`, `hostname` and `resolv.conf`. They are in its
                 // data directory, or in its run directory if an older shoal version started it.
                 if other.data.join("hosts").exists() { other.data } else { other.run }
             }
             _ => {
-                let name = match (mode, config.uts.as_str()) {
-                    (Mode::Host, _) | (_, "host") if config.hostname.is_empty() => {
-                        fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
-                    }
-                    _ => container.record.hostname(),
-                };
+                let name = hostname(&container.record);
                 write(&container.data, "hostname", &format!("{name}\n"))?;
                 write(&container.data, "hosts", &self.hosts(container, mode, attachments, &name)?)?;
                 write(&container.data, "resolv.conf", &self.resolver(container, mode, attachments)?)?;
@@ -58,7 +77,11 @@ impl Engine {
                 destination: target,
                 kind: Some("bind".to_owned()),
                 source: Some(folder.join(file).to_string_lossy().into_owned()),
-                options: vec!["bind".to_owned(), "rprivate".to_owned()],
+                options: ["bind", "rprivate"]
+                    .into_iter()
+                    .chain(config.read_only.then_some("ro"))
+                    .map(str::to_owned)
+                    .collect(),
                 ..Mount::default()
             })
             .collect())
@@ -77,7 +100,7 @@ impl Engine {
             embedded::set(&container.run.join("netns"), redirect)?;
         }
         let mode = Mode::Networks(Vec::new());
-        let name = container.record.hostname();
+        let name = hostname(&container.record);
         let hosts = |attachments| self.hosts(container, &mode, attachments, &name);
         let resolver = |attachments| self.resolver(container, &mode, attachments);
         // Skip the update if the container has made the file too large or written invalid UTF-8 to
@@ -131,7 +154,7 @@ impl Engine {
             Some(_) => vec![resolv::EMBEDDED.into()],
             None => attachments.iter().flat_map(|attachment| &attachment.nameservers).copied().collect(),
         };
-        Ok(resolv::conf(&host_resolver(), &resolvers, &wanted, matches!(mode, Mode::Host)))
+        Ok(resolv::conf(&host_resolver(mode), &resolvers, &wanted, matches!(mode, Mode::Host)))
     }
 }
 
@@ -148,11 +171,11 @@ fn held(path: &Path) -> Option<String> {
 
 /// Returns the contents of the host's `resolv.conf`. If its only name server is systemd-resolved at
 /// 127.0.0.53, returns systemd-resolved's list of upstream servers instead, because containers
-/// cannot reach that address.
-fn host_resolver() -> String {
+/// reach that address only on the host's network.
+fn host_resolver(mode: &Mode) -> String {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let stub_only = text.lines().filter(|line| line.starts_with("nameserver")).all(|line| line.contains("127.0.0.53"));
-    if stub_only && Path::new(RESOLVED).exists() {
+    if stub_only && *mode != Mode::Host && Path::new(RESOLVED).exists() {
         return fs::read_to_string(RESOLVED).unwrap_or(text);
     }
     text

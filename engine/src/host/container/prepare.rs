@@ -61,10 +61,9 @@ impl Engine {
         own_groups(&mut account.user);
         let mode = Mode::parse(&config.networks)?;
         let uts = self.uts(container, &mode)?;
-        let host_name = if uts == Namespace::Private {
-            record.hostname()
-        } else {
-            nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+        let host_name = match &mode {
+            Mode::Container(name) if uts != Namespace::Host => super::hostname(&self.network_owner(name)?.record),
+            _ => super::hostname(record),
         };
         let mut env = conversion::environment(&record.defaults.env, &config.env, &host_name, config.tty);
         if !env.iter().any(|entry| entry.starts_with("HOME=")) {
@@ -260,9 +259,6 @@ impl Engine {
                 Err(EngineError::Invalid("-h and --uts host cannot be used together".to_owned()))
             }
             ("host", _) => Ok(Namespace::Host),
-            ("" | "private", Mode::Host) if config.hostname.is_empty() => {
-                Ok(if config.privileged { Namespace::Host } else { Namespace::Private })
-            }
             ("" | "private", Mode::Container(name)) => self.namespace(container, "uts", &format!("container:{name}")),
             ("" | "private", _) => Ok(Namespace::Private),
             (other, _) => Err(EngineError::Invalid(format!("--uts {other:?}: use host or private"))),

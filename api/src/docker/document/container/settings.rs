@@ -23,7 +23,7 @@ pub(super) fn config(record: &Record) -> Config {
     let volumes = set(anonymous.chain(&image.volumes).cloned());
     let is_attached = !config.detach;
     Config {
-        hostname: record.hostname(),
+        hostname: engine::host::container::hostname(record),
         domainname: config.domainname.clone(),
         user: record.user().to_owned(),
         attach_stdin: config.interactive && is_attached,
