@@ -376,6 +376,9 @@ pub struct Endpoint {
     pub ip: Option<Ipv4Addr>,
     pub ip6: Option<Ipv6Addr>,
     pub aliases: Vec<String>,
+    /// Links to other containers, as `NAME[:ALIAS]`. Only this container resolves the aliases.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<String>,
     pub mac: Option<String>,
 }
 

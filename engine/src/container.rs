@@ -21,6 +21,8 @@ pub(crate) mod image;
 #[cfg(feature = "client")]
 pub(crate) mod limits;
 #[cfg(feature = "client")]
+pub(crate) mod link;
+#[cfg(feature = "client")]
 pub(crate) mod mounts;
 pub mod name;
 pub mod record;

@@ -174,6 +174,11 @@ impl Mode {
     }
 }
 
+/// Splits the link `NAME[:ALIAS]` into the name and the alias.
+pub(crate) fn split_link(text: &str) -> (&str, &str) {
+    text.split_once(':').unwrap_or((text, text))
+}
+
 /// A request to attach a container to a network.
 #[derive(Debug, Clone, Default)]
 pub struct Attach {
@@ -190,6 +195,8 @@ pub struct Attach {
     pub mac: Option<[u8; 6]>,
     /// Additional DNS names (`--network-alias`).
     pub aliases: Vec<String>,
+    /// Links to other containers, as `NAME[:ALIAS]`.
+    pub links: Vec<String>,
     /// Domain name (`--domainname`).
     pub domain: String,
     /// Upstream DNS servers (`--dns`).
@@ -234,6 +241,9 @@ pub struct Attachment {
     /// Additional DNS names on the network.
     #[serde(default)]
     pub aliases: Vec<String>,
+    /// Links to other containers, as `NAME[:ALIAS]`. Only this container resolves the aliases.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<String>,
     /// The container's host name, which is resolvable on the network.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,

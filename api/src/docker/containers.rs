@@ -7,7 +7,7 @@ mod query;
 mod resources;
 mod stats;
 
-pub(super) use create::networks::{endpoint, link};
+pub(super) use create::networks::endpoint;
 
 use super::router::Route;
 

@@ -117,20 +117,13 @@ fn connect(context: &Context, request: &mut Request) -> Result<Response, ApiErro
     if endpoint_config.gw_priority != 0 {
         return Err(ApiError::bad_request("GwPriority is supported only when a container is created"));
     }
-    let links: Vec<String> = endpoint_config.links.iter().flatten().map(|text| containers::link(text)).collect();
     let mut endpoint = containers::endpoint(endpoint_config)?;
     if request.version < Version::v1(44) {
         // In older versions the MAC address only reports state, and clients send stale values.
         endpoint.mac = None;
     }
-    if !links.is_empty() && container.state.status.is_active() {
-        return Err(ApiError::bad_request("links cannot be added to a running container: use aliases"));
-    }
     match context.engine.network_connect(&network.name, container.id(), &endpoint) {
-        Ok(_warnings) => {
-            context.engine.add_links(container.id(), &links)?;
-            Ok(Response::empty(StatusCode::OK))
-        }
+        Ok(_warnings) => Ok(Response::empty(StatusCode::OK)),
         // Clients recognize docker's wording for a container that is connected already.
         Err(EngineError::State { .. }) if is_on(&container, &network) => {
             let (container, network) = (container.name(), network.name);

@@ -129,6 +129,7 @@ fn endpoint(network: ServiceNetwork, keys: &mut Keys<'_>) -> Endpoint {
         ip: given(ipv4_address).and_then(|text| keys.report.check(origin.of("ipv4_address"), &subject, text.parse())),
         ip6: given(ipv6_address).and_then(|text| keys.report.check(origin.of("ipv6_address"), &subject, text.parse())),
         aliases: [keys.name.to_owned()].into_iter().chain(aliases).collect(),
+        links: Vec::new(),
         mac: given(mac_address),
     }
 }

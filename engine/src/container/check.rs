@@ -167,8 +167,8 @@ pub(crate) fn config(
         let name = if mode == Mode::Host { "host" } else { "none" };
         warnings.push(format!("published ports are discarded when using {name} network mode"));
     }
-    if !config.links.is_empty() {
-        warnings.push("--link is obsolete: the other container is only known by its alias in /etc/hosts".to_owned());
+    if !config.links.is_empty() && matches!(mode, Mode::Host | Mode::Container(_)) {
+        return invalid("--link cannot be used with --network host or --network container:NAME");
     }
     Ok(warnings)
 }

@@ -1,18 +1,12 @@
 //! The text of a container's `/etc/hosts`.
 
+use super::link::Link;
 use crate::network::Attachment;
 use container::ContainerConfig;
 use std::net::IpAddr;
 
 /// The first lines of `/etc/hosts` for a container with its own network namespace.
 pub(crate) const LOOPBACK: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\nff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
-
-/// A container linked with `--link`.
-pub(crate) struct Link {
-    pub(crate) address: IpAddr,
-    /// The linked container's alias, id and name.
-    pub(crate) names: String,
-}
 
 /// Builds `/etc/hosts` from `base`, `--add-host` entries, linked containers and the container's own
 /// addresses, in that order.
@@ -33,8 +27,8 @@ pub(crate) fn text(
         };
         text.push_str(&format!("{address}\t{host}\n"));
     }
-    for Link { address, names } in links {
-        text.push_str(&format!("{address}\t{names}\n"));
+    for link in links {
+        text.push_str(&format!("{}\t{}\n", link.address, link.names()));
     }
     let full = if config.domainname.is_empty() { name.to_owned() } else { format!("{name}.{}", config.domainname) };
     let short = full.split_once('.').map(|(short, _)| format!(" {short}")).unwrap_or_default();
@@ -52,6 +46,14 @@ pub(crate) fn edited(text: &str, before: &str, after: &str) -> String {
     let kept = text.lines().filter(|line| lacks(before, line) || !lacks(after, line));
     let new = after.lines().filter(|line| lacks(text, line) && lacks(before, line));
     kept.chain(new).flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Writes the current address of `link` into its line of `text`, the contents of `/etc/hosts`.
+pub(crate) fn with_link(text: &str, link: &Link) -> String {
+    let names = link.names();
+    let current = format!("{}\t{names}", link.address);
+    let is_link = |line: &str| line.split_once('\t').is_some_and(|(_, rest)| rest == names);
+    text.lines().flat_map(|line| [if is_link(line) { current.as_str() } else { line }, "\n"]).collect()
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ mod files;
 mod images;
 mod labels;
 mod launch;
+mod links;
 mod list;
 mod list_cache;
 mod mount_points;

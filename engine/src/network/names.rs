@@ -1,7 +1,7 @@
 //! Resolves the names of local containers and mesh services, without I/O. A client sees only the
 //! names on its own networks.
 //!
-//! A name is looked up in this order:
+//! A name is looked up among the aliases of the client's links, and then in this order:
 //!
 //! 1. Services in the client's own stack, and that stack's containers on this host.
 //! 2. Containers on user-defined networks, starting with the resolver's own network.
@@ -12,7 +12,7 @@
 
 use super::dns::{Answer, Code, Query, kind};
 use super::resolv::EMBEDDED;
-use super::{DEFAULT, Member, ServiceNames, SharedNetworks};
+use super::{DEFAULT, Member, ServiceNames, SharedNetworks, split_link};
 use ipnet::IpNet;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -26,6 +26,8 @@ const TASKS: &str = "tasks.";
 #[derive(Debug, Clone)]
 struct Entry {
     names: Vec<String>,
+    /// The links to other containers, as `NAME[:ALIAS]`.
+    links: Vec<String>,
     /// The name returned for PTR queries.
     canonical: String,
     /// The service of an instance, whose container is named `SERVICE.SUFFIX`.
@@ -160,6 +162,7 @@ impl Names {
             container.clone(),
             Entry {
                 names,
+                links: member.attachment.links.iter().map(|link| link.to_ascii_lowercase()).collect(),
                 canonical,
                 service: member.name.split_once('.').map(|(service, _)| service.to_ascii_lowercase()),
                 addresses,
@@ -247,7 +250,7 @@ impl Names {
         {
             return self.reverse(home, subnets, client, address);
         }
-        let look = |name: &str| match self.first(home, client, name) {
+        let look = |name: &str| match self.linked(home, client, name).or_else(|| self.first(home, client, name)) {
             Some(addresses) => Some((addresses, true)),
             None => Some((self.last(home, client, name)?, false)),
         };
@@ -270,6 +273,17 @@ impl Names {
         }
         shuffle(&mut fitting, random);
         outcome(Answer::Addresses(fitting))
+    }
+
+    /// Returns the addresses of the containers that the client links to under the alias `name`.
+    fn linked(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
+        let container = self.clients.get(&(home.to_owned(), client))?;
+        self.networks(home, client).find_map(|zone| {
+            let links = zone.entries.get(container)?.links.iter().map(|link| split_link(link));
+            let targets =
+                links.filter(|(_, alias)| *alias == name).filter_map(|(target, _)| zone.find(target, |_| true));
+            Some(targets.flatten().collect::<Vec<_>>()).filter(|addresses| !addresses.is_empty())
+        })
     }
 
     /// Looks up `name` in the client's own stack, then on its user-defined networks, then among
@@ -403,6 +417,7 @@ mod tests {
                 gateways: if network == "inner" { Vec::new() } else { vec!["10.0.0.1".parse().expect("an address")] },
                 dns: Vec::new(),
                 nameservers: Vec::new(),
+                links: Vec::new(),
                 hostname: String::new(),
                 aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
                 domain: String::new(),

@@ -130,6 +130,7 @@ pub(crate) fn attachment(container: &str, connected: Connected, ports: Vec<Publi
         dns: Vec::new(),
         nameservers: connected.nameserver.into_iter().collect(),
         aliases: Vec::new(),
+        links: Vec::new(),
         hostname: String::new(),
         domain: String::new(),
         ports,

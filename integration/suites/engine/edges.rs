@@ -281,6 +281,7 @@ fn filters_accept_regexes_and_any_name_of_an_image() {
 #[test]
 fn inspect_has_the_fields_needed_to_recreate_a_container() {
     let place = Place::new("anew");
+    let _ = place.ok("create --name web BB true");
     let _ = place.ok("create --name box -p 127.0.0.1:8080:80 -p 53/udp -v vol:/v:ro -v ~:/h:rslave --link web:w --health-cmd true BB true");
     assert_eq!(place.ok("inspect -f '{{if .State.Health}}some{{else}}none{{end}}' box"), "none");
     let box_ = place.inspect("box");

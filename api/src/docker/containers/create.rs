@@ -16,7 +16,7 @@ use crate::docker::overlays;
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use body::Wanted;
-use container::{ContainerConfig, Mount, MountKind};
+use container::{Mount, MountKind};
 use engine::{Engine, EngineError};
 use hyper::StatusCode;
 use serde_json::json;
@@ -55,26 +55,11 @@ fn complete(engine: &Engine, wanted: &mut Wanted) -> Result<(), EngineError> {
     }
     let is_free = |own: &Mount| !taken.iter().any(|mount| is_same_path(&mount.target, &own.target));
     config.mounts.extend(wanted.volumes.drain(..).filter(is_free));
-    let links = std::mem::take(&mut config.links);
-    config.links = links.into_iter().filter(|link| !resolves(engine, config, link)).collect();
     Ok(())
 }
 
 fn is_same_path(one: &str, other: &str) -> bool {
     one.trim_end_matches('/') == other.trim_end_matches('/')
-}
-
-/// Returns true if a shared network already resolves the alias of the link `NAME:ALIAS`. Such a
-/// link needs no entry in `/etc/hosts`, which would be wrong once the other container is replaced.
-fn resolves(engine: &Engine, config: &ContainerConfig, link: &str) -> bool {
-    let Some((name, alias)) = link.split_once(':') else { return false };
-    let Ok(other) = engine.find(name) else { return false };
-    let theirs = &other.record.config;
-    let shared = config.networks.iter().filter(|network| theirs.networks.contains(network));
-    shared.filter(|network| *network != engine::network::DEFAULT).any(|network| {
-        let aliases = theirs.endpoints.get(network).map_or(&theirs.network_aliases, |endpoint| &endpoint.aliases);
-        alias == other.name() || aliases.iter().any(|known| known == alias)
-    })
 }
 
 /// Applies `VolumeOptions.Labels` to the volumes that were created with the container `id`.

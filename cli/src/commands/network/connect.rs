@@ -19,6 +19,9 @@ pub(crate) struct Connect {
     /// Add a DNS alias for the container on the network
     #[arg(long)]
     alias: Vec<String>,
+    /// Make another container reachable under an alias: NAME[:ALIAS]
+    #[arg(long, value_name = "NAME")]
+    link: Vec<String>,
     /// MAC address of the container on the network
     #[arg(long, value_name = "MAC")]
     mac_address: Option<String>,
@@ -41,8 +44,13 @@ pub(crate) struct Disconnect {
 }
 
 pub(crate) fn connect(global: &Global, args: &Connect) -> Result<ExitCode, Error> {
-    let wanted =
-        container::Endpoint { ip: args.ip, ip6: args.ip6, aliases: args.alias.clone(), mac: args.mac_address.clone() };
+    let wanted = container::Endpoint {
+        ip: args.ip,
+        ip6: args.ip6,
+        aliases: args.alias.clone(),
+        links: args.link.clone(),
+        mac: args.mac_address.clone(),
+    };
     warn(&open(global)?.network_connect(&args.network, &args.container, &wanted)?);
     Ok(ExitCode::SUCCESS)
 }

@@ -65,6 +65,7 @@ impl Engine {
                     ip6: wanted.ip6,
                     mac,
                     aliases: wanted.aliases.clone(),
+                    links: wanted.links.clone(),
                     domain: locked.container.record.config.domainname.clone(),
                     dns: locked.container.record.config.dns.iter().filter_map(|text| text.parse().ok()).collect(),
                     default_route: leads_out,
@@ -96,18 +97,6 @@ impl Engine {
         tell(&locked.container);
         self.network_event(&network, "connect", Some(locked.container.id()));
         Ok(warnings)
-    }
-
-    /// Adds links to other containers, as `NAME:ALIAS`. They apply from the container's next start.
-    pub fn add_links(&self, container: &str, links: &[String]) -> Result<(), EngineError> {
-        if links.is_empty() {
-            return Ok(());
-        }
-        let mut locked = self.lock(container)?;
-        let own = &mut locked.container.record.config.links;
-        own.retain(|link| !links.contains(link));
-        own.extend_from_slice(links);
-        locked.save_record()
     }
 
     /// Disconnects a container from a network permanently. With `force`, succeeds even if it is not

@@ -35,6 +35,7 @@ impl Engine {
     /// Validates a configuration and its image without creating a container.
     pub fn check(&self, config: &ContainerConfig) -> Result<(), EngineError> {
         self.check_but_image(config)?;
+        self.check_links(config)?;
         self.image_of(config).map(drop)
     }
 
@@ -57,6 +58,7 @@ impl Engine {
         config.logging.limit();
         let config = &config;
         let image = self.stored_image_of(config)?;
+        self.check_links(config)?;
         let id = random::new_id();
         let data = self.roots.container_data(&id);
         let containers = self.roots.data.join("containers");

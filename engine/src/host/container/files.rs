@@ -1,7 +1,8 @@
 //! Generates a container's `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`.
 
 use super::{Container, Engine};
-use crate::container::hosts::{self, Link, edited};
+use crate::container::hosts::{self, edited};
+use crate::container::link::Link;
 use crate::container::record::Record;
 use crate::error::EngineError;
 use crate::host::network::resolver::embedded;
@@ -49,6 +50,7 @@ impl Engine {
         container: &Container,
         mode: &Mode,
         attachments: &[Attachment],
+        links: &[Link],
     ) -> Result<Vec<Mount>, EngineError> {
         let config = &container.record.config;
         let folder = match mode {
@@ -63,7 +65,11 @@ impl Engine {
             _ => {
                 let name = hostname(&container.record);
                 write(&container.data, "hostname", &format!("{name}\n"))?;
-                write(&container.data, "hosts", &self.hosts(container, mode, attachments, &name)?)?;
+                let base = match mode {
+                    Mode::Host => fs::read_to_string("/etc/hosts").unwrap_or_default(),
+                    _ => hosts::LOOPBACK.to_owned(),
+                };
+                write(&container.data, "hosts", &hosts::text(base, config, links, attachments, &name))?;
                 write(&container.data, "resolv.conf", &self.resolver(container, mode, attachments)?)?;
                 container.data.clone()
             }
@@ -101,43 +107,17 @@ impl Engine {
         }
         let mode = Mode::Networks(Vec::new());
         let name = hostname(&container.record);
-        let hosts = |attachments| self.hosts(container, &mode, attachments, &name);
+        let hosts = |attachments| hosts::text(String::new(), &container.record.config, &[], attachments, &name);
         let resolver = |attachments| self.resolver(container, &mode, attachments);
         // Skip the update if the container has made the file too large or written invalid UTF-8 to
         // it (`held` then returns `None`).
         if let Some(text) = held(&container.data.join("hosts")) {
-            write(&container.data, "hosts", &edited(&text, &hosts(before)?, &hosts(after)?))?;
+            write(&container.data, "hosts", &edited(&text, &hosts(before), &hosts(after)))?;
         }
         if held(&container.data.join("resolv.conf")) == Some(resolver(before)?) {
             write(&container.data, "resolv.conf", &resolver(after)?)?;
         }
         Ok(())
-    }
-
-    fn hosts(
-        &self,
-        container: &Container,
-        mode: &Mode,
-        attachments: &[Attachment],
-        name: &str,
-    ) -> Result<String, EngineError> {
-        let config = &container.record.config;
-        let base = match mode {
-            Mode::Host => fs::read_to_string("/etc/hosts").unwrap_or_default(),
-            _ => hosts::LOOPBACK.to_owned(),
-        };
-        let links = config.links.iter().map(|link| self.link(link)).collect::<Result<Vec<_>, _>>()?;
-        Ok(hosts::text(base, config, &links, attachments, name))
-    }
-
-    /// Looks up the container of a `--link`.
-    fn link(&self, link: &str) -> Result<Link, EngineError> {
-        let (target, alias) = link.split_once(':').unwrap_or((link, link));
-        let other = self.find(target)?;
-        let attachments = self.attachments(&other);
-        let address = attachments.iter().find_map(|attachment| attachment.addresses.first());
-        let address = address.ok_or_else(|| other.state_error("has no address to link to"))?.addr();
-        Ok(Link { address, names: format!("{alias} {} {}", other.short_id(), other.name()) })
     }
 
     fn resolver(&self, container: &Container, mode: &Mode, attachments: &[Attachment]) -> Result<String, EngineError> {
@@ -163,7 +143,7 @@ impl Engine {
 const HELD_BYTES_MAX: u64 = 64 << 10;
 
 /// Reads a container-writable file. Returns `None` if it is unreadable, too large or not UTF-8.
-fn held(path: &Path) -> Option<String> {
+pub(super) fn held(path: &Path) -> Option<String> {
     let mut text = String::new();
     let read = fs::File::open(path).ok()?.take(HELD_BYTES_MAX + 1).read_to_string(&mut text).ok()?;
     (read as u64 <= HELD_BYTES_MAX).then_some(text)
@@ -183,7 +163,7 @@ fn host_resolver(mode: &Mode) -> String {
 
 /// Overwrites a file in place instead of replacing it by a rename. The file may be bind-mounted
 /// into a running container, and the mount would keep showing the old file after a rename.
-fn write(folder: &Path, name: &str, text: &str) -> Result<(), EngineError> {
+pub(super) fn write(folder: &Path, name: &str, text: &str) -> Result<(), EngineError> {
     let path = folder.join(name);
     let written = fs::write(&path, text).and_then(|()| {
         // Set mode 0644 explicitly, so that every user in the container can read the file whatever

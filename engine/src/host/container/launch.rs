@@ -166,7 +166,10 @@ impl Engine {
         let mode = Mode::parse(&container.record.config.networks)?;
         let netns = trace::timed("network", || self.connect(container, &mode, warnings))?;
         let attachments = self.attachments(container);
-        let mut mounts = self.generated_files(container, &mode, &attachments)?;
+        self.update_links_to(container);
+        let links = self.links(container, &attachments)?;
+        let env = links.iter().flat_map(|link| link.variables(container.name())).collect();
+        let mut mounts = self.generated_files(container, &mode, &attachments, &links)?;
         self.label_own(&labels, &mounts)?;
         mounts.extend(self.mounts(container, &rootfs, &labels)?);
         mounts.extend(self.secret_mounts(container)?);
@@ -183,7 +186,7 @@ impl Engine {
                 (mount.uid_mappings, mount.gid_mappings) = (uids.clone(), gids.clone());
             }
         }
-        let prepared = Prepared { rootfs: rootfs.to_string_lossy().into_owned(), netns, mounts, labels };
+        let prepared = Prepared { rootfs: rootfs.to_string_lossy().into_owned(), netns, mounts, labels, env };
         let mut spec = self.spec(container, &prepared)?;
         if let (Some(process), Some(size)) = (spec.process.as_mut(), self.initial_size(container, streams)) {
             // Set the terminal size up front so that the program sees it from the start.
@@ -299,6 +302,7 @@ impl Engine {
                     ip: config.ip.as_deref().filter(|_| first).map(|text| parse(text, "--ip")).transpose()?,
                     ip6: config.ip6.as_deref().filter(|_| first).map(|text| parse(text, "--ip6")).transpose()?,
                     aliases: config.network_aliases.clone(),
+                    links: Vec::new(),
                     mac: config.mac.clone().filter(|_| first),
                 },
             };
@@ -311,6 +315,13 @@ impl Engine {
                 ip6: own.ip6,
                 mac: own.mac.as_deref().map(mac_address).transpose()?,
                 aliases: own.aliases,
+                links: config
+                    .links
+                    .iter()
+                    .filter(|link| !own.links.contains(link))
+                    .chain(&own.links)
+                    .cloned()
+                    .collect(),
                 domain: config.domainname.clone(),
                 dns: config.dns.iter().filter_map(|text| text.parse().ok()).collect(),
                 default_route: leads_out,
@@ -338,6 +349,7 @@ impl Engine {
         drop(reserve(&ports)?);
         let connected = usernet::start(wanted, &container.run, netns, &ports)?;
         let mut attachment = attachment(container.id(), connected, ports);
+        attachment.links.clone_from(&config.links);
         if !config.dns.is_empty() {
             // With `--dns`, the container queries the given servers directly, so remove the DNS
             // forwarder of pasta or slirp4netns from its name servers.

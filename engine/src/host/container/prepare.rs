@@ -45,6 +45,8 @@ pub(super) struct Prepared {
     pub(super) mounts: Vec<Mount>,
     /// SELinux labels; empty on hosts without SELinux.
     pub(super) labels: Labels,
+    /// The variables of links. The image's and the user's variables override them.
+    pub(super) env: Vec<String>,
 }
 
 impl Engine {
@@ -65,7 +67,8 @@ impl Engine {
             Mode::Container(name) if uts != Namespace::Host => super::hostname(&self.network_owner(name)?.record),
             _ => super::hostname(record),
         };
-        let mut env = conversion::environment(&record.defaults.env, &config.env, &host_name, config.tty);
+        let defaults = [prepared.env.as_slice(), record.defaults.env.as_slice()].concat();
+        let mut env = conversion::environment(&defaults, &config.env, &host_name, config.tty);
         if !env.iter().any(|entry| entry.starts_with("HOME=")) {
             env.push(format!("HOME={}", account.home));
         }

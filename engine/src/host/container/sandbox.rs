@@ -160,7 +160,7 @@ impl Sandbox {
         self.labels = Labels { files: labels.shared(), ..labels };
         let mode = Mode::parse(&container.record.config.networks)?;
         self.netns = engine.connect(container, &mode, &mut warnings)?;
-        self.files = engine.generated_files(container, &mode, &engine.attachments(container))?;
+        self.files = engine.generated_files(container, &mode, &engine.attachments(container), &[])?;
         self.files.retain(|mount| mount.destination != "/etc/hostname");
         self.files.iter_mut().for_each(|mount| mount.options.push("ro".to_owned()));
         engine.label_own(&self.labels, &self.files)?;
@@ -190,7 +190,7 @@ impl Sandbox {
         let process = self.labels.process.clone().filter(|_| !privileged);
         let labels = Labels { process, files: self.labels.files.clone() };
         let rootfs = rootfs.to_string_lossy().into_owned();
-        let prepared = Prepared { rootfs, netns: self.netns.clone(), mounts, labels };
+        let prepared = Prepared { rootfs, netns: self.netns.clone(), mounts, labels, env: Vec::new() };
         let mut spec = self.engine.spec(&self.engine.unrecorded(self.id().to_owned(), config), &prepared)?;
         if let Some(process) = spec.process.as_mut().filter(|_| !has_hostname) {
             process.env.retain(|entry| !entry.starts_with("HOSTNAME="));

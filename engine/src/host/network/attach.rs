@@ -79,6 +79,7 @@ impl Networks {
             dns: request.dns.clone(),
             nameservers: Vec::new(),
             aliases: request.aliases.clone(),
+            links: request.links.clone(),
             hostname: request.hostname.clone(),
             domain: request.domain.clone(),
             ports: Vec::new(),

@@ -25,7 +25,7 @@ impl Networks {
         mode: &str,
         endpoints: BTreeMap<String, types::Endpoint>,
         mac: String,
-        mut links: Vec<String>,
+        links: Vec<String>,
     ) -> Result<Self, ApiError> {
         let mode = if matches!(mode, "" | "default") { DEFAULT } else { mode };
         let named = |(name, endpoint): (String, _)| match name.as_str() {
@@ -36,8 +36,7 @@ impl Networks {
         // The first network provides the default route.
         wanted.sort_by_key(|(name, endpoint)| Reverse((endpoint.gw_priority, name == mode)));
         let mut own = Self { networks: Vec::new(), endpoints: BTreeMap::new(), mac: given(mac), links: Vec::new() };
-        for (name, mut endpoint) in wanted {
-            links.extend(endpoint.links.take().into_iter().flatten());
+        for (name, endpoint) in wanted {
             if let Some(mut endpoint) = given(self::endpoint(endpoint)?) {
                 if own.networks.is_empty() {
                     endpoint.mac = endpoint.mac.or_else(|| own.mac.clone());
@@ -51,7 +50,7 @@ impl Networks {
         if own.networks.is_empty() || is_exclusive && !own.networks.iter().any(|name| name == mode) {
             own.networks.insert(0, mode.to_owned());
         }
-        for link in links.iter().map(|text| link(text)) {
+        for link in links.into_iter().map(|text| link(&text)) {
             if !own.links.contains(&link) {
                 own.links.push(link);
             }
@@ -68,8 +67,8 @@ pub(in crate::docker) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, A
         mac_address,
         driver_opts,
         ip_address,
-        // The caller handles these fields.
-        links: _,
+        links,
+        // The caller handles this field.
         gw_priority: _,
         // A client that copies an inspected container also sends the state of that container.
         network_id: _,
@@ -91,6 +90,7 @@ pub(in crate::docker) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, A
         ip: address(&ipv4_address, "IPv4")?,
         ip6: address(&ipv6_address, "IPv6")?,
         aliases: aliases.unwrap_or_default(),
+        links: links.iter().flatten().map(|text| link(text)).collect(),
         mac: given(mac_address).filter(|_| !is_generated),
     })
 }
@@ -101,7 +101,7 @@ fn address<T: FromStr>(text: &str, family: &str) -> Result<Option<T>, ApiError> 
 }
 
 /// Converts `NAME[:ALIAS]`, or `/NAME:/OWN/ALIAS` as `inspect` shows it, to `NAME:ALIAS`.
-pub(in crate::docker) fn link(text: &str) -> String {
+fn link(text: &str) -> String {
     let (name, alias) = text.split_once(':').unwrap_or((text, text));
     format!("{}:{}", name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or(alias))
 }

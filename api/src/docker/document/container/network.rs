@@ -85,7 +85,7 @@ pub(super) fn endpoints(
 fn requested(record: &Record, network: &str) -> Endpoint {
     let config = &record.config;
     let (ip, ip6, mac, aliases) = match config.endpoints.get(network) {
-        Some(container::Endpoint { ip, ip6, aliases, mac }) => {
+        Some(container::Endpoint { ip, ip6, aliases, links: _, mac }) => {
             (ip.map(|ip| ip.to_string()), ip6.map(|ip| ip.to_string()), mac.clone(), aliases)
         }
         None if config.networks.first().is_none_or(|first| first == network) => {
@@ -100,6 +100,7 @@ fn requested(record: &Record, network: &str) -> Endpoint {
     });
     Endpoint {
         ipam_config,
+        links: config.endpoints.get(network).map(|own| own.links.clone()).filter(|links| !links.is_empty()),
         aliases: Some(aliases.clone()),
         mac_address: mac.unwrap_or_default(),
         ..Endpoint::default()
@@ -117,7 +118,7 @@ fn connected(record: &Record, attachment: &Attachment) -> Endpoint {
     let (global_ipv6_address, global_ipv6_prefix_len, ipv6_gateway) = family(IpAddr::is_ipv6);
     Endpoint {
         ipam_config: requested(record, &attachment.network).ipam_config,
-        links: None,
+        links: requested(record, &attachment.network).links,
         aliases: Some(attachment.aliases.clone()),
         mac_address: attachment.mac.clone(),
         driver_opts: None,
