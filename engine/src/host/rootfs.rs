@@ -2,7 +2,7 @@
 //! escape it.
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-use nix::sys::stat::Mode;
+use nix::sys::stat::{Mode, fchmod, mkdirat};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
@@ -61,6 +61,20 @@ impl Rootfs {
     /// Returns true if `path` is a directory inside the root.
     pub fn is_dir(&self, path: &str) -> bool {
         self.file(Path::new(path), OFlag::O_PATH | OFlag::O_DIRECTORY).is_ok()
+    }
+
+    /// Creates the directory `path` and its parents inside the root, with mode 0755.
+    pub fn create_dirs(&self, path: &Path) -> io::Result<()> {
+        let mode = Mode::from_bits_truncate(0o755);
+        for path in path.ancestors().collect::<Vec<_>>().into_iter().rev() {
+            let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
+            match mkdirat(self.file(parent, OFlag::O_PATH | OFlag::O_DIRECTORY)?, name, mode) {
+                Ok(()) => fchmod(self.file(path, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW)?, mode)?,
+                Err(nix::Error::EEXIST) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+        Ok(())
     }
 
     /// Looks up a program like `execvp`: a name without a slash is searched in `path_variable`.

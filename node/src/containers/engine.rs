@@ -185,7 +185,7 @@ impl Host {
         // The engine rejects a CPU limit above the host's CPU count, so cap it.
         let limits = &mut container.resources.limits;
         limits.cpu_nanos = limits.cpu_nanos.min(host_cpu_nanos());
-        Ok(self.engine.create(&container).map_err(HostError::of)?.id)
+        Ok(self.engine.create_to_start(&container).map_err(HostError::of)?.id)
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let how = CreateOptions::of(&args.flags);
     let config = args.flags.config()?;
-    let made = create(global, &engine, &config, &how)?;
+    let made = create(global, &engine, &config, &how, Engine::create)?;
     println!("{}", made.id);
     Ok(ExitCode::SUCCESS)
 }
@@ -47,12 +47,13 @@ impl CreateOptions {
     }
 }
 
-/// Creates a container, pulling its image first if the pull policy requires it.
+/// Creates a container with `operation`, pulling its image first if the pull policy requires it.
 pub(crate) fn create(
     global: &Global,
     engine: &Engine,
     config: &ContainerConfig,
     how: &CreateOptions,
+    operation: fn(&Engine, &ContainerConfig) -> Result<Created, EngineError>,
 ) -> Result<Created, Error> {
     let fail = |error| explain(error).code(125);
     let pull = how.pull.as_str();
@@ -70,7 +71,7 @@ pub(crate) fn create(
     let made = (|| {
         if pull == "missing" && !how.replace {
             // The image is usually there, so look it up only once.
-            match engine.create(config) {
+            match operation(engine, config) {
                 Err(EngineError::Image { missing: true, .. }) => {}
                 made => return made.map_err(fail),
             }
@@ -100,7 +101,7 @@ pub(crate) fn create(
                 Err(error) => return Err(fail(error)),
             }
         }
-        engine.create(config).map_err(|error| match error {
+        operation(engine, config).map_err(|error| match error {
             EngineError::Image { missing: true, .. } => guess(engine, config, fail(error)),
             error => fail(error),
         })

@@ -61,7 +61,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let wants =
         |stream: &str| args.attach.is_empty() || args.attach.iter().any(|name| name.eq_ignore_ascii_case(stream));
     let stdin = if args.attach.is_empty() { interactive } else { interactive && wants("stdin") };
-    let made = create(global, &engine, &config, &how)?;
+    let made = create(global, &engine, &config, &how, ::engine::Engine::create_to_start)?;
     if args.detach {
         return detached(&engine, &made.id, config.remove);
     }

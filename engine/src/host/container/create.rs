@@ -1,5 +1,4 @@
-//! `create`: validates a container's configuration and stores its record. Nothing is mounted,
-//! connected or started.
+//! `create`: validates a container's configuration, stores its record and fills its volumes.
 
 use super::Engine;
 use super::images::{FoundImage, StoredImage};
@@ -53,12 +52,26 @@ impl Engine {
 
     /// Creates a container. Its image must already be in the local store.
     pub fn create(&self, config: &ContainerConfig) -> Result<Created, EngineError> {
+        let created = self.create_to_start(config)?;
+        if let Err(error) = self.populate(&created.id) {
+            self.remove(&created.id, true, true).ok();
+            return Err(error);
+        }
+        Ok(created)
+    }
+
+    /// Like [`Self::create`], for a caller that starts the container at once. The start then fills
+    /// the volumes and creates the working directory, which saves one mount of the image.
+    pub fn create_to_start(&self, config: &ContainerConfig) -> Result<Created, EngineError> {
         let warnings = check(config)?;
         let mut config = self.with_networks_named(config)?;
         config.logging.limit();
         let config = &config;
         let image = self.stored_image_of(config)?;
         self.check_links(config)?;
+        for name in [&config.pid, &config.ipc].into_iter().filter_map(|mode| mode.strip_prefix("container:")) {
+            self.find(name)?;
+        }
         let id = random::new_id();
         let data = self.roots.container_data(&id);
         let containers = self.roots.data.join("containers");

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// Subdirectory of a container's run directory where volume subpaths are bind-mounted.
@@ -70,6 +71,40 @@ impl Engine {
         self.label_volumes(record)
     }
 
+    /// Fills the empty volumes of a new container from its image, and creates the directory of
+    /// `--workdir`. Other containers and `cp` can see both before the first start.
+    pub(super) fn populate(&self, id: &str) -> Result<(), EngineError> {
+        let locked = self.lock(id)?;
+        let (container, volumes) = (&locked.container, self.volumes());
+        let config = &container.record.config;
+        let mut wanted = Vec::new();
+        for mount in config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.no_copy) {
+            wanted.push((mount, volumes.find(&mount.source)?));
+        }
+        let has_files = |volume| fs::read_dir(volumes.path(volume)).is_ok_and(|mut files| files.next().is_some());
+        if locked.is_active() || (config.workdir.is_empty() && wanted.iter().all(|(_, volume)| has_files(volume))) {
+            return Ok(());
+        }
+        let run = fs::DirBuilder::new().recursive(true).mode(0o700).create(&container.run);
+        run.map_err(EngineError::io(format!("create {}", container.run.display())))?;
+        let rootfs = self.rootfs(container)?;
+        let root = Rootfs::open(&rootfs).map_err(EngineError::io(format!("open {}", rootfs.display())))?;
+        for (mount, volume) in wanted.iter().filter(|(mount, _)| root.is_dir(&mount.target)) {
+            volumes.prepare(volume)?;
+            self.fill_volume(container, &rootfs, mount, volume)?;
+        }
+        mark_filled(container)?;
+        // Only the runtime can create it as the root of the container's own user namespace. The
+        // runtime also repeats a failed attempt, and reports the error.
+        if self.id_mappings(container)?.0.is_empty() {
+            root.create_dirs(Path::new(&config.workdir)).ok();
+        }
+        drop(root);
+        self.rootfs_release(container)?;
+        fs::remove_dir(&container.run).ok();
+        Ok(())
+    }
+
     /// Labels the named volumes of a service's container with the service's name, so that
     /// `volume prune` keeps them.
     pub fn label_volumes(&self, record: &Record) -> Result<(), EngineError> {
@@ -91,10 +126,7 @@ impl Engine {
         let mounts = container.record.config.mounts.iter().map(|mount| self.mount(container, rootfs, mount, labels));
         let mounts = mounts.collect::<Result<_, _>>()?;
         self.label_volumes(&container.record)?;
-        if !container.record.config.mounts.is_empty() {
-            let filled = container.data.join(FILLED);
-            fs::write(&filled, "").map_err(EngineError::io(format!("write {}", filled.display())))?;
-        }
+        mark_filled(container)?;
         Ok(mounts)
     }
 
@@ -140,7 +172,7 @@ impl Engine {
         pin(&container.run, &part).map(|place| place.to_string_lossy().into_owned()).map_err(step())
     }
 
-    /// Copies the image's files into an empty volume, unless the container has been started before.
+    /// Copies the image's files into an empty volume, once per container.
     pub(super) fn fill_volume(
         &self,
         container: &Container,
@@ -195,6 +227,14 @@ impl Engine {
             }
         }
     }
+}
+
+fn mark_filled(container: &Container) -> Result<(), EngineError> {
+    if container.record.config.mounts.is_empty() {
+        return Ok(());
+    }
+    let filled = container.data.join(FILLED);
+    fs::write(&filled, "").map_err(EngineError::io(format!("write {}", filled.display())))
 }
 
 fn names_plugin(mount: &Mount) -> bool {
