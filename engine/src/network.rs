@@ -56,19 +56,18 @@ pub enum Error {
     /// No subnet is free.
     #[error("no free subnet for network {name}: every candidate overlaps a route of this host; give one with --subnet")]
     NoSubnet { name: String },
-    /// The wanted address is held by another container.
-    #[error("address {address} is already in use on network {network} by container {holder}")]
+    /// The wanted address is held by another container or by the network itself.
+    #[error("address {address} is already in use on network {network} by {holder}")]
     AddressTaken { address: IpAddr, network: String, holder: String },
     /// Every address in the network's subnet is already assigned.
     #[error("no free address left in {subnet} of network {network}")]
     Exhausted { network: String, subnet: IpNet },
     /// A host port is taken by another container.
-    #[error("host port {port} is already allocated by container {holder}")]
+    #[error("host port {port} is already allocated by {holder}")]
     PortTaken {
         /// The port as `ADDRESS:PORT/PROTOCOL`.
         port: String,
-        /// The name of the container that already publishes the port. If no such container is
-        /// known, this is the text "another program's rule".
+        /// A description of the holder, such as "container web".
         holder: String,
     },
     /// A host port is used by a mesh service.

@@ -437,7 +437,7 @@ impl Networks {
 fn refused(refusal: Refusal, network: &Network, subnet: &Subnet, wanted: Option<IpAddr>) -> Error {
     match (refusal, wanted) {
         (Refusal::Taken(holder), Some(address)) => {
-            let holder = holder.get(..12).unwrap_or(&holder).to_owned();
+            let holder = format!("container {}", holder.get(..12).unwrap_or(&holder));
             Error::AddressTaken { address, network: network.name.clone(), holder }
         }
         (Refusal::Io(source), _) => Error::Io { step: format!("lease an address of {}", subnet.subnet), source },

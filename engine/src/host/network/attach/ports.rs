@@ -106,7 +106,10 @@ impl Networks {
                 }
             }
         }
-        Err(Error::PortTaken { port: port_text(&ports[0]), holder: "(several, starting concurrently)".to_owned() })
+        Err(Error::PortTaken {
+            port: port_text(&ports[0]),
+            holder: "containers that are starting concurrently".to_owned(),
+        })
     }
 
     fn publish_any(
@@ -187,10 +190,10 @@ impl Networks {
                 .into_iter()
                 .find(|member| member.attachment.addresses.iter().any(|net| net.addr() == target))
             {
-                return Ok(member.name);
+                return Ok(format!("container {}", member.name));
             }
         }
-        Ok(format!("at {target}"))
+        Ok(format!("a firewall rule that forwards it to {target}"))
     }
 
     /// Unpublishes ports of an attached container. Ignores ports that are not published.
