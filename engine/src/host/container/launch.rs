@@ -30,6 +30,10 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// A marker file in a container's run directory. Another container has joined its network
+/// namespace, which may therefore outlive it.
+pub(super) const JOINED: &str = "joined";
+
 /// A container that has just been started, with the connection to its monitor.
 #[derive(Debug)]
 pub struct Launch {
@@ -250,6 +254,8 @@ impl Engine {
                 }
                 let file = other.run.join("netns");
                 if file.exists() {
+                    let mark = other.run.join(JOINED);
+                    fs::write(&mark, "").map_err(EngineError::io(format!("write {}", mark.display())))?;
                     return Ok(Some(file.to_string_lossy().into_owned()));
                 }
                 return Ok(match Mode::parse(&other.record.config.networks)? {

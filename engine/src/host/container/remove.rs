@@ -69,7 +69,7 @@ impl Engine {
         attachments.retain(|attachment| !crate::network::usernet::is_one(attachment));
         let mut left = Vec::new();
         for attachment in &attachments {
-            let detached = if container.record.is_ephemeral() {
+            let detached = if container.record.is_ephemeral() && !container.run.join(super::launch::JOINED).exists() {
                 networks.abandon(attachment)
             } else {
                 networks.detach(attachment)
