@@ -151,7 +151,7 @@ fn disconnect(context: &Context, request: &mut Request) -> Result<Response, ApiE
         ));
     }
     match context.engine.network_disconnect(&network.name, container.id(), force) {
-        Ok(()) => Ok(Response::empty(StatusCode::OK)),
+        Ok(_warnings) => Ok(Response::empty(StatusCode::OK)),
         Err(EngineError::State { .. }) if !is_on(&container, &network) => {
             let message = format!("container {} is not connected to network {}", container.id(), network.name);
             Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message))

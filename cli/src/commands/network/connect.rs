@@ -56,6 +56,6 @@ pub(crate) fn connect(global: &Global, args: &Connect) -> Result<ExitCode, Error
 }
 
 pub(crate) fn disconnect(global: &Global, args: &Disconnect) -> Result<ExitCode, Error> {
-    open(global)?.network_disconnect(&args.network, &args.container, args.force)?;
+    warn(&open(global)?.network_disconnect(&args.network, &args.container, args.force)?);
     Ok(ExitCode::SUCCESS)
 }

@@ -4,10 +4,10 @@
 use super::{Container, Engine};
 use crate::container::check::mac_address;
 use crate::error::EngineError;
-use crate::host::monitor::client::Client;
+use crate::host::monitor::client::{Client, ReplyOutcome};
 use crate::host::network::Networks;
 use crate::host::network::usernet;
-use crate::monitor::protocol::Request;
+use crate::monitor::protocol::{Reply, Request};
 use crate::network::{Attach, Attachment, Mode};
 use container::Endpoint;
 use std::path::PathBuf;
@@ -94,20 +94,20 @@ impl Engine {
             config.endpoints.insert(network.name.clone(), wanted.clone());
         }
         locked.save_record()?;
-        tell(&locked.container);
+        warnings.extend(tell(&locked.container));
         self.network_event(&network, "connect", Some(locked.container.id()));
         Ok(warnings)
     }
 
     /// Disconnects a container from a network permanently. With `force`, succeeds even if it is not
-    /// connected.
-    pub fn network_disconnect(&self, network: &str, container: &str, force: bool) -> Result<(), EngineError> {
+    /// connected. Returns warnings.
+    pub fn network_disconnect(&self, network: &str, container: &str, force: bool) -> Result<Vec<String>, EngineError> {
         let networks = self.networks();
         if network == "none" && own_networks(&self.find(container)?)?.is_empty() {
             // The container is on no network, so disconnecting it from `none` succeeds and does
             // nothing. docker requires this step before `network connect`, so existing scripts
             // perform it.
-            return Ok(());
+            return Ok(Vec::new());
         }
         let network = networks.find(network)?;
         let mut locked = self.lock(container)?;
@@ -141,11 +141,14 @@ impl Engine {
         locked.container.record.config.networks = names;
         locked.container.record.config.endpoints.remove(&network.name);
         locked.save_record()?;
-        tell(&locked.container);
+        let warnings = tell(&locked.container).into_iter().collect();
         self.network_event(&network, "disconnect", Some(locked.container.id()));
         // Rewrite the container's `hosts` and `resolv.conf` last. If that fails, the disconnect has
         // already been completed and saved.
-        if locked.is_active() { self.update_network_files(&locked.container, &before, &kept) } else { Ok(()) }
+        if locked.is_active() {
+            self.update_network_files(&locked.container, &before, &kept)?;
+        }
+        Ok(warnings)
     }
 
     /// Publishes a running container's ports on the network of `attachment`. The host ports need no
@@ -203,10 +206,14 @@ fn own_networks(container: &Container) -> Result<Vec<String>, EngineError> {
 
 /// Notifies the container's monitor process that the container joined or left a network. The
 /// monitor needs to know because it supervises the DNS resolver of each of the container's
-/// networks. Errors are ignored.
-fn tell(container: &Container) {
-    if let Ok(mut client) = Client::connect(&container.run) {
-        client.send(&Request::NetworksChanged).and_then(|()| client.reply_within(ACK_TIMEOUT)).ok();
+/// networks. Returns a warning if the monitor could not reserve a published port.
+fn tell(container: &Container) -> Option<String> {
+    let mut client = Client::connect(&container.run).ok()?;
+    match client.send(&Request::NetworksChanged).and_then(|()| client.reply_within(ACK_TIMEOUT)) {
+        Ok(ReplyOutcome::Received(Reply::Refused { message })) => {
+            Some(format!("{message}: free the port and restart container {}", container.name()))
+        }
+        _ => None,
     }
 }
 

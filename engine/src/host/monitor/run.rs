@@ -23,7 +23,7 @@ use crate::host::clock::now;
 use crate::host::events;
 use crate::host::file;
 use crate::host::log::Writer;
-use crate::host::network::{Reservation, reserve_but};
+use crate::host::network::{Reservation, reserve, reserve_but};
 use crate::log::{Origin, Stream};
 use crate::monitor::core::{Action, ClientId, Config, Core, Durable, Event, Now};
 use crate::monitor::protocol::{Reply, Request, SOCKET};
@@ -412,8 +412,9 @@ impl Monitor {
             Request::Resize { rows, columns } => return self.resize(rows, columns),
             Request::NetworksChanged => {
                 self.names.look_anew();
-                self.ports_anew();
-                return self.connections[at].reply(&Reply::Done);
+                let errors = self.ports_anew();
+                let reply = errors.first().map_or(Reply::Done, |error| Reply::Refused { message: error.to_string() });
+                return self.connections[at].reply(&reply);
             }
             Request::NeighboursChanged => {
                 self.ring.joined(&self.plan);
@@ -493,20 +494,25 @@ impl Monitor {
         Ok((held, carrying))
     }
 
-    /// Updates port reservations and proxies after a network change.
-    fn ports_anew(&mut self) {
+    /// Updates port reservations and proxies after a network change. Leaves out the ports that a
+    /// host program has taken, and returns their errors.
+    fn ports_anew(&mut self) -> Vec<crate::network::Error> {
         let attachments: Vec<Attachment> = file::load(&self.plan.data.join("network.json")).unwrap_or_default();
         let former = (self.plan.ports.clone(), self.plan.forwards.clone());
         self.plan.take_ports(&attachments);
-        if (&self.plan.ports, &self.plan.forwards) == (&former.0, &former.1) {
-            return;
+        let mut errors = Vec::new();
+        if (&self.plan.ports, &self.plan.forwards) == (&former.0, &former.1) || self.ports.take().is_none() {
+            return errors;
         }
-        if self.ports.take().is_some() {
-            // Bind the new set of ports. This fails if another program has taken one of them.
-            // Ignore the error, because the ports that the kernel forwards with NAT rules work
-            // anyway.
-            self.ports = self.hold_ports().ok();
-        }
+        let Plan { ports, forwards, .. } = &mut self.plan;
+        ports.retain(|port| {
+            let Err(error) = reserve(std::slice::from_ref(port)) else { return true };
+            forwards.retain(|forward| (forward.listen.port(), forward.protocol) != (port.host_port, port.protocol));
+            errors.push(error);
+            false
+        });
+        self.ports = Some(self.hold_ports().map_err(|error| errors.push(error)).unwrap_or_default());
+        errors
     }
 
     /// Handles the exit of the container's process: drains its output, reaps it and deletes its
