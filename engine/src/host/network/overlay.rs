@@ -8,6 +8,7 @@ mod ports;
 mod services;
 
 use super::firewall::conntrack;
+use super::interface::BRIDGE_GROUP;
 use super::sources::{LEASE, Sources};
 use crate::network::overlay::{
     DEVICE, Local, MARK, MARK_MASK, OpenPort, Peer, RULE_PRIORITY, TABLE, TABLE_BASE, Wanted, device_address,
@@ -520,8 +521,10 @@ fn questions(batch: &mut Batch<'_>, local: &Local) {
         question().family(IPV4).network_header(16, 4, R1).mask(R1, &mask).equals(R1, &network.octets())
     };
     let of_container = question().meta(meta::IIFNAME, R1).equals(R1, BRIDGE_PREFIX.as_bytes());
+    let of_named_bridge = question().meta(meta::IIFGROUP, R1).equals(R1, &BRIDGE_GROUP.to_ne_bytes());
     let own = to(8, Ipv4Addr::new(127, 0, 0, 0)).network_header(16, 4, R1).differs(R1, &Ipv4Addr::LOCALHOST.octets());
     batch
+        .rule("prerouting", &of_named_bridge.destined_to_its_interface().verdict(Verdict::Return))
         .rule("prerouting", &of_container.destined_to_its_interface().verdict(Verdict::Return))
         .rule("output", &to(local.subnet.prefix_len(), local.subnet.network()).verdict(Verdict::Return))
         .rule("output", &own.verdict(Verdict::Return));
