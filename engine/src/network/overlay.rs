@@ -13,6 +13,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+/// Name of the network that connects the containers of a mesh.
+pub(crate) const NETWORK: &str = "mesh";
 /// Interface name of the overlay's VXLAN device.
 pub const DEVICE: &str = "sh-vxlan";
 /// The nf_tables table's name; the family is inet.
@@ -182,6 +184,11 @@ impl Local {
     pub fn inner_mtu(&self) -> u32 {
         self.mtu.saturating_sub(OVERHEAD_BYTES)
     }
+}
+
+/// Returns the network that contains `subnet`, those of all other nodes and the virtual addresses.
+pub(crate) fn mesh(subnet: IpNet) -> IpNet {
+    IpNet::new_assert(subnet.addr(), if subnet.addr().is_ipv4() { MESH_PREFIX } else { MESH_PREFIX6 }).trunc()
 }
 
 /// Returns the index of a node's /24 subnet within the mesh's /12.

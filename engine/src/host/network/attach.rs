@@ -18,7 +18,7 @@ use super::ipam::{Refusal, absent};
 use super::resolver;
 use crate::host::network::Networks;
 use crate::network::{
-    ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, plan,
+    ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, overlay, plan,
 };
 use bridge::{build, frames_are_filtered};
 use ipnet::IpNet;
@@ -492,6 +492,13 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
             .step(|| format!("give {} the address {address}", out.interface))?;
     }
     link::up(inside, interface).step(|| format!("set {} up", out.interface))?;
+    if !request.default_route && network.name == overlay::NETWORK && network.routed() {
+        for (address, gateway) in out.addresses.iter().zip(&out.gateways) {
+            let destination = overlay::mesh(*address);
+            route::route_add(inside, &route::Route { destination, ..route::Route::default(*gateway, interface) })
+                .step(|| format!("add the route to {destination}"))?;
+        }
+    }
     if !request.default_route || network.internal {
         return Ok(());
     }

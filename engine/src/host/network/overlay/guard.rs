@@ -14,7 +14,7 @@
 //! - `outgoing` stops programs on this host from sending forged VXLAN packets to members.
 
 use super::ELEMENTS_MAX;
-use crate::network::overlay::{DEVICE, Local, MARK, OpenPort, Wanted, device_address, mac};
+use crate::network::overlay::{DEVICE, Local, MARK, OpenPort, Wanted, device_address, mac, mesh};
 use crate::network::plan::BRIDGE_PREFIX;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use kernel::nftables::{Batch, Element, Hook, IPV4, IPV6, Kind, R1, R32, Rule, Type, Verdict, ct, meta, octets, part};
@@ -62,14 +62,6 @@ const V4: Version =
     Version { family: IPV4, source: 12, destination: 16, length: 4, origins: "origins4", published: "published4" };
 const V6: Version =
     Version { family: IPV6, source: 8, destination: 24, length: 16, origins: "origins6", published: "published6" };
-
-/// Returns the network that contains the subnets of all nodes: a /12 for IPv4, a /48 for IPv6.
-fn mesh(subnet: IpNet) -> IpNet {
-    match subnet {
-        IpNet::V4(subnet) => Ipv4Net::new(subnet.network(), 12).expect("12 fits IPv4").trunc().into(),
-        IpNet::V6(subnet) => Ipv6Net::new(subnet.network(), 48).expect("48 fits IPv6").trunc().into(),
-    }
-}
 
 /// Extends `rule` to load the packet's source MAC address and source subnet into registers.
 /// Together they form the lookup key for the `origins` set, which records the subnet that each node
