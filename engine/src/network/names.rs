@@ -74,6 +74,12 @@ impl Services {
         (stacks.len() == 1).then(|| addresses.flatten().copied().collect())
     }
 
+    /// Returns a fully qualified name of the service that has `address`.
+    fn name_of(&self, address: IpAddr) -> Option<&String> {
+        let names = self.addresses.iter().filter(|(_, addresses)| addresses.contains(&address)).map(|(name, _)| name);
+        names.filter(|name| name.ends_with(MESH) && !name.starts_with(TASKS)).min()
+    }
+
     /// Returns the addresses of `name` if it spells out its stack, as `shop_db` does.
     fn of_named_stack(&self, name: &str) -> Option<&Vec<IpAddr>> {
         let stack = self.stacks.get(name)?.strip_suffix(MESH)?;
@@ -357,6 +363,9 @@ impl Names {
         for zone in self.networks(home, client) {
             if let Some(entry) = zone.entries.values().find(|entry| entry.addresses.contains(&address)) {
                 return Outcome::Answer(Answer::Name(entry.canonical.clone()));
+            }
+            if let Some(name) = zone.services.as_ref().and_then(|services| services.name_of(address)) {
+                return Outcome::Answer(Answer::Name(name.clone()));
             }
         }
         // No container has this address. If it lies in one of this network's subnets, answer
