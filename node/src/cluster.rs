@@ -227,7 +227,7 @@ pub(crate) async fn ask_held(mesh: &Mesh, me: &NodeId, to: &NodeId, ports: &[Hos
 }
 
 async fn held_here(ports: Vec<HostPort>) -> Vec<Held> {
-    tokio::task::spawn_blocking(move || listening::held(&ports, &[])).await.unwrap_or_default()
+    tokio::task::spawn_blocking(move || listening::unavailable(&ports, &[])).await.unwrap_or_default()
 }
 
 async fn call<T: DeserializeOwned>(mesh: &Mesh, to: &NodeId, ask: &Ask) -> Result<T, CallError> {

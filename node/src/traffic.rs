@@ -467,7 +467,7 @@ async fn skip_held_ports(context: &Context, next: &mut Traffic, had: &BTreeSet<H
     let known = held.clone();
     let found = match new.is_empty() {
         true => Vec::new(),
-        false => tokio::task::spawn_blocking(move || listening::held(&new, &known)).await.unwrap_or_default(),
+        false => tokio::task::spawn_blocking(move || listening::unavailable(&new, &known)).await.unwrap_or_default(),
     };
     for port in &found {
         next.ports.remove(&port.port);

@@ -24,7 +24,8 @@ pub use addresses::host_addresses;
 #[cfg(feature = "client")]
 pub(crate) use attach::settle;
 pub use attach::{Reservation, loopback, reserve, reserve_but};
-pub use overlay::{Overlay, end_connections};
+pub use firewall::container_ports;
+pub use overlay::{Overlay, end_connections, forwarded_ports};
 pub use proxy::ProxyPorts;
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;

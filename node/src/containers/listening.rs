@@ -2,7 +2,7 @@
 //! leaves no trace in the application's log.
 
 #[cfg(feature = "engine")]
-use ::engine::host::network::is_resolver;
+use ::engine::host::network::{container_ports, forwarded_ports, is_resolver};
 use container::{HostPort, Protocol};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +82,19 @@ pub fn held(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
         before(&port).cloned().unwrap_or_else(|| Held { port, program: program() })
     });
     held.collect()
+}
+
+/// Returns the `ports` that a service cannot get, because a host process or a container has them.
+/// A port that the firewall already forwards to a service stays with that service.
+pub(crate) fn unavailable(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
+    #[cfg(feature = "engine")]
+    let (forwarded, published) = (forwarded_ports(), container_ports());
+    #[cfg(not(feature = "engine"))]
+    let (forwarded, published) = (Vec::<HostPort>::new(), Vec::<HostPort>::new());
+    let new = ports.iter().copied().filter(|port| !forwarded.contains(port));
+    let (taken, rest): (Vec<_>, Vec<_>) = new.partition(|port| published.iter().any(|other| other.overlaps(port)));
+    let taken = taken.into_iter().map(|port| Held { port, program: "a container".to_owned() });
+    taken.chain(held(&rest, known)).collect()
 }
 
 /// Always returns false, because a build without the `engine` feature runs no DNS resolvers for

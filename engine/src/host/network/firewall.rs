@@ -6,6 +6,7 @@
 pub(crate) mod conntrack;
 pub(crate) mod table;
 
+use container::{HostPort, Protocol};
 use kernel::netlink::message::{Attributes, Buffer, DUMP, Message, be32, text};
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements, octets};
@@ -240,10 +241,7 @@ impl Firewall {
     }
 
     fn elements(&mut self, set: &str) -> io::Result<Vec<Element>> {
-        let mut b = Buffer::message(GETSETELEM, DUMP, &[INET, 0, 0, 0]);
-        b.text(1, TABLE);
-        b.text(2, set);
-        Ok(self.socket.query(&b)?.iter().flat_map(elements).collect())
+        dump(&mut self.socket, TABLE, set)
     }
 
     /// Checks where a host port is currently forwarded. Returns `Some(true)` if it goes to the
@@ -316,6 +314,34 @@ impl Firewall {
         });
         Ok(found)
     }
+}
+
+/// Returns the host ports that the firewall forwards to single containers.
+pub fn container_ports() -> Vec<HostPort> {
+    let mut ports = host_ports(TABLE, &["port4", "port6", "addrport4", "addrport6"]);
+    ports.retain(|port| !port.address.is_some_and(|address| super::is_resolver(address, port.port)));
+    ports
+}
+
+/// Returns the keys of `maps`, which consist of an optional address, a protocol and a port. A
+/// missing map counts as empty.
+pub(super) fn host_ports(table: &str, maps: &[&str]) -> Vec<HostPort> {
+    let Ok(mut socket) = Socket::open(Family::Netfilter) else { return Vec::new() };
+    let decode = |(key, _): Element| {
+        let (address, &[number, _, _, _, high, low, _, _]) = key.split_last_chunk::<8>()?;
+        let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|protocol| protocol.number() == number)?;
+        let ipv4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
+        let address = ipv4.or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from)).ok();
+        Some(HostPort { port: u16::from_be_bytes([high, low]), protocol, address })
+    };
+    maps.iter().flat_map(|map| dump(&mut socket, table, map).unwrap_or_default()).filter_map(decode).collect()
+}
+
+fn dump(socket: &mut Socket, table: &str, set: &str) -> io::Result<Vec<Element>> {
+    let mut b = Buffer::message(GETSETELEM, DUMP, &[INET, 0, 0, 0]);
+    b.text(1, table);
+    b.text(2, set);
+    Ok(socket.query(&b)?.iter().flat_map(elements).collect())
 }
 
 /// Commits one transaction on any table in the network namespace of `socket`.

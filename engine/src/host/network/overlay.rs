@@ -7,6 +7,8 @@ mod guard;
 mod ports;
 mod services;
 
+pub use ports::forwarded_ports;
+
 use super::firewall::conntrack;
 use super::interface::BRIDGE_GROUP;
 use super::sources::{LEASE, Sources};

@@ -2,8 +2,8 @@
 //! destination to a random backend, and an entry in a verdict map that jumps to this chain.
 
 use super::ELEMENTS_MAX;
-use crate::host::network::firewall::conntrack;
-use crate::network::overlay::{Backend, Local, spread};
+use crate::host::network::firewall::{conntrack, host_ports};
+use crate::network::overlay::{Backend, Local, TABLE, spread};
 use crate::network::{Error, Step};
 use container::{HostPort, Protocol};
 use kernel::nftables::{Batch, Data, Element, IPV4, IPV6, Kind, R1, R2, R32, Rule, Type, meta, octets, part};
@@ -17,6 +17,11 @@ const ON_ONE4: &str = "ingress4";
 const ON_ONE6: &str = "ingress6";
 
 type Ports = BTreeMap<HostPort, BTreeSet<Backend>>;
+
+/// Returns the host ports that the firewall forwards to services, also for an earlier process.
+pub fn forwarded_ports() -> Vec<HostPort> {
+    host_ports(TABLE, &[ON_ALL, ON_ONE4, ON_ONE6])
+}
 
 /// Creates the verdict maps for ports that are published on a single host address, and the rules
 /// that look up each packet's destination in these maps.
