@@ -143,7 +143,8 @@ impl OnEnd for Record {
 impl Drop for Record {
     fn drop(&mut self) {
         let (status, latency_us) = self.answer.unwrap_or_else(|| (CLIENT_LEFT, self.elapsed_us()));
-        let (transfer, retries, error) = (self.transfer, self.attempts.count.saturating_sub(1), self.attempts.error);
+        let retries = self.attempts.count.saturating_sub(1) + u8::from(self.attempts.is_repeated);
+        let (transfer, error) = (self.transfer, self.attempts.error);
         let sample = Sample { status, transfer, latency_us, retries, failed: error.is_some() && status >= 500 };
         let route = self.route.as_ref();
         let backend = route.zip(self.attempts.backend.as_ref()).and_then(|(route, used)| route.backend(used.address));

@@ -2,6 +2,7 @@
 //!
 //! A request moves on to the next backend as long as no backend has received it. After that it is
 //! sent again only if the route allows it, since a request may be what made the backend crash.
+//! The exception is an idempotent request on a reused connection, which is repeated once.
 
 mod attempt;
 mod budget;
@@ -44,6 +45,8 @@ pub(crate) struct Attempts {
     /// The last backend that was tried.
     pub(crate) backend: Option<Arc<Backend>>,
     pub(crate) count: u8,
+    /// True if the request was sent again because a reused connection lost it.
+    pub(crate) is_repeated: bool,
     /// The reason why the proxy answered in place of a backend.
     pub(crate) error: Option<&'static str>,
 }
@@ -117,6 +120,7 @@ impl Connections {
                 source: &source,
                 limits: &route.limits,
                 single_use: false,
+                is_repeated: &mut attempts.is_repeated,
             };
             let error = match attempt.run().await {
                 Ok(mut answer) => {
@@ -149,12 +153,19 @@ impl Connections {
         let source = Source::take(&mut request, None).map_err(|error| upload_refusal(&error).1)?;
         let defaults = Limits::default();
         let limits = Limits { idle_ms: defaults.response_ms, ..defaults };
-        let mut reason = "no backend";
+        let (mut reason, mut is_repeated) = ("no backend", false);
         for &address in addresses {
             let tls = tls.map(|(name, trust)| tls::Peer::new(name, address, trust.clone(), false));
             let (pool, destination) = (&self.pool, Destination::new(address, tls));
-            let mut attempt =
-                Attempt { pool, destination, request: &mut request, source: &source, limits: &limits, single_use };
+            let mut attempt = Attempt {
+                pool,
+                destination,
+                request: &mut request,
+                source: &source,
+                limits: &limits,
+                single_use,
+                is_repeated: &mut is_repeated,
+            };
             match attempt.run().await {
                 Ok(answer) => return Ok(*answer.into_response(())),
                 Err(error @ Error::Unreachable(_)) => reason = error.refusal().1,
@@ -184,7 +195,9 @@ impl Search {
         match error {
             Error::Unreachable(Unreachable::Local) => false,
             Error::Unreachable(_) | Error::Failed(Failure::NotReceived) => true,
-            Error::Failed(Failure::Closed | Failure::Malformed) if self.retries > 0 && withdraw() => {
+            Error::Failed(Failure::Unanswered | Failure::Closed | Failure::Malformed)
+                if self.retries > 0 && withdraw() =>
+            {
                 self.retries -= 1;
                 self.reached = Some(address);
                 true

@@ -19,6 +19,8 @@ mod manual;
 mod middlewares;
 #[path = "edge/process.rs"]
 mod process;
+#[path = "edge/reuse.rs"]
+mod reuse;
 #[path = "edge/rfc9113.rs"]
 mod rfc9113;
 #[path = "edge/rig.rs"]

@@ -90,6 +90,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_LOAD_REQUESTS"),
     },
     Count {
+        name: "gunicorn",
+        round: "GET requests through the proxy to each of two kinds of gunicorn workers, in bursts about 2 s apart",
+        ci: 75,
+        soak: 10_000,
+        variable: Some("SHOAL_GUNICORN_REQUESTS"),
+    },
+    Count {
         name: "data",
         round: "updates, crashes, restarts, reboots, drains or partitions while a service writes to its volume",
         ci: 4,

@@ -41,6 +41,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "crash" => crash(number),
         "image" => case("registry", "random_pushes_pulls", "SHOAL_IMAGE_OPERATIONS", number),
         "load" => load(number, counts::of("kills")?.soak),
+        "gunicorn" => case("edge", "gunicorn_with", "SHOAL_GUNICORN_REQUESTS", number),
         "kills" => load(0, number),
         "data" => data(number, args),
         "operator" => operator(number, given("--seed")?, given("--from")?),

@@ -71,7 +71,9 @@ pub(crate) struct Call<'a> {
 pub(crate) enum Failure {
     /// The backend had closed the connection before the request arrived.
     NotReceived,
-    /// The backend closed or reset the connection, and may have read the request.
+    /// The connection ended before any byte of a response. The backend may have read the request.
+    Unanswered,
+    /// The backend began a response and then closed the connection, or it reset the stream.
     Closed,
     Malformed,
     Silent,
@@ -316,10 +318,12 @@ impl<'a> Pending<'a> {
         let lost = || by_fin && wire.stream.unacknowledged().is_some_and(|count| count >= written);
         if self.state == Sending::HalfClosed {
             Failure::ClientClosed
-        } else if wire.read == self.read_before && (written == 0 || lost()) {
+        } else if wire.read != self.read_before {
+            Failure::Closed
+        } else if written == 0 || lost() {
             Failure::NotReceived
         } else {
-            Failure::Closed
+            Failure::Unanswered
         }
     }
 }
@@ -488,6 +492,6 @@ mod tests {
     #[tokio::test]
     async fn a_close_before_the_request_is_told_from_a_close_after_it() {
         assert!(matches!(failure(false).await, Failure::NotReceived));
-        assert!(matches!(failure(true).await, Failure::Closed));
+        assert!(matches!(failure(true).await, Failure::Unanswered));
     }
 }

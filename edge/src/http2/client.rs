@@ -60,6 +60,8 @@ pub(crate) struct Connection {
 pub(crate) enum Failure {
     /// The backend did not process the request, so it may be sent again.
     Unsent,
+    /// The connection ended before any response. The backend may have processed the request.
+    Unanswered,
     /// The backend may have processed the request, and then failed.
     Failed,
     /// The backend was silent for too long.
@@ -241,7 +243,7 @@ impl Call {
         if self.poll_interim(cx, request.interim.as_deref())?.is_ready()
             && let Poll::Ready(response) = Pin::new(&mut self.response).poll(cx)
         {
-            return Poll::Ready(response.map_err(|error| failure(&error)));
+            return Poll::Ready(response.map_err(|error| failure(&error, self.interim_left < INTERIM_MAX)));
         }
         let waits_for_client = !is_tunnel && self.upload.as_ref().is_some_and(|upload| !upload.is_blocked());
         let (limit_ms, failure) = match waits_for_client {
@@ -260,7 +262,7 @@ impl Call {
     /// Passes on informational responses. Returns `Ready` when no more can follow.
     fn poll_interim(&mut self, cx: &mut Context<'_>, client: Option<&dyn Interim>) -> Poll<Result<(), Failure>> {
         while let Some(response) = ready!(self.response.poll_informational(cx)) {
-            let (head, ()) = response.map_err(|error| failure(&error))?.into_parts();
+            let (head, ()) = response.map_err(|error| failure(&error, self.interim_left < INTERIM_MAX))?.into_parts();
             self.interim_left = self.interim_left.checked_sub(1).ok_or(Failure::Failed)?;
             if head.status == StatusCode::SWITCHING_PROTOCOLS || !self.progress.accepts(&head.headers) {
                 return Poll::Ready(Err(Failure::Failed));
@@ -316,9 +318,15 @@ fn spawn_upload(mut upload: Outgoing, progress: Rc<Progress>, idle_ms: Option<u6
 /// Classifies an error before the response. REFUSED_STREAM and a GOAWAY with a lower stream number
 /// guarantee that the request was not processed (RFC 9113, section 8.7). A GOAWAY with an error
 /// code does not count, because the request may be the cause of the error.
-fn failure(error: &h2::Error) -> Failure {
+fn failure(error: &h2::Error, had_interim: bool) -> Failure {
     let guarantee = if error.is_go_away() { Reason::NO_ERROR } else { Reason::REFUSED_STREAM };
-    if error.is_remote() && error.reason() == Some(guarantee) { Failure::Unsent } else { Failure::Failed }
+    if error.is_remote() && error.reason() == Some(guarantee) {
+        Failure::Unsent
+    } else if error.is_io() && !had_interim {
+        Failure::Unanswered
+    } else {
+        Failure::Failed
+    }
 }
 
 struct ResponseBody {

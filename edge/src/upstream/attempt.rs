@@ -26,6 +26,9 @@ pub(super) struct Attempt<'a> {
     pub(super) limits: &'a Limits,
     /// True if the request gets a new connection, which no other request may use.
     pub(super) single_use: bool,
+    /// Set once a reused connection has lost the request. Only new connections follow, so this
+    /// happens at most once for a request.
+    pub(super) is_repeated: &'a mut bool,
 }
 
 /// The start of a backend's response.
@@ -35,15 +38,18 @@ pub(super) enum Answer {
 }
 
 impl Attempt<'_> {
-    /// Sends the request, over an open connection if there is one. If the backend turns out to
-    /// have closed that connection before the request arrived, a new connection follows.
+    /// Sends the request, over an open connection if there is one. If the backend seems to have
+    /// closed that connection as idle, a new connection follows.
     pub(super) async fn run(&mut self) -> Result<Answer, Error> {
         if self.single_use {
             return Box::pin(self.connect_and_send()).await;
         }
-        if let Some(connection) = self.pool.take(&self.destination) {
-            match connection.send(self.call(), self.source.body()).await {
-                Err(Failure::NotReceived) if self.source.can_restart() => {}
+        if !*self.is_repeated
+            && let Some(connection) = self.pool.take(&self.destination)
+        {
+            let result = connection.send(self.call(), self.source.body()).await;
+            match result {
+                Err(failure) if self.repeats_after(&failure) => {}
                 result => return result.map(Answer::Http1).map_err(Error::Failed),
             }
         }
@@ -51,9 +57,9 @@ impl Attempt<'_> {
     }
 
     async fn run_otherwise(&mut self) -> Result<Answer, Error> {
-        let result = match self.pool.share(&self.destination) {
+        let result = match self.pool.share(&self.destination).filter(|_| !*self.is_repeated) {
             Some(connection) => match self.send_http2(&connection).await {
-                Err(Error::Failed(Failure::NotReceived)) if self.source.can_restart() => self.connect_and_send().await,
+                Err(Error::Failed(failure)) if self.repeats_after(&failure) => self.connect_and_send().await,
                 result => result,
             },
             None => self.connect_and_send().await,
@@ -64,6 +70,17 @@ impl Attempt<'_> {
             return self.connect_and_send().await;
         }
         result
+    }
+
+    /// Decides whether the request is sent again after a reused connection has failed. The backend
+    /// may get only an idempotent request twice (RFC 9110, section 9.2.2).
+    #[cold]
+    fn repeats_after(&mut self, failure: &Failure) -> bool {
+        if !self.source.can_restart() {
+            return false;
+        }
+        *self.is_repeated = matches!(failure, Failure::Unanswered) && self.request.head.method.is_idempotent();
+        *self.is_repeated || matches!(failure, Failure::NotReceived)
     }
 
     async fn connect_and_send(&mut self) -> Result<Answer, Error> {
@@ -89,6 +106,7 @@ impl Attempt<'_> {
         self.request.body = Body::Empty;
         result.map(|response| Answer::Http2(Box::new(response))).map_err(|failure| match failure {
             http2::Failure::Unsent => Error::Failed(Failure::NotReceived),
+            http2::Failure::Unanswered => Error::Failed(Failure::Unanswered),
             http2::Failure::Failed => Error::Failed(Failure::Closed),
             http2::Failure::TimedOut => Error::Failed(Failure::Silent),
             http2::Failure::ClientClosed => Error::Failed(Failure::ClientClosed),
@@ -172,7 +190,9 @@ impl Error {
         match self {
             Self::Unreachable(cause @ Unreachable::TimedOut) => (StatusCode::GATEWAY_TIMEOUT, cause.reason()),
             Self::Unreachable(cause) => bad_gateway(cause.reason()),
-            Self::Failed(Failure::NotReceived | Failure::Closed) => bad_gateway("the backend closed the connection"),
+            Self::Failed(Failure::NotReceived | Failure::Unanswered | Failure::Closed) => {
+                bad_gateway("the backend closed the connection")
+            }
             Self::Failed(Failure::Malformed) => bad_gateway("the backend's response is malformed"),
             Self::Failed(Failure::Silent) => (StatusCode::GATEWAY_TIMEOUT, "the backend did not answer in time"),
             Self::Failed(Failure::ClientClosed) => (CLIENT_CLOSED, "the client closed the connection"),
@@ -189,7 +209,9 @@ impl Error {
             Self::Unreachable(Unreachable::Certificate | Unreachable::Alert) => None,
             Self::Failed(Failure::Upload(_) | Failure::ClientClosed) => None,
             Self::Unreachable(_) | Self::Failed(Failure::NotReceived) => Some(Outcome::Unreachable),
-            Self::Failed(Failure::Closed | Failure::Malformed | Failure::Silent) => Some(Outcome::Failed),
+            Self::Failed(Failure::Unanswered | Failure::Closed | Failure::Malformed | Failure::Silent) => {
+                Some(Outcome::Failed)
+            }
         }
     }
 }

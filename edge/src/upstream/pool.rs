@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The pause between two sweeps over the idle connections.
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 /// An idle connection closes at this sweep, after 3 to 4 s. Node.js, Apache and uvicorn close
-/// theirs after 5 s, and a request that meets such a close can be lost.
+/// theirs after 5 s, and a POST that meets such a close can be lost.
 const IDLE_SWEEPS_MAX: u8 = 4;
 /// The most idle connections to one destination. Each holds a file descriptor at both ends.
 const IDLE_MAX: usize = 1024;

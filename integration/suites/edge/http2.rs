@@ -326,3 +326,17 @@ fn a_request_that_goaway_has_excluded_is_sent_again() {
     second.headers(1, WHOLE, &[(":status", "204")]);
     assert_eq!(status(&mut ends.client, 3), "204");
 }
+
+#[test]
+fn only_an_idempotent_request_is_repeated_if_a_reused_connection_ends() {
+    let mut ends = Ends::own("h2c");
+    ends.client.get(1, "/");
+    for (stream, next) in [(1, "GET"), (3, "POST")] {
+        let (mut backend, _) = ends.accept_http2();
+        backend.headers(1, WHOLE, &[(":status", "204")]);
+        assert_eq!(status(&mut ends.client, stream), "204");
+        ends.client.headers(stream + 2, WHOLE, &request(next, "/", &[]));
+        backend.until(HEADERS);
+    }
+    assert_eq!(status(&mut ends.client, 5), "502");
+}

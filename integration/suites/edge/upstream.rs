@@ -60,13 +60,15 @@ fn a_reset_or_nonsense_in_place_of_a_response_gets_502() {
 }
 
 #[test]
-fn a_request_that_reached_a_backend_is_not_sent_again() {
-    let received = Arc::default();
-    let proxy = shoal(json!({}), &[crashing(&received), crashing(&received)]);
-    // The first two requests leave an idle connection to each backend.
-    let mut client = End::client(&proxy, [get("/", &[]), get("/", &[]), get("/deadly", &[])].concat());
-    assert_eq!([(); 3].map(|()| client.message().status()), [200, 200, 502]);
-    assert_eq!(received.lock().unwrap().len(), 1);
+fn a_request_that_crashes_backends_is_repeated_once_and_only_if_it_is_idempotent() {
+    for (method, deliveries) in [("GET", 2), ("POST", 1)] {
+        let received = Arc::default();
+        let proxy = shoal(json!({}), &[crashing(&received), crashing(&received)]);
+        // The first two requests leave an idle connection to each backend.
+        let mut client = End::client(&proxy, get("/", &[]).repeat(2) + &get("/deadly", &[]).replacen("GET", method, 1));
+        assert_eq!([(); 3].map(|()| client.message().status()), [200, 200, 502]);
+        assert_eq!(received.lock().unwrap().len(), deliveries);
+    }
 }
 
 #[test]
