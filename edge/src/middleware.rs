@@ -186,7 +186,7 @@ impl Link {
                 return Ok((!is_head).then_some(Task::Buffer(settings)));
             }
             Step::Compress(step) => {
-                return Ok(Some(Task::Compress(step, step.negotiate(&head.headers).filter(|_| !is_head))));
+                return Ok(Some(Task::Compress(step, step.enter(&mut head.headers).filter(|_| !is_head))));
             }
             Step::ErrorPage(page) => {
                 let headers = error_page::request_headers(&page.page, &head.headers);

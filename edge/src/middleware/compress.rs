@@ -1,9 +1,12 @@
 //! Compresses responses (RFC 9110, section 8.4) as they stream through.
+//!
+//! An `ETag` stays as it is, because clients return it in `If-Match`, and WebDAV clients compare it
+//! with the tags in bodies.
 
 use super::context;
 use crate::message::{Body, BodyError, Response};
 use bytes::Bytes;
-use http::header::{self, ACCEPT_ENCODING, CONTENT_ENCODING, ETAG};
+use http::header::{self, ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use ingress::middleware::{self, Encoding};
@@ -45,9 +48,19 @@ impl Compress {
         }
     }
 
+    /// Returns the encoding for the response. A client that resumes a download may hold compressed
+    /// bytes, which a range of the backend's bytes would corrupt. It gets the whole body instead.
+    pub(super) fn enter(&self, request: &mut HeaderMap) -> Option<Encoding> {
+        let encoding = self.negotiate(request)?;
+        if request.remove(header::IF_RANGE).is_some() {
+            request.remove(header::RANGE);
+        }
+        Some(encoding)
+    }
+
     /// Returns the encoding with the client's highest weight (RFC 9110, section 12.5.3). The
     /// route's order decides between equal weights.
-    pub(super) fn negotiate(&self, request: &HeaderMap) -> Option<Encoding> {
+    fn negotiate(&self, request: &HeaderMap) -> Option<Encoding> {
         if !request.contains_key(ACCEPT_ENCODING) {
             return self.default_encoding;
         }
@@ -71,11 +84,6 @@ impl Compress {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(token(encoding)));
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(header::ACCEPT_RANGES);
-        // A strong validator promises equal bytes (RFC 9110, section 8.8.1).
-        let strong = headers.get(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"));
-        if let Some(Ok(weak)) = strong.map(|tag| HeaderValue::try_from([b"W/", tag.as_bytes()].concat())) {
-            headers.insert(ETAG, weak);
-        }
         response.body = Body::stream(Compressed::new(std::mem::take(&mut response.body), encoder));
     }
 

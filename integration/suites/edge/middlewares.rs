@@ -386,7 +386,7 @@ fn curl_decodes_each_compression() {
     for encoding in ["gzip", "br", "zstd"] {
         let accept = format!("Accept-Encoding: {encoding}");
         let answer = proxy.get("/", &[&accept]);
-        assert_eq!(values(&answer, ["content-encoding", "vary", "etag"]), [encoding, "Accept-Encoding", "W/\"1\""]);
+        assert_eq!(values(&answer, ["content-encoding", "vary", "etag"]), [encoding, "Accept-Encoding", "\"1\""]);
         assert!(answer.body.len() < text.len() / 10);
         let curl = Cmd::new(binaries::tool("curl", "curl")).args(["-sS", "--compressed", "--noproxy", "*"]);
         let decoded = curl.args(["-H", &accept, "-H", &format!("Host: {HOST}"), "http://127.0.0.1/"]).ok();
@@ -445,4 +445,28 @@ fn error_pages_replace_the_body_and_keep_the_status() {
     config["pools"][0] = pool("app", &["127.0.0.1:1".parse().unwrap()]);
     proxy.apply(&config);
     assert_eq!(target(&proxy.get("/", &[]).echoed()), "/502.html");
+}
+
+/// Traefik 3.7.1 keeps the tag too. It also passes on `If-Range` of a client that accepts gzip.
+#[test]
+fn the_tag_of_a_compressed_response_works_in_conditional_requests() {
+    const TAG: &str = "\"v1\"";
+    let app = answering(|request| match values(request, ["if-match", "if-none-match", "if-range", "range"]) {
+        [TAG, ..] => ("204 No Content", String::new()),
+        ["-", TAG, ..] => ("304 Not Modified", String::new()),
+        ["-", _, TAG | "-", "bytes=1-"] => ("206 Partial Content", "a".repeat(1_999)),
+        ["-", ..] => ("200 OK\r\nETag: \"v1\"", "a".repeat(2_000)),
+        _ => ("412 Precondition Failed", String::new()),
+    });
+    let proxy = Proxy::start(&with(json!([{"compress": {}}]), app));
+    let first = proxy.get("/", &["Accept-Encoding: gzip"]);
+    for (method, condition, encoding, status) in [
+        ("PUT", "If-Match", "gzip", 204),
+        ("GET", "If-None-Match", "gzip", 304),
+        ("GET", "Range: bytes=1-\r\nIf-Range", "identity", 206),
+        ("GET", "Range: bytes=1-\r\nIf-Range", "gzip", 200),
+    ] {
+        let headers = format!("{condition}: {}\r\nAccept-Encoding: {encoding}", first.header("etag").unwrap());
+        assert_eq!(proxy.send(get("/", &[&headers]).replacen("GET", method, 1)).status(), status, "{headers}");
+    }
 }
