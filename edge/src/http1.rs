@@ -10,6 +10,7 @@ mod decode;
 mod encode;
 mod exchange;
 mod parse;
+mod repair;
 mod server;
 mod wire;
 

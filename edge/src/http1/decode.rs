@@ -1,6 +1,7 @@
 //! Takes a body out of the bytes of a connection (RFC 9112, sections 6 and 7).
 
 use super::parse::{self, FIELDS_MAX, LineEnds, Scanner};
+use super::repair;
 use super::wire::Wire;
 use crate::message::BodyError;
 use bytes::{Buf, Bytes, BytesMut};
@@ -109,7 +110,7 @@ impl Decoder {
                 Self::Trailers(scanner) => {
                     let block = scanner.take(input, LineEnds::CrLf).map_err(|_| BodyError::Malformed)?;
                     let Some(block) = block else { return Ok(None) };
-                    let trailers = trailers(&block).ok_or(BodyError::Malformed)?;
+                    let trailers = repair::unfold(&block).as_deref().and_then(trailers).ok_or(BodyError::Malformed)?;
                     *self = Self::Done;
                     return Ok(Some(Frame::trailers(trailers)));
                 }
@@ -148,7 +149,7 @@ fn size_line(input: &mut BytesMut) -> Result<Option<u64>, BodyError> {
 fn chunk_size(line: &[u8]) -> Option<u64> {
     let (digits, rest) = line.split_at(line.iter().take_while(|byte| byte.is_ascii_hexdigit()).count());
     let printable = rest.iter().all(|byte| *byte == b'\t' || !byte.is_ascii_control());
-    if !(rest.is_empty() || printable && rest.trim_ascii_start().starts_with(b";")) {
+    if !(printable && matches!(rest.trim_ascii_start(), [] | [b';', ..])) {
         return None;
     }
     i64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?.try_into().ok()
@@ -202,7 +203,7 @@ mod tests {
 
     #[test]
     fn a_chunk_size_is_hexadecimal_digits_and_fits_63_bits() {
-        for line in ["", "x", "+1", "-1", "0x1", " 1", "1 ", "1 2", "1;\r", "8000000000000000", "10000000000000001"] {
+        for line in ["", "x", "+1", "-1", "0x1", " 1", "1\r", "1 2", "1;\r", "8000000000000000", "10000000000000001"] {
             assert_eq!(chunk_size(line.as_bytes()), None, "{line:?}");
         }
     }

@@ -2,6 +2,7 @@
 
 use super::decode::may_trail;
 use super::parse;
+use super::repair::RawQuery;
 use super::wire::{self, Output, Wire};
 use crate::clock;
 use crate::message::{Body, BodyError};
@@ -50,7 +51,7 @@ pub(super) fn request_head(
     out.extend_from_slice(head.uri.path().as_bytes());
     if let Some(query) = head.uri.query() {
         out.push(b'?');
-        out.extend_from_slice(query.as_bytes());
+        out.extend_from_slice(head.extensions.get::<RawQuery>().map_or(query.as_bytes(), |raw| &raw.0[..]));
     }
     out.extend_from_slice(b" HTTP/1.1\r\n");
     let seen = fields(out, &head.headers);

@@ -1,7 +1,7 @@
 //! Parses the heads of requests and responses, and decides how their bodies are framed.
 
 use super::decode::Decoder;
-use super::encode;
+use super::{encode, repair};
 use crate::message::{Body, HEADER_BYTES_MAX, Response, is_host};
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -93,6 +93,17 @@ pub(super) struct ResponseHead {
 
 /// Parses a complete request head. The error is the status of the refusal.
 pub(super) fn request(head: &Bytes) -> Result<RequestHead, StatusCode> {
+    strict_request(head).or_else(|status| {
+        let (repaired, query) = repair::request(head).ok_or(status)?;
+        let mut request = strict_request(&repaired)?;
+        if let Some(query) = query {
+            request.parts.extensions.insert(query);
+        }
+        Ok(request)
+    })
+}
+
+fn strict_request(head: &Bytes) -> Result<RequestHead, StatusCode> {
     let mut slots = [const { MaybeUninit::uninit() }; FIELDS_MAX];
     let mut raw = httparse::Request::new(&mut []);
     match raw.parse_with_uninit_headers(head, &mut slots) {
@@ -108,7 +119,7 @@ pub(super) fn request(head: &Bytes) -> Result<RequestHead, StatusCode> {
     }
     let hop = fields(head, raw.headers, &mut parts.headers).ok_or(BAD)?;
     let modern = parts.version == Version::HTTP_11;
-    if hop.hosts > 1 || (hop.hosts == 0 && modern) || hop.lengths > 1 {
+    if hop.hosts > 1 || (hop.hosts == 0 && modern) {
         return Err(BAD);
     }
     set_target(&mut parts, head.slice_ref(raw.path.ok_or(BAD)?.as_bytes())).ok_or(BAD)?;
@@ -135,11 +146,16 @@ pub(super) fn request(head: &Bytes) -> Result<RequestHead, StatusCode> {
 /// Parses a complete head of the response to a request with `method`. With `as_lines`, the fields
 /// of a usual response stay text, which costs a fifth of a [`HeaderMap`].
 pub(super) fn response(head: &Bytes, method: &Method, as_lines: bool) -> Option<ResponseHead> {
+    strict_response(head, method, as_lines).or_else(|| strict_response(&repair::response(head)?, method, as_lines))
+}
+
+fn strict_response(head: &Bytes, method: &Method, as_lines: bool) -> Option<ResponseHead> {
     let mut slots = [const { MaybeUninit::uninit() }; FIELDS_MAX];
     let mut raw = httparse::Response::new(&mut []);
     let mut config = httparse::ParserConfig::default();
     // A proxy must remove such spaces from a response (RFC 9112, section 5.1).
     config.allow_spaces_after_header_name_in_responses(true);
+    config.allow_multiple_spaces_in_response_status_delimiters(true);
     config.parse_response_with_uninit_headers(&mut raw, head, &mut slots).ok().filter(httparse::Status::is_complete)?;
     let (status, version) = (StatusCode::from_u16(raw.code?).ok()?, version(raw.version));
     let mut response = SPARE.take().unwrap_or_else(|| Box::new(Response::new(status, Body::Empty)));
@@ -157,10 +173,16 @@ pub(super) fn response(head: &Bytes, method: &Method, as_lines: bool) -> Option<
         _ if !has_body => Decoder::Done,
         (Coding::None, Some(length)) => Decoder::with_length(length),
         (Coding::None, None) => Decoder::UntilClose,
-        (Coding::Chunked, None) if version == Version::HTTP_11 => Decoder::chunked(),
+        (Coding::Chunked, _) if version == Version::HTTP_11 => Decoder::chunked(),
         _ => return None,
     };
-    let keep_alive = hop.persists(version) && !matches!(decoder, Decoder::UntilClose);
+    // The chunks decide (RFC 9112, section 6.3). If the backend meant the length, the rest of its
+    // body must not become the response to another request.
+    let is_ambiguous = hop.coding != Coding::None && hop.length.is_some();
+    if is_ambiguous {
+        response.head.headers.remove(header::CONTENT_LENGTH);
+    }
+    let keep_alive = hop.persists(version) && !is_ambiguous && !matches!(decoder, Decoder::UntilClose);
     let upgrade = hop.upgrade.filter(|_| hop.names_upgrade);
     Some(ResponseHead { response, decoder, keep_alive, upgrade })
 }
@@ -247,7 +269,6 @@ impl Coding {
 #[derive(Debug, Default)]
 struct Hop {
     length: Option<u64>,
-    lengths: usize,
     hosts: usize,
     coding: Coding,
     names_close: bool,
@@ -272,7 +293,6 @@ impl Hop {
             b"expect" => self.expects_continue |= lists(b"100-continue"),
             b"content-length" => {
                 let length = length(value)?;
-                self.lengths += 1;
                 return self.length.replace(length).map_or(Some(true), |earlier| (earlier == length).then_some(false));
             }
             b"connection" if value == b"keep-alive" => self.names_keep_alive = true,

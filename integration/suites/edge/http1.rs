@@ -288,3 +288,50 @@ fn a_client_that_hangs_up_releases_the_backend() {
         assert_eq!(server.rest(), "");
     }
 }
+
+/// Traefik 3.7.1, Caddy 2.11.2 and HAProxy 2.6 accept these. The values are those of the first two.
+#[test]
+fn unusual_requests_that_other_proxies_accept_pass() {
+    let proxy = shoal(json!({}), &[echo("a")]);
+    for (target, seen) in [(r#"/?q={"a":"<b>"}"#, r#"/?q={"a":"<b>"}"#), ("/a<b>`", "/a%3Cb%3E%60")] {
+        assert_eq!(proxy.get(target, &[]).echoed().head.split(' ').nth(1), Some(seen));
+    }
+    assert_eq!(proxy.get("/", &["X-A: 1\r\n 2"]).echoed().header("x-a"), Some("1 2"));
+    assert_eq!(proxy.get("/", &["Content-Length: 0"; 2]).echoed().head.matches("content-length").count(), 1);
+    assert!(proxy.send(post(CHUNKED) + "2 \r\nok\r\n0\r\n\r\n").body.ends_with(b"\r\n\r\nok"));
+    // HAProxy refuses Latin-1. The echo replaces a byte that is no UTF-8.
+    let latin = proxy.send(b"GET /\xfc?\xfc HTTP/1.1\r\nHost: app.test\r\n\r\n");
+    assert!(latin.body.starts_with("GET /%FC?\u{fffd} ".as_bytes()));
+    for request in [get("/?\"\t", &[]), get("/?\"#", &[]), post("Content-Length:\r\n 0")] {
+        assert_refused(&proxy, &request, 400);
+    }
+}
+
+/// Traefik 3.7.1, Caddy 2.11.2 and HAProxy 2.6 deliver each of these.
+#[test]
+fn unusual_responses_that_other_proxies_accept_pass() {
+    // A route without middlewares keeps the fields of a response in another form.
+    for middlewares in [json!([]), json!([{"add_prefix": {"prefix": "/a"}}])] {
+        let backend = Backend::new();
+        let proxy = shoal(json!({"middlewares": middlewares}), &[backend.address]);
+        for response in [
+            "200 OK\r\nConnection: close\r\nX-A: one\r\n \t two\r\nContent-Length: 2\r\n\r\nok".to_owned(),
+            format!(
+                " 200  OK\r\nConnection: close\r\nX-A: one two\r\n{CHUNKED}\r\n\r\n2  \r\nok\r\n0\r\nA: 1\r\n b\r\n\r\n"
+            ),
+            format!("200 OK\r\nX-A: one two\r\nContent-Length: 12\r\n{CHUNKED}\r\n\r\n2\r\nok\r\n0\r\n\r\n"),
+        ] {
+            let mut client = End::client(&proxy, get("/", &[]).repeat(2));
+            // No connection is reused, although each stays open.
+            let _open = [(); 2].map(|()| {
+                let mut server = backend.accept();
+                server.head();
+                server.write(format!("HTTP/1.1 {response}"));
+                let answer = client.message();
+                assert_eq!((answer.header("x-a"), &answer.body[..]), (Some("one two"), &b"ok"[..]), "{response}");
+                assert_ne!(answer.header("content-length"), Some("12"));
+                server
+            });
+        }
+    }
+}

@@ -20,7 +20,6 @@ fn answer(text: &str, method: &Method) -> Option<ResponseHead> {
 fn ambiguous_framing_is_refused() {
     for fields in [
         "Content-Length: 1\r\nContent-Length: 2",
-        "Content-Length: 1\r\nContent-Length: 1",
         "Content-Length: 1, 1",
         "Content-Length: +1",
         "Content-Length:",
@@ -31,7 +30,10 @@ fn ambiguous_framing_is_refused() {
         "Transfer-Encoding: chunked, gzip",
         "Transfer-Encoding: identity",
         "Transfer-Encoding:",
-        "A: 1\r\n folded",
+        "Content-Length:\r\n 1",
+        "Transfer-Encoding:\r\n chunked",
+        "A: 1\r\n Content-Length: 1",
+        "A: 1\r\n \r\nB: 2",
         "A: 1\nB: 2",
         "A: 1\rB: 2",
         "A: \0",
@@ -106,8 +108,8 @@ fn the_framing_of_a_response_follows_method_status_and_fields() {
     assert_eq!(framing("HTTP/1.1 200\r\n\r\n", Method::GET).unwrap(), "UntilClose false");
     assert_eq!(framing("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\n", Method::GET), None);
     assert_eq!(
-        framing("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n", Method::GET),
-        None
+        framing("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n", Method::GET).unwrap(),
+        "ChunkSize false"
     );
 }
 
