@@ -117,6 +117,19 @@ impl Chain {
         })
     }
 
+    /// Returns true if the request takes the same way with the URI `unmerged` as with its own. An
+    /// extra slash must not avoid a redirect or a change of the path.
+    #[cold]
+    pub(crate) fn ignores_merging(&self, head: &Parts, unmerged: &http::Uri, origin: &Origin) -> bool {
+        let outcome = |uri: &http::Uri| {
+            let mut head = head.clone();
+            head.uri = uri.clone();
+            let answering = self.preview(&mut head, origin).map(|(name, _)| name);
+            (answering, ingress::path::normalize(&head.uri).map(|normal| normal.unwrap_or(head.uri)))
+        };
+        outcome(unmerged) == outcome(&head.uri)
+    }
+
     /// Returns true if a connection may use a TCP route. Such a route has only IP lists.
     pub(crate) fn admits_connection(&self, client: &Client) -> bool {
         let origin = Origin::direct(client);

@@ -158,5 +158,7 @@ options! {
         /// Accept any certificate from a backend.
         insecure,
         rewrite_host,
+        /// Pass on repeated slashes inside a path.
+        keep_slashes,
     }
 }

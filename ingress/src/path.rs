@@ -24,14 +24,37 @@ pub fn normalize(uri: &Uri) -> Result<Option<Uri>, PathError> {
     if is_plain(uri.path()) {
         return Ok(None);
     }
-    let mut target = normal(uri.path())?;
+    let target = normal(uri.path())?;
     if target == uri.path() {
         return Ok(None);
     }
+    with_path(uri, target).map(Some)
+}
+
+/// Returns the normal form of `uri` with the repeated slashes inside its path. Returns `None` if it
+/// has none, or if it has dot segments, whose meaning depends on the merging.
+///
+/// Slashes at the start are still merged, because URL parsers take `//a/b` for the path `/b`.
+#[must_use]
+pub fn unmerged(uri: &Uri) -> Option<Uri> {
+    let path = unescape(uri.path().trim_start_matches('/'), is_unreserved, false).ok()?;
+    if !path.contains("//") || path.split('/').any(|segment| matches!(segment, "." | "..")) {
+        return None;
+    }
+    with_path(uri, format!("/{path}")).ok()
+}
+
+/// Returns the paths that a backend which does not merge slashes may take an [`unmerged`] path for.
+pub(crate) fn unmerged_readings(path: &str) -> Result<Vec<String>, PathError> {
+    let decoded = unescape(path, is_decoded_for_rules, true)?;
+    Ok(readings(&decoded).into_iter().chain([decoded]).collect())
+}
+
+fn with_path(uri: &Uri, mut target: String) -> Result<Uri, PathError> {
     target.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
     let mut parts = uri.clone().into_parts();
     parts.path_and_query = Some(target.try_into().map_err(|_| PathError::Escape)?);
-    Uri::from_parts(parts).map(Some).map_err(|_| PathError::Escape)
+    Uri::from_parts(parts).map_err(|_| PathError::Escape)
 }
 
 /// Returns true if `path` is normal, has no escapes, and means the same to every server.
@@ -50,7 +73,7 @@ pub(crate) fn decoded(path: &str) -> Result<Cow<'_, str>, PathError> {
     if is_plain(path) {
         return Ok(path.into());
     }
-    Ok(unescape(&normal(path)?, |byte| byte != b'/' && !byte.is_ascii_control(), true)?.into())
+    Ok(unescape(&normal(path)?, is_decoded_for_rules, true)?.into())
 }
 
 /// Returns the other paths that a backend may take the `decoded` path for. Some servers treat `%2F`
@@ -59,14 +82,24 @@ pub(crate) fn other_readings(decoded: &str) -> Vec<String> {
     if !decoded.contains(['%', ';', '\\']) {
         return Vec::new();
     }
+    readings(decoded).iter().map(|path| without_dots(path)).filter(|path| path != decoded).collect()
+}
+
+fn readings(decoded: &str) -> [String; 4] {
     let (slashes, parameters) = (with_slashes(decoded), without_parameters(decoded));
-    let readings = [without_parameters(&slashes), with_slashes(&parameters), slashes, parameters];
-    readings.iter().map(|path| without_dots(path)).filter(|path| path != decoded).collect()
+    [without_parameters(&slashes), with_slashes(&parameters), slashes, parameters]
+}
+
+fn is_decoded_for_rules(byte: u8) -> bool {
+    byte != b'/' && !byte.is_ascii_control()
+}
+
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
 fn normal(path: &str) -> Result<String, PathError> {
-    let unreserved = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~');
-    let path = without_dots(&unescape(path, unreserved, false)?);
+    let path = without_dots(&unescape(path, is_unreserved, false)?);
     let loose = percent_decode_str(&path).decode_utf8_lossy();
     if loose.split(['/', '\\']).any(|segment| segment.split(';').next() == Some("..")) {
         return Err(PathError::HiddenParent);

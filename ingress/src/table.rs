@@ -93,6 +93,15 @@ impl Table {
         path::other_readings(&path).iter().all(|other| self.find_path(facts, other) == Some(found)).then_some(found)
     }
 
+    /// Returns true if a URI from [`path::unmerged`] belongs to the same route whether or not a
+    /// backend merges its slashes.
+    #[must_use]
+    pub fn ignores_merging(&self, facts: &Facts<'_>) -> bool {
+        let found = self.find(facts);
+        path::unmerged_readings(facts.uri.path())
+            .is_ok_and(|all| all.iter().all(|path| self.find_path(facts, path) == found))
+    }
+
     /// Returns the matching TCP route with the highest priority. `name` is the TLS server name in
     /// lower case, which is empty if the client sent none. It is `None` for a connection without
     /// TLS.

@@ -36,6 +36,9 @@ pub struct Upstream {
     pub insecure: bool,
     /// Send the backend's address as `Host`, in place of the client's header.
     pub rewrite_host: bool,
+    /// Pass on repeated slashes inside a path, which are otherwise merged.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_slashes: bool,
     /// Start each backend connection with a PROXY protocol header.
     pub proxy_protocol: Option<ProxyProtocol>,
     /// The number of times that a request which reached a backend may be sent again.

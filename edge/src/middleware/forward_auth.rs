@@ -146,13 +146,18 @@ impl ForwardAuth {
         let origin = context.origin;
         let host = context::text(&head.headers, HOST);
         let port = host[forwarded::without_port(host).len()..].strip_prefix(':');
+        // The server's rules must see merged slashes, also on a route that keeps them.
+        let merged = ingress::path::normalize(&head.uri).ok().flatten();
         for (name, own) in [
             (X_FORWARDED_FOR, origin.address.to_string().as_str()),
             (X_FORWARDED_METHOD, head.method.as_str()),
             (X_FORWARDED_PROTO, origin.scheme()),
             (X_FORWARDED_HOST, host),
             (X_FORWARDED_PORT, port.unwrap_or(if origin.secure { "443" } else { "80" })),
-            (X_FORWARDED_URI, head.uri.path_and_query().map_or("/", |target| target.as_str())),
+            (
+                X_FORWARDED_URI,
+                merged.as_ref().unwrap_or(&head.uri).path_and_query().map_or("/", |target| target.as_str()),
+            ),
         ] {
             let reported = head.headers.get(&name).filter(|_| self.trust_forward_header).cloned();
             match reported.or_else(|| HeaderValue::try_from(own).ok()) {

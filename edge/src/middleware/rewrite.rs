@@ -56,8 +56,8 @@ fn is_under(path: &str, prefix: &str) -> bool {
 /// Returns `uri` with another path and its old query, unless the path leads to a parent directory.
 /// A replacement can form a `..` segment that routing has not seen.
 fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
-    let mut target = String::from(if path.starts_with('/') { "" } else { "/" });
-    target.extend(utf8_percent_encode(path, FORBIDDEN));
+    let mut target = String::from("/");
+    target.extend(utf8_percent_encode(path.trim_start_matches('/'), FORBIDDEN));
     target.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
     let uri = Uri::try_from(target).ok()?;
     (!path.split('/').any(|segment| segment == "..") && ingress::path::normalize(&uri).is_ok()).then_some(uri)

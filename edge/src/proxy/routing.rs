@@ -6,7 +6,7 @@ use crate::message::{Body, Client, Request, Response, is_host};
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, LOCATION};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use ingress::route::TlsMode;
 use ingress::snapshot::EntryPoint;
 use ingress::table::Facts;
@@ -34,11 +34,11 @@ impl Verdict {
 /// Normalises the request's path and decides who answers it.
 pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) -> Verdict {
     let authority = request.head.headers.get(HOST).map_or(&[][..], HeaderValue::as_bytes);
-    match ingress::path::normalize(&request.head.uri) {
-        Ok(None) if is_host(authority) => {}
-        Ok(Some(uri)) if is_host(authority) => request.head.uri = uri,
+    let unmerged = match ingress::path::normalize(&request.head.uri) {
+        Ok(None) if is_host(authority) => None,
+        Ok(Some(uri)) if is_host(authority) => ingress::path::unmerged(&std::mem::replace(&mut request.head.uri, uri)),
         Ok(_) | Err(_) => return Verdict::refuse(None, StatusCode::BAD_REQUEST),
-    }
+    };
     let (head, client) = (&request.head, &*request.client);
     if let Some(answer) = acme_answer(config, head.uri.path()) {
         return Verdict::Answer(None, Box::new(answer));
@@ -58,9 +58,9 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) ->
     if wants_tls
         && !facts.tls
         && !origin.secure
-        && let Some(redirect) = redirect_to_https(config, &facts)
+        && let Some(redirect) = redirect_to_https(config, &facts, unmerged.as_ref())
     {
-        return Verdict::Answer(active.cloned(), Box::new(redirect));
+        return redirect;
     }
     let Some(active) = active else {
         return Verdict::refuse(None, StatusCode::NOT_FOUND);
@@ -68,11 +68,20 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) ->
     if active.route.fault.is_some() || active.chain.fault().is_some() {
         return Verdict::refuse(Some(active), StatusCode::SERVICE_UNAVAILABLE);
     }
+    let unmerged = unmerged.filter(|_| active.route.upstream.keep_slashes);
+    if let Some(uri) = &unmerged
+        && !(config.table.ignores_merging(&Facts { uri, ..facts }) && active.chain.ignores_merging(head, uri, origin))
+    {
+        return Verdict::refuse(Some(active), StatusCode::BAD_REQUEST);
+    }
     if let Some(authority) = &active.route.tls.client_ca {
         match verified_subject(client, &host, authority) {
             Ok(subject) => drop(request.head.headers.insert(CLIENT_SUBJECT, subject)),
             Err(status) => return Verdict::refuse(Some(active), status),
         }
+    }
+    if let Some(uri) = unmerged {
+        request.head.uri = uri;
     }
     Verdict::Pass(active.clone())
 }
@@ -97,7 +106,7 @@ fn acme_answer(config: &Config, path: &str) -> Option<Response> {
 }
 
 /// Redirects to HTTPS if the host has a certificate and a route would take the request there.
-fn redirect_to_https(config: &Config, facts: &Facts<'_>) -> Option<Response> {
+fn redirect_to_https(config: &Config, facts: &Facts<'_>, unmerged: Option<&Uri>) -> Option<Verdict> {
     if !config.has_certificate(facts.host) {
         return None;
     }
@@ -107,13 +116,14 @@ fn redirect_to_https(config: &Config, facts: &Facts<'_>) -> Option<Response> {
     let is_from_http = entries.iter().filter(is_http).any(|entry| entry.port == facts.port);
     // Any other entry point serves HTTPS on its own port.
     let port = if is_from_http { entries.iter().find(is_https)?.port } else { facts.port };
-    config.table.find(&Facts { port, tls: true, ..*facts })?;
-    let target = facts.uri.path_and_query().map(|target| target.as_str()).filter(|target| target.starts_with('/'))?;
+    let active = config.routes.get(config.table.find(&Facts { port, tls: true, ..*facts })?)?;
+    let uri = unmerged.filter(|_| active.route.upstream.keep_slashes).unwrap_or(facts.uri);
+    let target = uri.path_and_query().map(|target| target.as_str()).filter(|target| target.starts_with('/'))?;
     let port = if port == 443 { String::new() } else { format!(":{port}") };
     let location = HeaderValue::try_from(format!("https://{}{port}{target}", facts.host)).ok()?;
     let mut response = Response::status(StatusCode::PERMANENT_REDIRECT);
     response.head.headers.insert(LOCATION, location);
-    Some(response)
+    Some(Verdict::Answer(Some(active.clone()), Box::new(response)))
 }
 
 /// Returns the subject of the client's certificate if `authority` signed it.

@@ -61,6 +61,7 @@ const HTTP_ONLY: &[&str] = &[
     "compress",
     "buffer",
     "rewrite_host",
+    "keep_slashes",
     "retries",
 ];
 
@@ -270,6 +271,7 @@ impl RouteOptions {
             protocol: value!(self.protocol, values::protocol).unwrap_or_default(),
             insecure: self.insecure,
             rewrite_host: self.rewrite_host,
+            keep_slashes: self.keep_slashes,
             proxy_protocol: value!(self.proxy_protocol, values::proxy_protocol),
             retries: self.retries.unwrap_or(0),
             balancing: Balancing {

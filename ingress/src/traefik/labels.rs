@@ -46,7 +46,8 @@ impl<'a> Labels<'a> {
                     notes.extend(boolean(value).is_none().then(note));
                     return None;
                 }
-                ["traefik", "http" | "tcp", ..] => {
+                // Traefik refuses unknown options below `traefik.http`.
+                ["traefik", "http" | "tcp", ..] | ["traefik", "shoal", "routers", ..] => {
                     labels.fault = labels.insert(&lower, key, value).err().or(labels.fault)
                 }
                 ["traefik", "udp", ..] => udp = true,

@@ -189,6 +189,8 @@ impl Translator<'_> {
         section.parsed("rulesyntax", |text| matches!(text, "v2" | "v3" | "default").then_some(()).ok_or("v2 or v3"))?;
         let (steps_label, service_label) = (section.label("middlewares"), section.label("service"));
         let (steps, service) = (section.list("middlewares"), section.text("service"));
+        let keep_slashes = route.kind == Kind::Http && section.flag("keepslashes")?;
+        route.upstream.keep_slashes = keep_slashes;
         section.finish()?;
         let retries = middlewares::add(route, &steps, &steps_label, self.catalog)?;
         let own: Vec<&String> = self.labels.of(route.kind).services.keys().collect();
@@ -199,7 +201,7 @@ impl Translator<'_> {
         };
         let definitions = self.catalog.find(route.kind, "service", service, &service_label)?;
         (route.targets, route.upstream) = services::translate(route.kind, definitions, &mut self.notes)?;
-        route.upstream.retries = retries;
+        (route.upstream.retries, route.upstream.keep_slashes) = (retries, keep_slashes);
         Ok(())
     }
 

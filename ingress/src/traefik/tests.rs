@@ -336,3 +336,9 @@ proptest::proptest! {
         run(&[workload("app", &labels.iter().map(String::as_str).collect::<Vec<_>>())]);
     }
 }
+
+#[test]
+fn a_label_of_shoal_keeps_the_slashes_of_a_router() {
+    assert!(one(&[RULE, "shoal.routers.r.keepSlashes=true"]).upstream.keep_slashes);
+    assert!(!one(&[RULE]).upstream.keep_slashes);
+}

@@ -124,3 +124,38 @@ fn a_client_certificate_opens_only_the_routes_that_it_was_verified_for() {
     assert_eq!(ask("GET / HTTP/1.1\r\nHost: other.test\r\n\r\n").status(), 421);
     assert_eq!(proxy.get("/ann", &[]).status(), 403);
 }
+
+/// Caddy 2.11.2 and HAProxy 2.6 keep the slashes of the first two paths. Traefik 3.7.1 merges them.
+#[test]
+fn kept_slashes_reach_the_backend_and_avoid_no_rule() {
+    let auth = crate::rig::backend(|stream| {
+        let mut server = crate::manual::End(BufReader::new(stream));
+        let status = if server.head().header("x-forwarded-uri") == Some("/b/private") { 401 } else { 204 };
+        server.write(format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"));
+    });
+    let steps =
+        json!([{"forward_auth": {"address": format!("http://{auth}/")}}, {"strip_prefix": {"prefixes": ["/api/v1"]}}]);
+    let closed = json!([{"ip_allow_list": {"ranges": ["192.0.2.0/24"]}}]);
+    let keep = json!({"keep_slashes": true});
+    let routes = [
+        route(json!({"upstream": keep, "middlewares": steps})),
+        route(
+            json!({"name": "admin", "rule": "PathPrefix(`/b/admin`) || PathRegexp(`^/c/.*/admin`)", "middlewares": closed}),
+        ),
+        route(json!({"name": "tls", "rule": "PathPrefix(`/secure`)", "tls": {"mode": "required"}, "upstream": keep})),
+    ];
+    let proxy = Proxy::start(&snapshot(&routes, &[echo("a")]));
+    for (path, seen) in [
+        ("/b//k", "/b//k"),
+        ("/u/http://x/y?z", "/u/http://x/y?z"),
+        ("//b//%6b", "/b//k"),
+        ("/api/v1//b//k", "/b//k"),
+        ("/b/admin//../k", "/b/k"),
+    ] {
+        assert_eq!(proxy.get(path, &[]).echoed().head.split(' ').nth(1), Some(seen));
+    }
+    for (path, status) in [("/b//admin", 403), ("/b//private", 401), ("/c//admin", 400), ("/api//v1/k", 400)] {
+        assert_eq!(proxy.get(path, &[]).status(), status, "{path}");
+    }
+    assert_eq!(proxy.get("/secure//k", &[]).header("location"), Some("https://app.test/secure//k"));
+}

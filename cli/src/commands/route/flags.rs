@@ -108,6 +108,9 @@ pub(super) struct Flags {
     /// Send the backend's address as the Host header
     #[arg(long, help_heading = "Changes")]
     rewrite_host: bool,
+    /// Do not merge repeated slashes inside the path, as in /bucket//key
+    #[arg(long, help_heading = "Changes")]
+    keep_slashes: bool,
     /// Set a request header; an empty value removes it
     #[arg(long, value_name = "NAME: VALUE", help_heading = "Changes")]
     request_header: Vec<String>,
@@ -228,7 +231,7 @@ impl Flags {
                 response_header compress error_service error_status max_body buffer connect_timeout
                 response_timeout idle_timeout max_requests queue_length queue_timeout balance sticky local_first
                 slow_start circuit_breaker retries protocol insecure proxy_protocol check check_port
-                check_interval check_timeout check_status
+                check_interval check_timeout check_status keep_slashes
             ],
             (address alias client_ca basic_auth basic_auth_file error_html),
             host: host.into_iter().chain(alias).collect(),
