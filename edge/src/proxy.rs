@@ -132,7 +132,12 @@ impl Handler for Proxy {
         let (origin, mut record, verdict) = self.admit(request);
         let tls_port = request.client.tls.as_ref().map(|_| request.client.port);
         let mut response = match verdict {
-            Verdict::Answer(_, response) => response,
+            Verdict::Answer(_, response) => {
+                if response.head.status == StatusCode::SERVICE_UNAVAILABLE {
+                    record.attempts.error = Some("the route has a fault");
+                }
+                response
+            }
             Verdict::Pass(active) if active.chain.is_empty() => {
                 self.connections.forward(&active.route, &active.balancer, request, &mut record.attempts).await
             }

@@ -143,7 +143,8 @@ impl OnEnd for Record {
 impl Drop for Record {
     fn drop(&mut self) {
         let (status, latency_us) = self.answer.unwrap_or_else(|| (CLIENT_LEFT, self.elapsed_us()));
-        let retries = self.attempts.count.saturating_sub(1) + u8::from(self.attempts.is_repeated);
+        let retries =
+            u8::try_from(self.attempts.failed.len() + usize::from(self.attempts.is_repeated)).unwrap_or(u8::MAX);
         let (transfer, error) = (self.transfer, self.attempts.error);
         let sample = Sample { status, transfer, latency_us, retries, failed: error.is_some() && status >= 500 };
         let route = self.route.as_ref();
@@ -155,6 +156,9 @@ impl Drop for Record {
         route.map_or(&self.recorder.totals.unrouted, RouteStats::counters).count(&sample);
         if let Some(route) = route {
             route.counters().active.fetch_sub(1, Relaxed);
+            for failed in self.attempts.failed.iter().filter_map(|address| route.backend(*address)) {
+                failed.counters.errors.fetch_add(1, Relaxed);
+            }
         }
         if self.line.is_off() {
             return;

@@ -47,6 +47,8 @@ fn route_counts(active: &ActiveRoute) -> RouteCounts {
         counts: active.stats.counters().read(),
         queued: queued as u64,
         circuit_open: circuit_open.into(),
+        faulty: active.route.fault.is_some() || active.chain.fault().is_some(),
+        redirect: active.route.is_redirect(),
         backends: active.stats.backends().iter().map(of_backend).collect(),
     }
 }

@@ -48,7 +48,7 @@ pub(crate) struct Counters {
     statuses: [AtomicU64; 5],
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
-    errors: AtomicU64,
+    pub(crate) errors: AtomicU64,
     aborted: AtomicU64,
     retries: AtomicU64,
     latency: [AtomicU64; LATENCY_BOUNDS_US.len() + 1],

@@ -44,7 +44,8 @@ pub(crate) struct Connections {
 pub(crate) struct Attempts {
     /// The last backend that was tried.
     pub(crate) backend: Option<Arc<Backend>>,
-    pub(crate) count: u8,
+    /// The backends that failed before the last one.
+    pub(crate) failed: Vec<SocketAddr>,
     /// True if the request was sent again because a reused connection lost it.
     pub(crate) is_repeated: bool,
     /// The reason why the proxy answered in place of a backend.
@@ -53,8 +54,7 @@ pub(crate) struct Attempts {
 
 impl Attempts {
     fn begin(&mut self, backend: &Arc<Backend>) {
-        self.backend = Some(backend.clone());
-        self.count = self.count.saturating_add(1);
+        self.failed.extend(self.backend.replace(backend.clone()).map(|earlier| earlier.address));
     }
 
     #[cold]

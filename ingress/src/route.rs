@@ -89,6 +89,14 @@ impl Route {
         Ok(Self::new(name, rule))
     }
 
+    /// Returns true if the route has no targets because it only redirects.
+    #[must_use]
+    pub fn is_redirect(&self) -> bool {
+        let redirects =
+            |step: &Middleware| matches!(step, Middleware::RedirectScheme { .. } | Middleware::RedirectRegex { .. });
+        self.targets.is_empty() && self.middlewares.iter().any(redirects)
+    }
+
     /// Returns the priority that decides between matching routes, for the route's first host.
     #[must_use]
     pub fn effective_priority(&self) -> i64 {

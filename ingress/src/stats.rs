@@ -47,6 +47,10 @@ pub struct RouteCounts {
     pub queued: u64,
     /// The number of proxies whose circuit breaker is open.
     pub circuit_open: u64,
+    /// True if a proxy answers 503 because the route has a fault.
+    pub faulty: bool,
+    /// True if the route only redirects, and so needs no backend.
+    pub redirect: bool,
     pub backends: Vec<BackendCounts>,
 }
 
@@ -77,7 +81,8 @@ pub struct Counts {
     pub received_bytes: u64,
     /// Bytes of response bodies.
     pub sent_bytes: u64,
-    /// Requests that the proxy answered with 5xx because no backend answered.
+    /// Requests that the proxy answered with 5xx because no backend answered or the route has a
+    /// fault. For a backend, the attempts that it failed.
     pub errors: u64,
     /// Requests that ended before the response was complete.
     pub aborted: u64,
@@ -118,7 +123,9 @@ impl Stats {
 
 impl RouteCounts {
     fn add(&mut self, other: &Self) {
-        let Self { name, counts, queued, circuit_open, backends } = other;
+        let Self { name, counts, queued, circuit_open, faulty, redirect, backends } = other;
+        self.faulty |= faulty;
+        self.redirect |= redirect;
         self.name.clone_from(name);
         self.counts.add(counts);
         add(&mut self.queued, *queued);
@@ -203,6 +210,8 @@ mod tests {
             counts: counts.clone(),
             queued: 1,
             circuit_open: 0,
+            faulty: false,
+            redirect: false,
             backends: vec![backend.clone()],
         };
         Stats { routes: routes.iter().map(route).collect(), ..Stats::default() }

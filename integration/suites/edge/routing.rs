@@ -159,3 +159,19 @@ fn kept_slashes_reach_the_backend_and_avoid_no_rule() {
     }
     assert_eq!(proxy.get("/secure//k", &[]).header("location"), Some("https://app.test/secure//k"));
 }
+
+#[test]
+fn faults_redirects_and_failed_attempts_are_counted_where_they_belong() {
+    let routes = [
+        route(json!({"name": "faulty", "rule": "Path(`/faulty`)", "fault": "unknown middleware"})),
+        route(json!({"name": "tls", "rule": "Path(`/tls`)", "tls": {"mode": "required"}})),
+        route(json!({"rule": "Path(`/`)"})),
+    ];
+    let proxy = Proxy::start(&snapshot(&routes, &[([127, 0, 0, 1], 1).into(), echo("a")]));
+    assert_eq!(["/faulty", "/tls", "/", "/"].map(|path| proxy.get(path, &[]).status()), [503, 308, 200, 200]);
+    integration::eventually("each request is counted", crate::rig::PATIENCE, || {
+        let stats = proxy.control(&json!("stats"));
+        let counters = ["/0/counts/errors", "/1/counts/statuses/2", "/2/backends/0/counts/errors"];
+        counters.iter().all(|counter| stats["routes"].pointer(counter).unwrap() != 0).then_some(())
+    });
+}

@@ -7,7 +7,6 @@ use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::Args;
 use ingress::Route;
-use ingress::middleware::Middleware;
 use ingress::route::Source;
 use ingress::upstream::Target;
 use node::api::routes::{RouteDetails, RouteList};
@@ -107,7 +106,7 @@ fn status(RouteDetails { route, pools, warnings: _ }: &RouteDetails) -> String {
     let of_targets = pools.iter().filter(|pool| route.targets.iter().any(|target| target.endpoint == pool.endpoint));
     match of_targets.map(|pool| pool.backends.len()).sum::<usize>() {
         _ if route.fault.is_some() => "faulty (503)".to_owned(),
-        0 if is_redirect(route) => "ready".to_owned(),
+        0 if route.is_redirect() => "ready".to_owned(),
         0 => "no backend (503)".to_owned(),
         1 => "1 backend".to_owned(),
         count => format!("{count} backends"),
@@ -117,17 +116,11 @@ fn status(RouteDetails { route, pools, warnings: _ }: &RouteDetails) -> String {
 fn targets(route: &Route) -> String {
     let weighted = |Target { endpoint, weight }: &Target| format!("{endpoint}={weight}");
     match &route.targets[..] {
-        [] if is_redirect(route) => "redirect".to_owned(),
+        [] if route.is_redirect() => "redirect".to_owned(),
         [] => "-".to_owned(),
         [target] => target.endpoint.to_string(),
         targets => targets.iter().map(weighted).collect::<Vec<_>>().join(","),
     }
-}
-
-fn is_redirect(route: &Route) -> bool {
-    let redirects =
-        |step: &Middleware| matches!(step, Middleware::RedirectScheme { .. } | Middleware::RedirectRegex { .. });
-    route.targets.is_empty() && route.middlewares.iter().any(redirects)
 }
 
 fn source(route: &Route) -> String {

@@ -70,6 +70,8 @@ fn summary(sum: &Stats, proxies: usize) -> String {
 fn route_status(route: &RouteCounts, proxies: usize) -> String {
     let up = route.backends.iter().filter(|backend| backend.ejected < proxies as u64).count();
     match (route.circuit_open, route.backends.len()) {
+        _ if route.faulty => "faulty (503)".to_owned(),
+        (0, 0) if route.redirect => "redirect".to_owned(),
         (0, 0) => "no backend".to_owned(),
         (0, all) => format!("{up}/{all} up"),
         (open, _) => format!("circuit open on {open}/{proxies}"),
