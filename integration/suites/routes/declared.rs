@@ -85,3 +85,26 @@ fn containers_of_compose_up_follow_their_own_check_and_that_of_traefik_labels() 
         await_servers(&mesh, node, "http://shop.test/", &ids);
     }
 }
+
+#[test]
+fn commands_name_a_faulty_route_and_only_the_ports_that_the_proxy_keeps() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let file = write(node, "expose: [80], labels: [traefik.http.routers.web.middlewares=login@file]");
+    let up = node.shoal(["compose", "-f"]).arg(file).args(["up", "--detach"]).run().expect_success();
+    assert!(up.stderr.contains("route web@traefik answers 503") && up.stderr.contains("login@file"), "{}", up.stderr);
+
+    let publish = |port: &str| {
+        let create = node.shoal(["service", "create", "--dry-run", "--name", "late", "--publish", port, IMAGE]);
+        create.run().expect_success().stderr
+    };
+    assert!(!publish("80:80").contains("is held by"));
+    let _ = node.shoal(["route", "add", "old.test", "--redirect", "http://new.test", "--keep-slashes"]).ok();
+    assert!(publish("80:80").contains("is held by shoal-edge"));
+    let stats = node.shoal(["route", "stats"]).ok();
+    assert!(stats.contains("faulty (503)") && stats.contains("redirect") && !stats.contains("no backend"), "{stats}");
+
+    let file = write(node, "labels: [traefik.http.routers.other.middlewares=login@file]");
+    let deploy = node.shoal(["stack", "deploy", "--detach", "other", "-c"]).arg(file).run().expect_success();
+    assert!(deploy.stderr.contains("route other@traefik answers 503"), "{}", deploy.stderr);
+}

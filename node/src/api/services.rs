@@ -205,7 +205,11 @@ async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> R
     };
     let nodes = context.handle.look(look).await.ok_or_else(Problem::ending)?;
     let me = context.mesh.id().to_string();
-    let asked = nodes.iter().map(|(id, _)| cluster::ask_held(&context.mesh, &me, id, &ports));
+    let (me, ports) = (&me, &ports);
+    let asked = nodes.iter().map(|(id, _)| async move {
+        let held = cluster::ask_held(&context.mesh, me, id, ports).await;
+        crate::edge::peers::without_released(&context.mesh, &context.edge, id, held).await
+    });
     let held = futures::future::join_all(asked).await;
     let say = |((_, name), held): (&(String, String), Vec<Held>)| -> Vec<String> {
         let each = held.iter().map(|held| format!("{held} on {name}: the service does not answer on that port there"));

@@ -59,12 +59,11 @@ pub(super) struct Choice {
 pub(super) fn choose(all: &[EntryPoint], routes: &[Route], users: Users<'_>) -> Choice {
     let mut choice = Choice::default();
     for entry_point in all {
-        let mut needing = routes.iter().filter(|route| needs(route, entry_point)).peekable();
-        if needing.peek().is_none() {
+        if !routes.iter().any(|route| needs(route, entry_point)) {
             continue;
         }
         let port = entry_point.port;
-        let is_releasable = needing.all(|route| matches!(route.source, Source::Traefik(_)));
+        let is_releasable = is_releasable(entry_point, routes);
         let holder = |protocol| {
             let own = HostPort { port, protocol, address: entry_point.address };
             users.published.iter().find(|(other, _)| other.overlaps(&own)).map(|(_, holder)| holder.as_str())
@@ -88,6 +87,15 @@ pub(super) fn choose(all: &[EntryPoint], routes: &[Route], users: Users<'_>) -> 
         choice.open.push(EntryPoint { http3, ..entry_point.clone() });
     }
     choice
+}
+
+/// Returns the ports among the `open` entry points that the proxy does not give up for a service.
+pub(super) fn kept(open: &[EntryPoint], routes: &[Route]) -> Vec<u16> {
+    open.iter().filter(|entry_point| !is_releasable(entry_point, routes)).map(|entry_point| entry_point.port).collect()
+}
+
+fn is_releasable(entry_point: &EntryPoint, routes: &[Route]) -> bool {
+    routes.iter().filter(|route| needs(route, entry_point)).all(|route| matches!(route.source, Source::Traefik(_)))
 }
 
 /// Returns true if `route` needs `entry_point`. The two standard entry points open together,

@@ -1,8 +1,9 @@
 //! Fetches the statistics and the access log of a node's proxy, from this node or another one.
 
 use super::handle::Edge;
-use super::{access_log, proxy};
+use super::{access_log, entry_points, proxy};
 use crate::calls;
+use crate::containers::listening::Held;
 use p2p::Mesh;
 use p2p::mesh::{Error, Refusal};
 use serde::de::DeserializeOwned;
@@ -24,6 +25,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 pub(crate) enum Ask {
     /// Answered with the statistics, or with `null` if no proxy runs.
     Stats,
+    /// Answered with the TCP ports that the proxy does not give up for a service.
+    KeptPorts,
     /// Answered with a [`Part`].
     Log { tail: usize, after: Option<String> },
 }
@@ -51,11 +54,27 @@ pub(crate) async fn ask<T: DeserializeOwned>(mesh: &Mesh, edge: &Edge, node: &st
     answer.unwrap_or(Err(calls::CallError::Late)).map_err(|error| error.to_string())
 }
 
+/// Removes the ports from `held` that the proxy of `node` gives up once a service publishes them.
+pub(crate) async fn without_released(mesh: &Mesh, edge: &Edge, node: &str, mut held: Vec<Held>) -> Vec<Held> {
+    let is_proxy = |held: &Held| held.program.starts_with("shoal-edge (");
+    if held.iter().any(is_proxy)
+        && let Ok(kept) = ask::<Vec<u16>>(mesh, edge, node, Ask::KeptPorts).await
+    {
+        held.retain(|held| {
+            !is_proxy(held) || held.port.protocol == container::Protocol::Tcp && kept.contains(&held.port.port)
+        });
+    }
+    held
+}
+
 async fn answer(edge: &Edge, ask: Ask) -> Result<Value, String> {
     let folder = edge.folder().ok_or("this node cannot run a proxy")?.to_owned();
     match ask {
         Ask::Stats if edge.state().is_some_and(|state| state.plan.routes.is_empty()) => Ok(Value::Null),
         Ask::Stats => proxy::ask(&folder, ingress::control::Request::Stats).await.map_err(|error| error.to_string()),
+        Ask::KeptPorts => {
+            Ok(edge.state().map(|state| entry_points::kept(&state.snapshot.entry_points, &state.plan.routes)).into())
+        }
         Ask::Log { tail, after } => {
             let read = crate::spawn_blocking(move || access_log::read(&folder, tail, after.as_deref())).await;
             let part = read.unwrap_or_else(|error| Err(error.into()));

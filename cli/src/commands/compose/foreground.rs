@@ -108,6 +108,7 @@ pub(super) fn run(
         scope.spawn(|| {
             let launch = |member: &Member| foreground.launch(member);
             let started = order::start(session, graph, members, &launch)
+                .inspect(|()| super::up::warn_of_faulty_routes(session, members))
                 .and_then(|()| watch.map_or(Ok(()), |watch| watch.run(session, &launch)));
             foreground.sender.send(Message::Finished(started)).ok();
         });

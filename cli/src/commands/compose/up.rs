@@ -192,6 +192,7 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
         return foreground::run(&session, &graph, &members, &attached, watch);
     }
     order::start(&session, &graph, &members, &|member| session.engine.start(member.id()))?;
+    warn_of_faulty_routes(&session, &members);
     if args.wait {
         order::await_project(&session, &graph, &members)?;
     }
@@ -213,6 +214,20 @@ fn warn_of_unserved_routes(session: &Session<'_>, members: &[Member]) {
     if needs_node && Client::new(session.global, &HostFlag::default()).is_ok_and(|node| node.0.connect().is_err()) {
         let hint = "no node runs to serve the project's HTTP routes; start one with `shoal mesh up --detach`";
         warn(&[hint.to_owned()]);
+    }
+}
+
+/// Warns of Traefik's labels that the node cannot honour. It reads only started containers.
+pub(super) fn warn_of_faulty_routes(session: &Session<'_>, members: &[Member]) {
+    let owner = |member: &Member| {
+        ["com.docker.compose.project", "com.docker.compose.service"].map(|key| member.label(key)).join("_")
+    };
+    let owners: Vec<String> =
+        members.iter().filter(|member| wants_routes(&member.container.record.labels())).map(owner).collect();
+    if !owners.is_empty()
+        && let Ok(node) = Client::new(session.global, &HostFlag::default())
+    {
+        crate::commands::route::list::warn_of_faults(&node, &owners);
     }
 }
 

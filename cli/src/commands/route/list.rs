@@ -66,6 +66,25 @@ pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Er
     Ok(ExitCode::SUCCESS)
 }
 
+/// Warns of the routes that answer 503, and of the labels without effect, among those of the
+/// services `owners`. Prints nothing if the node does not answer.
+pub(crate) fn warn_of_faults(client: &Client, owners: &[String]) {
+    let Ok(RouteList { routes, warnings, .. }) = client.get("/v1/http-routes") else { return };
+    let is_own = |text: &str| {
+        let name = text.split(':').next().unwrap_or(text);
+        // Containers have this suffix if a service has their name.
+        owners.iter().any(|owner| matches!(name.strip_prefix(owner.as_str()), Some("" | ".local")))
+    };
+    warnings.iter().filter(|note| is_own(note)).for_each(warn);
+    for RouteDetails { route, .. } in &routes {
+        if let (Source::Compose(owner) | Source::Traefik(owner), Some(fault)) = (&route.source, &route.fault)
+            && is_own(owner)
+        {
+            warn(format!("route {} answers 503: {fault}", route.name));
+        }
+    }
+}
+
 fn entry(details: &RouteDetails, whole: bool) -> Entry {
     let route = &details.route;
     let rule = match route.rule.as_str() {

@@ -280,6 +280,9 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error
     pin_images(&client, &mut stack, deploy.resolve_image)?;
     let files = file::store(&client, &mut stack, deploy.dry_run)?;
     files.iter().for_each(|file| println!("{file}"));
+    let mut labels =
+        stack.services.iter().flat_map(|spec| spec.labels.keys().chain(spec.template.container.labels.keys()));
+    let has_routers = labels.any(|key| key.starts_with("traefik."));
     let steps = steps(&client, &stack.name, stack.services, deploy.prune)?;
     let mut names = Vec::new();
     for step in &steps {
@@ -306,6 +309,9 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error
                 client.send("DELETE", &format!("/v1/services/{}", encode(name)), &[])?.json::<Done>()?;
             }
         }
+    }
+    if has_routers {
+        crate::commands::route::list::warn_of_faults(&client, &names);
     }
     wait_for(&client, &names, &deploy.wait)
 }
