@@ -77,6 +77,24 @@ pub(super) fn may_restrict(route: &Route) -> bool {
         || route.middlewares.iter().any(|step| matches!(step, BasicAuth(_) | ForwardAuth(_) | IpAllowList(_)))
 }
 
+/// Applies `ruleSyntax`. The parser recognises each form of v2 by its shape, except a `HostRegexp`
+/// without a variable, which is a plain name in v2.
+fn rule_syntax(route: &mut Route, section: &mut Section<'_>) -> Read<()> {
+    let syntax = section
+        .parsed("rulesyntax", |text| matches!(text, "v2" | "v3" | "default").then_some(text).ok_or("v2 or v3"))?;
+    let mut rule = route.rule.as_str().to_owned();
+    for (name, text) in route.rule.matchers() {
+        if syntax == Some("v2") && name == "hostregexp" && !text.contains(['{', '*']) {
+            rule = rule.replace(text, &format!("Host{}", &text[name.len()..]));
+        }
+    }
+    if rule != route.rule.as_str() {
+        route.priority = Some(route.effective_priority());
+        route.rule = rule.parse().map_err(|error: crate::rule::RuleError| error.to_string())?;
+    }
+    Ok(())
+}
+
 struct Translator<'a> {
     labels: &'a Labels<'a>,
     catalog: &'a Catalog<'a>,
@@ -105,6 +123,7 @@ impl Translator<'_> {
         // Each runs even if another fails, so that a route with a fault takes the right requests.
         let selection = [
             section.number("priority").map(|priority| route.priority = priority),
+            rule_syntax(&mut route, &mut section),
             self.entry_points(&mut route, &mut section),
             self.tls(&mut route, &mut section),
         ];
@@ -185,8 +204,6 @@ impl Translator<'_> {
     /// Reads the options that say what happens to a request.
     fn handling(&mut self, route: &mut Route, section: &mut Section<'_>) -> Read<()> {
         self.notes.extend(section.skip(&["observability."]));
-        // The parser recognises the syntax by its shape.
-        section.parsed("rulesyntax", |text| matches!(text, "v2" | "v3" | "default").then_some(()).ok_or("v2 or v3"))?;
         let (steps_label, service_label) = (section.label("middlewares"), section.label("service"));
         let (steps, service) = (section.list("middlewares"), section.text("service"));
         let keep_slashes = route.kind == Kind::Http && section.flag("keepslashes")?;

@@ -342,3 +342,10 @@ fn a_label_of_shoal_keeps_the_slashes_of_a_router() {
     assert!(one(&[RULE, "shoal.routers.r.keepSlashes=true"]).upstream.keep_slashes);
     assert!(!one(&[RULE]).upstream.keep_slashes);
 }
+
+/// Traefik 3.7.1 answers 404 for `a.test.other` with this router.
+#[test]
+fn a_host_regexp_of_v2_without_a_variable_is_a_plain_name() {
+    let route = one(&["http.routers.r.rule=HostRegexp(`a.test`)", "http.routers.r.ruleSyntax=v2"]);
+    assert_eq!((route.rule.as_str(), route.effective_priority()), ("Host(`a.test`)", 20));
+}
