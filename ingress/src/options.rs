@@ -108,6 +108,8 @@ options! {
         proxy_protocol: String,
         /// An HTTP path such as `/healthz`, `tcp`, `grpc` or `grpc:SERVICE`.
         check: String,
+        /// The `Host` of an HTTP check. The default is the route's first host.
+        check_host: String,
         check_port: u16,
         check_interval: String,
         check_timeout: String,

@@ -10,8 +10,11 @@ mod probe;
 use crate::Handle;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use ingress::Route;
 use ingress::declared::Readiness;
+use ingress::middleware::Middleware;
+use ingress::route::{Source, TlsMode};
 use ingress::upstream::{Check, Protocol};
 use probe::Plan;
 use scheduler::core::{Core, Event, NOT_CHECKED};
@@ -225,21 +228,52 @@ impl Run {
 /// Returns the checks of `routes`, by the name of their target.
 fn plans(routes: &[Route]) -> BTreeMap<String, Vec<Plan>> {
     let mut plans: BTreeMap<String, Vec<Plan>> = BTreeMap::new();
-    for Route { upstream, targets, .. } in routes.iter().filter(|route| route.fault.is_none()) {
+    for route @ Route { upstream, targets, .. } in routes.iter().filter(|route| route.fault.is_none()) {
         let Some(check) = &upstream.check else { continue };
         for endpoint in targets.iter().map(|target| &target.endpoint) {
             // Another port of the instance may speak another protocol, so plain HTTP is assumed.
             let port = check.port.unwrap_or(endpoint.port);
-            let (protocol, proxy_protocol) = if port == endpoint.port {
-                (upstream.protocol, upstream.proxy_protocol)
+            let (protocol, proxy_protocol, headers) = if port == endpoint.port {
+                (upstream.protocol, upstream.proxy_protocol, client_headers(route))
             } else {
-                (Protocol::Http, None)
+                (Protocol::Http, None, HeaderMap::new())
             };
-            let plan = Plan { check: check.clone(), port, protocol, proxy_protocol };
+            let plan = Plan { check: check.clone(), port, protocol, proxy_protocol, headers };
             plans.entry(endpoint.service.clone()).or_default().push(plan);
         }
     }
     plans
+}
+
+/// Returns the headers that `route` gives to a client's request. A check from Traefik's labels
+/// gets none, as in Traefik.
+fn client_headers(route: &Route) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    if matches!(route.source, Source::Traefik(_)) {
+        return headers;
+    }
+    let host = route.rule.hosts().into_iter().find(|host| !host.contains(['*', ':'])).unwrap_or_default();
+    let scheme = if route.tls.mode == TlsMode::Off { "http" } else { "https" };
+    let mut all = vec![("host", host.as_str()), ("x-forwarded-host", host.as_str()), ("x-forwarded-proto", scheme)];
+    for middleware in &route.middlewares {
+        if let Middleware::Headers(step) = middleware {
+            all.extend(step.request.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        }
+    }
+    all.extend(route.upstream.rewrite_host.then_some(("host", "")));
+    for (name, value) in all {
+        let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else { continue };
+        if value.is_empty() {
+            headers.remove(name);
+        } else {
+            headers.insert(name, value);
+        }
+    }
+    // The proxy does not pass on these either.
+    for name in ["connection", "content-length", "keep-alive", "te", "transfer-encoding", "upgrade"] {
+        headers.remove(name);
+    }
+    headers
 }
 
 /// Returns one run for each distinct check of `subject`. Runs of `before` continue, and new ones
@@ -252,7 +286,13 @@ fn renew(
 ) -> Vec<Run> {
     let Subject { id: _, names, address, ready } = subject;
     let own = ready.as_ref().and_then(|check| {
-        Some(Plan { check: check.clone(), port: check.port?, protocol: Protocol::Http, proxy_protocol: None })
+        Some(Plan {
+            check: check.clone(),
+            port: check.port?,
+            protocol: Protocol::Http,
+            proxy_protocol: None,
+            headers: HeaderMap::new(),
+        })
     });
     let (mut before, mut runs) = (before.unwrap_or_default(), Vec::<Run>::new());
     for plan in own.iter().chain(names.iter().filter_map(|name| of_routes.get(name)).flatten()) {

@@ -29,6 +29,7 @@ const NEEDS: &[(&str, &[&str])] = &[
     ("error_status", &["error_html", "error_service"]),
     ("queue_length", &["max_requests"]),
     ("queue_timeout", &["max_requests"]),
+    ("check_host", &["check"]),
     ("check_port", &["check"]),
     ("check_interval", &["check"]),
     ("check_timeout", &["check"]),
@@ -294,9 +295,13 @@ impl RouteOptions {
             (_, status) if text.starts_with('/') => Probe::Http {
                 method: "GET".to_owned(),
                 path: text.to_owned(),
-                headers: Vec::new(),
+                headers: value!(self.check_host, values::authority)
+                    .map(|host| ("Host".to_owned(), host))
+                    .into_iter()
+                    .collect(),
                 status: status.unwrap_or((200, 399)),
             },
+            _ if self.check_host.is_some() => return refuse("check_host", "needs an HTTP path as the check"),
             (_, Some(_)) => return refuse("check_status", "needs an HTTP path as the check"),
             (("tcp", ""), None) => Probe::Tcp,
             (("grpc", service), None) => Probe::Grpc { service: service.to_owned() },

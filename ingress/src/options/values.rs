@@ -30,6 +30,12 @@ pub(super) fn host(text: &str) -> Parsed<String> {
     }
 }
 
+/// Parses the value of a `Host` header.
+pub(super) fn authority(text: &str) -> Parsed<String> {
+    let is_valid = text.parse::<http::uri::Authority>().is_ok() && !text.contains(['@', '*']);
+    is_valid.then(|| text.to_owned()).ok_or("HOST or HOST:PORT, such as shop.example.com")
+}
+
 /// Parses an origin as browsers send it (RFC 6454, section 6.2), or `*`.
 pub(super) fn origin(text: &str) -> Parsed<String> {
     let is_origin = text.split_once("://").is_some_and(|(_, host)| !host.is_empty() && !host.contains(['/', '*']));

@@ -3,7 +3,7 @@
 use crate::rig::{Mesh, Node, PATIENCE, at};
 use integration::{Cmd, binaries, eventually};
 use serde_json::Value;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 /// Requests a path of `shop.test` through `node`, and returns the status.
@@ -77,4 +77,24 @@ fn a_route_is_added_explained_counted_and_removed() {
     assert_eq!(route(first, "rm shop.test/api").ok(), "shop.test-api\n");
     eventually("the other route answers", PATIENCE, || (status(&mesh, second, "/api/") == Some(503)).then_some(()));
     let _ = route(first, "inspect shop.test-api").run().expect_failure();
+}
+
+#[test]
+fn a_check_has_the_host_and_the_headers_of_its_route() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let listener = at(&node.host.netns_path(), || std::net::TcpListener::bind("0.0.0.0:8000").unwrap());
+    listener.set_nonblocking(true).unwrap();
+    let _ =
+        node.shoal(["run", "--detach", "--name", "web", "--network", "host", crate::rig::IMAGE, "sleep", "1000"]).ok();
+    let add = "route add shop.test --service web:8000 --check /up --check-interval 100ms --request-header X-Key:1";
+    for (flags, host) in [("", "shop.test"), (" --check-host inner.test:81", "inner.test:81")] {
+        let _ = node.shoal(format!("{add}{flags}").split(' ')).ok();
+        let head = eventually(&format!("a check asks for {host}"), PATIENCE, || {
+            let lines = BufReader::new(listener.accept().ok()?.0).lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            head.contains(&format!("host: {host}")).then(|| head.join("\n"))
+        });
+        assert!(head.contains("x-forwarded-proto: https") && head.contains("x-key: 1"), "{head}");
+    }
 }

@@ -2,7 +2,7 @@
 
 use http_body_util::Empty;
 use hyper::body::Bytes;
-use hyper::header::{self, HeaderMap};
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use ingress::upstream::{Check, Probe, Protocol, ProxyProtocol};
@@ -35,6 +35,8 @@ pub(super) struct Plan {
     pub(super) port: u16,
     pub(super) protocol: Protocol,
     pub(super) proxy_protocol: Option<ProxyProtocol>,
+    /// The headers that the request has unless the check sets them.
+    pub(super) headers: HeaderMap,
 }
 
 /// Runs the check once against `address`. The error tells the user why it failed.
@@ -46,7 +48,7 @@ pub(super) async fn attempt(plan: &Plan, address: IpAddr) -> Result<(), String> 
 }
 
 async fn connect(plan: &Plan, address: SocketAddr) -> Result<(), Cause> {
-    let Plan { check: Check { probe, .. }, port: _, protocol, proxy_protocol } = plan;
+    let Plan { check: Check { probe, .. }, port: _, protocol, proxy_protocol, headers: _ } = plan;
     let mut stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     match proxy_protocol {
@@ -54,23 +56,42 @@ async fn connect(plan: &Plan, address: SocketAddr) -> Result<(), Cause> {
         Some(ProxyProtocol::V2) => stream.write_all(PROXY_V2_LOCAL).await?,
         None => {}
     }
+    let mut headers = headers(plan)?;
+    let host = match headers.remove(header::HOST) {
+        Some(host) => host.to_str()?.to_owned(),
+        None => address.to_string(),
+    };
     if *protocol != Protocol::Https || *probe == Probe::Tcp {
-        return ask(stream, probe, &format!("http://{address}"), *protocol == Protocol::H2c).await;
+        return ask(stream, probe, &format!("http://{host}"), headers, *protocol == Protocol::H2c).await;
     }
-    let stream = connector()?.connect(address.ip().into(), stream).await?;
+    let name = ServerName::try_from(host.split(':').next().unwrap_or_default().to_owned());
+    let stream = connector()?.connect(name.unwrap_or_else(|_| address.ip().into()), stream).await?;
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-    ask(stream, probe, &format!("https://{address}"), is_http2).await
+    ask(stream, probe, &format!("https://{host}"), headers, is_http2).await
 }
 
-/// Sends the probe's request, if it has one. `origin` is the scheme and the address of a URL.
-async fn ask<S>(stream: S, probe: &Probe, origin: &str, is_http2: bool) -> Result<(), Cause>
+/// Returns the headers of the request. Those of the check replace those of its route.
+fn headers(plan: &Plan) -> Result<HeaderMap, Cause> {
+    let mut all = plan.headers.clone();
+    if let Probe::Http { headers, .. } = &plan.check.probe {
+        for (name, value) in headers {
+            all.insert(HeaderName::try_from(name)?, HeaderValue::try_from(value)?);
+        }
+        all.entry(header::ACCEPT).or_insert(HeaderValue::from_static("*/*"));
+    }
+    all.entry(header::USER_AGENT).or_insert(HeaderValue::from_static(USER_AGENT));
+    Ok(all)
+}
+
+/// Sends the probe's request, if it has one. `origin` is the scheme and the host of a URL.
+async fn ask<S>(stream: S, probe: &Probe, origin: &str, headers: HeaderMap, is_http2: bool) -> Result<(), Cause>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     match probe {
         Probe::Tcp => Ok(()),
-        Probe::Grpc { service } => grpc(stream, origin, service).await,
-        Probe::Http { method, path, headers, status: (lowest, highest) } => {
+        Probe::Grpc { service } => grpc(stream, origin, service, headers).await,
+        Probe::Http { method, path, headers: _, status: (lowest, highest) } => {
             let request = http_request(method, origin, path, headers, is_http2)?;
             let status = match is_http2 {
                 true => http2(stream, request, None, async |response| Ok(response.status())).await?,
@@ -86,19 +107,16 @@ fn http_request(
     method: &str,
     origin: &str,
     path: &str,
-    headers: &[(String, String)],
+    headers: HeaderMap,
     is_http2: bool,
 ) -> Result<Request<()>, Cause> {
-    let (scheme, address) = origin.split_once("://").unwrap_or_default();
-    let (hosts, others): (Vec<_>, Vec<_>) = headers.iter().partition(|(name, _)| name.eq_ignore_ascii_case("host"));
-    let host = hosts.last().map_or(address, |(_, host)| host);
+    let (scheme, host) = origin.split_once("://").unwrap_or_default();
     let request = match is_http2 {
         true => Request::builder().uri(format!("{scheme}://{host}{path}")),
         false => Request::builder().uri(path).header(header::HOST, host).header(header::CONNECTION, "close"),
     };
-    let request = others.into_iter().fold(request, |request, (name, value)| request.header(name, value));
     let mut request = request.method(method).body(())?;
-    request.headers_mut().entry(header::USER_AGENT).or_insert(header::HeaderValue::from_static(USER_AGENT));
+    request.headers_mut().extend(headers);
     Ok(request)
 }
 
@@ -107,6 +125,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut builder = hyper::client::conn::http1::Builder::new();
+    // The proxy accepts these too.
+    builder.allow_obsolete_multiline_headers_in_responses(true).allow_spaces_after_header_name_in_responses(true);
     let (mut sender, connection) =
         builder.max_buf_size(HEADER_BYTES_MAX as usize).handshake(TokioIo::new(stream)).await?;
     let response = sender.send_request(request.map(|()| Empty::<Bytes>::new()));
@@ -151,12 +171,17 @@ async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) ->
 
 /// Calls `grpc.health.v1.Health/Check`
 /// (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>).
-async fn grpc(stream: impl AsyncRead + AsyncWrite + Unpin, origin: &str, service: &str) -> Result<(), Cause> {
-    let request = Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
+async fn grpc(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    origin: &str,
+    service: &str,
+    headers: HeaderMap,
+) -> Result<(), Cause> {
+    let mut request = Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers")
-        .header(header::USER_AGENT, USER_AGENT)
         .body(())?;
+    request.headers_mut().extend(headers);
     http2(stream, request, Some(grpc_request(service)?), grpc_response).await
 }
 
@@ -256,7 +281,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let check = Check { probe, port: None, interval_ms: 1_000, timeout_ms: 60_000, success: 1, failure: 1 };
         let port = listener.local_addr().unwrap().port();
-        (listener, Plan { check, port, protocol: Protocol::Http, proxy_protocol: None })
+        (listener, Plan { check, port, protocol: Protocol::Http, proxy_protocol: None, headers: HeaderMap::new() })
     }
 
     /// Returns the cause of the failure, or an empty string if the check passes.

@@ -186,6 +186,9 @@ pub(super) struct Flags {
     /// Use only instances that pass this check: a path such as /healthz, tcp or grpc[:SERVICE]
     #[arg(long, help_heading = "Backends")]
     check: Option<String>,
+    /// Host header of an HTTP check [default: the route's first host]
+    #[arg(long, value_name = "HOST", help_heading = "Backends")]
+    check_host: Option<String>,
     /// Port of the check [default: the port of --service]
     #[arg(long, value_name = "PORT", help_heading = "Backends")]
     check_port: Option<u16>,
@@ -231,7 +234,7 @@ impl Flags {
                 response_header compress error_service error_status max_body buffer connect_timeout
                 response_timeout idle_timeout max_requests queue_length queue_timeout balance sticky local_first
                 slow_start circuit_breaker retries protocol insecure proxy_protocol check check_port
-                check_interval check_timeout check_status keep_slashes
+                check_interval check_timeout check_host check_status keep_slashes
             ],
             (address alias client_ca basic_auth basic_auth_file error_html),
             host: host.into_iter().chain(alias).collect(),
