@@ -66,8 +66,10 @@ impl Host {
         let Some(target) = Target::of(&container.record) else { return };
         let (began, time) = (Instant::now(), Millis::try_from(engine::host::clock::now() / 1_000_000).unwrap_or(0));
         let text = target.and_then(|target| {
-            let stream = fetch::connect(container.state.process, &self.addresses(container), target.port)?;
-            fetch::get(stream, &target.path, began + FETCH_WITHIN)
+            let addresses = self.addresses(container);
+            fetch::follow(&target.path, began + FETCH_WITHIN, || {
+                fetch::connect(container.state.process, &addresses, target.port)
+            })
         });
         let (labels, duration) = (identity(container), began.elapsed());
         let scrape = Scrape { labels: &labels, time, duration };

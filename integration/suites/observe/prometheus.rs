@@ -174,6 +174,10 @@ fn prometheus_finds_a_mesh_and_fills_public_dashboards() {
         let run = first.shoal(["run", "-d", "--name", name, "--label", "prometheus.io/scrape=true"]);
         let _ = run.args(flags.split(' ')).args([IMAGE, "sh", "-c", PROGRAM]).ok();
     }
+    // httpd redirects `/metrics` to `/metrics/`, which Prometheus 2.42 follows.
+    let moved = "mkdir -p /w/metrics; echo visits 8 > /w/metrics/index.html; exec httpd -f -h /w";
+    let run = "run -d --name moved --network none --expose 80 --label prometheus.io/scrape=true";
+    let _ = first.shoal(run.split(' ')).args([IMAGE, "sh", "-c", moved]).ok();
     programs_are_stored(first, second);
 
     let mut empty = Vec::new();
@@ -240,12 +244,13 @@ fn programs_are_stored(first: &Node, second: &Node) {
         });
     };
     stored(r#"visits{name="on-host"}"#, 7.0);
+    stored(r#"visits{name="moved"}"#, 8.0);
     stored(r#"scrape_samples_dropped{name="many"}"#, 2010.0);
     stored(r#"scrape_error{name="many",reason=~"only the first 9990 series.*"}"#, 1.0);
     // The node listens on this port, but in another network namespace.
     stored(r#"scrape_error{name="wrong",reason=~"nothing accepts connections on port 9100.*"}"#, 1.0);
     stored(r#"up{name="wrong"}"#, 0.0);
-    let _ = first.shoal(["rm", "-f", "on-host", "many", "wrong"]).ok();
+    let _ = first.shoal(["rm", "-f", "on-host", "many", "moved", "wrong"]).ok();
     stored(r#"many{name="many",n="9990"}"#, 1.0);
     stored(r#"visits{service="shop_web",stack="shop",node="n2"}"#, 7.0);
 }

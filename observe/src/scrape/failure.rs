@@ -20,6 +20,9 @@ pub(super) enum Failure {
     Protocol,
     #[error("the program answered with status {0}; check the label prometheus.io/path")]
     Status(u16),
+    /// Holds the `Location`.
+    #[error("the program redirects to another host, port or scheme, or in a loop; check the label prometheus.io/path")]
+    Redirect(String),
     #[error("the page is larger than {0} MiB")]
     Size(usize),
     #[error("the page is not in Prometheus's text format: {0}")]

@@ -1,6 +1,7 @@
 //! Fetches one page over HTTP from inside a container's network namespace.
 
 use super::failure::Failure;
+use super::target::PATH_BYTES_MAX;
 use engine::process::ProcessId;
 use std::fs::{self, File};
 use std::io::{self, Read, Write as _};
@@ -9,6 +10,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use url::{Position, Url};
 
 /// Maximum size of an answer, and of its page after decompression. 10,000 series take about 1 MiB.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -19,6 +21,8 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Maximum time to connect to one address. The addresses are local, so only a full backlog or a
 /// firewall delays the answer.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+/// Maximum number of redirects in a row, as in Prometheus.
+const REDIRECTS_MAX: usize = 10;
 
 /// The header fields that tell where a body ends and how it is encoded.
 #[derive(Debug)]
@@ -48,8 +52,35 @@ fn in_network_of<T: Send>(process: ProcessId, work: impl FnOnce() -> T + Send) -
     kernel::netlink::in_namespace(Path::new(&format!("/proc/self/fd/{}", namespace.as_raw_fd())), work)
 }
 
-/// Requests `path` and returns the page. Redirects are not followed.
-pub(super) fn get(mut stream: TcpStream, path: &str, deadline: Instant) -> Result<String, Failure> {
+/// Requests `path` and returns the page. A redirect may change only the path and the query, so a
+/// program cannot make the scraper connect to anything else.
+pub(super) fn follow(
+    path: &str,
+    deadline: Instant,
+    connect: impl Fn() -> Result<TcpStream, Failure>,
+) -> Result<String, Failure> {
+    let mut path = path.to_owned();
+    for _ in 0..=REDIRECTS_MAX {
+        let stream = connect()?;
+        let host = stream.peer_addr().map_err(|_| Failure::Protocol)?;
+        match get(stream, &path, deadline) {
+            Err(Failure::Redirect(location)) => {
+                path = redirected(host, &path, &location).ok_or(Failure::Redirect(location))?
+            }
+            result => return result,
+        }
+    }
+    Err(Failure::Redirect(path))
+}
+
+/// Returns the path and query to which `location` leads from `path`, if it stays on `host`.
+fn redirected(host: SocketAddr, path: &str, location: &str) -> Option<String> {
+    let from = Url::parse(&format!("http://{host}{path}")).ok()?;
+    let to = from.join(location).ok().filter(|to| to[..Position::BeforePath] == from[..Position::BeforePath])?;
+    Some(to[Position::BeforePath..Position::AfterQuery].to_owned()).filter(|path| path.len() <= PATH_BYTES_MAX)
+}
+
+fn get(mut stream: TcpStream, path: &str, deadline: Instant) -> Result<String, Failure> {
     let host = stream.peer_addr().map_err(|_| Failure::Protocol)?;
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: shoal/{}\r\nAccept: text/plain;version=0.0.4,*/*;q=0.1\r\n\
@@ -110,9 +141,17 @@ fn within_limit(bytes: &[u8]) -> Result<(), Failure> {
 fn take_head(bytes: &mut Vec<u8>) -> Result<Option<Head>, Failure> {
     let mut fields = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut fields);
-    let httparse::Status::Complete(size) = response.parse(bytes).map_err(|_| Failure::Protocol)? else {
+    let mut config = httparse::ParserConfig::default();
+    config.allow_obsolete_multiline_headers_in_responses(true).allow_spaces_after_header_name_in_responses(true);
+    let httparse::Status::Complete(size) =
+        config.parse_response(&mut response, bytes).map_err(|_| Failure::Protocol)?
+    else {
         return Ok(None);
     };
+    let location = response.headers.iter().find(|field| field.name.eq_ignore_ascii_case("location"));
+    if let (Some(301..=303 | 307 | 308), Some(location)) = (response.code, location) {
+        return Err(Failure::Redirect(String::from_utf8_lossy(location.value).into_owned()));
+    }
     if response.code != Some(200) {
         return Err(Failure::Status(response.code.unwrap_or(0)));
     }
@@ -159,7 +198,7 @@ mod tests {
             ("200 OK\r\nContent-Length: 5\r\n\r\na 1\n", Err(Failure::Protocol)),
             ("200 OK\r\nTransfer-Encoding: chunked\r\n\r\n9\r\na 1\n", Err(Failure::Protocol)),
             ("200 OK\r\n", Err(Failure::Protocol)),
-            ("302 Found\r\nLocation: http://example.com/\r\n\r\n", Err(Failure::Status(302))),
+            ("302 Found\r\n\r\n", Err(Failure::Status(302))),
         ] {
             assert_eq!(page(format!("HTTP/1.1 {rest}").as_bytes()), expected.map(str::to_owned), "{rest}");
         }
@@ -170,6 +209,17 @@ mod tests {
         assert_eq!(page(b"HTTP/1.1 200 OK\r\n\r\n".chain(io::repeat(b'\n'))), Err(Failure::Size(8)));
         let packed = flate2::read::GzEncoder::new(io::repeat(b'\n').take(9 << 20), flate2::Compression::fast());
         assert_eq!(page(b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\n\r\n".chain(packed)), Err(Failure::Size(8)));
+    }
+
+    #[test]
+    fn a_redirect_stays_on_the_port_of_the_program() {
+        let from = |location| redirected(([127, 0, 0, 1], 8000).into(), "/app/metrics", location);
+        for location in ["/app/metrics/?A", "metrics/?A#b", "http://127.0.0.1:8000/app/metrics/?A"] {
+            assert_eq!(from(location).as_deref(), Some("/app/metrics/?A"));
+        }
+        for location in ["//example.com:8000/", "http://127.0.0.1:22/", "https://127.0.0.1:8000/"] {
+            assert_eq!(from(location), None);
+        }
     }
 
     #[test]

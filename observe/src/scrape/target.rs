@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
 /// Maximum length of the path in bytes. Servers commonly refuse much longer request lines.
-const PATH_BYTES_MAX: usize = 1024;
+pub(super) const PATH_BYTES_MAX: usize = 1024;
 
 /// The place where a container's program serves its metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
