@@ -464,6 +464,7 @@ const CERTIFICATE: &[Command] = &[
     command!("add", certificate::add(&certificate::Add)),
     command!("ls" | "list", certificate::ls(&certificate::Ls)),
     command!("rm" | "remove", certificate::rm(&certificate::Rm)),
+    command!("retry", certificate::retry(&certificate::Retry)),
     command!("ca", certificate::ca(&certificate::Ca)),
 ];
 

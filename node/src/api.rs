@@ -460,6 +460,7 @@ async fn execute(
         Op::ConfigData => secrets::config_data(context, &call).await,
         Op::CertificateList => certificates::list(context).await,
         Op::CertificateAdd => certificates::add(context, &call).await,
+        Op::CertificateRetry => certificates::retry(context, &call).await,
         Op::CertificateRemove => certificates::remove(context, &call).await,
         Op::AuthorityGet => certificates::authority(context).await,
         Op::AuthorityCreate => certificates::create_authority(context, &call).await,

@@ -16,6 +16,7 @@ mod rotation;
 mod settings;
 mod store;
 mod task;
+mod transport;
 pub mod view;
 mod x509;
 
@@ -31,7 +32,7 @@ use challenges::Confirmed;
 use ingress::route::Route;
 use ingress::snapshot::{Certificate, Challenges};
 use local::{Loaded, Local, Stored};
-use model::{Held, Origin};
+use model::{Cause, Delay, Held, Order, Origin};
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Durability};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -132,14 +133,47 @@ impl Certificates {
         Ok(local::view(&Held { origin: Origin::Own, name, info }, CertificateState::Valid))
     }
 
-    /// Deletes a stored certificate. Of two with this name, the user's own is deleted.
+    /// Deletes a stored certificate. Of two with this name, the user's own is deleted. The name's
+    /// past orders go too, so that a new one can start at once.
     pub(crate) async fn remove(&self, name: &str, actor: &Actor) -> Result<Durability, CertificateError> {
         let entries = self.0.store.certificates().await?;
         let origin = entries.iter().filter(|entry| entry.name == name).map(|entry| entry.origin).min();
-        let origin = origin.ok_or_else(|| CertificateError::NotFound(name.to_owned()))?;
-        let durability = self.0.store.remove(origin, name, actor).await?;
-        self.load().await?;
+        let mut durability = None;
+        for order in self.ended_orders(name).await? {
+            durability = Some(self.0.store.remove_order(&order, Some(actor)).await?);
+        }
+        if let Some(origin) = origin {
+            durability = Some(self.0.store.remove(origin, name, actor).await?);
+        }
+        let is_listed = self.list().await?.iter().any(|view| view.name == name);
+        let missing = if is_listed { CertificateError::NotStored } else { CertificateError::NotFound };
+        durability.ok_or_else(|| missing(name.to_owned()))
+    }
+
+    /// Ends the delay before the next order for `name`. Returns `None` if an order is due or runs.
+    pub(crate) async fn retry(&self, name: &str, actor: &Actor) -> Result<Option<Durability>, CertificateError> {
+        let view = self.list().await?.into_iter().rfind(|view| view.name == name);
+        let view = view.ok_or_else(|| CertificateError::NotFound(name.to_owned()))?;
+        if view.next_attempt_ms.is_none() {
+            if matches!(view.state, CertificateState::Pending | CertificateState::Ordering) {
+                return Ok(None);
+            }
+            let reason = view.error.unwrap_or_else(|| "it has one, and no failed order waits".to_owned());
+            return Err(CertificateError::NotOrdered { name: view.name, reason });
+        }
+        let mut durability = None;
+        for order in self.ended_orders(name).await? {
+            let delay =
+                Delay { from_ms: order.at_ms, ms: 0, cause: order.delay.map_or(Cause::Other, |delay| delay.cause) };
+            durability = Some(self.0.store.put_delay(&order, delay, Some(actor)).await?);
+        }
         Ok(durability)
+    }
+
+    async fn ended_orders(&self, name: &str) -> Result<Vec<Order>, CertificateError> {
+        let (mut orders, now) = (self.0.store.orders().await?, self.0.store.clock.unix_ms());
+        orders.retain(|order| order.name == name && !order.is_open(now));
+        Ok(orders)
     }
 
     /// Returns the roots of the internal authority. There is none until a route needs it.

@@ -43,9 +43,19 @@ pub(crate) struct Ls {
     at: HostFlag,
 }
 
-/// Remove certificates; shoal obtains new ones if routes still need them
+/// Remove certificates and failed orders; shoal obtains new ones if routes still need them
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
+    /// Names of the certificates
+    #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
+    names: Vec<String>,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Repeat failed ACME orders now; `shoal route cert ls` shows the result
+#[derive(Debug, Args)]
+pub(crate) struct Retry {
     /// Names of the certificates
     #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
     names: Vec<String>,
@@ -86,7 +96,7 @@ fn entry(view: &CertificateView, now_ms: u64) -> Entry {
         let distance = Duration::from_millis(ms.abs_diff(now_ms));
         if ms > now_ms { format!("in {}", show_age(distance)) } else { show_ago(distance) }.to_lowercase()
     };
-    let next = next_attempt_ms.map(|ms| format!("next attempt {}", when(ms)));
+    let next = next_attempt_ms.map(|ms| format!("next attempt {}, or now with `shoal route cert retry`", when(ms)));
     let cells = vec![
         name.clone(),
         origin.as_str().to_owned(),
@@ -102,6 +112,14 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     let client = Client::new(global, &rm.at)?;
     each(&rm.names, |name| {
         let done: Done = client.send("DELETE", &format!("/v1/certificates/{}", encode(name)), &[])?.json()?;
+        Ok(done.subject)
+    })
+}
+
+pub(crate) fn retry(global: &Global, retry: &Retry) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &retry.at)?;
+    each(&retry.names, |name| {
+        let done: Done = client.send("POST", &format!("/v1/certificates/{}/retry", encode(name)), &[])?.json()?;
         Ok(done.subject)
     })
 }

@@ -47,7 +47,7 @@ impl<'a> Pebble<'a> {
         let server = mesh.client.cmd("pebble").args(["-dnsserver", "127.0.0.1:8053", "-config"]).arg(config);
         pebble.spawn("pebble.log", server.env("PEBBLE_VA_NOSLEEP", "1").env("PEBBLE_WFE_NONCEREJECT", "0"));
         let answer = |url: &str| Some(curl(mesh).args(["-k", url]).run()).filter(|run| run.status.success());
-        let root = eventually("pebble answers", PATIENCE, || {
+        let root = eventually("pebble answers", ORDER_WITHIN, || {
             answer("http://127.0.0.1:8055/")?;
             answer("https://127.0.0.1:14000/dir")?;
             answer("https://127.0.0.1:15000/roots/0")
@@ -71,7 +71,7 @@ impl<'a> Pebble<'a> {
             for (flag, name) in [("--acme-ca", "pebble.pem"), ("--acme-dns-hook", "hook"), ("--acme-eab", "binding")] {
                 up = up.arg(flag).arg(file(self.mesh, name));
             }
-            let _ = up.ok();
+            let _ = up.env("NO_PROXY", self.mesh.client_address.to_string()).ok();
         }
         self.mesh.all_alive();
     }
@@ -179,6 +179,53 @@ fn two_nodes_order_each_certificate_once_with_every_challenge_and_do_not_repeat_
     assert!(used_http("two.test") && !used_http("three.test") && pebble.log("hook.log") == hook);
     assert_eq!(has_failed(first), Some(failure));
     assert_eq!(pebble.accounts_and_orders(), (1, 5));
+}
+
+/// An HTTPS server that answers one request with 503 and `Retry-After`.
+const BUSY: &str = r"
+import socket, ssl, sys
+tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain(*sys.argv[1:])
+listener = tls.wrap_socket(socket.create_server(('', 14000)), server_side=True)
+print('listening', flush=True)
+client, _ = listener.accept()
+client.recv(9999)
+client.sendall(b'HTTP/1.1 503 Busy\r\nRetry-After: 10800\r\nContent-Length: 0\r\n\r\n')
+";
+
+#[test]
+fn the_delay_after_a_failed_order_follows_its_cause_and_a_command_ends_it() {
+    let mesh = Mesh::with(&[&[]]);
+    let (node, mut pebble) = (&mesh.nodes[0], Pebble::start(&mesh));
+    let cert = |verb| node.shoal(["route", "cert", verb, "shop.test"]);
+    let minutes_after = |cause: &str| {
+        let has_cause = |view: &Value| view["error"].to_string().contains(cause);
+        let view = eventually(cause, ORDER_WITHIN, || listed(node, "shop.test").filter(has_cause));
+        let next = Duration::from_millis(view["next_attempt_ms"].as_u64().unwrap());
+        next.saturating_sub(std::time::UNIX_EPOCH.elapsed().unwrap()).as_secs() / 60
+    };
+    pebble.configure("http-01");
+    // Pebble's certificate is the second one in the file of `--acme-ca`.
+    let (chain, key) = self_signed(&mesh, "busy", &mesh.client_address.to_string());
+    write(&mesh, "pebble.pem", &(pebble.log("busy.pem") + &pebble.log("pebble.pem")));
+    add_route(node, "shop.test");
+    assert!((3..=5).contains(&minutes_after("the authority refused")));
+    pebble.route("shop.test", node);
+    let _ = cert("retry").ok();
+    serves(&mesh, node, "shop.test", &file(&mesh, "root.pem"));
+    eventually("the order has ended", PATIENCE, || {
+        (!api(node, "rows/secret").ok().contains("/my-order/")).then_some(())
+    });
+    assert!(cert("retry").run().expect_failure().stderr.contains("no failed order"));
+
+    let mut server = pebble.processes.pop().unwrap();
+    server.kill().and_then(|()| server.wait()).unwrap();
+    pebble.spawn("busy.log", mesh.client.cmd("python3").args(["-c", BUSY]).arg(chain).arg(key));
+    eventually("the busy server listens", PATIENCE, || pebble.log("busy.log").contains("listening").then_some(()));
+    let _ = cert("rm").ok();
+    assert!((178..=180).contains(&minutes_after("503")));
+    let _ = cert("rm").ok();
+    assert_eq!(minutes_after("Connection refused"), 0);
 }
 
 #[test]

@@ -23,6 +23,12 @@ pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Done { subject: name.to_owned(), durability, count: None }))
 }
 
+pub(super) async fn retry(context: &Context, call: &Call) -> Answer {
+    let name = call.part("name");
+    let durability = context.certificates.retry(name, &call.actor).await?.map(word);
+    Ok(json(200, &Done { subject: name.to_owned(), durability, count: None }))
+}
+
 pub(super) async fn authority(context: &Context) -> Answer {
     Ok(json(200, &context.certificates.authority().await?))
 }

@@ -285,6 +285,7 @@ pub(super) fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         | Op::SecretRemove
         | Op::ConfigRemove
         | Op::CertificateRemove
+        | Op::CertificateRetry
         | Op::MirrorRemove
         | Op::HomeForget
         | Op::HomeAdopt

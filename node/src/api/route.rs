@@ -83,6 +83,7 @@ pub enum Op {
     CertificateList,
     CertificateAdd,
     CertificateRemove,
+    CertificateRetry,
     AuthorityGet,
     AuthorityCreate,
     MirrorList,
@@ -409,6 +410,7 @@ pub const ROUTES: &[Route] = &[
     route("GET", "/v1/certificates", Op::CertificateList, Reader, "List TLS certificates, without their keys", &[]),
     route("POST", "/v1/certificates", Op::CertificateAdd, Operator, "Add or replace a TLS certificate", &[]),
     route("DELETE", "/v1/certificates/{name}", Op::CertificateRemove, Operator, "Remove a TLS certificate", &[]),
+    route("POST", "/v1/certificates/{name}/retry", Op::CertificateRetry, Operator, "Repeat a failed ACME order", &[]),
     route("GET", "/v1/certificate-authority", Op::AuthorityGet, Reader, "Get the roots of the internal authority", &[]),
     route(
         "POST",

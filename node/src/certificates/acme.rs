@@ -2,9 +2,10 @@
 
 use super::challenges::Confirmed;
 use super::error::CertificateError;
-use super::model::{Challenge, ORDER_WITHIN_MS, Order, OrderState, Origin};
+use super::model::{Cause, Challenge, Delay, ORDER_WITHIN_MS, Order, OrderState, Origin};
 use super::settings::{Acme, ChallengeKind};
 use super::store::{self, Store};
+use super::transport::{self, RetryAfter};
 use super::{hook, names, x509};
 use crate::journal::{self, Subject};
 use base64::Engine as _;
@@ -33,16 +34,24 @@ const NO_ACCOUNT: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
 /// An order that this node runs.
 #[derive(Debug)]
 pub(super) struct Run {
-    pub(super) store: Store,
-    pub(super) acme: Acme,
-    pub(super) confirmed: Confirmed,
+    store: Store,
+    acme: Acme,
+    confirmed: Confirmed,
     /// The order's row as this node wrote it last.
-    pub(super) order: Order,
+    order: Order,
+    /// The cause that a failure of the current step has.
+    cause: Cause,
+    retry_after: RetryAfter,
 }
 
 impl Run {
+    pub(super) fn new(store: Store, acme: Acme, confirmed: Confirmed, order: Order) -> Self {
+        Self { store, acme, confirmed, order, cause: Cause::Unreachable, retry_after: RetryAfter::default() }
+    }
+
     /// Replaces the row `before`, runs the order, and records its outcome.
     pub(super) async fn run(mut self, before: Option<Order>) {
+        let earlier = before.as_ref().and_then(|before| before.delay);
         let claimed = self.store.put_order(before, &self.order).await;
         tokio::time::sleep(CLAIM_PAUSE).await;
         if let Err(error) = claimed {
@@ -54,23 +63,36 @@ impl Run {
         let name = self.order.name.clone();
         journal::note("certificate", Subject::Certificate(&name), &format!("ordering from {}", self.acme.directory));
         let result = tokio::time::timeout(Duration::from_millis(ORDER_WITHIN_MS), self.obtain()).await;
-        let state = match result.unwrap_or(Err(CertificateError::Late { minutes: ORDER_WITHIN_MS / 60_000 })) {
-            Ok(()) => OrderState::Done,
-            Err(error) => {
-                let text = error.to_string().replace(char::is_control, " ");
-                OrderState::Failed { error: text.chars().take(ERROR_CHARS_MAX).collect() }
+        let mut ended = Order { at_ms: self.store.clock.unix_ms(), state: OrderState::Done, ..self.order.clone() };
+        if let Err(error) = result.unwrap_or(Err(CertificateError::Late { minutes: ORDER_WITHIN_MS / 60_000 })) {
+            let cause = self.cause_of(&error);
+            if earlier.is_some_and(|earlier| earlier.cause != cause) {
+                ended.failures = 0;
             }
-        };
-        let ended = Order { at_ms: self.store.clock.unix_ms(), state, ..self.order.clone() };
-        if let OrderState::Failed { error } = &ended.state {
-            let hours = (ended.next_ms() - ended.at_ms) / x509::HOUR_MS;
-            let text = format!("failed to obtain a certificate: {error}; the next attempt is in {hours} h");
+            let ms = cause.delay_ms(ended.failures).max(self.retry_after.ms());
+            let error: String =
+                error.to_string().replace(char::is_control, " ").chars().take(ERROR_CHARS_MAX).collect();
+            let wait = oci::quantity::show_age(Duration::from_millis(ms)).to_lowercase();
+            let text = format!("failed to obtain a certificate: {error}; the next attempt is in {wait}");
             journal::fault("certificate", Subject::Certificate(&name), &text);
+            (ended.state, ended.delay) =
+                (OrderState::Failed { error }, Some(Delay { from_ms: ended.at_ms, ms, cause }));
         } else {
             journal::note("certificate", Subject::Certificate(&name), "obtained a certificate");
         }
         if let Err(error) = self.store.put_order(Some(self.order), &ended).await {
             warn!("failed to record the outcome of the order for {name}: {error}");
+        }
+    }
+
+    fn cause_of(&self, error: &CertificateError) -> Cause {
+        match error {
+            CertificateError::Acme(instant_acme::Error::Api(problem))
+                if problem.status.is_none_or(|status| status < 500) =>
+            {
+                Cause::Other
+            }
+            _ => self.cause,
         }
     }
 
@@ -83,6 +105,7 @@ impl Run {
             }
             other => other?,
         };
+        self.cause = Cause::Validation;
         self.record(order.url(), None).await?;
         if order.state().status == OrderStatus::Pending {
             self.authorize(&mut order).await?;
@@ -90,6 +113,7 @@ impl Run {
         if order.state().status != OrderStatus::Ready {
             return Err(refusal(&mut order).await);
         }
+        self.cause = Cause::Other;
         let name = &self.order.name;
         let (request, key) = x509::new_request(name)?;
         order.finalize_csr(&request).await?;
@@ -166,7 +190,7 @@ impl Run {
     fn client(&self) -> Result<AccountBuilder, CertificateError> {
         // `instant-acme` panics on a malformed directory URL.
         self.acme.directory.parse::<hyper::Uri>().map_err(instant_acme::Error::from)?;
-        client(self.acme.ca_file.as_deref())
+        transport::client(self.acme.ca_file.as_deref(), self.retry_after.clone())
     }
 
     /// Answers the order's challenge and waits for the authority's verdict.
@@ -220,13 +244,6 @@ impl Run {
         self.order = order;
         Ok(())
     }
-}
-
-/// Returns an ACME client that trusts the roots in `ca_file`, or else those of the system.
-pub(super) fn client(ca_file: Option<&Path>) -> Result<AccountBuilder, CertificateError> {
-    let Some(path) = ca_file else { return Ok(Account::builder()?) };
-    Account::builder_with_root(path)
-        .map_err(|error| CertificateError::File { path: path.to_owned(), cause: error.to_string() })
 }
 
 /// Waits until the order is ready or invalid.

@@ -33,6 +33,10 @@ pub(crate) enum CertificateError {
     Name(String),
     #[error("no certificate {0}; `shoal route cert ls` lists them")]
     NotFound(String),
+    #[error("no certificate is stored for {0}; it is listed because a route has this name, see `shoal route ls`")]
+    NotStored(String),
+    #[error("failed to order a certificate for {name}: {reason}")]
+    NotOrdered { name: String, reason: String },
     #[error("the mesh has reached the limit of {most} certificates; remove some with `shoal route cert rm`")]
     TooMany { most: usize },
     #[error("failed to generate a certificate: {0}")]

@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 pub(super) const FORMAT: u32 = 1;
 /// Maximum duration of an order. It leaves a hook several minutes to publish a DNS record.
 pub(super) const ORDER_WITHIN_MS: Ms = 15 * 60_000;
-/// The delay after a failure stops doubling at 32 hours, so that the 30 days in which a certificate
-/// of 90 days is renewed still have 20 attempts.
-const DOUBLINGS_MAX: u32 = 5;
+/// The delay after a failure stops doubling here, so that the 30 days in which a certificate of 90
+/// days is renewed still have 20 attempts.
+const DELAY_MAX_MS: Ms = 32 * HOUR_MS;
 
 /// The source of a certificate. Of several certificates for a name, the first kind is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -111,9 +111,45 @@ pub(super) struct Order {
     pub(super) node: NodeId,
     /// The time at which `node` started the order or, if it has ended, the time of its end.
     pub(super) at_ms: Ms,
-    /// The number of orders in a row that failed before this one.
+    /// The number of orders in a row that failed before this one, since the cause changed.
     pub(super) failures: u32,
     pub(super) state: OrderState,
+    /// Has a row of its own, because older builds refuse an order with an unknown field.
+    #[serde(skip)]
+    pub(super) delay: Option<Delay>,
+}
+
+/// The time between an order and the next one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Delay {
+    /// The `at_ms` of the order to which the delay belongs.
+    pub(super) from_ms: Ms,
+    pub(super) ms: Ms,
+    pub(super) cause: Cause,
+}
+
+/// The kind of a failure, by the rate limit of the authority that it uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Cause {
+    /// The authority has neither taken nor refused an order, which uses no limit.
+    Unreachable,
+    /// Control of the name was not proved. Let's Encrypt allows five such failures in an hour.
+    Validation,
+    /// The authority refused, or may have issued a certificate, of which it allows few in a week.
+    Other,
+}
+
+impl Cause {
+    /// Returns the delay after a failure that follows `failures` others.
+    pub(super) fn delay_ms(self, failures: u32) -> Ms {
+        let (first, longest) = match self {
+            Self::Unreachable => (15_000, HOUR_MS / 4),
+            Self::Validation => (5 * 60_000, DELAY_MAX_MS),
+            Self::Other => (HOUR_MS, DELAY_MAX_MS),
+        };
+        2_u64.saturating_pow(failures).saturating_mul(first).min(longest)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,7 +186,10 @@ impl Order {
     /// Returns the earliest time for the next order. An order that never ends counts as failed. A
     /// successful one is followed by an hour's pause, in case its certificate is due at once.
     pub(super) fn next_ms(&self) -> Ms {
-        let delay = HOUR_MS << self.failures.min(DOUBLINGS_MAX);
+        if let Some(delay) = self.delay {
+            return self.at_ms.saturating_add(delay.ms);
+        }
+        let delay = Cause::Other.delay_ms(self.failures);
         self.at_ms.saturating_add(match self.state {
             OrderState::Running { .. } => ORDER_WITHIN_MS + delay,
             OrderState::Failed { .. } => delay,

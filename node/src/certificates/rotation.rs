@@ -3,7 +3,7 @@
 
 use super::model::Origin;
 use super::store::{ACCOUNTS, EXPOSED, Entry};
-use super::{CertificateError, Certificates, acme};
+use super::{CertificateError, Certificates, transport};
 use crate::error::Cause;
 use crate::secrets::Record;
 use futures::FutureExt as _;
@@ -33,7 +33,7 @@ impl Certificates {
         let mut rotated = Rotated { failures: self.remove_accounts(actor).await?, ..Rotated::default() };
         // An earlier order would delay the next one for its name.
         for order in store.orders().await? {
-            store.remove_order(&order).await?;
+            store.remove_order(&order, None).await?;
         }
         for Entry { origin, name, chain: _, mut record } in store.certificates().await? {
             match origin {
@@ -83,7 +83,10 @@ impl Certificates {
     async fn deactivate(&self, record: &Record) -> Result<(), Cause> {
         let text = self.0.store.value(record).await?;
         let credentials = serde_json::from_str(&text).map_err(|_| "the stored account is damaged")?;
-        let client = acme::client(self.0.acme.as_ref().and_then(|acme| acme.ca_file.as_deref()))?;
+        let client = transport::client(
+            self.0.acme.as_ref().and_then(|acme| acme.ca_file.as_deref()),
+            transport::RetryAfter::default(),
+        )?;
         let account = client.from_credentials(credentials).await?;
         Ok(account.deactivate().await?)
     }

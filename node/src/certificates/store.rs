@@ -2,10 +2,11 @@
 //!
 //! A certificate is the internal secret `tls:ORIGIN:NAME`. Its value is the private key and its
 //! label `chain` is the chain, so one write replaces both. The account at a directory is the
-//! internal secret `acme:DIRECTORY`. The row `order/DIRECTORY/NAME` holds an [`Order`].
+//! internal secret `acme:DIRECTORY`. The row `order/DIRECTORY/NAME` holds an [`Order`], and the row
+//! `order/DIRECTORY/NAME/delay` its [`Delay`].
 
 use super::error::CertificateError;
-use super::model::{self, Order, Origin};
+use super::model::{self, Delay, Order, Origin};
 use super::names;
 use crate::Clock;
 use crate::secrets::{Edit, Record, Secrets};
@@ -101,23 +102,48 @@ impl Store {
 
     /// Returns the latest order for each name and directory.
     pub(super) async fn orders(&self) -> Result<Vec<Order>, CertificateError> {
-        Ok(self.mesh.rows_with(TABLE, ORDERS, true).await?.iter().filter_map(parse_order).collect())
+        let rows = self.mesh.rows_with(TABLE, ORDERS, true).await?;
+        let by_key: BTreeMap<&Key, &Row> = rows.iter().map(|row| (&row.key, row)).collect();
+        let with_delay = |order: Order| {
+            let delay: Option<Delay> = by_key.get(&delay_key(&order)).and_then(|row| row.body.parse().ok());
+            Order { delay: delay.filter(|delay| delay.from_ms == order.at_ms), ..order }
+        };
+        Ok(rows.iter().filter_map(parse_order).map(with_delay).collect())
     }
 
     /// Writes an order. Fails if its row is not `before`, for example because another node has
     /// taken the order over, or because a newer version of shoal wrote the row.
     pub(super) async fn put_order(&self, before: Option<Order>, order: &Order) -> Result<(), CertificateError> {
         let (key, body) = (order_key(order), Body::json(order).expect("the value serializes to JSON"));
-        let checked = key.clone();
+        let (checked, before) = (key.clone(), before.map(|before| Order { delay: None, ..before }));
+        if let Some(delay) = order.delay {
+            self.put_delay(order, delay, None).await?;
+        }
         let is_unchanged =
             move |get: &dyn Fn(&Key) -> Option<Row>| get(&checked).as_ref().map(parse_order) == before.map(Some);
         self.mesh.put_if(None, key, body, is_unchanged).await?;
         Ok(())
     }
 
-    pub(super) async fn remove_order(&self, order: &Order) -> Result<(), CertificateError> {
-        self.mesh.delete(order_key(order), None).await?;
-        Ok(())
+    pub(super) async fn put_delay(
+        &self,
+        order: &Order,
+        delay: Delay,
+        actor: Option<&Actor>,
+    ) -> Result<Durability, CertificateError> {
+        let body = Body::json(&delay).expect("the value serializes to JSON");
+        Ok(self.mesh.put_if(actor.cloned(), delay_key(order), body, |_| true).await?.durability)
+    }
+
+    pub(super) async fn remove_order(
+        &self,
+        order: &Order,
+        actor: Option<&Actor>,
+    ) -> Result<Durability, CertificateError> {
+        if self.mesh.get(delay_key(order)).await?.is_some() {
+            self.mesh.delete(delay_key(order), None).await?;
+        }
+        Ok(self.mesh.delete(order_key(order), actor.cloned()).await?.durability)
     }
 }
 
@@ -127,6 +153,10 @@ fn secret_name(origin: Origin, name: &str) -> String {
 
 fn order_key(order: &Order) -> Key {
     Key::global(TABLE, format!("{ORDERS}{}/{}", order.directory, order.name))
+}
+
+fn delay_key(order: &Order) -> Key {
+    Key::global(TABLE, format!("{ORDERS}{}/{}/delay", order.directory, order.name))
 }
 
 fn parse_order(row: &Row) -> Option<Order> {

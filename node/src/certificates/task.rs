@@ -73,7 +73,9 @@ impl Task {
             || self.planner.is_waiting()
             || facts.orders.iter().any(|order| order.is_open(now))
             || (lacks_key && facts.members.contains(&facts.me));
-        Ok(if is_busy { BUSY_EVERY } else { IDLE_EVERY })
+        let until_due =
+            facts.orders.iter().filter_map(|order| order.next_ms().checked_sub(now)).map(Duration::from_millis);
+        Ok(until_due.fold(if is_busy { BUSY_EVERY } else { IDLE_EVERY }, Duration::min))
     }
 
     async fn facts(&self, is_ordering: bool) -> Result<Facts, CertificateError> {
@@ -98,7 +100,7 @@ impl Task {
             Action::CreateAuthority => self.certificates.create_authority(&store::automatic()).await?,
             Action::Order { before, order } => {
                 let acme = shared.acme.clone().expect("only a node with ACME settings plans an order");
-                let run = Run { store: shared.store.clone(), acme, confirmed: shared.confirmed.clone(), order };
+                let run = Run::new(shared.store.clone(), acme, shared.confirmed.clone(), order);
                 self.order = Some(self.handle.tasks.spawn("ACME order", run.run(before)));
             }
             Action::CloseOrder(order) => {
@@ -115,7 +117,9 @@ impl Task {
             Action::ForgetCertificate(name) => {
                 shared.store.remove(Origin::Acme, &name, &store::automatic()).await?;
             }
-            Action::ForgetOrder(order) => shared.store.remove_order(&order).await?,
+            Action::ForgetOrder(order) => {
+                shared.store.remove_order(&order, None).await?;
+            }
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ pub(super) struct AcmeFlags {
     /// Directory of the ACME authority (`none` selects the default) [default: Let's Encrypt]
     #[arg(long, value_name = "URL", value_parser = directory)]
     acme_directory: Option<String>,
-    /// Root certificate in PEM of a private ACME server (`none` clears the saved value)
+    /// Root certificates in PEM of a private ACME server (`none` clears the saved value)
     #[arg(long, value_name = "FILE", value_parser = file)]
     acme_ca: Option<String>,
     /// ACME challenge for names without a wildcard: http-01, tls-alpn-01 or dns-01
