@@ -11,6 +11,7 @@ mod linux;
 mod mount;
 mod place;
 mod process;
+mod repeated;
 mod resources;
 mod seccomp;
 mod state;
@@ -72,9 +73,22 @@ pub struct ParseError {
 
 /// Parses a runtime-spec JSON document. On failure, the error includes the path of the invalid
 /// field.
-pub fn parse<'de, T: serde::Deserialize<'de>>(text: &'de [u8]) -> Result<T, ParseError> {
-    serde_json::from_slice(text)
-        .map_err(|cause| ParseError { place: place::of(text, cause.line(), cause.column()), cause })
+pub fn parse<T: serde::de::DeserializeOwned>(text: &[u8]) -> Result<T, ParseError> {
+    serde_json::from_slice(text).or_else(|cause| parse_merged(text, cause))
+}
+
+/// Parses a document again if a repeated key was the `cause` of the first failure.
+#[cold]
+fn parse_merged<T: serde::de::DeserializeOwned>(text: &[u8], cause: serde_json::Error) -> Result<T, ParseError> {
+    let locate = |text: &[u8], cause: serde_json::Error| ParseError {
+        place: place::of(text, cause.line(), cause.column()),
+        cause,
+    };
+    if !cause.to_string().starts_with("duplicate field") {
+        return Err(locate(text, cause));
+    }
+    let merged = repeated::merge(text).map_err(|cause| locate(text, cause))?;
+    serde_json::from_slice(&merged).map_err(|cause| locate(&merged, cause))
 }
 
 impl Spec {

@@ -49,7 +49,7 @@ fn folder(pid: &Value, controller: &str) -> PathBuf {
 }
 
 /// Reads a control file of a process's cgroup. `files` holds the file's v1 and v2 names.
-fn value(pid: &Value, controller: &str, files: [&str; 2]) -> String {
+pub(crate) fn value(pid: &Value, controller: &str, files: [&str; 2]) -> String {
     let folder = folder(pid, controller);
     files
         .iter()

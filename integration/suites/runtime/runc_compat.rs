@@ -32,6 +32,7 @@ cases! { "runc_compat":
     debug_logs_each_phase ["crun": "1.8 does not log phases"],
     output_of_a_foreground_terminal_has_plain_line_ends ["crun": "1.8 keeps CRLF line endings"],
     without_a_mount_namespace_the_host_gets_no_mounts ["runc": "1.1 creates the mounts on the host and leaves them there", "crun": "1.8 cannot start the container"],
+    repeated_fields_are_merged ["crun": "matches field names by case"],
 }
 
 fn without_a_mount_namespace_the_host_gets_no_mounts(subject: &Subject) {
@@ -291,4 +292,17 @@ fn output_of_a_foreground_terminal_has_plain_line_ends(subject: &Subject) {
     // EOF.
     let text = std::fs::read_to_string(out).expect("written").replace("^@", "");
     assert_eq!(text, "one\ntwo\n");
+}
+
+/// The values are those of runc 1.4.1.
+fn repeated_fields_are_merged(subject: &Subject) {
+    let mut bundle = Bundle::new(&["probe", "pause"]);
+    bundle.config["linux"]["resources"]["CPU"] = json!({"quota": 20_000, "period": 50_000});
+    bundle.config["linux"]["resources"]["cpu"] = json!({"quota": 30_000});
+    bundle.config["Annotations"] = json!({"Key": "upper"});
+    bundle.config["annotations"] = json!({"key": "lower"});
+    let container = subject.create(&bundle);
+    assert_eq!(container.state()["annotations"], json!({"Key": "upper", "key": "lower"}));
+    let cpu = |file| crate::cgroups::value(&container.state()["pid"], "cpu", [file, "cpu.max"]);
+    assert!(cpu("cpu.cfs_quota_us").starts_with("30000") && cpu("cpu.cfs_period_us").ends_with("50000"));
 }

@@ -36,11 +36,11 @@ fn steps(text: &[u8]) -> Vec<Step> {
                     *key = std::mem::take(&mut string);
                 }
             }
-            b',' => {
-                if let Some(Step::Index(index)) = open.last_mut() {
-                    *index += 1;
-                }
-            }
+            b',' => match open.last_mut() {
+                Some(Step::Index(index)) => *index += 1,
+                Some(Step::Key(key)) if bytes.len() > 0 => key.clear(),
+                _ => {}
+            },
             b'"' => string = quoted(&mut bytes),
             _ => {}
         }
