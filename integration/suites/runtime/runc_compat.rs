@@ -33,6 +33,7 @@ cases! { "runc_compat":
     output_of_a_foreground_terminal_has_plain_line_ends ["crun": "1.8 keeps CRLF line endings"],
     without_a_mount_namespace_the_host_gets_no_mounts ["runc": "1.1 creates the mounts on the host and leaves them there", "crun": "1.8 cannot start the container"],
     repeated_fields_are_merged ["crun": "matches field names by case"],
+    a_network_device_is_found_without_sysfs ["runc": "1.1 predates netDevices", "crun": "1.8 predates netDevices"],
 }
 
 fn without_a_mount_namespace_the_host_gets_no_mounts(subject: &Subject) {
@@ -305,4 +306,14 @@ fn repeated_fields_are_merged(subject: &Subject) {
     assert_eq!(container.state()["annotations"], json!({"Key": "upper", "key": "lower"}));
     let cpu = |file| crate::cgroups::value(&container.state()["pid"], "cpu", [file, "cpu.max"]);
     assert!(cpu("cpu.cfs_quota_us").starts_with("30000") && cpu("cpu.cfs_period_us").ends_with("50000"));
+}
+
+/// runc 1.4.1 moves the interface, although `/sys` shows another network namespace.
+fn a_network_device_is_found_without_sysfs(subject: &Subject) {
+    let mut bundle = Bundle::new(&["ip", "link", "show", "inside"]);
+    bundle.config["linux"]["netDevices"] = json!({"unlisted": {"name": "inside"}});
+    let container = subject.container(bundle.write());
+    let script = r#"ip link add unlisted type veth peer name other && exec "$0" --root "$1" run "$2""#;
+    let unshared = Cmd::new("unshare").args(["-n", "sh", "-c", script]).folder(bundle.path());
+    assert!(unshared.arg(subject.binary()).arg(subject.root()).arg(&container.id).ok().contains("inside"));
 }

@@ -13,7 +13,7 @@ use nix::errno::Errno;
 
 use super::procfs::Procfs;
 use super::sys::clone::setns;
-use crate::error::{During, Error, Result};
+use crate::error::{During, Result};
 use crate::namespaces::{Kind, Namespaces};
 
 const RTM_NEWADDR: u16 = 20;
@@ -34,12 +34,11 @@ const ADDRESSES_MAX: usize = 4096;
 pub fn move_to(name: &str, inside: &str, target: &OwnedFd, procfs: &Procfs) -> Result<()> {
     let operation = || format!("move the network interface {name} into the container as {inside}");
     let mut here = Socket::open(Family::Route).during(operation)?;
-    let index = index(name)?;
+    let index = index_of(&mut here, name).during(|| format!("find the network interface {name}"))?;
     let addresses = addresses(&mut here, index).during(|| format!("read the addresses of {name}"))?;
     link::move_to(&mut here, index, target.as_fd(), inside).during(operation)?;
     let mut there = open_in(procfs, target)?;
-    let found = link::find(&mut there, inside).and_then(|found| found.ok_or_else(|| Errno::ENODEV.into()));
-    let index = found.during(|| format!("find {inside} in the container"))?.index;
+    let index = index_of(&mut there, inside).during(|| format!("find {inside} in the container"))?;
     for address in &addresses {
         let request = address.request(index);
         link::apply(&mut there, &request).during(|| format!("restore the addresses of {inside}"))?;
@@ -112,10 +111,8 @@ fn addresses(socket: &mut Socket, index: u32) -> std::io::Result<Vec<Address>> {
     if found.len() > ADDRESSES_MAX { Err(Errno::E2BIG.into()) } else { Ok(found) }
 }
 
-fn index(name: &str) -> Result<u32> {
-    let path = format!("/sys/class/net/{name}/ifindex");
-    let text = std::fs::read_to_string(&path).during(|| format!("find the network interface {name}"))?;
-    text.trim().parse().map_err(|_| Error::Bug { what: format!("{path} holds {text:?}") })
+fn index_of(socket: &mut Socket, name: &str) -> std::io::Result<u32> {
+    Ok(link::find(socket, name)?.ok_or(Errno::ENODEV)?.index)
 }
 
 #[cfg(test)]
