@@ -34,6 +34,7 @@ cases! { "runc_compat":
     without_a_mount_namespace_the_host_gets_no_mounts ["runc": "1.1 creates the mounts on the host and leaves them there", "crun": "1.8 cannot start the container"],
     repeated_fields_are_merged ["crun": "matches field names by case"],
     a_network_device_is_found_without_sysfs ["runc": "1.1 predates netDevices", "crun": "1.8 predates netDevices"],
+    debug_logs_the_phases_of_exec ["crun": "1.8 does not log phases"],
 }
 
 fn without_a_mount_namespace_the_host_gets_no_mounts(subject: &Subject) {
@@ -316,4 +317,12 @@ fn a_network_device_is_found_without_sysfs(subject: &Subject) {
     let script = r#"ip link add unlisted type veth peer name other && exec "$0" --root "$1" run "$2""#;
     let unshared = Cmd::new("unshare").args(["-n", "sh", "-c", script]).folder(bundle.path());
     assert!(unshared.arg(subject.binary()).arg(subject.root()).arg(&container.id).ok().contains("inside"));
+}
+
+/// runc 1.4.1 logs several lines.
+fn debug_logs_the_phases_of_exec(subject: &Subject) {
+    let bundle = Bundle::new(&["probe", "pause"]);
+    let container = subject.start(&bundle);
+    let log = subject.cmd(["--debug", "exec", &container.id, "true"]).run().expect_success().stderr;
+    assert!(log.matches("level=debug").count() >= 3, "{log}");
 }

@@ -36,23 +36,29 @@ pub(crate) fn exec(context: &Context<'_>, parser: Parser) -> Result<u8, Failure>
 }
 
 fn execute(context: &Context<'_>, request: &Request, detach: bool) -> Result<u8, Failure> {
+    let trace = context.log.trace();
+    trace.say(|| format!("read the state of {}", request.id));
     // Use `ManuallyDrop` because freeing memory is wasted work when the runtime is about to exit.
     let prepared = ManuallyDrop::new(exec::prepare(request)?);
     for warning in &prepared.warnings {
         context.log.warn(warning);
     }
+    let launch = |console| {
+        trace.say(|| "create a process in the container's namespaces and cgroup");
+        exec::launch(request, &prepared, console).inspect(|launched| {
+            launched.warnings.iter().for_each(|warning| context.log.warn(warning));
+            trace.say(|| format!("process {} is set up; execute its program", launched.spawned.pid));
+        })
+    };
     if detach {
-        let launched = exec::launch(request, &prepared, None)?;
-        launched.warnings.iter().for_each(|warning| context.log.warn(warning));
-        launched.start()?;
+        launch(None)?.start()?;
         return Ok(0);
     }
     let signals = Signals::take()?;
     let wants_relay = prepared.process.terminal && request.console_socket.is_none();
     let (relay, console) =
         if wants_relay { foreground::relay().map(|(a, b)| (Some(a), Some(b)))? } else { (None, None) };
-    let launched = exec::launch(request, &prepared, console)?;
-    launched.warnings.iter().for_each(|warning| context.log.warn(warning));
+    let launched = launch(console)?;
     let code = foreground::supervise(&launched.spawned, &signals, relay.as_ref(), None, || launched.start())?;
     Ok(u8::try_from(code).unwrap_or(NOT_EXECUTED))
 }
