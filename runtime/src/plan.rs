@@ -241,8 +241,9 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
         }
         // Join the cgroup before the first mount that depends on it. A cgroup mount must show the
         // container's own cgroup, and files that `tmpcopyup` copies into a tmpfs must count against
-        // the container's memory limit.
-        if (mount.is_cgroup() || mount.copy_up) && !in_cgroup {
+        // the container's memory limit. An id-mapped mount may need an answer from the parent,
+        // which reports the cgroup first.
+        if (mount.is_cgroup() || mount.copy_up || mount.idmap.is_some()) && !in_cgroup {
             in_cgroup = true;
             steps.push(Step::Cgroup { namespace: cgroup_namespace });
         }

@@ -35,6 +35,9 @@ cases! { "runc_compat":
     repeated_fields_are_merged ["crun": "matches field names by case"],
     a_network_device_is_found_without_sysfs ["runc": "1.1 predates netDevices", "crun": "1.8 predates netDevices"],
     debug_logs_the_phases_of_exec ["crun": "1.8 does not log phases"],
+    bind_options_replace_nosymfollow_and_the_atime_mode ["runc": "1.1 keeps more flags of the source", "crun": "1.8 hands nosymfollow to the file system"],
+    an_idmapped_source_in_the_root_sees_earlier_mounts ["runc": "1.1 predates idmapped mounts", "crun": "1.8 uses a different syntax for the idmap option"],
+    a_destination_loses_the_host_path_of_the_root,
 }
 
 fn without_a_mount_namespace_the_host_gets_no_mounts(subject: &Subject) {
@@ -325,4 +328,55 @@ fn debug_logs_the_phases_of_exec(subject: &Subject) {
     let container = subject.start(&bundle);
     let log = subject.cmd(["--debug", "exec", &container.id, "true"]).run().expect_success().stderr;
     assert!(log.matches("level=debug").count() >= 3, "{log}");
+}
+
+/// The values are those of runc 1.4.1.
+fn bind_options_replace_nosymfollow_and_the_atime_mode(subject: &Subject) {
+    let scratch = Scratch::new("disk");
+    let _ = Cmd::new("mount").args(["-t", "tmpfs", "-o", "noatime,nosymfollow", "disk"]).arg(scratch.path()).ok();
+    let cases = [
+        ("bind", "rw,noatime,nosymfollow"),
+        ("bind,nosuid", "rw,nosuid,noatime"),
+        ("bind,nosymfollow", "rw,noatime,nosymfollow"),
+        ("bind,nodiratime", "rw,nodiratime,relatime"),
+        ("bind,nodiratime,atime", "rw,nodiratime,relatime"),
+        ("bind,nodiratime,diratime", "rw,noatime"),
+        ("bind,strictatime,atime", "rw"),
+    ];
+    let mut bundle = Bundle::new(&["sh", "-c", "grep ' /mnt/' /proc/self/mountinfo | cut -d ' ' -f 6"]);
+    for (name, _) in cases {
+        let options: Vec<_> = name.split(',').collect();
+        bundle.mount(json!({"destination": format!("/mnt/{name}"), "source": scratch.path(), "options": options}));
+    }
+    assert_eq!(subject.run(&bundle).expect_success().stdout.lines().collect::<Vec<_>>(), cases.map(|case| case.1));
+}
+
+/// The values are those of runc 1.4.1.
+fn an_idmapped_source_in_the_root_sees_earlier_mounts(subject: &Subject) {
+    let scratch = Scratch::new("idmap");
+    std::fs::write(scratch.join("file"), "").expect("writable");
+    for (has_users, owners) in [(false, "100007\n100007\n"), (true, "7\n7\n")] {
+        let mut bundle = Bundle::new(&["stat", "-c", "%u", "/same/file", "/above/first/file"]);
+        for folder in ["mnt/first", "same", "above"] {
+            std::fs::create_dir_all(bundle.rootfs().join(folder)).expect("writable");
+        }
+        if has_users {
+            map_users(&mut bundle);
+        }
+        bundle.mount(json!({"destination": "/mnt/first", "source": scratch.path(), "options": ["bind"]}));
+        let map = json!([{"containerID": 0, "hostID": 100_007, "size": 1}]);
+        for (source, destination) in [("rootfs/mnt/first", "/same"), ("rootfs/mnt", "/above")] {
+            bundle.mount(json!({"destination": destination, "source": source, "options": ["rbind", "ridmap"],
+                "uidMappings": map, "gidMappings": map}));
+        }
+        assert_eq!(subject.run(&bundle).expect_success().stdout, owners);
+    }
+}
+
+/// runc 1.4.1 mounts on `/inside`.
+fn a_destination_loses_the_host_path_of_the_root(subject: &Subject) {
+    let mut bundle = Bundle::new(&["grep", "^prefixed /inside ", "/proc/self/mounts"]);
+    let destination = bundle.rootfs().join("inside");
+    bundle.mount(json!({"destination": destination, "type": "tmpfs", "source": "prefixed"}));
+    let _ = subject.run(&bundle).expect_success();
 }

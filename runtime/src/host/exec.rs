@@ -189,6 +189,7 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
             hooks: &Hooks::default(),
             state: &launch::state_of(&prepared.record, Status::Running),
             seccomp: prepared.process.seccomp.as_ref(),
+            steps: &[],
             limits: &prepared.process.rlimits,
         };
         let warnings = service.until_ready(&ours, spawned.pid)?;

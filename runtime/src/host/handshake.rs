@@ -31,6 +31,9 @@ pub enum FromChild {
     /// The child is in its new user namespace and waits for the parent to write `uid_map` and
     /// `gid_map`.
     Unmapped,
+    /// The child asks the parent to map the ids of the attached mount, which has this index in
+    /// `mounts`.
+    UnmappedMount(usize),
     /// The mounts are set up, so the prestart and createRuntime hooks may run.
     Mounted,
     /// The child lacks permission to set its own rlimits and asks the parent to set them.
@@ -49,7 +52,7 @@ pub enum FromChild {
 /// A message from the parent to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToChild {
-    /// The parent has written the child's `uid_map` and `gid_map`.
+    /// The parent has written the child's `uid_map` and `gid_map`, or mapped the ids of a mount.
     Mapped,
     /// The child's cgroup is ready. The value is the child's pid in the parent's pid
     /// namespace.

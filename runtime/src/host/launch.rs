@@ -349,6 +349,7 @@ fn build(
         procfs,
         hooks: &hooks,
         state: &state,
+        steps: &plan.steps,
         limits,
         seccomp: plan.process.seccomp.as_ref(),
     };

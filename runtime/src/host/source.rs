@@ -17,22 +17,25 @@ use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::host::handshake;
 use crate::namespaces::{Kind, Namespaces, Range};
-use crate::plan::mounts::{IdMap, Mount, PropagationFlag, Source, clean};
+use crate::plan::mounts::{Mount, PropagationFlag, Source, clean};
 use crate::plan::{Plan, Step};
 
 /// Opens the bind mount sources that the init process cannot open itself. Entry `i` of the result
-/// belongs to `mounts[i]` in `config.json`. A source inside one of the container's earlier mounts
-/// is skipped, because it exists only after init has created that mount.
+/// belongs to `mounts[i]` in `config.json`. A source that lies in or includes an earlier mount of
+/// the container is skipped, because init has yet to create that mount.
 pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> Result<Vec<Option<OwnedFd>>> {
     let mut sources = Vec::new();
     let mut covered: Vec<PathBuf> = Vec::new();
     let foreign = is_foreign(plan, facts);
     for step in &plan.steps {
         let Step::Mount(wanted) = step else { continue };
-        let is_covered = |path: &str| covered.iter().any(|place| Path::new(path).starts_with(place));
-        let comes_later = matches!(&wanted.source, Source::Bind { path, .. } if is_covered(&clean(path)));
+        let is_covered = |path: &Path, recursive: bool| {
+            let has_submounts = recursive && path.starts_with(rootfs);
+            covered.iter().any(|place| path.starts_with(place) || has_submounts && place.starts_with(path))
+        };
+        let comes_later = matches!(&wanted.source, Source::Bind { path, recursive } if is_covered(Path::new(&clean(path)), *recursive));
         covered.push(rootfs.join(clean(&wanted.destination).trim_start_matches('/')));
-        if (!foreign || comes_later) && wanted.idmap.is_none() {
+        if comes_later || !foreign && wanted.idmap.is_none() {
             continue;
         }
         let tree = match clone(wanted) {
@@ -43,9 +46,7 @@ pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> R
             tree => tree?,
         };
         let Some(tree) = tree else { continue };
-        if let Some(map) = &wanted.idmap {
-            map_ids(&tree, wanted, map, &plan.namespaces, facts, procfs)?;
-        }
+        map_ids(&tree, wanted, &plan.namespaces, facts, procfs)?;
         if sources.len() <= wanted.index {
             sources.resize_with(wanted.index + 1, || None);
         }
@@ -94,14 +95,15 @@ pub(super) fn clone(wanted: &Mount) -> Result<Option<OwnedFd>> {
     Ok(Some(tree))
 }
 
-fn map_ids(
+/// Maps the ids of the detached mount `tree` if `wanted` asks for that.
+pub(super) fn map_ids(
     tree: &OwnedFd,
     wanted: &Mount,
-    map: &IdMap,
     namespaces: &Namespaces,
     facts: &HostFacts,
     procfs: &Procfs,
 ) -> Result<()> {
+    let Some(map) = &wanted.idmap else { return Ok(()) };
     // If the id-mapped mount has no mappings of its own, use those of the container's user
     // namespace, as "Linux mount options" in the runtime-spec's config.md specifies.
     let own = map.uids.is_empty();

@@ -98,10 +98,16 @@ const ATTRIBUTES: [(&str, OptionEffect); 18] = [
 
 /// Mount options that cancel an earlier atime option in the same list, without selecting a new
 /// atime mode. A bind mount then keeps the atime mode of its source, and a new file system gets
-/// `relatime`. This matches mount(2) and runc 1.4.
+/// `relatime`. This matches mount(2) and runc 1.4. Each row has the option, and the mask and the
+/// value of the attribute that it cancels.
 ///
 /// Recursive variants such as `rnorelatime` are not treated this way.
-const ATIME_RESETS: [&str; 4] = ["atime", "norelatime", "nostrictatime", "diratime"];
+const ATIME_RESETS: [(&str, u64, u64); 4] = [
+    ("atime", MOUNT_ATTR__ATIME, MOUNT_ATTR_NOATIME),
+    ("norelatime", MOUNT_ATTR__ATIME, MOUNT_ATTR_RELATIME),
+    ("nostrictatime", MOUNT_ATTR__ATIME, MOUNT_ATTR_STRICTATIME),
+    ("diratime", MOUNT_ATTR_NODIRATIME, MOUNT_ATTR_NODIRATIME),
+];
 
 /// The known options that are not mount attributes.
 const WORDS: [(&str, OptionEffect); 27] = [
@@ -165,11 +171,13 @@ pub fn read<'a>(words: impl IntoIterator<Item = &'a str>) -> Options {
             options.apply(word, meaning);
         } else if let Some(OptionEffect::Attribute { set, clear }) = find(&ATTRIBUTES, word) {
             options.replaces_source_flags = true;
-            options.attr = if ATIME_RESETS.contains(&word) {
-                let kept = !(MOUNT_ATTR__ATIME | MOUNT_ATTR_NODIRATIME);
-                Attr { set: options.attr.set & kept, clear: options.attr.clear & kept, ..options.attr }
-            } else {
-                with(options.attr, set, clear)
+            let attr = options.attr;
+            options.attr = match ATIME_RESETS.into_iter().find(|row| row.0 == word) {
+                Some((_, mask, opposite)) if attr.set & mask == opposite => {
+                    Attr { set: attr.set & !mask, clear: attr.clear & !mask, ..attr }
+                }
+                Some(_) => attr,
+                None => with(attr, set, clear),
             };
         } else if let Some(OptionEffect::Attribute { set, clear }) =
             word.strip_prefix('r').and_then(|word| find(&ATTRIBUTES, word))
@@ -179,6 +187,11 @@ pub fn read<'a>(words: impl IntoIterator<Item = &'a str>) -> Options {
             let (key, value) = word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
             options.filesystem.push((key.to_owned(), value.map(str::to_owned)));
         }
+    }
+    if options.attr.set & MOUNT_ATTR_NODIRATIME != 0 {
+        // As in mount(2), this flag also replaces the source's atime mode, by default with
+        // `relatime`.
+        options.attr.clear |= MOUNT_ATTR__ATIME;
     }
     options
 }

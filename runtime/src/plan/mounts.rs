@@ -1,5 +1,7 @@
 //! Validates and compiles the entries of `mounts`. See runtime-spec config.md, "Mounts".
 
+use std::path::Path;
+
 use oci::spec;
 use serde::Serialize;
 
@@ -168,7 +170,7 @@ pub fn compile(index: usize, mount: &spec::Mount, container: &Container) -> Resu
     if mount.destination.is_empty() {
         return Err(Error::refusal(format!("{field}.destination"), "must not be empty"));
     }
-    let destination = format!("/{}", mount.destination.trim_start_matches('/'));
+    let destination = destination(&mount.destination, &container.rootfs);
     forbid_inside_proc(&field, &destination, mount)?;
     let kind = mount.kind.clone().unwrap_or_default();
     let source = mount.source.clone().unwrap_or_default();
@@ -210,6 +212,15 @@ pub fn compile(index: usize, mount: &spec::Mount, container: &Container) -> Resu
         copy_up: options.copy_up,
         idmap,
     })
+}
+
+/// Returns a mount point as an absolute path in the container. As in runc, it may be written with
+/// the host path of the root file system in front.
+fn destination(written: &str, rootfs: &Path) -> String {
+    match Path::new(&clean(written)).strip_prefix(rootfs) {
+        Ok(inside) => format!("/{}", inside.display()),
+        Err(_) => format!("/{}", written.trim_start_matches('/')),
+    }
 }
 
 fn filesystem(kind: String, source: String, options: &mount_options::Options, container: &Container) -> Source {

@@ -23,7 +23,8 @@ use crate::container::Container;
 use crate::error::{During, Error, Result};
 use crate::host::handshake::{Channel, FromChild, ToChild};
 use crate::namespaces::{Kind, Namespaces};
-use crate::plan::{Plan, Step, mounts::Propagation};
+use crate::plan::mounts::{Mount, Propagation};
+use crate::plan::{Plan, Step};
 use crate::trace::Trace;
 
 /// The state that the init process inherits from its parent.
@@ -185,7 +186,7 @@ fn apply(
     };
     match step {
         Step::HostPropagation(_) | Step::Rootfs { .. } => Ok(()),
-        Step::Mount(mount) => tree.mount(mount),
+        Step::Mount(wanted) => mount(&init.channel, tree, wanted),
         Step::Cgroup { namespace } => {
             init.told = init.channel.expect(|message| match message {
                 ToChild::Placed(_) => Some(false),
@@ -227,6 +228,15 @@ fn apply(
         Step::RootPropagation(root) => super::super::sys::mount::setattr_path(b"/", root.attr(), root.recursive)
             .during(|| "set the propagation of the container's root"),
     }
+}
+
+/// Creates a mount. Only the parent has the privileges to map the ids of its source.
+fn mount(channel: &Channel, tree: &mut Tree, wanted: &Mount) -> Result<()> {
+    if let Some(source) = tree.open_unmapped(wanted)? {
+        channel.send_with(&FromChild::UnmappedMount(wanted.index), &[source.as_raw_fd()])?;
+        channel.expect(|message| matches!(message, ToChild::Mapped).then_some(()))?;
+    }
+    tree.mount(wanted)
 }
 
 /// Reads `/proc/self/cgroup` if the plan has a cgroup mount.

@@ -9,13 +9,13 @@ use oci::spec::{ContainerProcessState, Hooks, OCI_VERSION, State};
 
 use super::super::procfs::Procfs;
 use super::super::sys::clone::{Side, clone3, exit_now, pidfd_open, setns, unshare};
-use super::super::{console, hooks, idmap, unsupported};
+use super::super::{console, hooks, idmap, source, unsupported};
 use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::host::handshake::{Channel, FromChild, ToChild};
 use crate::namespaces::{Kind, Namespaces};
 use crate::plan::process::Seccomp;
-use crate::plan::rlimits;
+use crate::plan::{Step, rlimits};
 
 /// The namespaces that are created with unshare(2) after `clone` instead of by `clone` itself. A
 /// cgroup namespace must be created after the process has joined its cgroup. A time namespace must
@@ -317,6 +317,7 @@ pub struct Service<'a> {
     pub hooks: &'a Hooks,
     /// The state passed to hooks.
     pub state: &'a State,
+    pub steps: &'a [Step],
     pub limits: &'a [rlimits::Limit],
     pub seccomp: Option<&'a Seccomp>,
 }
@@ -339,6 +340,16 @@ impl Service<'_> {
             self.procfs.write(&format!("{pid}/oom_score_adj"), &adjustment.to_string())?;
         }
         channel.send(&ToChild::Mapped)
+    }
+
+    /// Maps the ids of `tree`, the source that the child has opened for `mounts[index]`.
+    fn map_mount(&self, index: usize, tree: &OwnedFd) -> Result<()> {
+        self.steps.iter().try_for_each(|step| match step {
+            Step::Mount(wanted) if wanted.index == index => {
+                source::map_ids(tree, wanted, self.namespaces, self.facts, self.procfs)
+            }
+            _ => Ok(()),
+        })
     }
 
     /// Sends the seccomp notification descriptor and the container's state to the agent that
@@ -368,6 +379,10 @@ impl Service<'_> {
                 Some((FromChild::Unlimited, _)) => {
                     self.limits.iter().try_for_each(|limit| set_limit(pid, limit))?;
                     channel.send(&ToChild::Limited)?;
+                }
+                Some((FromChild::UnmappedMount(index), Some(tree))) => {
+                    self.map_mount(index, &tree)?;
+                    channel.send(&ToChild::Mapped)?;
                 }
                 Some((FromChild::Mounted, _)) => {
                     let environment = hooks::Environment::Runtime;

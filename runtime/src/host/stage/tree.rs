@@ -248,6 +248,18 @@ impl Tree {
         Ok(())
     }
 
+    /// Opens the source of an id-mapped mount, unless the parent has prepared it. The caller must
+    /// have the ids of the returned mount mapped before it calls [`Tree::mount`].
+    pub fn open_unmapped(&mut self, wanted: &Mount) -> Result<Option<&OwnedFd>> {
+        let (Source::Bind { path, recursive }, Some(_)) = (&wanted.source, &wanted.idmap) else { return Ok(None) };
+        self.sources.resize_with(self.sources.len().max(wanted.index + 1), || None);
+        if self.sources[wanted.index].is_some() {
+            return Ok(None);
+        }
+        self.sources[wanted.index] = Some(self.source(path, *recursive).during(|| wanted.describe())?);
+        Ok(self.sources[wanted.index].as_ref())
+    }
+
     /// Returns a detached bind mount of the host path `path`.
     ///
     /// In a user namespace, a path inside the rootfs is resolved relative to the open rootfs
@@ -336,7 +348,14 @@ impl Tree {
             // from the source mount, unless the options set that flag too.
             asked.clear |= libc::MOUNT_ATTR_NODIRATIME & !asked.set;
         }
-        let set = |attr| mount::setattr(detached.as_fd(), attr, false);
+        let set = |attr: Attr| {
+            // The kernel never locks `nosymfollow`, but rejects the attribute before Linux 5.14.
+            let clear = attr.clear | libc::MOUNT_ATTR_NOSYMFOLLOW & !attr.set;
+            match mount::setattr(detached.as_fd(), Attr { clear, ..attr }, false) {
+                Err(Errno::EINVAL) => mount::setattr(detached.as_fd(), attr, false),
+                done => done,
+            }
+        };
         // A container in a user namespace must not lift restrictions such as `ro` or `nosuid` that
         // the host's source mount has. The kernel enforces this only if the container opened the
         // source itself. Here the privileged parent process may have opened it, so the runtime has
