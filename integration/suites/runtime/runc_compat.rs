@@ -157,6 +157,9 @@ fn a_pids_limit_of_zero_is_a_limit(subject: &Subject) {
     let mut bundle = Bundle::new(&["probe", "forks", "5"]);
     bundle.config["linux"]["resources"]["pids"] = json!({"limit": 0});
     assert_eq!(subject.run(&bundle).expect_success().stdout.trim(), "0");
+    // runc 1.4.1 writes 1.
+    let container = subject.create(&bundle);
+    assert_eq!(crate::cgroups::value(&container.state()["pid"], "pids", ["pids.max"; 2]), "1");
 }
 
 fn errors_contain_the_phrases_that_callers_of_runc_match(subject: &Subject) {

@@ -172,7 +172,7 @@ fn clone_child(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> (Result<Side>, boo
             | Errno::EPERM
             | Errno::EOPNOTSUPP
             | Errno::E2BIG
-            // EAGAIN occurs if `pids.max` is 0. The limit prevents creating a process in the
+            // EAGAIN occurs if `pids.max` is reached. The limit prevents creating a process in the
             // cgroup, but not moving an existing process into it.
             | Errno::EAGAIN,
         ) => (plain(), false),

@@ -13,12 +13,13 @@ pub(in super::super) fn apply(dir: Dir<'_>, pids: &LinuxPids) -> Result<(), Cgro
 }
 
 /// Returns the value to write to `pids.max`, or `None` if no limit is configured. Since
-/// runtime-spec 1.3, 0 is a real limit that forbids new processes.
+/// runtime-spec 1.3, 0 is a real limit that forbids new processes. As in runc, it is written as 1,
+/// which has the same effect.
 pub(in super::super) fn limit(pids: &LinuxPids) -> Option<String> {
     match pids.limit {
         None => None,
         Some(limit) if limit < 0 => Some("max".to_owned()),
-        Some(limit) => Some(limit.to_string()),
+        Some(limit) => Some(limit.max(1).to_string()),
     }
 }
 
@@ -30,7 +31,7 @@ mod tests {
     fn zero_is_a_limit_and_negative_is_none() {
         let limit = |limit| super::limit(&LinuxPids { limit });
         assert_eq!(limit(None), None);
-        assert_eq!(limit(Some(0)).as_deref(), Some("0"));
+        assert_eq!(limit(Some(0)).as_deref(), Some("1"));
         assert_eq!(limit(Some(-1)).as_deref(), Some("max"));
         assert_eq!(limit(Some(7)).as_deref(), Some("7"));
     }
