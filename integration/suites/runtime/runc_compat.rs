@@ -38,6 +38,7 @@ cases! { "runc_compat":
     bind_options_replace_nosymfollow_and_the_atime_mode ["runc": "1.1 keeps more flags of the source", "crun": "1.8 hands nosymfollow to the file system"],
     an_idmapped_source_in_the_root_sees_earlier_mounts ["runc": "1.1 predates idmapped mounts", "crun": "1.8 uses a different syntax for the idmap option"],
     a_destination_loses_the_host_path_of_the_root,
+    refused_settings_are_explained ["runc": "1.1 predates memoryPolicy", "crun": "1.8 predates memoryPolicy"],
 }
 
 fn without_a_mount_namespace_the_host_gets_no_mounts(subject: &Subject) {
@@ -251,7 +252,8 @@ fn ambient_capability_that_cannot_be_raised_is_a_warning(subject: &Subject) {
     let mut bundle = Bundle::new(&["true"]);
     bundle.config["process"]["capabilities"]["ambient"] = json!(["CAP_KILL"]);
     let outcome = subject.run(&bundle).expect_success();
-    assert!(outcome.stderr.contains("ambient"), "{}", outcome.stderr);
+    // The wording is that of runc 1.4.1.
+    assert!(outcome.stderr.contains("can't raise ambient capability CAP_KILL"), "{}", outcome.stderr);
 }
 
 fn spec_adds_a_cgroup_namespace_only_on_v2(subject: &Subject) {
@@ -382,4 +384,28 @@ fn a_destination_loses_the_host_path_of_the_root(subject: &Subject) {
     let destination = bundle.rootfs().join("inside");
     bundle.mount(json!({"destination": destination, "type": "tmpfs", "source": "prefixed"}));
     let _ = subject.run(&bundle).expect_success();
+}
+
+/// runc 1.4.1 refuses these settings with the same phrases.
+fn refused_settings_are_explained(subject: &Subject) {
+    let refused = |bundle: &Bundle, phrase: &str| {
+        let said = subject.run(bundle).expect_failure().stderr;
+        assert!(said.contains(phrase), "{said}");
+    };
+    for (field, value, phrase) in [
+        ("memoryPolicy", json!({"mode": "MPOL_DEFAULT", "nodes": "0"}), "mode requires 0 nodes but got 1"),
+        ("memoryPolicy", json!({"mode": "MPOL_BIND"}), "mode requires at least one node but got 0"),
+        ("devices", json!([{"path": "/dev/x", "type": "c", "major": 4097, "minor": 3}]), "4097"),
+    ] {
+        let mut bundle = Bundle::new(&["true"]);
+        bundle.config["linux"][field] = value;
+        refused(&bundle, phrase);
+    }
+    if Cmd::new("nproc").ok().trim() != "1" {
+        let mut bundle = Bundle::new(&["true"]);
+        bundle.config["linux"]["resources"]["cpu"] = json!({"cpus": "0"});
+        bundle.config["process"]["scheduler"] =
+            json!({"policy": "SCHED_DEADLINE", "runtime": 50_000, "deadline": 500_000});
+        refused(&bundle, "process scheduler can't be used together with AllowedCPUs");
+    }
 }

@@ -41,6 +41,9 @@ pub enum FromChild {
     /// The child has installed its seccomp filter. The filter's notification descriptor is attached
     /// to this message.
     Listener,
+    /// The ambient capability with this number could not be raised, but setup continues. The parent
+    /// looks up its name, because that needs a system call that the child's filter may forbid.
+    NotAmbient(u32),
     /// A setting could not be applied, but setup continues.
     Warning(String),
     /// Setup is complete, and the child is ready to execute the program.

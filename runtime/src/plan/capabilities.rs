@@ -22,6 +22,11 @@ pub fn names() -> Vec<String> {
     (0..64).map_while(name).collect()
 }
 
+/// Returns the names of the capabilities in a bit mask, for a message.
+pub fn describe(mask: u64) -> String {
+    (0..64).filter(|bit: &u8| mask & 1 << *bit != 0).filter_map(name).collect::<Vec<_>>().join(", ")
+}
+
 /// Returns the name of the capability with the given bit number.
 fn name(bit: u8) -> Option<String> {
     caps::all().into_iter().find(|capability| capability.index() == bit).map(|capability| capability.to_string())

@@ -100,19 +100,18 @@ fn node(index: usize, device: &LinuxDevice, bind: bool) -> Result<Node> {
     if !device.path.starts_with('/') || device.path.contains('\0') {
         return Err(Error::refusal(format!("{field}.path"), format!("{:?} is not an absolute path", device.path)));
     }
-    let number = |name: &str, value: Option<i64>| match value {
+    let number = |name: &str, value: Option<i64>, bits: u32| match value {
         // A FIFO needs no major or minor number, but every other device type does. See "Devices" in
         // the runtime-spec's config-linux.md.
         None if kind == libc::S_IFIFO => Ok(0),
         None => Err(Error::refusal(format!("{field}.{name}"), "is required for this type of device")),
-        // Reject numbers that need more than 20 bits. The kernel's `dev_t` has 20 bits for the
-        // minor number and 12 for the major.
         Some(value) => u64::try_from(value)
             .ok()
-            .filter(|value| *value < 1 << 20)
+            .filter(|value| *value < 1 << bits)
             .ok_or_else(|| Error::refusal(format!("{field}.{name}"), format!("{value} is not a valid device number"))),
     };
-    let (major, minor) = (number("major", device.major)?, number("minor", device.minor)?);
+    // The kernel's `dev_t` would truncate longer numbers to those of another device.
+    let (major, minor) = (number("major", device.major, 12)?, number("minor", device.minor, 20)?);
     let mode = device.file_mode.unwrap_or(0o666) & 0o7777;
     let (uid, gid) = (device.uid.unwrap_or(0), device.gid.unwrap_or(0));
     super::process::real_id(&format!("{field}.uid"), uid)?;

@@ -137,7 +137,18 @@ pub fn memory_policy(policy: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
         .flags
         .iter()
         .try_fold(mode, |all, flag| Ok::<_, Error>(all | find(&MEMORY_FLAGS, flag, "linux.memoryPolicy.flags")?))?;
-    Ok(MemoryPolicy { mode, nodes: list("linux.memoryPolicy.nodes", &policy.nodes)? })
+    let field = "linux.memoryPolicy.nodes";
+    let nodes = list(field, &policy.nodes)?;
+    let count: u32 = nodes.iter().map(|word| word.count_ones()).sum();
+    let required = match policy.mode.as_str() {
+        "MPOL_DEFAULT" | "MPOL_LOCAL" => (count > 0).then_some("0 nodes"),
+        "MPOL_PREFERRED" => None,
+        _ => (count == 0).then_some("at least one node"),
+    };
+    match required {
+        Some(required) => Err(Error::refusal(field, format!("memory policy mode requires {required} but got {count}"))),
+        None => Ok(MemoryPolicy { mode, nodes }),
+    }
 }
 
 /// The highest CPU or NUMA node number accepted in a list such as `0-3,7`. The kernel supports at

@@ -21,7 +21,7 @@ use super::super::sys::seccomp::install as install_filter;
 use super::streams::Streams;
 use crate::error::{During, Error, Result};
 use crate::host::handshake::{Channel, FromChild, ToChild};
-use crate::plan::capabilities::Capabilities;
+use crate::plan::capabilities::{self, Capabilities};
 use crate::plan::process::{Process, Seccomp};
 use crate::plan::rlimits;
 use crate::plan::seccomp::Filter;
@@ -46,13 +46,26 @@ pub fn set_limits(process: &Process, channel: &Channel) -> Result<()> {
 /// are dropped.
 pub fn prepare(process: &Process) -> Result<()> {
     if let Some(attr) = process.scheduler {
-        schedule::set_attr(attr).during(|| "set the scheduler")?;
+        let set = schedule::set_attr(attr);
+        set.during(|| match set {
+            Err(Errno::EPERM) if attr.policy == libc::SCHED_DEADLINE.cast_unsigned() => {
+                "set the scheduler (SCHED_DEADLINE needs CAP_SYS_NICE and all CPUs, so this process scheduler \
+                 can't be used together with AllowedCPUs in linux.resources.cpu.cpus)"
+            }
+            _ => "set the scheduler",
+        })?;
     }
     if let Some((class, priority)) = process.io_priority {
         schedule::set_io_priority(class, priority).during(|| "set the I/O priority")?;
     }
     if let Some(policy) = &process.memory_policy {
-        schedule::set_memory_policy(policy.mode, &policy.nodes).during(|| "set the memory policy")?;
+        let set = schedule::set_memory_policy(policy.mode, &policy.nodes);
+        set.during(|| match set {
+            Err(Errno::EINVAL) => {
+                "set the memory policy (none of its nodes is available, or its flags do not fit its mode)"
+            }
+            _ => "set the memory policy",
+        })?;
     }
     if let Some(domain) = process.personality {
         sys::personality(domain).during(|| "set the personality")?;
@@ -190,8 +203,7 @@ pub fn become_user_in(process: &Process, channel: &Channel, streams: &Streams) -
         install(seccomp, channel)?;
     }
     for capability in become_user(process)? {
-        let text = format!("cannot raise ambient capability {capability}: it is not permitted and inheritable");
-        channel.send(&FromChild::Warning(text))?;
+        channel.send(&FromChild::NotAmbient(capability))?;
     }
     enter_directory(&process.cwd, entered)?;
     find_program(process)
@@ -282,7 +294,7 @@ fn drop_bounding(keep: u64) -> Result<()> {
 
 fn set_capabilities(sets: Capabilities) -> Result<Vec<u32>> {
     let wanted = CapSets { effective: sets.effective, permitted: sets.permitted, inheritable: sets.inheritable };
-    sys::capset(wanted).during(|| "set the capabilities")?;
+    sys::capset(wanted).during(|| format!("set the capabilities{}", why_refused(sets)))?;
     if sets.permitted & sets.inheritable != 0 {
         // Clear any ambient capabilities inherited from the runtime's caller. The kernel keeps only
         // those that are both permitted and inheritable, so the call is needed only if these two
@@ -293,6 +305,19 @@ fn set_capabilities(sets: Capabilities) -> Result<Vec<u32>> {
     // capability that is not both permitted and inheritable.
     let wanted = (0..u64::BITS).filter(|capability| sets.ambient & 1 << capability != 0);
     Ok(wanted.filter(|capability| sys::ambient_raise(*capability).is_err()).collect())
+}
+
+/// Names the capabilities that make capset(2) refuse `sets`.
+fn why_refused(sets: Capabilities) -> String {
+    let held = caps::read(None, caps::CapSet::Permitted);
+    let held: u64 = held.map_or(u64::MAX, |held| held.iter().map(caps::Capability::bitmask).sum());
+    let causes = [
+        (sets.effective & !sets.permitted, "effective but not permitted"),
+        (sets.permitted & !held, "not held by the runtime"),
+        (sets.inheritable & !sets.bounding, "inheritable but not in the bounding set"),
+    ];
+    let found = causes.into_iter().find(|(mask, _)| *mask != 0);
+    found.map(|(mask, cause)| format!(" ({cause}: {})", capabilities::describe(mask))).unwrap_or_default()
 }
 
 /// Finishes changing to the working directory and verifies that it is inside the container's root.

@@ -15,7 +15,7 @@ use crate::facts::HostFacts;
 use crate::host::handshake::{Channel, FromChild, ToChild};
 use crate::namespaces::{Kind, Namespaces};
 use crate::plan::process::Seccomp;
-use crate::plan::{Step, rlimits};
+use crate::plan::{Step, capabilities, rlimits};
 
 /// The namespaces that are created with unshare(2) after `clone` instead of by `clone` itself. A
 /// cgroup namespace must be created after the process has joined its cgroup. A time namespace must
@@ -376,6 +376,10 @@ impl Service<'_> {
             match channel.receive_with()? {
                 Some((FromChild::Ready, _)) => return Ok(warnings),
                 Some((FromChild::Warning(text), _)) => warnings.push(text),
+                Some((FromChild::NotAmbient(number), _)) => warnings.push(format!(
+                    "can't raise ambient capability {}: it is not permitted and inheritable",
+                    capabilities::describe(1 << number)
+                )),
                 Some((FromChild::Unlimited, _)) => {
                     self.limits.iter().try_for_each(|limit| set_limit(pid, limit))?;
                     channel.send(&ToChild::Limited)?;
