@@ -39,6 +39,7 @@ cases! { "runc_compat":
     an_idmapped_source_in_the_root_sees_earlier_mounts ["runc": "1.1 predates idmapped mounts", "crun": "1.8 uses a different syntax for the idmap option"],
     a_destination_loses_the_host_path_of_the_root,
     refused_settings_are_explained ["runc": "1.1 predates memoryPolicy", "crun": "1.8 predates memoryPolicy"],
+    forced_delete_does_not_wait_for_a_hung_command,
 }
 
 fn without_a_mount_namespace_the_host_gets_no_mounts(subject: &Subject) {
@@ -408,4 +409,21 @@ fn refused_settings_are_explained(subject: &Subject) {
             json!({"policy": "SCHED_DEADLINE", "runtime": 50_000, "deadline": 500_000});
         refused(&bundle, "process scheduler can't be used together with AllowedCPUs");
     }
+}
+
+/// runc 1.4.1 takes no lock, so the hanging `create` does not hold up the deletion.
+fn forced_delete_does_not_wait_for_a_hung_command(subject: &Subject) {
+    let mut bundle = Bundle::new(&["probe", "pause"]);
+    let flag = bundle.path().join("hanging");
+    let script = r#": > "$0"; while [ -e "$0" ]; do /bin/sleep 0.05; done; exit 1"#;
+    bundle.config["hooks"] = json!({"createRuntime": [{"path": "/bin/sh", "args": ["sh", "-c", script, flag]}]});
+    let container = subject.container(bundle.write());
+    std::thread::scope(|scope| {
+        scope.spawn(|| container.cmd("create").folder(bundle.path()).run().expect_failure());
+        integration::eventually("the hook runs", crate::subject::SOON, || flag.exists().then_some(()));
+        let deleted = subject.cmd(["delete", "--force", &container.id]).run();
+        let is_gone = !subject.root().join(&container.id).exists();
+        std::fs::remove_file(&flag).expect("the hook wrote it");
+        assert!(deleted.status.success() && is_gone, "{deleted:?}");
+    });
 }

@@ -19,9 +19,11 @@ const EXIT_TIMEOUT_MS: u16 = 10_000;
 
 /// Deletes a container and returns the errors of failed poststop hooks.
 ///
-/// With `force`, a running container is killed and a missing one is not an error.
+/// With `force`, a running container is killed and a missing one is not an error. A command that
+/// hangs while it holds the lock delays the deletion by a few seconds, and fails if it continues.
 pub fn delete(root: &Root, id: &ContainerId, force: bool) -> Result<Vec<Error>> {
-    let directory = match root.open(id) {
+    let opened = if force { root.open_forced(id) } else { root.open(id) };
+    let directory = match opened {
         // With `force`, deleting a container that does not exist succeeds. `Error::State` can also
         // mean that another command holds the container's lock, so check that the state directory
         // is really missing (`owner` returns `None`).
@@ -77,6 +79,10 @@ pub(super) fn roll_back(directory: Directory, record: &Record) -> Result<Vec<Err
 /// Removes the container. `owns_processes` means that all processes in the cgroup belong to it and
 /// may be killed.
 fn tear_down(directory: Directory, record: &Record, owns_processes: bool) -> Result<Vec<Error>> {
+    if directory.is_replaced() {
+        // The cgroup's path now belongs to the new container.
+        return Ok(Vec::new());
+    }
     let cgroup = record.cgroup.as_ref().map(Cgroup::open).transpose()?;
     if is_alive(record) {
         // Before waiting for the init process to exit, kill the whole cgroup in the two cases where

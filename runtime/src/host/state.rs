@@ -13,11 +13,13 @@ mod lock;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::fs::{File, TryLockError};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use nix::fcntl::{AtFlags, Flock, FlockArg, OFlag};
+use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::Mode;
 use nix::unistd::{AccessFlags, UnlinkatFlags};
 use oci::ContainerId;
@@ -102,7 +104,7 @@ pub struct Root {
 /// The open state directory of one container, with its lock.
 #[derive(Debug)]
 pub struct Directory {
-    fd: Flock<OwnedFd>,
+    fd: File,
     path: PathBuf,
     /// The length of the draft that [`Directory::save_planned`] wrote, until the next save.
     planned: Cell<Option<usize>>,
@@ -147,23 +149,29 @@ impl Root {
     /// Opens and locks the state directory of an existing container. If another command holds the
     /// lock, waits up to ten seconds for it.
     pub fn open(&self, id: &ContainerId) -> Result<Directory> {
+        let directory = self.open_unlocked(id)?;
+        directory.lock(lock::WAIT).map_err(|refused| refused.into_error(&directory.path))?;
+        Ok(directory)
+    }
+
+    /// Opens the state directory for `delete --force`. If another command hangs while it holds the
+    /// lock, returns the directory without the lock.
+    pub fn open_forced(&self, id: &ContainerId) -> Result<Directory> {
+        let directory = self.open_unlocked(id)?;
+        match directory.lock(lock::FORCED_WAIT) {
+            Ok(()) | Err(lock::Refused::TimedOut(_)) => Ok(directory),
+            Err(refused) => Err(refused.into_error(&directory.path)),
+        }
+    }
+
+    fn open_unlocked(&self, id: &ContainerId) -> Result<Directory> {
         let path = self.path.join(id.as_str());
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
         let fd = match nix::fcntl::open(&path, flags, Mode::empty()) {
             Err(nix::Error::ENOENT) => return Err(Error::state("container does not exist")),
             opened => opened.during(|| format!("open {}", path.display()))?,
         };
-        let operation = || format!("lock {}", path.display());
-        let inode = || nix::sys::stat::lstat(&path).map_or(0, |found| found.st_ino);
-        let mut kept = Some(fd);
-        let locked = lock::wait(inode, || {
-            let Some(fd) = kept.take() else { return Err(nix::Error::EBADF) };
-            Flock::lock(fd, FlockArg::LockExclusiveNonblock).map_err(|(fd, errno)| {
-                kept = Some(fd);
-                errno
-            })
-        });
-        Ok(Directory { fd: locked.map_err(|refused| refused.into_error(operation))?, path, planned: Cell::new(None) })
+        Ok(Directory { fd: fd.into(), path, planned: Cell::new(None) })
     }
 
     /// Returns the sorted ids of all containers, skipping unrelated entries.
@@ -232,11 +240,24 @@ impl Directory {
 
     /// Reacquires the lock. Returns `false` if the container was deleted meanwhile.
     pub fn lock_again(&self) -> Result<bool> {
-        let operation = || format!("lock {}", self.path.display());
-        let inode = || nix::sys::stat::fstat(&*self.fd).map_or(0, |found| found.st_ino);
-        lock::wait(inode, || self.fd.relock(FlockArg::LockExclusiveNonblock))
-            .map_err(|refused| refused.into_error(operation))?;
-        Ok(nix::unistd::faccessat(&*self.fd, RECORD, AccessFlags::F_OK, AtFlags::empty()).is_ok())
+        self.lock(lock::WAIT).map_err(|refused| refused.into_error(&self.path))?;
+        Ok(nix::unistd::faccessat(&self.fd, RECORD, AccessFlags::F_OK, AtFlags::empty()).is_ok())
+    }
+
+    fn lock(&self, timeout: Duration) -> Result<(), lock::Refused> {
+        let inode = || nix::sys::stat::fstat(&self.fd).map_or(0, |found| found.st_ino);
+        lock::wait_for(inode, timeout, || {
+            self.fd.try_lock().map_err(|error| match error {
+                TryLockError::WouldBlock => nix::Error::EWOULDBLOCK,
+                TryLockError::Error(cause) => nix::Error::from_raw(cause.raw_os_error().unwrap_or(libc::EIO)),
+            })
+        })
+    }
+
+    /// Returns `true` if the container was deleted by force, and a new one has taken its id.
+    pub fn is_replaced(&self) -> bool {
+        let (own, named) = (nix::sys::stat::fstat(&self.fd), nix::sys::stat::lstat(&self.path));
+        matches!((own, named), (Ok(own), Ok(named)) if own.st_ino != named.st_ino)
     }
 
     /// Returns a short path to `name` in this directory, through `/proc/self/fd`. The real path
@@ -265,7 +286,7 @@ impl Directory {
     /// Atomically replaces the container's `state.json`.
     pub fn save(&self, record: &Record) -> Result<()> {
         let operation = || format!("write {}/{RECORD}", self.path.display());
-        let publish = || nix::fcntl::renameat(&*self.fd, DRAFT, &*self.fd, RECORD).during(operation);
+        let publish = || nix::fcntl::renameat(&self.fd, DRAFT, &self.fd, RECORD).during(operation);
         let text = encode(record)?;
         let truncate = match self.planned.take() {
             // The draft is the only record, so it must stay complete. One short write covers it.
@@ -299,7 +320,7 @@ impl Directory {
         )
         .during(operation)?;
         let mut text = Vec::with_capacity(FIRST_READ);
-        let mut file = std::io::Read::take(std::fs::File::from(file), FILE_LEN_MAX);
+        let mut file = std::io::Read::take(File::from(file), FILE_LEN_MAX);
         std::io::Read::read_to_end(&mut file, &mut text).during(operation)?;
         Ok(text)
     }
@@ -307,7 +328,7 @@ impl Directory {
     fn write(&self, name: &str, text: &[u8], more_flags: i32) -> std::io::Result<()> {
         let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_NOFOLLOW | more_flags;
         let file = openat2(self.fd.as_fd(), name.as_bytes(), flags, 0o600, libc::RESOLVE_BENEATH)?;
-        std::io::Write::write_all(&mut std::fs::File::from(file), text)
+        std::io::Write::write_all(&mut File::from(file), text)
     }
 
     /// Removes the directory and its known files. Fails if it contains anything else. Never follows
@@ -320,7 +341,7 @@ impl Directory {
                 // the usual case. It is now removed, so skip the remaining file names.
                 return Ok(());
             }
-            match nix::unistd::unlinkat(&*self.fd, name, UnlinkatFlags::NoRemoveDir) {
+            match nix::unistd::unlinkat(&self.fd, name, UnlinkatFlags::NoRemoveDir) {
                 Ok(()) | Err(nix::Error::ENOENT) => {}
                 Err(errno) => return Err(errno).during(operation),
             }
@@ -330,6 +351,13 @@ impl Directory {
             Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed.during(operation),
         }
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // Closing the descriptor would keep the lock while a child process has a copy of it.
+        let _ = unlock(self.fd.as_fd());
     }
 }
 
@@ -346,7 +374,7 @@ impl Directory {
             Ok(()) | Err(nix::Error::ENOENT) => {}
             Err(errno) => return Err(errno),
         }
-        nix::unistd::unlinkat(&*self.fd, notify::FOLDER, UnlinkatFlags::RemoveDir)
+        nix::unistd::unlinkat(&self.fd, notify::FOLDER, UnlinkatFlags::RemoveDir)
     }
 }
 

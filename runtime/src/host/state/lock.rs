@@ -3,6 +3,7 @@
 //! A hook that runs a command on its own container would deadlock with the lock holder. This case
 //! is detected and fails early.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -11,7 +12,10 @@ use super::super::procfs::read_file;
 use crate::error::Error;
 
 /// Timeout for acquiring the lock.
-const WAIT: Duration = Duration::from_secs(10);
+pub(super) const WAIT: Duration = Duration::from_secs(10);
+
+/// The time after which `delete --force` assumes that the holder of the lock hangs.
+pub(super) const FORCED_WAIT: Duration = Duration::from_secs(3);
 
 /// The longest pause between two attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
@@ -32,10 +36,10 @@ pub(super) enum Refused {
 }
 
 impl Refused {
-    /// Converts this to a user-facing error. `operation` describes the attempted action.
-    pub(super) fn into_error(self, operation: impl FnOnce() -> String) -> Error {
+    /// Converts this to a user-facing error. `path` is the locked directory.
+    pub(super) fn into_error(self, path: &Path) -> Error {
         match self {
-            Self::Failed(errno) => Error::Failed { operation: operation(), errno: errno as i32 },
+            Self::Failed(errno) => Error::Failed { operation: format!("lock {}", path.display()), errno: errno as i32 },
             Self::Ancestor(pid) => Error::state(format!(
                 "the container is in use by process {pid}, which has started this command and waits for it; \
                  try again after that process exits"
@@ -50,11 +54,7 @@ impl Refused {
 
 /// Retries `attempt` while it returns `EWOULDBLOCK`, until the timeout. `inode` identifies the
 /// locked file, to look up its holder.
-pub(super) fn wait<T>(inode: impl Fn() -> u64, attempt: impl FnMut() -> nix::Result<T>) -> Result<T, Refused> {
-    wait_for(inode, WAIT, attempt)
-}
-
-fn wait_for<T>(
+pub(super) fn wait_for<T>(
     inode: impl Fn() -> u64,
     time: Duration,
     mut attempt: impl FnMut() -> nix::Result<T>,
