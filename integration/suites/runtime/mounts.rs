@@ -55,10 +55,14 @@ fn has(mount: &Value, option: &str) -> bool {
 fn mounts_appear_in_order_with_their_options(subject: &Subject) {
     let mut bundle = probe(&["mounts"]);
     bundle.mount(json!({"destination": "/a", "type": "tmpfs", "source": "first", "options": ["nosuid", "nodev", "noexec", "ro"]}));
-    bundle.mount(json!({"destination": "/a/b", "type": "tmpfs", "source": "second"}));
-    std::fs::create_dir_all(bundle.rootfs().join("a/b")).expect("writable");
-    bundle.config["mounts"].as_array_mut().expect("a list").pop();
+    // Any sorting by path would change the order of these mounts.
+    let order = ["/z/hidden", "/z", "/z/below", "/b"];
+    for destination in order {
+        bundle.mount(json!({"destination": destination, "type": "tmpfs", "source": "ordered"}));
+    }
     let report = subject.report(&bundle);
+    let ordered = report["mounts"].as_array().expect("a list").iter().filter(|mount| mount["source"] == "ordered");
+    assert_eq!(ordered.map(|mount| mount["destination"].clone()).collect::<Vec<_>>(), order);
     let mount = find(&report, "/a");
     assert_eq!((&mount["type"], &mount["source"]), (&json!("tmpfs"), &json!("first")));
     for option in ["nosuid", "nodev", "noexec", "ro"] {

@@ -44,13 +44,21 @@ fn errno_and_kill_actions_are_applied(subject: &Subject) {
     assert_eq!(seen, json!({"83": "errno 99", "84": "signal 31", "85": "errno 1"}));
 }
 
+/// runc 1.4.1 fails `mkdir`, which no rule names, with the default errno.
 fn a_default_errno_is_used(subject: &Subject) {
-    let mut bundle = Bundle::new(&["sh", "-c", "mkdir /tmp/x; probe true"]);
+    let allowed = "access arch_prctl brk capget capset chdir clone close close_range epoll_ctl epoll_pwait execve \
+        exit exit_group faccessat faccessat2 fchown fcntl fstat fstatfs futex getcwd getdents64 geteuid getgid getpid \
+        getppid getrandom gettid getuid madvise mmap mprotect munmap nanosleep newfstatat open openat openat2 prctl \
+        read readlink readlinkat recvmsg rt_sigaction rt_sigprocmask rt_sigreturn sched_yield sendmsg setgid \
+        setgroups setresgid setresuid setuid stat statx tgkill write";
+    let mut bundle = Bundle::new(&["mkdir", "/tmp/x"]);
+    bundle.config["process"]["noNewPrivileges"] = true.into();
     bundle.config["linux"]["seccomp"] = json!({
-        "defaultAction": "SCMP_ACT_ALLOW", "architectures": ["SCMP_ARCH_X86_64"],
-        "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 38}]
+        "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": 31, "architectures": ["SCMP_ARCH_X86_64"],
+        "syscalls": [{"names": allowed.split(' ').collect::<Vec<_>>(), "action": "SCMP_ACT_ALLOW"}]
     });
-    assert!(subject.run(&bundle).stderr.contains("Function not implemented"));
+    let said = subject.run(&bundle).stderr;
+    assert!(said.contains("'/tmp/x': Too many links"), "{said}");
 }
 
 fn argument_conditions_are_evaluated(subject: &Subject) {
