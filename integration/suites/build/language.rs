@@ -75,3 +75,25 @@ fn errors_and_checks_name_the_file_and_the_line() {
     let output = checked.stdout + &checked.stderr;
     assert!(output.contains("CopyIgnoredFile") && output.contains("Dockerfile:2"), "{output}");
 }
+
+/// The BuildKit of dockerd 28.5.2 mounts on the working directory, unless that is the root.
+#[test]
+fn a_mount_without_a_target_covers_the_working_directory() {
+    let steps =
+        "RUN --mount=type=bind,source=. cat f > /out\nRUN --mount=type=tmpfs grep -o 'src tmpfs' /proc/mounts >> /out";
+    let project = Project::new("mount-target", &format!("FROM base\nWORKDIR /src\n{steps}"));
+    project.write("f", "bound\n");
+    let _ = project.build("--network none").expect_success();
+    assert_eq!(project.sh("cat /out"), "bound\nsrc tmpfs\n");
+    project.write("Dockerfile", format!("FROM base\n{steps}"));
+    assert!(project.build("").expect_failure().stderr.contains("cannot cover the root"));
+}
+
+/// The BuildKit of dockerd 28.5.2 reports an undefined variable in USER, but not in EXPOSE.
+#[test]
+fn expose_may_use_an_undefined_variable() {
+    let project = Project::new("expose", "FROM base\nEXPOSE $PORT 80$SUFFIX\n");
+    let _ = project.build("--check").expect_success();
+    project.write("Dockerfile", "FROM base\nUSER $NAME\n");
+    let _ = project.build("--check").expect_code(1);
+}

@@ -68,12 +68,11 @@ impl Step<'_, '_> {
         Ok(Options(options))
     }
 
+    /// Resolves the target of a mount. The default is the working directory.
     fn target(&self, written: Option<String>) -> Result<String, Fault> {
-        let missing = || Fault::new("the mount has no target").word("--mount").hint("add target=PATH");
-        let written = written.ok_or_else(missing)?;
-        match self.absolute(&written)? {
+        match self.absolute(written.as_deref().unwrap_or_default())? {
             root if root == "/" => Err(Fault::new("a mount cannot cover the root directory")
-                .word(&written)
+                .word(&written.unwrap_or_else(|| "--mount".to_owned()))
                 .hint("choose another target, or set WORKDIR for a relative one")),
             target => Ok(target),
         }

@@ -1,7 +1,6 @@
 //! WORKDIR and the instructions that change only the image's configuration.
 
 use super::Step;
-use crate::dockerfile::expand::Mode;
 use crate::dockerfile::fault::{Fault, quoted};
 use crate::dockerfile::instruction::Setting;
 use crate::dockerfile::rules::Rule;
@@ -129,7 +128,9 @@ impl Step<'_, '_> {
     }
 
     fn expose(&mut self, written: &str) -> Result<(), Fault> {
-        for text in self.expand(written, Mode::Word)?.words {
+        // As in BuildKit, `UndefinedVar` does not apply to EXPOSE.
+        let words = self.planner.lexer(&self.state.variables).expand(written)?.words;
+        for text in words {
             let about = |problem: &str| Fault::new(format!("the port {} {problem}", quoted(&text))).word(written);
             let own = text.rsplit(':').next().unwrap_or_default();
             let ports = Ports::parse(own).filter(|_| own == text || container::port::parse(&text).is_ok());
