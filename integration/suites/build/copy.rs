@@ -303,3 +303,17 @@ fn a_large_copy_links_to_its_previous_version_and_leaves_that_intact() {
     // Saving generates the layers again and compares them with their digests.
     let _ = project.shoal("save -o ../both.tar old app").ok();
 }
+
+/// dockerd 28.5.2 lacks `--parents`. The paths are those that `cp --parents` of coreutils 9.1
+/// creates, on which the Dockerfile reference models the flag.
+#[test]
+fn parents_follows_a_symlink_on_the_way_to_a_source() {
+    let project =
+        Project::new("parents-link", "FROM base\nCOPY --parents --exclude=a/link/no a/link/d/f a/link/*o /out/\n");
+    for file in ["real/d/f", "real/d/other", "real/too", "real/no", "a/other"] {
+        project.write(file, "");
+    }
+    std::os::unix::fs::symlink("../real", project.context.join("a/link")).unwrap();
+    let _ = project.build("").expect_success();
+    assert_eq!(project.sh("find /out ! -type d | sort"), "/out/a/link/d/f\n/out/a/link/too\n");
+}

@@ -98,7 +98,7 @@ impl Search<'_> {
             Query::Mount { path } => {
                 let entries = self.required(path, Filter::default())?;
                 selection.is_mount = true;
-                selection.matches = vec![Match { name: Vec::new(), entries }];
+                selection.matches = vec![Match { name: Vec::new(), parents: String::new(), entries }];
             }
             Query::Copy { pattern, exclude, parents } => {
                 let exclude = Ignore::from_patterns("--exclude", exclude)?;
@@ -109,7 +109,7 @@ impl Search<'_> {
                     self.expand(pattern, filter)?
                 } else {
                     let name = components(pattern).pop().unwrap_or_default().into();
-                    vec![Match { name, entries: self.required(pattern, filter)? }]
+                    vec![Match { name, parents: String::new(), entries: self.required(pattern, filter)? }]
                 };
             }
         }
@@ -119,13 +119,32 @@ impl Search<'_> {
     /// Selects the part of `source` after its `/./`, or all of it, with the directories on the way.
     fn with_parents(&self, source: &str, filter: Filter<'_>) -> Result<Match, BuildError> {
         let (top, rest) = source.split_once("/./").unwrap_or(("", source));
-        let rest = components(rest).join("/");
+        let names = components(rest);
+        let (parents, rest) = names.split_at(self.followed(top, &names)?);
+        let (parents, rest) = (parents.join("/"), rest.join("/"));
+        let start = if parents.is_empty() { top.to_owned() } else { format!("{top}/{parents}") };
         let include = (!rest.is_empty()).then(|| Pattern::recursive(&rest)).transpose().map_err(malformed(source))?;
-        let entries = self.required(top, Filter { include: include.as_ref(), ..filter })?;
+        let entries = self.required(&start, Filter { include: include.as_ref(), parents: &parents, ..filter })?;
         if entries.len() == 1 && !has_wildcards(&rest) {
             self.required(source, Filter::default())?;
         }
-        Ok(Match { name: components(top).pop().unwrap_or_default().into(), entries })
+        Ok(Match { name: components(top).pop().unwrap_or_default().into(), parents, entries })
+    }
+
+    /// Counts the `names` below `top` up to the last symlink to a directory. The final name, and
+    /// those from the first wildcard on, are not followed.
+    fn followed(&self, top: &str, names: &[&str]) -> Result<usize, BuildError> {
+        let Some(mut parent) = self.find(components(top).join("/").as_bytes())? else { return Ok(0) };
+        let mut count = 0;
+        for (length, name) in (1..names.len()).zip(names).take_while(|(_, name)| !has_wildcards(name)) {
+            let path = join(&parent.path, name.as_bytes());
+            let Some(found) = self.find(&path)?.filter(Entry::is_directory) else { break };
+            if found.path != path {
+                count = length;
+            }
+            parent = found;
+        }
+        Ok(count)
     }
 
     /// Selects the matches of a pattern in the order of their names. There may be none.
@@ -150,7 +169,7 @@ impl Search<'_> {
                 let top = self.follow(entry)?;
                 let Some(entries) = self.walk(top, filter)? else { continue };
                 tally.add_entries(entries.len())?;
-                matches.push(Match { name, entries });
+                matches.push(Match { name, parents: String::new(), entries });
             }
         }
         Ok(matches)

@@ -52,6 +52,8 @@ pub struct Selection {
 pub(super) struct Match {
     /// The last name of the path, before symlinks were followed.
     pub(super) name: Vec<u8>,
+    /// The directories that `--parents` creates above the entries, in place of a followed symlink.
+    pub(super) parents: String,
     /// Sorted by path. The first one is the file or directory itself.
     pub(super) entries: Vec<Entry>,
 }
@@ -78,10 +80,10 @@ impl Selection {
     /// `hashes` has an item for each regular file without content.
     fn encode(&self, mut hashes: impl Iterator<Item = [u8; 32]>) -> Vec<u8> {
         let mut out = b"shoal selection 1".to_vec();
-        for Match { name, entries } in &self.matches {
+        for Match { name, parents, entries } in &self.matches {
             let mut groups = HashMap::new();
             let top = &entries[0];
-            encode(if top.is_directory() { &[] } else { name }, &mut out);
+            encode(if top.is_directory() { parents.as_bytes() } else { name }, &mut out);
             // COPY takes the entries of a directory and not the directory itself.
             let entries = &entries[usize::from(top.is_directory() && !self.is_mount)..];
             out.extend((entries.len() as u64).to_le_bytes());

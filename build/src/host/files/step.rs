@@ -176,7 +176,11 @@ impl<'a> Copier<'a> {
         if !top.is_directory() {
             return self.add_file(&found.name, File { metadata: self.copied(top), source: source(top) });
         }
-        let destination = self.destination_directory(top)?;
+        let mut destination = self.destination_directory(top)?;
+        if !found.parents.is_empty() && found.entries.len() > 1 {
+            destination = self.layout.resolve(&join(&destination, found.parents.as_bytes()))?;
+            self.layout.create_all(&destination, self.owner)?;
+        }
         for entry in &found.entries[1..] {
             proceed(self.cancel).map_err(failed("copy", &entry.path))?;
             let path = join(&destination, below(&top.path, &entry.path));

@@ -1,6 +1,6 @@
 //! Lists the entries below a directory that pass the filters, one level at a time.
 
-use super::entry::{DEPTH_MAX, Entry, below, depth, split};
+use super::entry::{DEPTH_MAX, Entry, below, depth, join, split};
 use super::error::{failed, show};
 use super::parallel;
 use super::view::View;
@@ -19,6 +19,8 @@ pub(super) struct Filter<'a> {
     /// Matched against the path below the top of the walk, as `include` is.
     pub(super) exclude: Option<&'a Ignore>,
     pub(super) include: Option<&'a Pattern>,
+    /// The directories that `exclude` sees in front of each path.
+    pub(super) parents: &'a str,
 }
 
 /// A directory to list, with the state of the filters and afterwards the result.
@@ -42,7 +44,9 @@ pub(super) fn walk(view: &View, top: Entry, filter: Filter<'_>, cancel: &Cancel)
     let mut walked = Vec::new();
     let mut unselected = Vec::new();
     let ignore = filter.ignore.map(|ignore| ignore.last_match(&top.path)).unwrap_or_default();
-    let mut level = vec![Visit::new(top, ignore, LastMatch::default(), filter.include.is_none(), true)];
+    let above = filter.exclude.filter(|_| !filter.parents.is_empty());
+    let exclude = above.map(|exclude| exclude.last_match(filter.parents.as_bytes())).unwrap_or_default();
+    let mut level = vec![Visit::new(top, ignore, exclude, filter.include.is_none(), true)];
     while !level.is_empty() {
         parallel::for_each(&mut level, cancel, |visit| visit.list(view, &top_path, filter))?;
         for mut visit in std::mem::take(&mut level) {
@@ -89,21 +93,23 @@ impl Visit {
         };
         let none = Ignore::default();
         for entry in listing {
-            self.add(entry, top, (filter.ignore.unwrap_or(&none), filter.exclude.unwrap_or(&none)), filter.include);
+            self.add(entry, top, (filter.ignore.unwrap_or(&none), filter.exclude.unwrap_or(&none)), filter);
         }
         Ok(())
     }
 
-    fn add(&mut self, mut entry: Entry, top: &[u8], (ignore, exclude): (&Ignore, &Ignore), include: Option<&Pattern>) {
-        let relative = below(top, &entry.path);
-        let (ignored, excluded) = (ignore.descend(self.ignore, &entry.path), exclude.descend(self.exclude, relative));
+    fn add(&mut self, mut entry: Entry, top: &[u8], (ignore, exclude): (&Ignore, &Ignore), filter: Filter<'_>) {
+        let (relative, include) = (below(top, &entry.path), filter.include);
+        let prefixed = (!filter.parents.is_empty()).then(|| join(filter.parents.as_bytes(), relative));
+        let copied = prefixed.as_deref().unwrap_or(relative);
+        let (ignored, excluded) = (ignore.descend(self.ignore, &entry.path), exclude.descend(self.exclude, copied));
         let is_included = self.is_included || include.is_some_and(|pattern| pattern.matches(relative));
         let is_asked_for = is_included && !exclude.excludes(excluded);
         let is_selected = is_asked_for && !ignore.excludes(ignored);
         if !entry.is_directory() {
             self.files.extend(is_selected.then_some(entry));
         } else if !ignore.excludes_all_below(ignored, &entry.path)
-            && !exclude.excludes_all_below(excluded, relative)
+            && !exclude.excludes_all_below(excluded, copied)
             && (is_included || include.is_some_and(|pattern| pattern.can_match_below(relative)))
         {
             entry.is_implied = !is_asked_for;
