@@ -13,9 +13,9 @@ use crate::dockerfile::rules::{Selection, Warnings};
 use crate::dockerfile::{lint, stage::Dockerfile};
 use crate::error::{BuildError, Diagnostic};
 use crate::graph::{BaseImage, Graph};
-use crate::request::Request;
-use oci::Platform;
+use crate::request::{Request, Source};
 use oci::config::ImageConfig;
+use oci::{Platform, Reference};
 use planner::Planner;
 
 /// Looks up images for the planner, which does no I/O itself.
@@ -73,6 +73,19 @@ pub fn outline(input: Input<'_>) -> Result<Outline, BuildError> {
     let mut planner = Planner::new(input, &file, warnings, None, &|_| false)?;
     planner.plan(false)?;
     Ok(planner.into_outline())
+}
+
+/// Lists the images that the target reads through FROM, `COPY --from` and `RUN --mount`. It looks
+/// up none of them.
+pub fn images(input: Input<'_>) -> Result<Vec<Reference>, BuildError> {
+    let (file, warnings) = input.parse()?;
+    let names = Planner::new(input, &file, warnings, None, &|_| false)?.into_images()?;
+    let reference = |name: &String| match input.request.named_contexts.get(name) {
+        Some(Source::Image(text)) => text.trim_start_matches("docker-image://").parse::<Reference>().ok(),
+        Some(_) => None,
+        None => name.parse().ok(),
+    };
+    Ok(names.iter().filter_map(reference).collect())
 }
 
 /// Lists the named stages and the last stage.

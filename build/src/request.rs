@@ -28,6 +28,8 @@ pub struct Request {
     pub no_cache_stages: Vec<String>,
     /// Ask the registry for base images even if the store has them.
     pub pull: bool,
+    /// The images that the same command has just built. `pull` does not apply to them.
+    pub just_built: Vec<Reference>,
     pub run: RunSettings,
     pub tags: Vec<Reference>,
     /// Empty means one [`Output::Image`] without a push.
@@ -49,6 +51,12 @@ impl Request {
         let is_image =
             |output: &Output| !matches!(output, Output::Local { .. } | Output::Tar { .. } | Output::CacheOnly);
         self.outputs.is_empty() || self.outputs.iter().any(is_image)
+    }
+
+    /// Returns true if the build puts an image with its tags into the store.
+    #[must_use]
+    pub fn stores_image(&self) -> bool {
+        self.outputs.is_empty() || self.outputs.iter().any(|output| matches!(output, Output::Image { .. }))
     }
 
     /// Returns the build argument `SOURCE_DATE_EPOCH`, in seconds since 1970.

@@ -16,11 +16,11 @@ use crate::host::solved::RemoteCache;
 use crate::host::source::{Sources, Task};
 use crate::plan::{self, Input, Outline, Target};
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
-use crate::request::{Output, Request};
+use crate::request::Request;
 use engine::Engine;
 use image::Store;
 use image::pull::PullOptions;
-use oci::Platform;
+use oci::{Platform, Reference};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -90,7 +90,7 @@ impl Builder {
         }
         let (store, began) = (self.store.leased(), Instant::now());
         let cache = Local::open(&self.engine, store.clone())?;
-        if request.outputs.is_empty() || request.outputs.iter().any(|output| matches!(output, Output::Image { .. })) {
+        if request.stores_image() {
             cache.announce_image();
         }
         let built = self.in_session(store, request, &*progress, cancel, |session, inputs| {
@@ -151,6 +151,24 @@ impl Builder {
     ) -> Result<Vec<Target>, BuildError> {
         self.in_session(self.store.leased(), request, &*progress, cancel, |_, inputs| {
             describe(request, &inputs, plan::targets)
+        })
+    }
+
+    /// Lists the images that the request's target reads, for all of its platforms.
+    pub fn images(
+        &self,
+        request: &Request,
+        progress: &dyn Progress,
+        cancel: &Cancel,
+    ) -> Result<Vec<Reference>, BuildError> {
+        self.in_session(self.store.leased(), request, progress, cancel, |_, inputs| {
+            describe(request, &inputs, |input| {
+                let mut images = plan::images(input)?;
+                for target_platform in request.platforms.iter().skip(1) {
+                    images.extend(plan::images(Input { target_platform, ..input })?);
+                }
+                Ok(images)
+            })
         })
     }
 

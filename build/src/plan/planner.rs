@@ -66,6 +66,7 @@ struct Globals {
 struct Used {
     args: BTreeMap<String, Argument>,
     globals: BTreeSet<String>,
+    images: BTreeSet<String>,
     secrets: BTreeMap<String, Credential>,
     ssh: BTreeMap<String, Credential>,
 }
@@ -139,8 +140,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Plans the target and the stages that it needs, or all stages.
-    pub(super) fn plan(&mut self, all: bool) -> Result<(), BuildError> {
+    /// Finds the stages that the target needs, or all stages, from the last to the first.
+    fn heads(&mut self, all: bool) -> Result<Vec<bases::Head<'a>>, BuildError> {
         self.declare_globals().map_err(|error| self.input.error(error))?;
         let mut is_needed = vec![all; self.stages.len()];
         is_needed[self.target] = true;
@@ -152,7 +153,18 @@ impl<'a> Planner<'a> {
                 heads.push(head);
             }
         }
-        for head in heads.into_iter().rev() {
+        Ok(heads)
+    }
+
+    /// Returns the names of the images that the target needs.
+    pub(super) fn into_images(mut self) -> Result<BTreeSet<String>, BuildError> {
+        self.heads(false)?;
+        Ok(self.used.images)
+    }
+
+    /// Plans the target and the stages that it needs, or all stages.
+    pub(super) fn plan(&mut self, all: bool) -> Result<(), BuildError> {
+        for head in self.heads(all)?.into_iter().rev() {
             let mut state = self.start(&head).map_err(|fault| self.error_in_from(head.index, fault))?;
             for instruction in head.triggers.iter().chain(head.instructions) {
                 let step = Step { planner: self, state: &mut state, statement: &instruction.statement };
@@ -188,7 +200,7 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn into_outline(mut self) -> Outline {
-        let Used { mut args, globals, secrets, ssh } = self.used;
+        let Used { mut args, globals, images: _, secrets, ssh } = self.used;
         let mut pending = Vec::from_iter(globals);
         while let Some(name) = pending.pop() {
             if let Some((argument, uses)) = self.globals.declared.remove(&name) {

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::graph::{Access, Copy, CopySource, Mount, Op, Run};
-use crate::request::Source;
 use oci::Digest;
 use serde_json::json;
 

@@ -2,6 +2,7 @@
 
 use crate::project::Project;
 use crate::rig::PATIENCE;
+use crate::running::Running;
 use integration::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -116,4 +117,44 @@ services:
     kill(Pid::from_raw(watch.id().cast_signed()), Signal::SIGINT).unwrap();
     assert_eq!(eventually("the watch ends", PATIENCE, || watch.try_wait().unwrap()).code(), Some(130));
     assert_eq!(project.shoal("ps -q").ok(), "");
+}
+
+/// Without bake, docker compose 2.40.1 builds `library` first, and `app` gets the new file. shoal
+/// does not need `depends_on` for that.
+#[test]
+fn a_build_waits_for_the_images_that_the_same_command_replaces() {
+    let project = Project::new("compose-order", "FROM base\nCOPY f /f\n");
+    project.write(
+        "compose.yaml",
+        r#"
+name: shop
+x-idle: &idle
+  network_mode: none
+  stop_signal: SIGKILL
+  command: [sleep, "1000"]
+  develop: {watch: [{action: rebuild, path: f}]}
+services:
+  app:
+    <<: *idle
+    image: app
+    depends_on: [mounted]
+    build: {dockerfile_inline: "ARG BASE\nFROM $$BASE AS mounted", args: {BASE: mounted}, pull: true}
+  mounted:
+    <<: *idle
+    image: mounted
+    depends_on: [copied]
+    build: {dockerfile_inline: "FROM base\nRUN --mount=from=copied:latest,dst=/m cp /m/f /f", network: none}
+  copied: {<<: *idle, image: copied, build: {dockerfile_inline: "FROM base\nCOPY --from=library /f /f"}}
+  library: {<<: *idle, image: library, build: .}
+"#,
+    );
+    for command in ["compose build", "builder bake", "compose up -d --build"] {
+        project.write("f", command);
+        let _ = project.shoal(command).ok();
+        assert_eq!(project.sh("cat /f"), command);
+    }
+    let watch = Running::start(&project.shoal("compose watch --no-up")).until("Watch enabled");
+    project.write("f", "watched");
+    let _watch = watch.until("successfully built");
+    assert_eq!(project.shoal("exec shop-app-1 cat /f").ok(), "watched");
 }

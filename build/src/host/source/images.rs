@@ -75,7 +75,9 @@ impl BaseImages<'_> {
             return self.describe(record.id.to_string(), &record, platform);
         }
         let candidates = self.candidates(text)?;
-        for reference in candidates.iter().filter(|reference| !self.request.pull || reference.digest().is_some()) {
+        let is_current =
+            |reference: &Reference| reference.digest().is_some() || self.request.just_built.contains(reference);
+        for reference in candidates.iter().filter(|reference| !self.request.pull || is_current(reference)) {
             if let Some(record) = self.stored(reference, platform)? {
                 return self.describe(reference.to_string(), &record, platform);
             }
@@ -99,7 +101,8 @@ impl BaseImages<'_> {
         self.store.image(reference).ok()??;
         let name = reference.familiar();
         Some(match self.stored(reference, platform).ok()? {
-            Some(_) => format!("this host has {name}: build without --pull to use it"),
+            Some(_) if self.request.pull => format!("this host has {name}: build without --pull to use it"),
+            Some(_) => format!("another command has stored {name} meanwhile: build again to use it"),
             None => format!("this host has {name}, but not for {platform}"),
         })
     }

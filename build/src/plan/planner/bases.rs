@@ -245,7 +245,9 @@ impl<'a> Planner<'a> {
 
     /// Looks up `origin` if it is an image that is not known yet.
     fn resolve(&mut self, origin: &Origin, platform: &Platform, statement: &Statement) -> Result<(), BuildError> {
-        let (Origin::Image(name, _), Some(images)) = (origin, self.images) else { return Ok(()) };
+        let Origin::Image(name, _) = origin else { return Ok(()) };
+        self.used.images.insert(name.clone());
+        let Some(images) = self.images else { return Ok(()) };
         if self.resolved.contains_key(origin) {
             return Ok(());
         }

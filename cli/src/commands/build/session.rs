@@ -4,6 +4,7 @@ use super::explain::{explain, explain_build};
 use super::interrupt::{INTERRUPTED, Watcher};
 use super::progress::{Display, Mode, Reporter};
 use crate::commands::Global;
+use crate::commands::engine::warn;
 use crate::commands::image::registry_args::{RegistryArgs, limits, policy};
 use crate::error::Error;
 use build::host::Built;
@@ -11,6 +12,7 @@ use build::progress::{Cancel, Progress};
 use build::request::{Output, Source};
 use build::{BuildError, Builder, Request};
 use image::pull::PullOptions;
+use oci::Reference;
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -86,6 +88,24 @@ impl Job {
     pub(crate) fn new(name: &str, request: Request) -> Self {
         Self { name: name.to_owned(), request, needs: BTreeMap::new() }
     }
+
+    /// Returns the request with an empty tree in place of each result of another job.
+    fn standalone(&self) -> Request {
+        let mut request = self.request.clone();
+        request.named_contexts.extend(self.needs.keys().map(|name| (name.clone(), Source::Image("scratch".into()))));
+        request
+    }
+
+    /// Returns true if the job stores its result under the name `image`.
+    fn stores(&self, image: &Reference) -> bool {
+        self.request.stores_image() && self.request.tags.contains(image)
+    }
+
+    /// Returns true if the job must wait for `other`.
+    fn follows(&self, other: &Self) -> bool {
+        self.needs.values().any(|name| *name == other.name)
+            || self.request.just_built.iter().any(|image| other.stores(image))
+    }
 }
 
 /// A builder with a style of progress output.
@@ -107,13 +127,15 @@ impl Session {
         Ok(Self { builder, mode })
     }
 
-    /// Runs the jobs, each after those that it needs, and returns their results in the given order.
-    /// The first failure cancels the others. SIGINT and SIGTERM cancel all, with exit code 130.
+    /// Runs the jobs, each after those whose results or tags it reads, and returns their results in
+    /// the given order. The first failure cancels the others. SIGINT and SIGTERM cancel all, with
+    /// exit code 130.
     pub(crate) fn build(&self, jobs: &[Job]) -> Result<Vec<Built>, Error> {
-        let order = order(jobs)?;
         let slots: Vec<Slot> = jobs.iter().map(|_| OnceLock::new()).collect();
         let (next, failure) = (AtomicUsize::new(0), OnceLock::new());
         self.watched(|display, cancel| {
+            let jobs: &[Job] = &self.link(jobs, display, cancel)?;
+            let order = order(jobs)?;
             let work = || {
                 while let Some(&at) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let job = &jobs[at];
@@ -146,13 +168,32 @@ impl Session {
         job: &Job,
         call: impl FnOnce(&Builder, &Request, Arc<dyn Progress>, &Cancel) -> Result<T, BuildError>,
     ) -> Result<(T, Vec<String>), Error> {
-        let mut request = job.request.clone();
-        // No other job runs, so an empty tree stands for its result.
-        request.named_contexts.extend(job.needs.keys().map(|name| (name.clone(), Source::Image("scratch".into()))));
+        let request = job.standalone();
         self.watched(|display, cancel| {
             let answer = call(&self.builder, &request, Reporter::new(display, ""), cancel);
             Ok((answer.map_err(|error| failed(job, explain(&error, "")))?, display.warnings()))
         })
+    }
+
+    /// Returns the jobs, each with the images that it reads and that another one is about to store.
+    fn link(&self, jobs: &[Job], display: &Arc<Display>, cancel: &Cancel) -> Result<Vec<Job>, Error> {
+        order(jobs)?;
+        let mut linked = jobs.to_vec();
+        for (at, job) in jobs.iter().enumerate().filter(|_| jobs.len() > 1) {
+            let images = self.builder.images(&job.standalone(), &*Reporter::new(display, &job.name), cancel);
+            let images = images.map_err(|error| failed(job, explain(&error, "")))?;
+            for image in
+                images.iter().filter(|image| !job.stores(image) && jobs.iter().any(|other| other.stores(image)))
+            {
+                linked[at].request.just_built.push(image.clone());
+                if order(&linked).is_err() {
+                    linked[at].request.just_built.pop();
+                    let (name, image) = (&job.name, image.familiar());
+                    warn(&[format!("{name} uses the previous {image}, because the new one needs {name}")]);
+                }
+            }
+        }
+        Ok(linked)
     }
 
     fn watched<T>(&self, work: impl FnOnce(&Arc<Display>, &Cancel) -> Result<T, Error>) -> Result<T, Error> {
@@ -171,6 +212,9 @@ impl Session {
         reporter: &Arc<Reporter>,
         cancel: &Cancel,
     ) -> Result<(Built, Option<Source>), BuildError> {
+        if jobs.iter().zip(slots).any(|(other, slot)| job.follows(other) && slot.wait().is_none()) {
+            return Err(BuildError::Cancelled);
+        }
         let mut request = job.request.clone();
         for (context, name) in &job.needs {
             let result = jobs.iter().position(|other| other.name == *name).and_then(|at| slots[at].wait().as_ref());
@@ -204,7 +248,8 @@ fn order(jobs: &[Job]) -> Result<Vec<usize>, Error> {
     let (mut order, mut left): (Vec<usize>, Vec<usize>) = (Vec::new(), (0..jobs.len()).collect());
     while let Some(&first) = left.first() {
         let is_placed = |name: &String| order.iter().any(|at| jobs[*at].name == *name);
-        let (ready, blocked): (Vec<usize>, _) = left.iter().partition(|at| jobs[**at].needs.values().all(is_placed));
+        let is_ready = |job: &Job| job.needs.values().all(is_placed) && !left.iter().any(|at| job.follows(&jobs[*at]));
+        let (ready, blocked): (Vec<usize>, _) = left.iter().partition(|at| is_ready(&jobs[**at]));
         if ready.is_empty() {
             let name = &jobs[first].name;
             return Err(Error::new(format!("{name} needs the result of a build that is unknown or needs {name}")));

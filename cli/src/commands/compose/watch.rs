@@ -95,13 +95,21 @@ impl Watch {
         let services: BTreeSet<String> = self.rules.iter().map(|rule| rule.service.clone()).collect();
         while !session.is_cancelled() {
             let changes = self.notifier.changes(&self.rules, RESCAN)?;
-            for service in services.iter().filter(|_| !changes.is_empty() && !session.is_cancelled()) {
-                match self.update(session, service, &changes, launch) {
+            let rebuilds = |service: &&String| {
+                let mut rules = self.rules.iter().filter(|rule| rule.service == **service);
+                rules.any(|rule| rule.action == WatchAction::Rebuild && changes.iter().any(|path| rule.matches(path)))
+            };
+            let outdated: Vec<String> = services.iter().filter(rebuilds).cloned().collect();
+            let rebuilt = self.rebuild(session, &outdated, launch);
+            let failed: &[String] = if rebuilt.is_ok() { &[] } else { &outdated };
+            let others = services.iter().filter(|service| !failed.contains(service) && !session.is_cancelled());
+            let updates = others.map(|service| self.update(session, service, &changes, launch));
+            for error in std::iter::once(rebuilt).chain(updates).filter_map(Result::err) {
+                if error.is_interrupted() {
                     // The build has caught the signal. Pass it on, so that the whole command ends.
-                    Err(error) if error.is_interrupted() => return Ok(raise(Signal::SIGINT)?),
-                    Err(error) => _ = error.report(),
-                    Ok(()) => {}
+                    return Ok(raise(Signal::SIGINT)?);
                 }
+                _ = error.report();
             }
         }
         Ok(())
@@ -119,9 +127,6 @@ impl Watch {
             rules.map(|rule| (rule, changes.iter().filter(|path| rule.matches(path)).collect())).collect();
         matched.retain(|(_, paths)| !paths.is_empty());
         let has = |action| matched.iter().any(|(rule, _)| rule.action == action);
-        if has(WatchAction::Rebuild) {
-            self.rebuild(session, service, launch)?;
-        }
         let members = if matched.is_empty() { Vec::new() } else { replicas(session, service)? };
         for (rule, paths) in matched.iter().filter(|(rule, _)| rule.syncs()) {
             eprintln!("Syncing service {service:?} after {} changes were detected", paths.len());
@@ -137,17 +142,20 @@ impl Watch {
         matched.iter().try_for_each(|(rule, _)| exec(session, rule))
     }
 
-    /// Builds the image, and replaces the containers if it has changed.
-    fn rebuild(&self, session: &Session<'_>, service: &str, launch: Launcher<'_>) -> Result<(), Error> {
-        eprintln!("Rebuilding service {service:?} after changes were detected...");
-        let named = [service.to_owned()];
+    /// Builds the images together, because one may be the base of another. Then replaces the
+    /// containers whose image has changed.
+    fn rebuild(&self, session: &Session<'_>, named: &[String], launch: Launcher<'_>) -> Result<(), Error> {
+        if named.is_empty() || session.is_cancelled() {
+            return Ok(());
+        }
+        eprintln!("Rebuilding service(s) {named:?} after changes were detected...");
         let old: BTreeSet<_> =
-            replicas(session, service)?.into_iter().map(|old| old.container.record.image_id).collect();
-        let graph = session.graph.only(&named);
-        let options = Options { named: &named, pull: self.pull.clone(), ..Options::standard() };
+            session.select(named, OneOffs::Exclude)?.into_iter().map(|old| old.container.record.image_id).collect();
+        let graph = session.graph.only(named);
+        let options = Options { named, pull: self.pull.clone(), ..Options::standard() };
         let members = converge::run(session, &graph, &graph, &options)?.members;
         order::start(session, &graph, &members, launch)?;
-        eprintln!("service {service:?} successfully built");
+        eprintln!("service(s) {named:?} successfully built");
         let store = session.engine.images().map_err(explain)?;
         for id in old.iter().filter(|id| self.prunes && store.find(id).is_ok_and(|image| image.names.is_empty())) {
             // This fails while another container uses the image, which then stays.
