@@ -52,8 +52,11 @@ fn upload(context: &Context, request: &mut Request) -> Result<Response, ApiError
         StatusCode::BAD_REQUEST => ApiError::bad_request("extraction point is not a directory"),
         _ => error,
     })?;
-    let options =
-        UnpackOptions { replaces: !request.flag("noOverwriteDirNonDir"), as_user: request.flag("copyUIDGID") };
+    let options = UnpackOptions {
+        replaces: !request.flag("noOverwriteDirNonDir"),
+        keeps_links: false,
+        as_user: request.flag("copyUIDGID"),
+    };
     let (mut archive, _) = image::layer::compression::plain(request.body())?;
     context.engine.copy_in_tar(container.id(), &mut archive, Path::new(&path), options).map_err(
         |error| match error {

@@ -67,6 +67,8 @@ pub(crate) struct Unpacked<'a> {
     pub(crate) open: &'a dyn Fn(&Path) -> io::Result<OwnedFd>,
     /// Replace a directory with a file, or the reverse, instead of failing.
     pub(crate) replaces: bool,
+    /// Treat a directory as implied if the target has a symlink to a directory in its place.
+    pub(crate) keeps_links: bool,
 }
 
 impl Merge<'_> {
@@ -179,7 +181,11 @@ impl<'a> Copier<'a> {
         };
         let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;
         if kind == SFlag::S_IFDIR {
-            let is_implied = self.unpacked.is_some_and(|unpacked| unpacked.implied.contains(&stat.st_ino));
+            let is_implied = self.unpacked.is_some_and(|unpacked| {
+                let is_link =
+                    || readlinkat(to, new).is_ok() && (unpacked.open)(&path.iter().collect::<PathBuf>()).is_ok();
+                unpacked.implied.contains(&stat.st_ino) || unpacked.keeps_links && is_link()
+            });
             let (inner_to, is_new) = self.open_target(to, path, is_implied)?;
             let inner_from = openat(from, name, DIRECTORY, Mode::empty())?;
             return self.directory(inner_from.as_fd(), inner_to.as_fd(), path, is_new || !is_implied);

@@ -4,6 +4,7 @@ use crate::project::Project;
 use crate::rig::PATIENCE;
 use crate::running::Running;
 use integration::eventually;
+use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
@@ -157,4 +158,34 @@ services:
     project.write("f", "watched");
     let _watch = watch.until("successfully built");
     assert_eq!(project.shoal("exec shop-app-1 cat /f").ok(), "watched");
+}
+
+/// docker compose 5.5.1 writes through the image's link too. It leaves the old files of a replaced
+/// directory, whereas shoal treats them as deleted.
+#[test]
+fn sync_keeps_the_links_of_the_image_and_follows_replaced_directories() {
+    let project = Project::new(
+        "compose-sync",
+        "FROM base\nCOPY src /app\nRUN --network=none mkdir /linked && ln -s /linked /app/sub && touch /app/d/own\n",
+    );
+    for file in ["src/d/old", "next/new", "sub/file"] {
+        project.write(file, "");
+    }
+    let path = |name: &str| project.context.join(name);
+    std::os::unix::fs::symlink("d", path("src/link")).unwrap();
+    project.write(
+        "compose.yaml",
+        "name: shop\nservices: {web: {build: ., network_mode: none, command: sleep 1000, \
+         develop: {watch: [{action: sync, path: src, target: /app}]}}}",
+    );
+    let _watch = Running::start(&project.shoal("compose watch")).until("Watch enabled");
+    for (one, other) in [("next", "src/d"), ("plain", "src/link")] {
+        fs::create_dir_all(path(one)).unwrap();
+        renameat2(AT_FDCWD, &path(one), AT_FDCWD, &path(other), RenameFlags::RENAME_EXCHANGE).unwrap();
+    }
+    fs::rename(path("sub"), path("src/sub")).unwrap();
+    let sh = |script: &str| project.shoal("exec shop-web-1 sh -c").arg(script);
+    let synced = sh("test -f /app/sub/file -a -f /app/d/new");
+    eventually("the files are synced", PATIENCE, || synced.run().status.success().then_some(()));
+    assert_eq!(sh("find /app /linked ! -type d | sort").ok(), "/app/d/new\n/app/d/own\n/app/sub\n/linked/file\n");
 }

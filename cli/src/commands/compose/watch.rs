@@ -89,7 +89,13 @@ impl Watch {
     pub(super) fn run(mut self, session: &Session<'_>, launch: Launcher<'_>) -> Result<(), Error> {
         for rule in self.rules.iter().filter(|rule| rule.initial_sync && rule.syncs()) {
             let paths = notify::existing(rule);
-            sync::apply(session, rule, &paths.iter().collect::<Vec<_>>(), &running(session, &rule.service)?)?;
+            sync::apply(
+                session,
+                rule,
+                &paths.iter().collect::<Vec<_>>(),
+                &BTreeSet::new(),
+                &running(session, &rule.service)?,
+            )?;
         }
         eprintln!("Watch enabled");
         let services: BTreeSet<String> = self.rules.iter().map(|rule| rule.service.clone()).collect();
@@ -130,7 +136,7 @@ impl Watch {
         let members = if matched.is_empty() { Vec::new() } else { replicas(session, service)? };
         for (rule, paths) in matched.iter().filter(|(rule, _)| rule.syncs()) {
             eprintln!("Syncing service {service:?} after {} changes were detected", paths.len());
-            sync::apply(session, rule, paths, &members)?;
+            sync::apply(session, rule, paths, &self.notifier.former_links, &members)?;
         }
         if has(WatchAction::Restart) || has(WatchAction::SyncAndRestart) {
             for member in &members {

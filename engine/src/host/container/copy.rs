@@ -47,6 +47,8 @@ pub struct CopyOptions {
 pub struct UnpackOptions {
     /// Replace a directory with a file, or the reverse, instead of failing.
     pub replaces: bool,
+    /// Unpack a directory through a symlink to a directory that the container has at its path.
+    pub keeps_links: bool,
     /// Give the files to the container's user instead of the owners that the archive names.
     pub as_user: bool,
 }
@@ -300,7 +302,12 @@ impl Engine {
                     (first.saturating_add(user), first.saturating_add(group))
                 };
                 let open = |below: &Path| root.file(&spot.path.join(below), OFlag::O_DIRECTORY);
-                let unpacked = Unpacked { implied: &implied, open: &open, replaces: options.replaces };
+                let unpacked = Unpacked {
+                    implied: &implied,
+                    open: &open,
+                    replaces: options.replaces,
+                    keeps_links: options.keeps_links,
+                };
                 let merge = Merge { owners: &owners, attributes: true, unpacked: Some(unpacked) };
                 merge.content(folder.as_fd(), spot.directory()?.as_fd()).map_err(of)
             })?

@@ -5,7 +5,7 @@ use crate::error::Error;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags as Flags, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -18,14 +18,21 @@ const BATCH_MAX: Duration = Duration::from_secs(2);
 pub(super) struct Notifier {
     inotify: Inotify,
     directories: HashMap<WatchDescriptor, PathBuf>,
+    /// The covered paths that existed after the last batch, each with true if it is a symlink.
+    known: BTreeMap<PathBuf, bool>,
+    /// The symlinks that the last batch has turned into directories.
+    pub(super) former_links: BTreeSet<PathBuf>,
 }
 
 impl Notifier {
     pub(super) fn new(rules: &[Rule]) -> Result<Self, Error> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK);
         let inotify = inotify.map_err(|errno| Error::from(errno).context("failed to start watching files"))?;
-        let mut notifier = Self { inotify, directories: HashMap::new() };
-        notifier.watch_all(rules, &mut BTreeSet::new())?;
+        let mut notifier =
+            Self { inotify, directories: HashMap::new(), known: BTreeMap::new(), former_links: BTreeSet::new() };
+        let mut found = BTreeSet::new();
+        notifier.watch_all(rules, &mut found)?;
+        notifier.reconcile(rules, &mut found);
         Ok(notifier)
     }
 
@@ -41,7 +48,27 @@ impl Notifier {
             }
             timeout = PAUSE;
         }
+        self.reconcile(rules, &mut changes);
         Ok(changes)
+    }
+
+    /// Adds the paths that have vanished below changed directories, and updates the known paths.
+    /// The files of a directory that is moved away cause no events of their own.
+    fn reconcile(&mut self, rules: &[Rule], changes: &mut BTreeSet<PathBuf>) {
+        let mut vanished = Vec::new();
+        for top in &*changes {
+            let below = self.known.range(top.clone()..).map(|(path, _)| path).take_while(|path| path.starts_with(top));
+            vanished.extend(below.filter(|path| !changes.contains(*path) && path.symlink_metadata().is_err()).cloned());
+        }
+        changes.extend(vanished);
+        self.former_links.clear();
+        for path in changes.iter().filter(|path| rules.iter().any(|rule| rule.matches(path))) {
+            let was_link = self.known.remove(path) == Some(true);
+            if let Ok(metadata) = path.symlink_metadata() {
+                self.known.insert(path.clone(), metadata.is_symlink());
+                self.former_links.extend((was_link && metadata.is_dir()).then(|| path.clone()));
+            }
+        }
     }
 
     fn is_readable(&self, timeout: Duration) -> bool {

@@ -6,6 +6,7 @@ use crate::commands::compose::session::Session;
 use crate::commands::engine::explain;
 use crate::error::Error;
 use engine::UnpackOptions;
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
 use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::fs::OpenOptionsExt;
@@ -14,17 +15,31 @@ use std::path::{Path, PathBuf};
 /// Number of paths for one `rm`, far below the kernel's limit on arguments.
 const PATHS_PER_COMMAND: usize = 200;
 
-/// Makes the targets of `paths` in each container equal to the files on the host.
-pub(super) fn apply(session: &Session<'_>, rule: &Rule, paths: &[&PathBuf], members: &[Member]) -> Result<(), Error> {
-    let (archive, removed) =
+/// Makes the targets of `paths` in each container equal to the files on the host. A directory
+/// is written through a symlink of the container, unless it is one of the host's `former_links`.
+pub(super) fn apply(
+    session: &Session<'_>,
+    rule: &Rule,
+    paths: &[&PathBuf],
+    former_links: &BTreeSet<PathBuf>,
+    members: &[Member],
+) -> Result<(), Error> {
+    let (archive, mut removed) =
         pack(rule, paths).map_err(|error| Error::from(error).context("failed to read changed files"))?;
+    removed.extend(
+        former_links
+            .iter()
+            .filter(|path| rule.matches(path))
+            .map(|path| rule.target_of(path))
+            .filter(|target| target.parent().is_some()),
+    );
     for member in members {
         let failed = |error: Error| error.context(format!("failed to sync {}", member.name()));
         if member.is_up() {
             removed.chunks(PATHS_PER_COMMAND).try_for_each(|paths| remove(session, member, paths)).map_err(failed)?;
         }
         (&archive).rewind()?;
-        let options = UnpackOptions { replaces: true, as_user: true };
+        let options = UnpackOptions { replaces: true, keeps_links: true, as_user: true };
         session.engine.copy_in_tar(member.id(), &archive, Path::new("/"), options).map_err(explain).map_err(failed)?;
     }
     Ok(())
