@@ -1,7 +1,8 @@
 //! Tests of loading whole projects.
 //!
 //! Each folder in `compose/cases` is a project. Its `expected.txt` holds the output of
-//! `docker compose config` 2.40.3, with the folder's path replaced by `/srv/CASE`.
+//! `docker compose config` 2.40.3, with the folder's path replaced by `/srv/CASE`. The line
+//! `create_host_path: false` comes from 5.5.1, in which the default is true.
 
 use crate::{Diagnostic, Options, Project, Report, load};
 use std::collections::BTreeSet;

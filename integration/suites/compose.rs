@@ -18,6 +18,25 @@ use std::fs::File;
 use std::process::Stdio;
 
 #[test]
+fn a_missing_bind_source_is_created_unless_the_file_forbids_it() {
+    // The values are those of docker compose 5.5.1, whose `config` prints `bind: {}`.
+    let app = App::new(
+        "binds",
+        "
+services:
+  creates:
+    <<: *idle
+    volumes: [{type: bind, source: ./a, target: /a, bind: {}}, {type: bind, source: ./b, target: /b}]
+  refuses: {<<: *idle, volumes: [{type: bind, source: ./c, target: /c, bind: {create_host_path: false}}]}
+",
+    );
+    app.write("compose.yaml", &app.ok("config"));
+    app.ok("run --rm creates true");
+    app.refused("up -d refuses", "bind source path does not exist");
+    assert_eq!(["a", "b", "c"].map(|name| app.folder.join(name).is_dir()), [true, true, false]);
+}
+
+#[test]
 fn services_start_in_dependency_order_and_stop_in_reverse() {
     let app = App::new(
         "order",

@@ -56,7 +56,7 @@ fn mount(project: &Project, volume: &ServiceVolume, keys: &mut Keys<'_>) -> Opti
         tmpfs_bytes: Some(tmpfs.size.or_zero()).filter(|bytes| *bytes > 0),
         options: bind_options(&bind).chain(mode).collect(),
         no_copy: volume.nocopy,
-        create_source: bind.create_host_path && kind == MountKind::Bind,
+        create_source: bind.create_host_path != Some(false) && kind == MountKind::Bind,
         subpath: volume.subpath,
         anonymous: false,
         driver: declared.map(|volume| volume.driver.clone()).filter(|driver| driver != "local").unwrap_or_default(),

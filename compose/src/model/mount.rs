@@ -25,7 +25,8 @@ sections! {
     pub struct BindOptions {
         selinux: String,
         propagation: String,
-        create_host_path: bool,
+        /// On one host, a missing source is created unless this is false.
+        create_host_path: Option<bool>,
         recursive: Option<BindRecursion>,
     }
 
@@ -106,7 +107,7 @@ fn short_form(mount: &mut ServiceVolume, text: &str, node: &Node, reader: &mut R
     (mount.source, mount.target) = (source.to_owned(), target.to_owned());
     if source.starts_with(['/', '.', '~']) {
         mount.kind = Some(MountType::Bind);
-        mount.bind.get_or_insert_default().create_host_path = true;
+        mount.bind.get_or_insert_default().create_host_path = Some(true);
     } else {
         mount.kind = Some(MountType::Volume);
         // Match the output of `docker compose config`, which prints `volume: {}` for a volume in
