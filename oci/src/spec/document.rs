@@ -153,11 +153,20 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for CaseInsensitive<D> {
 
 /// Declares a struct that follows this module's serde conventions.
 macro_rules! document {
-    ($(#[$meta:meta])* pub struct $name:ident { $($(#[$field_meta:meta])* pub $field:ident: $kind:ty,)* }) => {
+    ($(#[$meta:meta])* pub struct $name:ident {
+        // This field is written even if it is empty.
+        $(required { $(#[$required_meta:meta])* pub $required:ident: $required_kind:ty, })?
+        $($(#[$field_meta:meta])* pub $field:ident: $kind:ty,)*
+    }) => {
         $(#[$meta])*
         #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
         #[serde(rename_all = "camelCase", default, remote = "Self")]
         pub struct $name {
+            $(
+                $(#[$required_meta])*
+                #[serde(deserialize_with = "crate::spec::document::nullable")]
+                pub $required: $required_kind,
+            )?
             $(
                 $(#[$field_meta])*
                 #[serde(

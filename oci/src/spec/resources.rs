@@ -32,8 +32,10 @@ document! {
 document! {
     /// A cgroup rule that allows or denies access to devices.
     pub struct LinuxDeviceCgroup {
-        /// True to allow access, false to deny it.
-        pub allow: bool,
+        required {
+            /// True to allow access, false to deny it.
+            pub allow: bool,
+        }
         /// `a` (all), `c` or `b`; absent means all.
         #[serde(rename = "type")]
         pub kind: Option<String>,

@@ -43,6 +43,7 @@ fn a_full_document_survives_a_round_trip() {
     for pointer in [
         "/process/execCPUAffinity/final",
         "/linux/intelRdt/closID",
+        "/linux/resources/devices/0/allow",
         "/linux/resources/memory/kernelTCP",
         "/linux/resources/memory/disableOOMKiller",
         "/linux/resources/blockIO/throttleReadIOPSDevice/0/rate",
