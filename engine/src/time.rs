@@ -57,7 +57,8 @@ pub(crate) fn parse_canonical(text: &[u8; RFC3339_BYTES]) -> Option<Nanos> {
 
 /// Converts a UTC date and time to seconds since 1970. Returns `None` if a field is out of range.
 fn unix_seconds([year, month, day]: [u64; 3], [hour, minute, second]: [u64; 3]) -> Option<u64> {
-    let is_date = (1970..=2500).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
+    let is_in_range = (1970..=2500).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
+    let is_date = is_in_range && (day <= 28 || month == 12 || days(year, month, day) < days(year, month + 1, 1));
     let is_time = hour <= 23 && minute <= 59 && second <= 60;
     (is_date && is_time).then(|| days(year, month, day) * 86_400 + hour * 3600 + minute * 60 + second)
 }
@@ -93,7 +94,8 @@ fn zone(clock: &str) -> Option<(&str, Option<i64>)> {
     }
     let Some(at) = clock.rfind(['+', '-']) else { return Some((clock, None)) };
     let (hours, minutes) = clock[at + 1..].split_once(':')?;
-    let seconds = i64::from(hours.parse::<u8>().ok()?) * 3600 + i64::from(minutes.parse::<u8>().ok()?) * 60;
+    let at_most = |text: &str, max: i64| text.parse::<i64>().ok().filter(|number| *number <= max);
+    let seconds = at_most(hours, 24)? * 3600 + at_most(minutes, 60)? * 60;
     Some((&clock[..at], Some(if clock.as_bytes()[at] == b'-' { -seconds } else { seconds })))
 }
 
