@@ -1,8 +1,10 @@
 //! Process helpers: pidfds, signals and waiting for children.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
+mod deferred;
 mod orphan;
 
+pub use deferred::DeferredSignals;
 pub use orphan::spawn_orphan;
 
 use crate::descriptor::{event_counter, owned};

@@ -8,6 +8,7 @@ use crate::error::Error;
 use crate::remote::caller;
 use container::ContainerConfig;
 use engine::{Created, Engine, EngineError};
+use kernel::process::DeferredSignals;
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
@@ -25,7 +26,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let how = CreateOptions::of(&args.flags);
     let config = args.flags.config()?;
-    let made = create(global, &engine, &config, &how, Engine::create)?;
+    let (made, _signals) = create(global, &engine, &config, &how, Engine::create)?;
     println!("{}", made.id);
     Ok(ExitCode::SUCCESS)
 }
@@ -48,13 +49,18 @@ impl CreateOptions {
 }
 
 /// Creates a container with `operation`, pulling its image first if the pull policy requires it.
+/// With `--rm`, signals are deferred from then on, because only a started container removes itself.
 pub(crate) fn create(
     global: &Global,
     engine: &Engine,
     config: &ContainerConfig,
     how: &CreateOptions,
     operation: fn(&Engine, &ContainerConfig) -> Result<Created, EngineError>,
-) -> Result<Created, Error> {
+) -> Result<(Created, Option<DeferredSignals>), Error> {
+    let make = || {
+        let signals = config.remove.then(DeferredSignals::begin);
+        operation(engine, config).map(|made| (made, signals))
+    };
     let fail = |error| explain(error).code(125);
     let pull = how.pull.as_str();
     let cidfile = match &how.cidfile {
@@ -71,7 +77,7 @@ pub(crate) fn create(
     let made = (|| {
         if pull == "missing" && !how.replace {
             // The image is usually there, so look it up only once.
-            match operation(engine, config) {
+            match make() {
                 Err(EngineError::Image { missing: true, .. }) => {}
                 made => return made.map_err(fail),
             }
@@ -101,20 +107,18 @@ pub(crate) fn create(
                 Err(error) => return Err(fail(error)),
             }
         }
-        operation(engine, config).map_err(|error| match error {
+        make().map_err(|error| match error {
             EngineError::Image { missing: true, .. } => guess(engine, config, fail(error)),
             error => fail(error),
         })
     })();
     match (made, cidfile) {
-        (Ok(made), Some((mut file, _))) => {
-            file.write_all(made.id.as_bytes())?;
+        (Ok((made, signals)), cidfile) => {
+            if let Some((mut file, _)) = cidfile {
+                file.write_all(made.id.as_bytes())?;
+            }
             warn(&made.warnings);
-            Ok(made)
-        }
-        (Ok(made), None) => {
-            warn(&made.warnings);
-            Ok(made)
+            Ok((made, signals))
         }
         (Err(error), Some((_, path))) => {
             fs::remove_file(path).ok();

@@ -6,7 +6,8 @@ use super::flags::Flags;
 use super::{explain, open, warn};
 use crate::commands::Global;
 use crate::error::Error;
-use engine::{AttachOptions, Engine, EngineError};
+use engine::{AttachOptions, Engine, EngineError, Launch};
+use kernel::process::DeferredSignals;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
@@ -61,7 +62,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let wants =
         |stream: &str| args.attach.is_empty() || args.attach.iter().any(|name| name.eq_ignore_ascii_case(stream));
     let stdin = if args.attach.is_empty() { interactive } else { interactive && wants("stdin") };
-    let made = create(global, &engine, &config, &how, ::engine::Engine::create_to_start)?;
+    let (made, signals) = create(global, &engine, &config, &how, Engine::create_to_start)?;
     if args.detach {
         return detached(&engine, &made.id, config.remove);
     }
@@ -71,9 +72,26 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
         Ok(launch) => launch,
         Err(error) => return failed(&engine, &made.id, config.remove, error),
     };
+    let launch = unless_interrupted(&engine, launch, signals)?;
     warn(&launch.warnings);
     let options = AttachOptions { stdin, tty, signals: args.sig_proxy, detach_keys: keys };
     finish(&engine, launch, &options)
+}
+
+/// Removes a `--rm` container if a signal arrived during its start. The signal then ends this
+/// process.
+pub(crate) fn unless_interrupted(
+    engine: &Engine,
+    launch: Launch,
+    signals: Option<DeferredSignals>,
+) -> Result<Launch, Error> {
+    let Some(_signals) = signals.filter(DeferredSignals::is_pending) else { return Ok(launch) };
+    drop(launch.client);
+    match engine.remove(launch.container.id(), true, true) {
+        Ok(()) | Err(EngineError::NoSuchContainer { .. }) => {}
+        Err(error) => _ = explain(error).report(),
+    }
+    Err(Error::new("interrupted").code(130))
 }
 
 /// Starts a new container in the background and prints its id. `remove` is true for `--rm`.
