@@ -26,7 +26,7 @@ pub fn main() -> ExitCode {
         Some(matches) => commands::run(&[IN_LAUNCHER], matches, None),
         None => Err(execute_full(name, &given)),
     };
-    result.unwrap_or_else(|error| error.report())
+    crate::output::finish(result.unwrap_or_else(|error| error.report()), 1)
 }
 
 /// Parses a valid command for this host, with its defaults from `config.toml`. Returns `None` if

@@ -80,6 +80,10 @@ fn parse(definition: clap::Command, given: &[OsString]) -> (Vec<OsString>, Resul
 
 /// Runs any command of shoal with this process's arguments, and returns its exit code.
 pub fn main() -> ExitCode {
+    output::finish(run(), 1)
+}
+
+fn run() -> ExitCode {
     launcher::restore_process_name();
     let mut given: Vec<OsString> = std::env::args_os().skip(1).collect();
     if commands::build::plugin::is_invoked() {

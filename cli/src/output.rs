@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
+use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Like `std::println!`, but does not panic on a closed pipe (`| head`), so the command can finish
@@ -34,6 +35,8 @@ pub(crate) use template::Template;
 
 /// Set once a write to stdout has failed.
 static CLOSED: AtomicBool = AtomicBool::new(false);
+/// Set if the cause was not a closed pipe, so that output is lost.
+static LOST: AtomicBool = AtomicBool::new(false);
 
 /// Returns `true` if a write to stdout has failed. Streaming commands use this to exit.
 pub(crate) fn closed() -> bool {
@@ -42,15 +45,32 @@ pub(crate) fn closed() -> bool {
 
 /// Writes to stdout, unless an earlier write has failed.
 pub(crate) fn print(text: fmt::Arguments<'_>) {
+    write(|out| out.write_fmt(text));
+}
+
+/// Lets `content` write to stdout, unless an earlier write has failed. Reports any error except a
+/// closed pipe.
+pub(crate) fn write(content: impl FnOnce(&mut io::StdoutLock<'static>) -> io::Result<()>) {
     if closed() {
         return;
     }
-    if let Err(error) = io::stdout().lock().write_fmt(text) {
+    let written = content(&mut io::stdout().lock());
+    if let Err(error) = written {
         CLOSED.store(true, Ordering::Relaxed);
         if error.kind() != io::ErrorKind::BrokenPipe {
-            print_stderr(format_args!("shoal: write to stdout: {error}\n"));
+            LOST.store(true, Ordering::Relaxed);
+            eprintln!("shoal: failed to write to stdout: {}", crate::error::plain(&error.to_string()));
         }
     }
+}
+
+/// Flushes stdout after a successful command. Returns `failure` if output was lost, or else `code`.
+pub(crate) fn finish(code: ExitCode, failure: u8) -> ExitCode {
+    if code != ExitCode::SUCCESS {
+        return code;
+    }
+    write(Write::flush);
+    if LOST.load(Ordering::Relaxed) { ExitCode::from(failure) } else { code }
 }
 
 /// Writes to stderr, ignoring errors.

@@ -76,9 +76,8 @@ fn is_destructive(word: &str) -> bool {
 /// without the program name.
 pub(crate) fn report(error: clap::Error, words: &[OsString]) {
     let printed = match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            error.print()
-        }
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => return crate::output::write(|_| error.print()),
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.print(),
         _ => explained(error, words).print(),
     };
     // Ignore a failure to print, because there is nowhere left to report it.

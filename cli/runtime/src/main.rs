@@ -5,6 +5,9 @@
 
 #![cfg_attr(not(test), no_main)]
 
+// Declare `output` first, so that its macros replace the standard ones in the other modules.
+#[macro_use]
+mod output;
 mod args;
 mod commands;
 mod failure;
@@ -65,7 +68,8 @@ fn command(args: Vec<OsString>) -> u8 {
         },
         Err(failure) => (log::Log::default(), Err(failure)),
     };
-    match outcome {
+    let lost = output::error().map(|error| commands::Failure::usage(format!("failed to write to stdout: {error}")));
+    match outcome.and_then(|code| lost.map_or(Ok(code), Err)) {
         Ok(code) => code,
         Err(commands::Failure { error, code, report }) => {
             log.error(&error, &report);

@@ -90,7 +90,7 @@ enum Format {
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    grep(global, args).map_err(|error| error.code(2))
+    grep(global, args).map(|code| crate::output::finish(code, 2)).map_err(|error| error.code(2))
 }
 
 fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {

@@ -4,7 +4,7 @@
 //! container that fails is cleaned up and does not affect the others. The exit code is 1 if any
 //! failed.
 
-use std::io::{Read, Write};
+use std::io::Read;
 
 use serde::Serialize;
 
@@ -56,9 +56,7 @@ pub(crate) fn run(context: &Context<'_>, flags: &Flags) -> Result<u8, Failure> {
             }
         };
         let text = serde_json::to_string(&line).map_err(|cause| Failure::usage(cause.to_string()))?;
-        // Ignore write errors, so that the remaining containers are started even if stdout was
-        // closed.
-        let _ = writeln!(std::io::stdout(), "{text}");
+        println!("{text}");
     }
     Ok(code)
 }

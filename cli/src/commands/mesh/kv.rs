@@ -74,11 +74,10 @@ pub(crate) struct Watch {
 pub(crate) fn get(global: &Global, get: &Get) -> Result<ExitCode, Error> {
     let client = Client::new(global, &get.at)?;
     let value = client.send("GET", &format!("/v1/kv/{}", encode(&get.key)), &[])?.ok()?.body;
-    let mut out = std::io::stdout();
-    out.write_all(&value)?;
+    crate::output::write(|out| out.write_all(&value));
     // Add a trailing newline on a terminal, but leave piped output unchanged.
-    if std::io::IsTerminal::is_terminal(&out) && !value.ends_with(b"\n") {
-        out.write_all(b"\n")?;
+    if std::io::IsTerminal::is_terminal(&std::io::stdout()) && !value.ends_with(b"\n") {
+        println!();
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -127,8 +126,7 @@ pub(crate) fn watch(global: &Global, watch: &Watch) -> Result<ExitCode, Error> {
         for line in printed.news(kind, data) {
             println!("{line}");
         }
-        std::io::stdout().flush()?;
-        Ok(true)
+        Ok(!crate::output::closed())
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -72,15 +72,17 @@ pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error
         match (status.format.as_deref(), status.output) {
             (Some("json"), _) => println!("{value}"),
             (Some(text), _) => println!("{}", Template::parse(text)?.render(&value)?),
-            (None, Form::Table) => write_status(std::io::stdout(), &serde_json::from_value(value.clone())?)?,
+            (None, Form::Table) => {
+                let view: StatusView = serde_json::from_value(value.clone())?;
+                crate::output::write(|out| write_status(out, &view));
+            }
             (None, Form::Name) => println!("{}", value["name"].as_str().unwrap_or_default()),
             (None, form) => print_document(form, &value)?,
         }
-        if !status.watch {
+        if !status.watch || crate::output::closed() {
             return Ok(ExitCode::SUCCESS);
         }
         println!();
-        std::io::stdout().flush()?;
         std::thread::sleep(Duration::from_secs(2));
     }
 }
@@ -284,9 +286,8 @@ pub(crate) fn events(global: &Global, events: &Events) -> Result<ExitCode, Error
     Client::new(global, &events.at)?.follow_since("/v1/events", since, |kind, data| {
         if kind != "reset" {
             println!("{data}");
-            std::io::stdout().flush()?;
         }
-        Ok(true)
+        Ok(!crate::output::closed())
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -113,8 +113,8 @@ fn print_selected(client: Client, selected: Selected, which: &LogOptions) -> Res
     loop {
         let batch = reader.poll(&client.0).map_err(explained)?;
         batch.notices.iter().for_each(|notice| eprintln!("shoal: {notice}"));
-        write(&batch.lines, which)?;
-        if !which.follow {
+        crate::output::write(|out| write(out, &batch.lines, which));
+        if !which.follow || crate::output::closed() {
             return Ok(ExitCode::SUCCESS);
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -148,8 +148,8 @@ fn search(
     Ok(())
 }
 
-fn write(lines: &[Line], which: &LogOptions) -> Result<(), Error> {
-    let mut out = std::io::BufWriter::new(std::io::stdout().lock());
+fn write(out: impl Write, lines: &[Line], which: &LogOptions) -> std::io::Result<()> {
+    let mut out = std::io::BufWriter::new(out);
     for Line { time, task, node, is_stderr: _, text } in lines {
         if which.timestamps && !time.is_empty() {
             write!(out, "{time} ")?;
@@ -160,5 +160,5 @@ fn write(lines: &[Line], which: &LogOptions) -> Result<(), Error> {
             writeln!(out, "{task}@{node} | {text}")?;
         }
     }
-    Ok(out.flush()?)
+    out.flush()
 }
