@@ -12,7 +12,8 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use engine::host::program::FULL;
 use nix::sys::prctl;
-use std::ffi::OsString;
+use nix::unistd::{AccessFlags, access};
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -47,9 +48,8 @@ fn accept(given: &[OsString]) -> Option<ArgMatches> {
 /// Replaces this process with the `shoal-full` in the directory of its executable. Returns only
 /// if that fails. `name` is this process's `argv[0]`.
 fn execute_full(name: OsString, given: &[OsString]) -> Error {
-    // `current_exe` fails without `/proc`. For a bare name, `exec` then searches `PATH`.
-    let resolved = || name.as_encoded_bytes().contains(&b'/').then(|| std::fs::canonicalize(&name).ok())?;
-    let own = std::env::current_exe().ok().or_else(resolved).unwrap_or_else(|| PathBuf::from(&name));
+    // `current_exe` fails without `/proc`.
+    let own = std::env::current_exe().ok().or_else(|| resolve(&name)).unwrap_or_else(|| PathBuf::from(&name));
     let full = own.with_file_name(FULL);
     let error = match full.canonicalize() {
         Ok(target) if target == own => io::Error::other("it is the program shoal under another name"),
@@ -59,6 +59,16 @@ fn execute_full(name: OsString, given: &[OsString]) -> Error {
         .context(format!("failed to execute {}", full.display()))
         .hint("install shoal and all shoal-* programs in one directory, as the package and install.sh do")
         .code(NOT_OF_THE_CONTAINER)
+}
+
+/// Finds the program `name` as a shell does, and resolves its symlinks.
+fn resolve(name: &OsStr) -> Option<PathBuf> {
+    if name.as_encoded_bytes().contains(&b'/') {
+        return std::fs::canonicalize(name).ok();
+    }
+    let folders = std::env::var_os("PATH")?;
+    let mut paths = std::env::split_paths(&folders).map(|folder| folder.join(name));
+    paths.find(|path| path.is_file() && access(path.as_path(), AccessFlags::X_OK).is_ok())?.canonicalize().ok()
 }
 
 /// Renames this process from `shoal-full` to `shoal`, for tools such as `top` and `pkill`.
