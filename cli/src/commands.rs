@@ -210,7 +210,7 @@ const CONTAINER: &[Command] = containers![
     command!("export", engine::copy::export(&engine::copy::ExportArgs)),
     command!("commit", engine::copy::commit(&engine::copy::CommitArgs)),
     command!("ls" | "list" | "ps", engine::ps::run(&engine::ps::Args)),
-    command!("inspect", engine::inspect::run(&engine::inspect::Args)),
+    command!("inspect", engine::inspect::containers(&engine::inspect::ContainerArgs)),
     command!("prune", engine::container::run(&engine::container::PruneArgs)),
     CLEANUP,
     command!("terminal", engine::terminal::run(engine::terminal::Args)).hidden(),

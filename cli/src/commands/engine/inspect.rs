@@ -12,25 +12,40 @@ use std::process::ExitCode;
 /// Show details of containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
+    #[command(flatten)]
+    common: ContainerArgs,
+    /// Look up only objects of this type
+    #[arg(long, value_name = "KIND", value_parser = ["container", "image", "network", "volume"])]
+    r#type: Option<String>,
+}
+
+/// Show details of containers
+#[derive(Debug, clap::Args)]
+pub(crate) struct ContainerArgs {
     /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
     /// Include the disk usage of containers
     #[arg(short, long)]
     size: bool,
-    /// Look up only objects of this type
-    #[arg(long, value_name = "KIND", value_parser = ["container", "image", "network", "volume"])]
-    r#type: Option<String>,
     /// Names or IDs of the objects to inspect
     #[arg(required = true)]
     names: Vec<String>,
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+    show(global, &args.common, args.r#type.as_deref())
+}
+
+pub(crate) fn containers(global: &Global, args: &ContainerArgs) -> Result<ExitCode, Error> {
+    show(global, args, Some("container"))
+}
+
+fn show(global: &Global, args: &ContainerArgs, kind: Option<&str>) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let (mut found, mut failed) = (Vec::new(), false);
     for name in &args.names {
-        match one(&engine, name, args) {
+        match one(&engine, name, args, kind) {
             Ok(value) => found.push(value),
             Err(error) => {
                 error.report();
@@ -51,8 +66,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::from(u8::from(failed)))
 }
 
-fn one(engine: &Engine, name: &str, args: &Args) -> Result<Value, Error> {
-    let kind = args.r#type.as_deref();
+fn one(engine: &Engine, name: &str, args: &ContainerArgs, kind: Option<&str>) -> Result<Value, Error> {
     if kind.is_none_or(|kind| kind == "container") {
         match engine.find(name) {
             Ok(container) => return Ok(document(engine, &container, args.size)),
