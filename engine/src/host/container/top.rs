@@ -83,6 +83,7 @@ struct Process {
     comm: String,
     args: String,
     uid: String,
+    rss_kib: u64,
 }
 
 impl Process {
@@ -93,8 +94,10 @@ impl Process {
         let raw = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let args = plain(&String::from_utf8_lossy(&raw).trim_end_matches('\0').replace('\0', " "));
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let uid = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next())?.to_owned();
-        Some(Self { pid, fields: tail.split_whitespace().map(str::to_owned).collect(), comm, args, uid })
+        let value = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next());
+        let uid = value("Uid:")?.to_owned();
+        let rss_kib = value("VmRSS:").and_then(|text| text.parse().ok()).unwrap_or(0);
+        Some(Self { pid, fields: tail.split_whitespace().map(str::to_owned).collect(), comm, args, uid, rss_kib })
     }
 
     fn number(&self, field: usize) -> u64 {
@@ -127,7 +130,7 @@ impl Process {
             "c" => format!("{:.0}", self.cpu_share(HERTZ)),
             "%cpu" | "pcpu" => format!("{:.1}", self.cpu_share(HERTZ)),
             "%mem" | "pmem" => {
-                let share = self.number(21) as f64 * 4096.0 * 100.0 / crate::host::memory::total().max(1) as f64;
+                let share = self.rss_kib as f64 * 1024.0 * 100.0 / crate::host::memory::total().max(1) as f64;
                 format!("{share:.1}")
             }
             "stime" | "start" => {
@@ -152,7 +155,7 @@ impl Process {
             "cmd" | "args" | "command" => format!("[{}]", self.comm),
             "stat" | "s" => self.fields.first().cloned().unwrap_or_default(),
             "vsz" => (self.number(20) / 1024).to_string(),
-            "rss" => (self.number(21) * 4).to_string(),
+            "rss" => self.rss_kib.to_string(),
             "nlwp" => self.number(17).to_string(),
             _ => String::new(),
         }
