@@ -19,7 +19,7 @@ use std::fs;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
-/// Maximum number of attempts to generate an unused name.
+/// Maximum number of attempts to generate an unused name, first without and then with a suffix.
 const NAMES_MAX: usize = 64;
 
 /// The result of creating a container.
@@ -196,17 +196,15 @@ impl Engine {
                 Claim::Taken(holder) => Err(EngineError::NameTaken { name: wanted.to_owned(), holder }),
             };
         }
-        for _ in 0..NAMES_MAX {
+        for attempt in 0..2 * NAMES_MAX {
             let name = name::generate(random::bytes());
+            // With thousands of containers, all plain names may be taken.
+            let name = if attempt < NAMES_MAX { name } else { format!("{name}_{}", &id[..6]) };
             if self.names().claim(&name, id)? == Claim::Ours {
                 return Ok(name);
             }
         }
-        // Every random name that was tried is taken, as can happen with thousands of containers.
-        // Append part of the container id to make the name unique.
-        let name = format!("{}_{}", name::generate(random::bytes()), &id[..6]);
-        self.names().claim(&name, id)?;
-        Ok(name)
+        Err(EngineError::Invalid("failed to generate an unused container name: choose one with --name".to_owned()))
     }
 }
 
