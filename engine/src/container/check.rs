@@ -37,7 +37,7 @@ pub(crate) fn limits(limits: &Limits, host: impl Fn() -> Processors) -> Result<(
     if limits.cpu_nanos != 0 {
         let cpus = host().count;
         let most = u64::try_from(cpus).unwrap_or(u64::MAX).saturating_mul(1_000_000_000);
-        if limits.cpu_nanos > most {
+        if !(10_000_000..=most).contains(&limits.cpu_nanos) {
             return Err(EngineError::Invalid(format!(
                 "--cpus: must be from 0.01 to {cpus}, as this host has {cpus} CPUs"
             )));

@@ -137,7 +137,11 @@ pub(super) fn update(context: &Context, request: &mut Request) -> Result<Respons
     let fixed = fixed.iter().filter(|(_, is_set)| *is_set);
     warnings.extend(fixed.map(|(field, _)| format!("{field} cannot be updated and stays unchanged")));
     let restart = (!host.restart_policy.name.is_empty()).then(|| resources::restart_policy(&host.restart_policy));
-    context.engine.update(request.name(), &|limits| resources::apply(&wanted, limits), restart.transpose()?)?;
+    warnings.extend(context.engine.update(
+        request.name(),
+        &|limits| resources::apply(&wanted, limits),
+        restart.transpose()?,
+    )?);
     Ok(Response::json(&json!({"Warnings": (!warnings.is_empty()).then_some(warnings)})))
 }
 

@@ -210,7 +210,7 @@ impl Engine {
 
 /// Validates the configuration against this host and returns warnings for the user.
 fn check(config: &ContainerConfig) -> Result<Vec<String>, EngineError> {
-    let warnings = check::config(config, processors, crate::host::roots::rootless().is_some())?;
+    let mut warnings = check::config(config, processors, crate::host::roots::rootless().is_some())?;
     for mount in &config.mounts {
         if mount.kind == MountKind::Bind {
             super::labels::may_be_relabelled(mount, Path::new(&mount.source))?;
@@ -218,7 +218,21 @@ fn check(config: &ContainerConfig) -> Result<Vec<String>, EngineError> {
         super::mounts::has_source(mount)?;
     }
     crate::host::cdi::check(&config.device_requests)?;
+    warnings.extend(reservation_warning(config.resources.limits.memory_reservation));
     Ok(warnings)
+}
+
+/// Returns a warning if the kernel accepts a memory reservation but discards it. Recent kernels do
+/// that on cgroup v1, and only a write to a cgroup shows it.
+pub(super) fn reservation_warning(bytes: Option<i64>) -> Option<String> {
+    let bytes = bytes.filter(|bytes| *bytes > 0)?;
+    let probe = crate::host::cgroup::hierarchy("memory")?.join(format!("soft-limit-probe-{}", random::new_id()));
+    fs::create_dir(&probe).ok()?;
+    let file = probe.join("memory.soft_limit_in_bytes");
+    let kept = fs::write(&file, bytes.to_string()).ok().and_then(|()| crate::host::cgroup::number(&file));
+    fs::remove_dir(&probe).ok();
+    (kept? > bytes.unsigned_abs())
+        .then(|| "--memory-reservation has no effect: this kernel supports it only on cgroup v2".to_owned())
 }
 
 pub(super) fn processors() -> Processors {

@@ -101,16 +101,19 @@ impl Engine {
         Ok(())
     }
 
-    /// Updates the resource limits and restart policy of a running or stopped container.
+    /// Updates the resource limits and restart policy of a running or stopped container. Returns
+    /// warnings.
     pub fn update(
         &self,
         name: &str,
         change: &dyn Fn(&mut Limits),
         restart: Option<container::RestartPolicy>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<Vec<String>, EngineError> {
         let mut locked = self.lock(name)?;
         let config = &mut locked.container.record.config;
+        let reserved = config.resources.limits.memory_reservation;
         change(&mut config.resources.limits);
+        let new_reservation = config.resources.limits.memory_reservation.filter(|bytes| Some(*bytes) != reserved);
         // Validate the new limits now, even if the container is stopped. Otherwise a mistake would
         // surface only at its next start.
         crate::container::check::limits(&config.resources.limits, super::create::processors)?;
@@ -134,7 +137,7 @@ impl Engine {
         }
         locked.save_record()?;
         self.event(&locked.container.record, "update", &[]);
-        Ok(())
+        Ok(super::create::reservation_warning(new_reservation).into_iter().collect())
     }
 
     fn runtime_update(&self, container: &Container, resources: &oci::spec::LinuxResources) -> Result<(), EngineError> {
