@@ -33,8 +33,9 @@ pub(super) fn start(context: &Context, request: &mut Request) -> Result<Response
         }
         _ => {}
     }
-    match context.engine.start(container.id()) {
-        Ok(warnings) => Ok(started(&container, &warnings)),
+    match context.engine.start_if_stopped(container.id()) {
+        Ok(None) => Ok(Response::empty(StatusCode::NOT_MODIFIED)),
+        Ok(Some(warnings)) => Ok(started(&container, &warnings)),
         Err(error) => {
             if container.record.config.remove {
                 // Docker also removes an `AutoRemove` container that fails to start.

@@ -66,11 +66,16 @@ impl Engine {
     /// Starts a container in the background and returns warnings. Does nothing if it is already
     /// running.
     pub fn start(&self, name: &str) -> Result<Vec<String>, EngineError> {
-        let Some(locked) = self.lock_monitored(name)? else { return Ok(Vec::new()) };
+        self.start_if_stopped(name).map(Option::unwrap_or_default)
+    }
+
+    /// Like [`Self::start`], but returns `None` if the container is already running.
+    pub fn start_if_stopped(&self, name: &str) -> Result<Option<Vec<String>>, EngineError> {
+        let Some(locked) = self.lock_monitored(name)? else { return Ok(Some(Vec::new())) };
         if matches!(locked.container.state.status, Status::Running | Status::Restarting) {
-            return Ok(Vec::new());
+            return Ok(None);
         }
-        self.launch(locked, None).map(|launch| launch.warnings)
+        self.launch(locked, None).map(|launch| Some(launch.warnings))
     }
 
     /// Locks a container so that the caller can start it.
