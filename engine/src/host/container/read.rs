@@ -159,14 +159,19 @@ impl Engine {
 
     /// Returns the container's file system changes relative to its image, sorted by path.
     pub fn diff(&self, name: &str) -> Result<Vec<Change>, EngineError> {
-        let container = self.find(name)?;
-        let Some(upper) = self.upper(&container) else {
+        // The lock keeps other commands from unmounting the layers.
+        let locked = self.lock(name)?;
+        let container = &locked.container;
+        let Some(upper) = self.upper(container) else {
             return Err(EngineError::Invalid("a container on --rootfs has no image to compare with".to_owned()));
         };
-        let lower = self.image_root(&container)?;
+        let lower = self.image_root(container)?;
         let mut changes = Vec::new();
-        walk_upper(&upper, &lower, std::path::Path::new("/"), &mut changes)
-            .map_err(EngineError::io(format!("read the changes of {}", container.name())))?;
+        let walked = walk_upper(&upper, &lower, std::path::Path::new("/"), &mut changes);
+        if !locked.is_active() {
+            self.rootfs_release(container)?;
+        }
+        walked.map_err(EngineError::io(format!("read the changes of {}", container.name())))?;
         changes.sort();
         Ok(changes)
     }
@@ -211,7 +216,11 @@ fn walk_upper(
     for entry in entries.flatten() {
         let (path, name) = (entry.path(), entry.file_name());
         let inside = inside.join(&name);
-        let meta = std::fs::symlink_metadata(&path)?;
+        let meta = match std::fs::symlink_metadata(&path) {
+            // The running container has just deleted the file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            meta => meta?,
+        };
         let relative = inside.strip_prefix("/").unwrap_or(&inside);
         let known = lower.iter().find_map(|layer| std::fs::symlink_metadata(layer.join(relative)).ok());
         let kind = match &known {
