@@ -32,6 +32,17 @@ pub(crate) fn parse_start(text: &[u8]) -> Option<u64> {
     (!has_ended || threads > 1).then_some(start)
 }
 
+/// Returns true if `/proc/PID/stat` describes a thread that is exiting or has been killed.
+pub(crate) fn is_exiting(text: &[u8]) -> bool {
+    /// `PF_EXITING` and `PF_SIGNALED` in the flags, which are field 9.
+    const EXITING: u64 = 0x404;
+    /// SIGKILL in the pending signals, which are field 31.
+    const KILLED: u64 = 1 << 8;
+    let text = String::from_utf8_lossy(text);
+    let field = |number: usize| text.rsplit_once(") ")?.1.split(' ').nth(number - 3)?.parse::<u64>().ok();
+    field(9).is_some_and(|flags| flags & EXITING != 0) || field(31).is_some_and(|pending| pending & KILLED != 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,7 @@
 //! Liveness checks and signals that are safe against PID reuse, and OOM score adjustment.
 
 use crate::host::file;
-use crate::process::{ProcessId, parse_start, state};
+use crate::process::{ProcessId, is_exiting, parse_start, state};
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -22,6 +22,14 @@ impl ProcessId {
     /// Returns true while any thread of the process is running. A zombie counts as dead.
     pub fn alive(self) -> bool {
         self.pid > 0 && start_time(self.pid) == Some(self.start)
+    }
+
+    /// Returns true if the process has exited or is exiting. The init process of a PID namespace
+    /// stays [alive](Self::alive) until all other processes in it have been reaped.
+    pub fn is_ending(self) -> bool {
+        let mut threads = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten().flatten();
+        threads.all(|thread| fs::read(thread.path().join("stat")).ok().is_none_or(|text| is_exiting(&text)))
+            || !self.alive()
     }
 
     /// Returns true if the process is suspended by a signal or a tracer.

@@ -142,6 +142,22 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
 
 /// Creates the process, which then waits for [`Launched::start`].
 pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) -> Result<Launched> {
+    // In a PID namespace whose init exits, `fork` fails with ENOMEM and new processes are killed.
+    // Both look like a lack of memory.
+    create_process(request, prepared, relay).map_err(|error| match is_exiting(prepared.record.pid) {
+        true => Error::state("cannot exec in a stopped container"),
+        false => error,
+    })
+}
+
+/// Returns true if a process is gone or has the flag `PF_EXITING`, in field 9 of its `stat`.
+fn is_exiting(pid: i32) -> bool {
+    const PF_EXITING: u32 = 4;
+    let flags = |stat: String| stat.rsplit_once(") ")?.1.split(' ').nth(6)?.parse::<u32>().ok();
+    super::procfs::stat_line(pid).ok().and_then(flags).is_none_or(|flags| flags & PF_EXITING != 0)
+}
+
+fn create_process(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) -> Result<Launched> {
     let console = launch::console_for(prepared.process.terminal, request.console_socket.as_deref(), relay)?;
     let cgroup = prepared.record.cgroup.as_ref().map(Cgroup::open).transpose()?;
     // In a paused container, the process would freeze before it has joined all hierarchies.

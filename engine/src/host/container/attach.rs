@@ -1,7 +1,7 @@
 //! The client side of `attach`. Relays this process's standard streams to and from a container,
 //! through the Unix socket of the monitor process that supervises the container.
 
-use super::stop::{CleanupGuard, connect_monitor};
+use super::stop::{CleanupGuard, connect_monitor, explain_exit};
 use super::{Container, Engine, Launch, Streams};
 use crate::container::ExecOptions;
 use crate::container::detach::Keys;
@@ -73,11 +73,12 @@ impl Engine {
             return Err(container.state_error("is not running: start it first"));
         }
         let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
+        let failed = |error: io::Error| explain_exit(&container, speak()(error));
         let mut client = connect_monitor(&container)?;
         let Streams { stdin, stdout, stderr, size } = streams;
-        client.send(&Request::Attach { stdin, stdout, stderr }).map_err(speak())?;
+        client.send(&Request::Attach { stdin, stdout, stderr }).map_err(failed)?;
         if let Some((rows, columns)) = size {
-            client.send(&Request::Resize { rows, columns }).map_err(speak())?;
+            client.send(&Request::Resize { rows, columns }).map_err(failed)?;
         }
         self.event(&container.record, "attach", &[]);
         Ok(Launch { container, client, warnings: Vec::new() })
@@ -85,7 +86,10 @@ impl Engine {
 
     /// Changes the size of a running container's terminal to (rows, columns).
     pub fn resize(&self, container: &Container, size: (u16, u16)) -> Result<(), EngineError> {
-        connect_monitor(container)?.resize(size).map_err(EngineError::io(format!("resize {}", container.name())))
+        connect_monitor(container)?
+            .resize(size)
+            .map_err(EngineError::io(format!("resize {}", container.name())))
+            .map_err(|error| explain_exit(container, error))
     }
 
     /// Sets the (rows, columns) that the terminal of the container `id` has when it starts, unless

@@ -81,7 +81,7 @@ impl Engine {
             frozen => frozen?,
         };
         let made = self.commit_frozen(&container, options);
-        let thawed = self.thaw(container.id(), thaw);
+        let thawed = thaw.map_or(Ok(()), |client| self.thaw(container.id(), client));
         made.and_then(|id| thawed.map(|()| id))
     }
 
@@ -104,9 +104,10 @@ impl Engine {
         let base = super::images::image_of_record(&store, &container.record).map_err(failed)?;
         let mut config = store.config(&base).map_err(failed)?;
         let draft = store.draft().map_err(failed)?;
-        if upper.exists() {
-            draft.copy_changes(&upper).map_err(failed)?;
-        }
+        let copied = upper.exists().then(|| draft.copy_changes(&upper)).transpose();
+        // A removal, as after the exit of a `--rm` container, may have deleted a part of the files.
+        drop(self.lock(container.id())?);
+        copied.map_err(failed)?;
         let layer = store.seal_durably(&draft.freeze().map_err(failed)?).map_err(failed)?;
         let time = Some(rfc3339(now()));
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());

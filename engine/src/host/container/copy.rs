@@ -343,19 +343,18 @@ impl Engine {
             }),
         };
         if container.state.status.is_active() && container.state.process.alive() {
-            let root = Rootfs::open(Path::new(&format!("/proc/{}/root", container.state.process.pid)))
-                .map_err(EngineError::io(format!("open the root of container {name}")))?;
-            // Check that the container's process is still alive after opening `/proc/PID/root`. If
-            // it has exited, its PID may have been reused, and we may have opened the root
-            // directory of an unrelated process.
-            if container.state.process.alive() {
+            let process = PathBuf::from(format!("/proc/{}", container.state.process.pid));
+            // The open namespace keeps the volumes mounted if the container exits during the copy.
+            let _mounts = File::open(process.join("ns/mnt"));
+            let root = Rootfs::open(&process.join("root"));
+            // Check the process again. If it has exited, its PID may have been reused, and we may
+            // have opened the root directory of an unrelated process.
+            if !container.state.process.is_ending() {
+                let root = root.map_err(EngineError::io(format!("open the root of container {name}")))?;
                 return work(&root).map_err(step());
             }
         }
         let locked = self.lock(container.id())?;
-        if locked.is_active() {
-            return Err(locked.container.state_error("is being started or stopped: try again"));
-        }
         // The container is stopped. If `work` only reads, `in_stopped` releases the container's
         // lock once the rootfs is open, so that a slow copy does not block other commands.
         let done = self.in_stopped(locked, writes, work);

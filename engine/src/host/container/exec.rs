@@ -9,6 +9,7 @@ mod supervisor;
 
 pub use instance::ExecInstance;
 
+use super::stop::explain_exit;
 use super::{Container, Engine, attach};
 use crate::container::ExecOptions;
 use crate::container::account;
@@ -39,9 +40,13 @@ impl Engine {
             Status::Paused => return Err(container.state_error("is paused: unpause it first")),
             _ => return Err(container.state_error("is not running")),
         }
+        self.exec_in(&container, options).map_err(|error| explain_exit(&container, error))
+    }
+
+    fn exec_in(&self, container: &Container, options: &ExecOptions) -> Result<i32, EngineError> {
         let spec: Spec = crate::host::file::load(&container.run.join("config.json"))?;
         let size = crate::host::terminal::size().filter(|_| !options.detach);
-        let process = self.exec_process(&container, &spec, options, size)?;
+        let process = self.exec_process(container, &spec, options, size)?;
         let exec_id = random::new_id();
         let happened = |action: &str, more: &[(&str, &str)]| {
             let more: Vec<_> = [("execID", exec_id.as_str())].into_iter().chain(more.iter().copied()).collect();
@@ -55,11 +60,11 @@ impl Engine {
             .map_err(EngineError::from)
             .and_then(|()| {
                 if options.tty {
-                    self.exec_tty(&container, &folder, options, &exec_id)
+                    self.exec_tty(container, &folder, options, &exec_id)
                 } else if options.detach {
-                    self.exec_detached(&container, &folder, false, &exec_id).map(|()| 0)
+                    self.exec_detached(container, &folder, false, &exec_id).map(|()| 0)
                 } else {
-                    self.exec_pipes(&container, &folder, options)
+                    self.exec_pipes(container, &folder, options)
                 }
             });
         let code = match ended {
@@ -67,8 +72,13 @@ impl Engine {
             // In a foreground exec without a terminal, the runtime has already printed its error to
             // stderr. Return only the exit code in that case, so that the error is not printed
             // twice.
-            Err(error) => match self.explain_exec(&container, &folder, &process, error) {
-                EngineError::Start { code, .. } if !options.tty && !options.detach && has_logged_error(&folder) => {
+            Err(error) => match self.explain_exec(container, &folder, &process, error) {
+                EngineError::Start { code, .. }
+                    if !options.tty
+                        && !options.detach
+                        && has_logged_error(&folder)
+                        && !container.state.process.is_ending() =>
+                {
                     Ok(i32::from(code))
                 }
                 error => Err(error),
@@ -190,7 +200,8 @@ impl Engine {
         let status = pipes.carry(&mut child).map_err(EngineError::io("forward the program's output"))?;
         use std::os::unix::process::ExitStatusExt;
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(255);
-        if code != 0 && !folder.join("pid").exists() {
+        // `rm -f` kills the process and then deletes the file with its PID.
+        if ![0, 128 + libc::SIGKILL].contains(&code) && !folder.join("pid").exists() {
             return Err(EngineError::Start { code: 0, message: String::new() });
         }
         Ok(code)

@@ -2,6 +2,7 @@
 //! and `update`.
 
 use super::names::Claim;
+use super::stop::{explain_exit, ignore_exit};
 use super::{Container, Engine};
 use crate::container::limits::resources;
 use crate::container::name;
@@ -127,12 +128,13 @@ impl Engine {
             let container = &locked.container;
             let limits = &container.record.config.resources.limits;
             let resources = resources(limits, &super::prepare::block_device)?;
-            self.runtime_update(container, &resources)?;
+            ignore_exit(container, self.runtime_update(container, &resources))?;
             keep_for_restarts(container, resources)?;
             if let (Some(policy), Ok(mut client)) = (restart, Client::connect(&container.run)) {
                 let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
-                client.send(&Request::Restart { policy }).map_err(speak())?;
-                client.reply_within(super::stop::ANSWER).map_err(speak())?;
+                let told =
+                    client.send(&Request::Restart { policy }).and_then(|()| client.reply_within(super::stop::ANSWER));
+                ignore_exit(container, told.map_err(speak()))?;
             }
         }
         locked.save_record()?;
@@ -183,10 +185,11 @@ impl Engine {
         if !container.state.status.is_active() {
             return Err(container.state_error("is not running"));
         }
-        let mut client = Client::connect(&container.run).map_err(speak())?;
-        client.send(&Request::Probe).map_err(speak())?;
+        let failed = |error: io::Error| explain_exit(&container, speak()(error));
+        let mut client = Client::connect(&container.run).map_err(failed)?;
+        client.send(&Request::Probe).map_err(failed)?;
         loop {
-            match client.reply().map_err(speak())? {
+            match client.reply().map_err(failed)? {
                 Some(Reply::Probed { entry }) => return Ok(entry),
                 Some(Reply::Refused { message }) => return Err(EngineError::Invalid(message)),
                 Some(Reply::Exited { .. }) | None => return Err(container.state_error("exited during the probe")),

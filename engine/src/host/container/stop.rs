@@ -316,7 +316,7 @@ impl Engine {
             _ => return Err(container.state_error("is not running")),
         }
         if container.state.status == Status::Paused && signal == libc::SIGKILL {
-            self.runtime_command(&container, "resume")?;
+            ignore_exit(&container, self.runtime_command(&container, "resume"))?;
         }
         self.event(&container.record, "kill", &[("signal", &signal.to_string())]);
         Ok(())
@@ -353,20 +353,25 @@ impl Engine {
             Status::Paused => return Err(locked.container.state_error("is already paused")),
             _ => return Err(locked.container.state_error("is not running")),
         }
-        self.runtime_command(&locked.container, "pause")?;
-        self.tell_paused(&locked.container, true)?;
+        self.runtime_command(&locked.container, "pause")
+            .and_then(|()| self.tell_paused(&locked.container, true))
+            .map_err(|error| explain_exit(&locked.container, error))?;
         self.event(&locked.container.record, "pause", &[]);
         Ok(())
     }
 
     /// Pauses a container temporarily. The monitor resumes it when the returned connection closes,
-    /// even if this process is killed.
-    pub(super) fn freeze(&self, name: &str) -> Result<Client, EngineError> {
+    /// even if this process is killed. Returns `None` if the container is no longer running.
+    pub(super) fn freeze(&self, name: &str) -> Result<Option<Client>, EngineError> {
         let locked = self.lock(name)?;
         let container = &locked.container;
         if container.state.status != Status::Running {
-            return Err(container.state_error("is not running any more"));
+            return Ok(None);
         }
+        ignore_exit(container, self.freeze_running(container))
+    }
+
+    fn freeze_running(&self, container: &Container) -> Result<Client, EngineError> {
         let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         let mut client = connect_monitor(container)?;
         // Ask the monitor to unpause the container if this process dies. Monitors of older shoal
@@ -387,16 +392,19 @@ impl Engine {
 
     /// Resumes a container paused by [`Engine::freeze`].
     pub(super) fn thaw(&self, name: &str, mut client: Client) -> Result<(), EngineError> {
-        let locked = self.lock(name)?;
+        let locked = match self.lock(name) {
+            Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
+            locked => locked?,
+        };
         if locked.container.state.status != Status::Paused {
             // Nothing is left to do, because the container has been resumed or has exited since it
             // was paused.
             return Ok(());
         }
-        self.runtime_command(&locked.container, "resume")?;
+        ignore_exit(&locked.container, self.runtime_command(&locked.container, "resume"))?;
         let speak = || EngineError::io(format!("send a request to the monitor of {}", locked.container.name()));
-        client.send(&Request::Paused { paused: false }).map_err(speak())?;
-        client.reply_within(ANSWER).map_err(speak())?;
+        let told = client.send(&Request::Paused { paused: false }).and_then(|()| client.reply_within(ANSWER));
+        ignore_exit(&locked.container, told.map_err(speak()))?;
         self.event(&locked.container.record, "unpause", &[]);
         Ok(())
     }
@@ -408,10 +416,10 @@ impl Engine {
             // The runtime resumed the container, so it really was paused. Ignore the saved status:
             // it may not say `Paused` if the disk was full when the container was paused.
             (_, Ok(())) => {}
-            (Status::Paused, Err(error)) => return Err(error),
+            (Status::Paused, Err(error)) => return Err(explain_exit(&locked.container, error)),
             _ => return Err(locked.container.state_error("is not paused")),
         }
-        self.tell_paused(&locked.container, false)?;
+        ignore_exit(&locked.container, self.tell_paused(&locked.container, false))?;
         self.event(&locked.container.record, "unpause", &[]);
         Ok(())
     }
@@ -491,12 +499,26 @@ impl Drop for CleanupGuard {
     }
 }
 
+/// Replaces the error of an operation if the container has exited since its state was read.
+pub(super) fn explain_exit(container: &Container, error: EngineError) -> EngineError {
+    if container.state.process.is_ending() { container.state_error("is not running") } else { error }
+}
+
+/// Turns the failure of a step into `None` if the container has exited since its state was read.
+pub(super) fn ignore_exit<T>(container: &Container, result: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
+    match result {
+        Err(_) if container.state.process.is_ending() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Connects to the monitor of a running container.
 pub(super) fn connect_monitor(container: &Container) -> Result<Client, EngineError> {
     Client::connect(&container.run).map_err(|error| match error.kind() {
-        std::io::ErrorKind::ConnectionRefused | std::io::ErrorKind::NotFound => {
-            container.state_error("has lost its monitor: `shoal restart` it, or `shoal rm -f` it")
-        }
+        std::io::ErrorKind::ConnectionRefused | std::io::ErrorKind::NotFound => explain_exit(
+            container,
+            container.state_error("has lost its monitor: `shoal restart` it, or `shoal rm -f` it"),
+        ),
         _ => EngineError::io(format!("send a request to the monitor of {}", container.name()))(error),
     })
 }

@@ -51,7 +51,7 @@ impl Engine {
         let (mut relay, _lock) = Relay::new(&folder).map_err(step())?;
         self.event(&container.record, &format!("exec_start: {}", instance.options.args.join(" ")), &[("execID", id)]);
         let started = self.start_command(&container, &instance, &folder, &mut relay);
-        let (code, last) = match started {
+        let (code, last) = match started.map_err(|error| super::explain_exit(&container, error)) {
             Ok(pid) => {
                 instance.process = ProcessId::of(pid).unwrap_or(ProcessId { pid, start: 0 });
                 self.save_instance(&instance).ok();
