@@ -19,6 +19,7 @@ use nix::fcntl::{AtFlags, OFlag, openat, readlinkat};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstatat, mkdirat};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -332,15 +333,11 @@ impl Engine {
         work: impl FnOnce(&Rootfs, u32) -> T + Send,
     ) -> Result<T, EngineError> {
         let container = self.find(name)?;
-        let first = self.first_id(&container);
-        let owner = Some(self.mapped_from(&container)).filter(|mapped| writes && *mapped > 0);
         let step = || EngineError::io(format!("create files as the owner of container {name}"));
-        let work = |root: &Rootfs| match owner {
-            None => Ok(work(root, first)),
-            Some(owner) => std::thread::scope(|scope| {
-                let as_owner = scope.spawn(|| kernel::user::make_files_as(owner, owner).map(|()| work(root, first)));
-                as_owner.join().unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked")))
-            }),
+        // A stopped container may get its range of ids only when its root is mounted.
+        let work = |root: &Rootfs| {
+            let first = self.first_id(&container);
+            as_owner(if writes { self.mapped_from(&container) } else { 0 }, || work(root, first))
         };
         if container.state.status.is_active() && container.state.process.alive() {
             let process = PathBuf::from(format!("/proc/{}", container.state.process.pid));
@@ -375,14 +372,16 @@ impl Engine {
         fs::create_dir_all(&container.run).map_err(EngineError::io(format!("create {}", container.run.display())))?;
         let path = self.rootfs(container)?;
         let binds = self.binds(container, &path)?;
-        if container.state.started == 0 {
-            create_directories(&path, container, &binds);
-        }
         let step = || EngineError::io(format!("open the root of container {}", container.name()));
+        let owner = self.mapped_from(container);
+        if container.state.started == 0 {
+            as_owner(owner, || create_directories(&path, container, &binds)).map_err(step())?;
+        }
+        let userns = (owner > 0).then(|| self.user_namespace(container)).transpose()?;
         let read_only = container.record.config.read_only;
         let failed = step();
         let look = move || {
-            let root = view(&path, read_only, &binds)?;
+            let root = view(&path, read_only, &binds, userns.as_ref())?;
             let _until_written = writes.then_some(locked);
             Ok(work(&root))
         };
@@ -413,10 +412,22 @@ impl Engine {
                 },
             };
             let (part, place) = (PathBuf::from(&mount.subpath), PathBuf::from(&mount.target));
-            binds.push(TemporaryBind { source, part, place, read_only: mount.read_only });
+            let is_own = source.starts_with(&self.roots.data) || source.starts_with(&self.roots.run);
+            binds.push(TemporaryBind { source, part, place, read_only: mount.read_only, is_own });
         }
         Ok(binds)
     }
+}
+
+/// Runs `work` so that its new files belong to the host id `owner`, unless that is 0.
+fn as_owner<T: Send>(owner: u32, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    if owner == 0 {
+        return Ok(work());
+    }
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(|| kernel::user::make_files_as(owner, owner).map(|()| work()));
+        thread.join().unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked")))
+    })
 }
 
 /// Returns the uid and gid of the container's user, or `None` if no user is configured.
@@ -442,6 +453,8 @@ struct TemporaryBind {
     part: PathBuf,
     place: PathBuf,
     read_only: bool,
+    /// True for a source in shoal's directories. A user namespace sees it with mapped owners.
+    is_own: bool,
 }
 
 /// Creates the working directory and the mount points that a container's first start would create,
@@ -463,7 +476,7 @@ fn create_directories(rootfs: &Path, container: &Container, binds: &[TemporaryBi
 
 /// Moves this thread to a new mount namespace, creates the container's mounts there and opens its
 /// root.
-fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind]) -> io::Result<Rootfs> {
+fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind], userns: Option<&File>) -> io::Result<Rootfs> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
@@ -472,7 +485,7 @@ fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind]) -> io::Result<R
         mount(none, rootfs, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY, none)?;
     }
     let root = Rootfs::open(rootfs)?;
-    for TemporaryBind { source, part, place, read_only } in binds {
+    for TemporaryBind { source, part, place, read_only, is_own } in binds {
         let open = || root.file(place, OFlag::O_PATH);
         // Skip this mount if its mount point is missing, as that of a single file is before the
         // container's first start.
@@ -483,7 +496,15 @@ fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind]) -> io::Result<R
             false => Some(Rootfs::open(source)?.file(part, OFlag::O_PATH | OFlag::O_DIRECTORY)?),
         };
         let source = held.as_ref().map_or_else(|| source.clone(), |held| PathBuf::from(path(held)));
-        mount(Some(source.as_path()), path(&place).as_str(), none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+        if let Some(userns) = userns.filter(|_| *is_own) {
+            let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+            let tree = open_tree(rustix::fs::CWD, &source, flags)?;
+            kernel::mount::set_idmap(tree.as_fd(), userns.as_fd(), false)?;
+            let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+            move_mount(&tree, "", &place, "", flags)?;
+        } else {
+            mount(Some(source.as_path()), path(&place).as_str(), none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+        }
         if *read_only {
             let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
             mount(none, path(&open()?).as_str(), none, flags, none)?;

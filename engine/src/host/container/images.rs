@@ -159,9 +159,7 @@ impl Engine {
             }
         }
         if crate::host::roots::rootless().is_none() {
-            let holder = Holder::start(&self.monitor()?, false).map_err(io)?;
-            holder.map(&uids, &gids).map_err(io)?;
-            let userns = holder.user_namespace().map_err(io)?;
+            let userns = self.user_namespace(container)?;
             let zero =
                 |map: &[LinuxIdMapping]| map.iter().find(|one| one.container_id == 0).map_or(0, |one| one.host_id);
             let mapping = rootfs::Mapping { userns: userns.as_fd(), user: zero(&uids), group: zero(&gids) };
@@ -177,6 +175,14 @@ impl Engine {
         shift::owners(root.as_fd(), &uids, &gids).map_err(io)?;
         fs::rename(&begun, &done).map_err(io)?;
         Ok(made)
+    }
+
+    /// Creates a user namespace with the container's id mappings, for id-mapped mounts.
+    pub(super) fn user_namespace(&self, container: &Container) -> Result<fs::File, EngineError> {
+        let (uids, gids) = self.id_mappings(container)?;
+        Holder::start(&self.monitor()?, false)
+            .and_then(|holder| holder.map(&uids, &gids).and_then(|()| holder.user_namespace()))
+            .map_err(EngineError::io(format!("create a user namespace for {}", container.name())))
     }
 
     /// Returns true if the rootfs was recursively chowned to the ids of a user namespace. In that
