@@ -15,6 +15,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 /// Size of the copy buffer, equal to the default pipe capacity.
 const BLOCK_BYTES: usize = 64 * 1024;
+/// Maximum number of reads after the exit. They empty a pipe of 1 MiB, but do not go on for a
+/// background process that keeps writing.
+const LAST_READS_MAX: usize = 16;
 
 /// The streams to relay, as (source, destination) pairs.
 #[derive(Debug, Default)]
@@ -68,7 +71,7 @@ impl Pipes {
     pub(super) fn carry(mut self, child: &mut Child) -> io::Result<ExitStatus> {
         let ended = kernel::process::pidfd_open(i32::try_from(child.id()).map_err(io::Error::other)?)?;
         let (mut block, mut waiting, mut over) = (vec![0; BLOCK_BYTES], Vec::new(), false);
-        let mut failed = Ok(());
+        let (mut failed, mut last_reads) = (Ok(()), 0);
         while !(self.outputs.is_empty() && (self.input.is_none() || over)) {
             let ready = self.ready(&ended, over, waiting.is_empty())?;
             let mut said = ready.outputs.iter();
@@ -77,7 +80,8 @@ impl Pipes {
             if self.input.is_some() && !self.feed(ready.input, &mut waiting, &mut block)? {
                 self.input = None;
             }
-            if over && !ready.outputs.contains(&true) {
+            last_reads += usize::from(over);
+            if over && (!ready.outputs.contains(&true) || last_reads == LAST_READS_MAX) {
                 break;
             }
             over |= ready.ended;
