@@ -31,6 +31,7 @@ impl Writer {
 
     pub(super) fn write(&mut self, stream: Stream, time: Nanos, text: &[u8]) -> io::Result<()> {
         self.file.at(time);
+        self.file.track(stream, text);
         let time = rfc3339(time);
         for piece in pieces(text) {
             self.buffer.extend_from_slice(b"{\"log\":\"");

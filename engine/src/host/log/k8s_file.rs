@@ -19,6 +19,7 @@ impl Writer {
 
     pub(super) fn write(&mut self, stream: Stream, time: Nanos, text: &[u8]) -> io::Result<()> {
         self.file.at(time);
+        self.file.track(stream, text);
         let time = rfc3339(time);
         for piece in pieces(text) {
             let (line, tag) = piece.strip_suffix(b"\n").map_or((piece, "P"), |line| (line, "F"));

@@ -114,7 +114,8 @@ impl Query {
     /// of them.
     fn last(&self, path: &Path, decode: Decode, max_file: u32, tail: usize, bytes_max: usize) -> io::Result<Last> {
         let until = self.until.filter(|_| !rotate::was_set_back(path));
-        let mut records = tail.saturating_add(PIECES_SPARE);
+        let mut records =
+            if tail > 0 && rotate::is_interleaved(path) { usize::MAX } else { tail.saturating_add(PIECES_SPARE) };
         loop {
             let (mut files, _) = tailing::newer(path, max_file, None)?;
             let more = tailing::last_lines(&mut files, records, decode, until)?;
@@ -130,10 +131,10 @@ impl Query {
                 })?;
             }
             // We may have started reading in the middle of a long line, so the first stdout line
-            // and the first stderr line may be incomplete. Accept the result if we read at least
-            // `tail` + 2 lines, because those two are then not among the last `tail`. Otherwise
-            // start again from an earlier position.
-            if !more || tail == 0 || count >= tail.saturating_add(2) {
+            // and the first stderr line may be incomplete. Accept the result if we read so many
+            // lines that those two are not among the last `tail`. Otherwise start again from an
+            // earlier position.
+            if !more || tail == 0 || count >= tail.saturating_add(2 + rotate::INTERLEAVED_LINES_MAX) {
                 return Ok(last);
             }
             records = records.saturating_mul(4);

@@ -2,11 +2,17 @@
 //! over for archiving, or deleted.
 
 use crate::host::observe::kept::RotatedLogs;
+use crate::log::Stream;
 use crate::time::Nanos;
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+/// Maximum number of lines of the other stream between the pieces of a long line that `--tail`
+/// allows for. A log with more gets a marker file.
+pub(super) const INTERLEAVED_LINES_MAX: usize = 32;
+const INTERLEAVED: &str = ".interleaved";
 
 /// The current log file and its rotation limits.
 #[derive(Debug)]
@@ -18,6 +24,8 @@ pub(super) struct File {
     max_file: u32,
     /// The timestamp of the last record.
     latest: Nanos,
+    /// For each stream with an unfinished line, the lines that the other one has written since.
+    unfinished: [Option<usize>; 2],
     rotated: Option<Box<RotatedLogs>>,
 }
 
@@ -38,6 +46,7 @@ impl File {
             max_size,
             max_file: max_file.max(1),
             latest,
+            unfinished: [None; 2],
             rotated: rotated.map(Box::new),
         })
     }
@@ -51,6 +60,19 @@ impl File {
             fs::File::create(note(&self.path)).ok();
         }
         self.latest = time;
+    }
+
+    /// Notes the text about to be written, for [`is_interleaved`].
+    pub(super) fn track(&mut self, stream: Stream, text: &[u8]) {
+        let own = usize::from(stream == Stream::Stderr);
+        if let Some(lines) = self.unfinished[1 - own].as_mut().filter(|lines| **lines <= INTERLEAVED_LINES_MAX) {
+            *lines += crate::log::pieces(text).count();
+            if *lines > INTERLEAVED_LINES_MAX {
+                // Logging must continue after a failure. At worst, `--tail` cuts the long line.
+                fs::File::create(beside(&self.path, INTERLEAVED)).ok();
+            }
+        }
+        self.unfinished[own] = (!text.ends_with(b"\n")).then_some(self.unfinished[own].unwrap_or(0));
     }
 
     /// Appends newline-terminated records, rotating before any record that would exceed the size
@@ -122,6 +144,11 @@ pub fn numbered(path: &Path, number: u32) -> PathBuf {
 /// Returns true if the clock went backwards while this log was written.
 pub fn was_set_back(path: &Path) -> bool {
     note(path).exists()
+}
+
+/// Returns true if the pieces of a line may lie more than [`INTERLEAVED_LINES_MAX`] lines apart.
+pub(super) fn is_interleaved(path: &Path) -> bool {
+    beside(path, INTERLEAVED).exists()
 }
 
 fn note(path: &Path) -> PathBuf {
