@@ -174,6 +174,8 @@ pub struct State {
     pub exit_code: i32,
     /// True if the OOM killer has killed a process of the container since its last start.
     pub oom_killed: bool,
+    /// Number of processes that the OOM killer has killed in all finished runs.
+    pub earlier_oom_kills: u64,
     /// The error from the last start or exit, if any.
     pub error: String,
     /// Number of restarts by the restart policy.

@@ -146,6 +146,9 @@ impl Core {
                 self.save(Durable::No);
                 self.emit("oom", &[]);
             }
+            Event::OomKillsCounted(kills) => {
+                self.state.earlier_oom_kills = self.state.earlier_oom_kills.saturating_add(kills)
+            }
             Event::Policy(policy) => self.config.restart = policy,
             Event::WriteFailed { message } => self.state.error = message,
         }

@@ -35,6 +35,10 @@ pub struct Plan {
     pub events: PathBuf,
     /// The container's cgroup, as in the runtime spec's `cgroupsPath`.
     pub cgroup: String,
+    /// The OOM kills of the runs before this monitor.
+    pub earlier_oom_kills: u64,
+    /// True if the network namespace is that of the host or of another container.
+    pub shares_network: bool,
     /// Use a terminal instead of pipes.
     pub tty: bool,
     /// The initial terminal size as (rows, columns).

@@ -109,22 +109,30 @@ pub(super) fn machine(files: &Files, mounts: &[Mount], page: &mut Exposition) {
     out.filesystems(mounts);
 }
 
-/// Adds the series of each container that has processes.
+/// Adds the series of each container that has processes. Any other keeps only its OOM kills, so
+/// that an alert sees the kill that ended it.
 pub(super) fn containers(engine: &Engine, files: &Files, containers: &[Container], page: &mut Exposition) {
     let disks = disks::disks(files).unwrap_or_default();
-    for container in containers.iter().filter(|one| matches!(one.state.status, Status::Running | Status::Paused)) {
-        let reading = engine.reading(container);
+    for container in containers {
+        let (state, earlier_kills) = (&container.state, container.state.earlier_oom_kills);
+        let reading = matches!(state.status, Status::Running | Status::Paused).then(|| engine.reading(container));
         // The counters of a container that has just exited read as zero, which looks like a reset.
-        if !container.state.process.alive() {
+        let has_just_exited = reading.is_some() && !state.process.alive();
+        if has_just_exited || (reading.is_none() && earlier_kills == 0) {
             continue;
         }
         let labels = labels(&container.record);
         let mut out = Writer { page, labels: labels.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect() };
+        let Some(reading) = reading else {
+            out.add("oom_events_total", earlier_kills as f64);
+            continue;
+        };
         out.add("last_seen", whole_seconds(now()));
         out.add("start_time_seconds", whole_seconds(container.state.started));
         if reading.has_cgroup {
             out.cpu(&reading.counters.cpu);
             out.memory(&reading);
+            out.add("oom_events_total", earlier_kills.saturating_add(reading.oom_kills) as f64);
             out.limits(&reading);
             out.tasks(&reading);
             reading.counters.devices.iter().for_each(|device| out.block_device(device, &disks));
@@ -243,7 +251,6 @@ impl Writer<'_> {
             ("memory_max_usage_bytes", Some(reading.memory_peak).filter(|peak| *peak > 0)),
             // Only cgroup v1 has this counter, and keys that begin with `total_`.
             ("memory_failcnt", detail("total_cache").map(|_| memory.failures)),
-            ("oom_events_total", Some(reading.oom_kills)),
         ]);
     }
 

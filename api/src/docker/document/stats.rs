@@ -1,7 +1,6 @@
 //! Builds docker's document of a container's resource usage.
 
 use engine::host::cgroup::counters::{BlockDevice, Cpu, Memory};
-use engine::network::Mode;
 use engine::time::rfc3339;
 use engine::{Container, Interface, Sample};
 use serde_json::{Map, Value, json};
@@ -38,9 +37,7 @@ pub(crate) fn document(
     if let Some(limit) = counters.pids_limit {
         document["pids_stats"]["limit"] = limit.into();
     }
-    // A container on the host's network sees the host's interfaces, whose traffic is not its own.
-    let is_host = matches!(Mode::parse(&container.record.config.networks), Ok(Mode::Host));
-    if !is_host && !sample.interfaces.is_empty() {
+    if !sample.interfaces.is_empty() {
         document["networks"] = sample.interfaces.iter().map(interface).collect::<Map<_, _>>().into();
     }
     document

@@ -438,6 +438,8 @@ impl Engine {
             data: container.data.clone(),
             events: crate::host::events::file(&self.roots.run),
             cgroup: self.cgroup_of(record),
+            earlier_oom_kills: container.state.earlier_oom_kills,
+            shares_network: super::stats::shares_network(container),
             tty: config.tty,
             size: self.initial_size(container, streams),
             stdin: config.interactive,

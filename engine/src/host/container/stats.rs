@@ -4,6 +4,7 @@ use super::{Container, Engine};
 use crate::host::cgroup;
 use crate::host::cgroup::counters::Counters;
 use crate::host::cgroup::limits::{Limits, Tasks};
+use crate::network::Mode;
 use crate::observe::parse;
 use crate::time::Nanos;
 use std::fs;
@@ -13,7 +14,8 @@ use std::fs;
 pub struct Sample {
     pub time: Nanos,
     pub counters: Counters,
-    /// The network interfaces that the container sees, without loopback.
+    /// The network interfaces that the container sees, without loopback. Empty on the host's
+    /// network.
     pub interfaces: Vec<Interface>,
     /// Time that all processors of the host have spent since boot, including idle time.
     pub host_cpu_ns: u64,
@@ -44,7 +46,7 @@ pub struct Reading {
     /// False for a rootless container without a cgroup. Only `interfaces` is then valid.
     pub has_cgroup: bool,
     pub counters: Counters,
-    /// The network interfaces that the container sees, without loopback.
+    /// The interfaces of the container's own network namespace, without loopback.
     pub interfaces: Vec<Interface>,
     pub limits: Limits,
     pub tasks: Tasks,
@@ -59,10 +61,11 @@ impl Engine {
     /// Samples the resource usage of a running container.
     pub fn sample(&self, container: &Container) -> Sample {
         let (host_cpu_ns, host_cpus) = host_cpu(&fs::read_to_string("/proc/stat").unwrap_or_default());
+        let is_on_host = matches!(Mode::parse(&container.record.config.networks), Ok(Mode::Host));
         Sample {
             time: crate::host::clock::now(),
             counters: Counters::read(&self.actual_cgroup(container)),
-            interfaces: interfaces_of(container),
+            interfaces: if is_on_host { Vec::new() } else { interfaces_of(container) },
             host_cpu_ns,
             host_cpus,
         }
@@ -75,7 +78,7 @@ impl Engine {
         let memory = |name: &str| cgroup::number(&cgroup::folder("memory", &path).join(name));
         Reading {
             has_cgroup: cgroup::folder("cpu", &path).exists(),
-            interfaces: interfaces_of(container),
+            interfaces: if shares_network(container) { Vec::new() } else { interfaces_of(container) },
             limits: Limits::read(&path),
             tasks: Tasks::read(&path),
             oom_kills: cgroup::oom_kills(&path),
@@ -99,6 +102,11 @@ impl Engine {
 /// Parses `/proc/stat` into the total time of all processors and their number.
 fn host_cpu(text: &str) -> (u64, usize) {
     parse::processors(text).map_or((0, 0), |(count, modes)| (modes.into_iter().fold(0, u64::saturating_add), count))
+}
+
+/// Returns true if the container's traffic is counted for the host or for another container.
+pub(super) fn shares_network(container: &Container) -> bool {
+    matches!(Mode::parse(&container.record.config.networks), Ok(Mode::Host | Mode::Container(_)))
 }
 
 fn interfaces_of(container: &Container) -> Vec<Interface> {

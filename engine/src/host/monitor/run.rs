@@ -148,7 +148,8 @@ impl Monitor {
     ) -> Result<Self, MonitorError> {
         let former = if plan.takes_over { State::load(&plan.data, Path::new("."))? } else { State::default() };
         let boot_id = kernel::boot::id().unwrap_or_default().to_owned();
-        let state = State { version: STATE_VERSION, monitor: ProcessId::own(), boot_id, ..former };
+        let earlier_oom_kills = plan.earlier_oom_kills;
+        let state = State { version: STATE_VERSION, monitor: ProcessId::own(), boot_id, earlier_oom_kills, ..former };
         let config = Config {
             restart: plan.restart,
             stop_signal: plan.stop_signal,
@@ -443,7 +444,7 @@ impl Monitor {
                 self.child = Some(child);
                 self.oom = Oom::watch(&self.plan.cgroup);
                 self.names.look(&self.plan);
-                self.sampler.started(&self.plan);
+                self.sampler.started(&self.plan, self.core.state().earlier_oom_kills);
                 self.feed();
                 Event::Started(process)
             }
@@ -531,6 +532,9 @@ impl Monitor {
             probe.end();
         }
         self.look_for_oom(false);
+        if self.core.state().oom_killed {
+            self.tell(Event::OomKillsCounted(crate::host::cgroup::oom_kills(&self.plan.cgroup)));
+        }
         self.oom = None;
         self.sampler.exited();
         if !self.own.as_ref().is_some_and(|own| (own.delete_exited)(&self.plan.runtime_root, &self.plan.id)) {

@@ -27,6 +27,7 @@ pub(super) struct Sampler {
     /// Present from the first sample of a run until its exit.
     meter: Option<Box<Meter>>,
     ring: Option<ring::Writer>,
+    earlier_oom_kills: u64,
     host: HostSampler,
     scraper: Option<Scraper>,
 }
@@ -38,7 +39,8 @@ impl Sampler {
     }
 
     /// Schedules the first sample of a run.
-    pub(super) fn started(&mut self, plan: &Plan) {
+    pub(super) fn started(&mut self, plan: &Plan, earlier_oom_kills: u64) {
+        self.earlier_oom_kills = earlier_oom_kills;
         self.schedule = plan.observe.as_ref().map(|setup| Schedule::new(setup.settings.interval_ms, Instant::now()));
     }
 
@@ -70,7 +72,9 @@ impl Sampler {
         let meter = self.meter.get_or_insert_with(|| {
             let cgroup = cgroup::actual(&plan.cgroup, &plan.id, pid);
             let folder = |controller: &str| cgroup::folder(controller, &cgroup);
-            Box::new(Meter::open(&folder, Path::new(&format!("/proc/{pid}"))))
+            let process = format!("/proc/{pid}");
+            let network = (!plan.shares_network).then_some(Path::new(&process));
+            Box::new(Meter::open(&folder, network, self.earlier_oom_kills))
         });
         if self.ring.is_none() {
             // The working directory is the container's run directory.

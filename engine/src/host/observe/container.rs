@@ -36,6 +36,8 @@ pub(crate) struct Meter {
     memory_peak: Source,
     memory_stat: Source,
     memory_events: Source,
+    /// The kills of earlier runs, each of which had its own cgroup.
+    earlier_oom_kills: u64,
     pids: Source,
     disk_bytes: Source,
     /// Only on cgroup v1.
@@ -50,8 +52,8 @@ pub(crate) struct Meter {
 
 impl Meter {
     /// Opens the files of a container. `folder` returns its cgroup's directory for a controller,
-    /// and `process` is the directory of its init process in `/proc`.
-    pub(crate) fn open(folder: &dyn Fn(&str) -> PathBuf, process: &Path) -> Self {
+    /// and `process` is the directory of its init process in `/proc`, if it has its own network.
+    pub(crate) fn open(folder: &dyn Fn(&str) -> PathBuf, process: Option<&Path>, earlier_oom_kills: u64) -> Self {
         let [accounting, cpu, memory, pids, disk] = ["cpuacct", "cpu", "memory", "pids", "blkio"].map(folder);
         let bytes = ["blkio.throttle.io_service_bytes_recursive", "blkio.throttle.io_service_bytes", "io.stat"];
         let operations = ["blkio.throttle.io_serviced_recursive", "blkio.throttle.io_serviced"];
@@ -64,10 +66,11 @@ impl Meter {
             memory_peak: Source::open(&memory, &["memory.max_usage_in_bytes", "memory.peak"]),
             memory_stat: Source::open(&memory, &["memory.stat"]),
             memory_events: Source::open(&memory, &["memory.oom_control", "memory.events"]),
+            earlier_oom_kills,
             pids: Source::open(&pids, &["pids.current"]),
             disk_bytes: Source::open(&disk, &bytes),
             disk_operations: Source::open(&disk, &operations),
-            network: Source::open(process, &["net/dev"]),
+            network: process.map(|process| Source::open(process, &["net/dev"])).unwrap_or_default(),
             traffic: Sums::after([0; 8]),
             buffer: Vec::new(),
             point: ContainerPoint::new(0),
@@ -147,7 +150,8 @@ impl Meter {
         let usage = point.get(F::MemoryUsage);
         point.set(F::MemoryWorkingSet, usage.map(|usage| usage.saturating_sub(inactive.unwrap_or(0))));
         point.set(F::MemoryPeak, self.memory_peak.read(buffer).and_then(parse::number));
-        point.set(F::OomKills, self.memory_events.read(buffer).and_then(|text| parse::keyed(text, ["oom_kill"])[0]));
+        let kills = self.memory_events.read(buffer).and_then(|text| parse::keyed(text, ["oom_kill"])[0]);
+        point.set(F::OomKills, kills.map(|kills| kills.saturating_add(self.earlier_oom_kills)));
     }
 
     fn read_disk(&mut self) {
@@ -182,7 +186,7 @@ mod tests {
 
     fn values(name: &str, files: &[(&str, &str)]) -> Vec<Option<u64>> {
         let folder = folder(name, files);
-        let point = *Meter::open(&|_| folder.clone(), &folder).sample(1);
+        let point = *Meter::open(&|_| folder.clone(), Some(&folder), 0).sample(1);
         fs::remove_dir_all(&folder).unwrap();
         F::ALL.iter().map(|field| point.get(*field)).collect()
     }
@@ -228,7 +232,7 @@ mod tests {
     #[test]
     fn details_are_read_after_any_activity_and_at_times_without() {
         let folder = folder("idle", &[("cpuacct.usage", "1"), ("pids.current", "1")]);
-        let mut meter = Meter::open(&|_| folder.clone(), &folder);
+        let mut meter = Meter::open(&|_| folder.clone(), Some(&folder), 0);
         let mut pids_after = |file: &str, text: &str| {
             fs::write(folder.join(file), text).unwrap();
             meter.sample(0).get(F::Pids).unwrap()
@@ -242,7 +246,7 @@ mod tests {
     #[test]
     fn traffic_without_cpu_time_is_read_at_every_sample_once_it_is_seen() {
         let folder = folder("router", &[("cpuacct.usage", "1"), ("net/dev", "")]);
-        let mut meter = Meter::open(&|_| folder.clone(), &folder);
+        let mut meter = Meter::open(&|_| folder.clone(), Some(&folder), 0);
         let received = [0, 1, 2, 3, 4, 5, 6, 7, 8].map(|bytes| {
             let text = format!("Inter-|\n face |\n eth0: {bytes} 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0\n");
             fs::write(folder.join("net/dev"), text).unwrap();

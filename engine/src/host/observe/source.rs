@@ -12,7 +12,7 @@ const BUFFER_BYTES_MAX: usize = 1 << 20;
 const LAST_READ_BYTES: usize = 3072;
 
 /// An open file of `/proc` or of a cgroup, or nothing if the kernel lacks that file.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Source(Option<File>);
 
 impl Source {

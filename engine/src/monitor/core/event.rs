@@ -93,6 +93,8 @@ pub enum Event {
     },
     /// The OOM killer has killed a process in the container.
     OomKill,
+    /// The final number of OOM kills of a run. `Exited` follows.
+    OomKillsCounted(u64),
     /// The restart policy was changed.
     Policy(RestartPolicy),
     /// The state or the log could not be written. The container keeps running.
