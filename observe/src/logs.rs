@@ -20,6 +20,7 @@ mod listings;
 mod need;
 mod origin;
 mod query;
+mod readable;
 mod request;
 mod search;
 mod segment;
@@ -35,6 +36,7 @@ pub use line::{InvalidLineId, Line, LineId};
 pub(crate) use listings::Listings;
 pub use origin::Origin;
 pub use query::{Case, Query, QueryError};
+pub use readable::without_sequences;
 pub use request::{
     BUCKETS_MAX, Cursor, InvalidSearch, LIMIT_DEFAULT, LIMIT_MAX, Search, TIMEOUT_MS_DEFAULT, TIMEOUT_MS_MAX,
 };

@@ -120,8 +120,9 @@ pub(super) fn scan(
     }
     joined.sort_unstable();
     let (mut entry, mut at) = (Entry::default(), 0);
-    let next = |at: usize| match prefilter {
-        Some(prefilter) => record_at(block, at + prefilter.find(&block[at..])?),
+    let mut candidates = prefilter.map(|prefilter| prefilter.candidates(block));
+    let mut next = |at: usize| match &mut candidates {
+        Some(candidate) => record_at(block, candidate(at)?),
         None => memchr(b'\n', &block[at..]).map(|length| at..at + length + 1),
     };
     while let Some(record) = next(at) {

@@ -1,5 +1,6 @@
 //! The fields of lines that are JSON objects.
 
+use super::readable::{visible, without_sequences};
 use serde_json::Value;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ pub(super) fn test(json: &Value, key: &str, accepts: &dyn Fn(&str) -> bool) -> O
 /// Returns the fields of a line, with dots between nested keys.
 pub(super) fn list(line: &str) -> BTreeMap<String, String> {
     let mut fields = BTreeMap::new();
-    if let Some(json) = parse(line.as_bytes()) {
+    if let Some(json) = parse(&visible(line.as_bytes())) {
         flatten("", &json, &mut fields);
     }
     fields
@@ -53,7 +54,7 @@ fn flatten(prefix: &str, json: &Value, fields: &mut BTreeMap<String, String>) {
     }
 }
 
-/// Returns a string without its quotes, and any other value as JSON.
+/// Returns a string without its quotes and colours, and any other value as JSON.
 fn text(value: &Value) -> Cow<'_, str> {
-    value.as_str().map_or_else(|| value.to_string().into(), Cow::from)
+    value.as_str().map_or_else(|| value.to_string().into(), without_sequences)
 }

@@ -48,7 +48,9 @@ impl Line {
         const FIXED_BYTES: usize = 350;
         // JSON needs six bytes for a control character, and the fields repeat the text.
         let text = self.text.len() + 5 * self.text.bytes().filter(|byte| *byte < b' ').count();
-        FIXED_BYTES + 2 * self.name.len() + text * if self.text.trim_ascii_start().starts_with('{') { 2 } else { 1 }
+        FIXED_BYTES
+            + 2 * self.name.len()
+            + text * if self.text.trim_ascii_start().starts_with(['{', '\x1b']) { 2 } else { 1 }
     }
 }
 

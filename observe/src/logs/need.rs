@@ -4,6 +4,7 @@
 //! and a frame's word filter tells whether the frame has to be decompressed. Both may report lines
 //! that do not match, but never miss one.
 
+use super::readable::ESC;
 use engine::log::Stream;
 use memchr::memmem::Finder;
 use regex::bytes::Regex;
@@ -24,16 +25,50 @@ pub(super) enum Need {
     Any(Vec<Self>),
 }
 
-/// A search for the needed texts in undecoded records.
+/// A search for the needed texts in undecoded records, and for escapes that may hide them.
 #[derive(Debug, Clone)]
-pub(super) enum Prefilter {
+pub(super) struct Prefilter(Vec<Needle>);
+
+#[derive(Debug, Clone)]
+enum Needle {
     Exact(Box<Finder<'static>>),
     Pattern(Regex),
 }
 
 impl Prefilter {
-    /// Returns the offset of a byte in the first record that may match.
-    pub(super) fn find(&self, records: &[u8]) -> Option<usize> {
+    /// Returns a function that finds a byte of the first record that may match, from an offset on.
+    /// The offsets must not decrease, so that each needle passes over the records only once.
+    pub(super) fn candidates(&self, records: &[u8]) -> impl FnMut(usize) -> Option<usize> {
+        let mut next: Vec<_> = self.0.iter().map(|needle| needle.find(records)).collect();
+        move |from| {
+            for (needle, found) in self.0.iter().zip(&mut next) {
+                if found.is_some_and(|at| at < from) {
+                    *found = needle.find(&records[from..]).map(|at| from + at);
+                }
+            }
+            next.iter().flatten().copied().min()
+        }
+    }
+}
+
+impl Needle {
+    fn exact(text: &[u8]) -> Self {
+        Self::Exact(Box::new(Finder::new(text).into_owned()))
+    }
+
+    /// Returns a search for any of the texts. The flag of a text ignores its case.
+    fn any_of(needles: &[(&str, bool)]) -> Option<Self> {
+        if let [(text, fold)] = *needles
+            && !(fold && text.contains(|next: char| next.is_alphabetic() || !next.is_ascii()))
+        {
+            return Some(Self::exact(text.as_bytes()));
+        }
+        let branch =
+            |(text, fold): &(&str, bool)| format!("(?{}:{})", if *fold { "i" } else { "" }, regex::escape(text));
+        Regex::new(&needles.iter().map(branch).collect::<Vec<_>>().join("|")).ok().map(Self::Pattern)
+    }
+
+    fn find(&self, records: &[u8]) -> Option<usize> {
         match self {
             Self::Exact(finder) => finder.find(records),
             Self::Pattern(pattern) => pattern.find(records).map(|found| found.start()),
@@ -69,14 +104,10 @@ impl Need {
 
     pub(super) fn prefilter(&self) -> Option<Prefilter> {
         let needles = self.needles()?;
-        if let [(text, fold)] = needles[..]
-            && !(fold && text.contains(|next: char| next.is_alphabetic() || !next.is_ascii()))
-        {
-            return Some(Prefilter::Exact(Box::new(Finder::new(text).into_owned())));
-        }
-        let branch =
-            |(text, fold): &(&str, bool)| format!("(?{}:{})", if *fold { "i" } else { "" }, regex::escape(text));
-        Regex::new(&needles.iter().map(branch).collect::<Vec<_>>().join("|")).ok().map(Prefilter::Pattern)
+        // `json-file` stores the start of a control sequence as `\u001b`, and `k8s-file` as it is.
+        let mut all = vec![Needle::any_of(&needles)?, Needle::exact(br"\u"), Needle::exact(&[ESC])];
+        all.extend(needles.iter().any(|(text, _)| text.contains('/')).then(|| Needle::exact(br"\/")));
+        Some(Prefilter(all))
     }
 
     /// Returns texts of which each matching record contains one, and for each whether it folds.

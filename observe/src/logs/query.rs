@@ -7,6 +7,7 @@ mod tests;
 
 use super::need::{Need, Prefilter};
 use super::origin::Origin;
+use super::readable;
 use engine::log::Stream;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -67,14 +68,20 @@ impl Query {
 
     /// Returns true if a line matches. `text` may end with its line ending.
     pub fn matches(&self, origin: &Origin, stream: Stream, text: &[u8]) -> bool {
-        self.root.matches(&Subject { origin, stream, text: without_ending(text), json: OnceCell::new() })
+        let text = readable::visible(without_ending(text));
+        self.root.matches(&Subject { origin, stream, text: &text, unescaped: OnceCell::new(), json: OnceCell::new() })
     }
 
     /// Returns the parts of `text` that words, phrases and regular expressions match, in order and
     /// without overlap.
     pub fn highlights(&self, text: &str) -> Vec<Range<usize>> {
         let mut found = Vec::new();
-        self.root.highlight(text, &mut found);
+        if let Some(unescaped) = readable::unescaped(text.as_bytes()) {
+            let offsets = readable::unescaped_offsets(text.as_bytes());
+            self.root.highlight(&unescaped, &mut found);
+            found = found.iter().map(|range| offsets[range.start]..offsets[range.end]).collect();
+        }
+        self.root.highlight(text.as_bytes(), &mut found);
         found.retain(|range| text.get(range.clone()).is_some_and(|part| !part.is_empty()));
         found.sort_by_key(|range| range.start);
         found.dedup_by(|next, kept| {
@@ -143,7 +150,7 @@ impl Expression {
         }
     }
 
-    fn highlight(&self, text: &str, found: &mut Vec<Range<usize>>) {
+    fn highlight(&self, text: &[u8], found: &mut Vec<Range<usize>>) {
         match self {
             Self::Term(term) => term.highlight(text, found),
             Self::Not(_) => {}

@@ -6,7 +6,7 @@
 
 use super::block::{self, BLOCK_BYTES_MAX};
 use super::origin::Origin;
-use super::words;
+use super::{readable, words};
 use engine::time::Nanos;
 use kernel::file::{Draft, Durable, sync_folder};
 use serde::{Deserialize, Serialize};
@@ -74,6 +74,9 @@ pub(super) struct Frame {
     at: u64,
     filter_bytes: usize,
     packed_bytes: usize,
+    /// False if an older version built the filter, which then lacks coloured and escaped words.
+    #[serde(default)]
+    pub(super) has_readable_words: bool,
 }
 
 /// Returns the segments in `folder`, ordered by container and then as they were written.
@@ -179,7 +182,15 @@ pub(super) fn write(folder: &Path, origin: &Origin, raw: &File, previous: &Segme
         let at = draft.file.metadata()?.len() - filter.len() as u64;
         draft.file.write_all(&packed)?;
         let (filter_bytes, packed_bytes) = (filter.len(), packed.len());
-        frames.push(Frame { start: segment.end, oldest, newest, at, filter_bytes, packed_bytes });
+        frames.push(Frame {
+            start: segment.end,
+            oldest,
+            newest,
+            at,
+            filter_bytes,
+            packed_bytes,
+            has_readable_words: true,
+        });
         (segment.oldest, segment.newest) = (segment.oldest.min(oldest), segment.newest.max(newest));
         segment.end += bytes.len() as u64;
     }
@@ -194,7 +205,9 @@ pub(super) fn write(folder: &Path, origin: &Origin, raw: &File, previous: &Segme
 fn summarize(bytes: &[u8]) -> (Vec<u8>, Nanos, Nanos) {
     let (mut filter, mut oldest, mut newest) = (words::empty(bytes.len()), Nanos::MAX, 0);
     let _ = block::scan(bytes, None, &mut |_, entry| {
-        words::insert(&mut filter, &entry.text);
+        let text = readable::visible(&entry.text);
+        words::insert(&mut filter, &text);
+        words::insert(&mut filter, &readable::unescaped(&text).unwrap_or_default());
         (oldest, newest) = (oldest.min(entry.time), newest.max(entry.time));
         ControlFlow::Continue(())
     });

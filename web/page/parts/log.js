@@ -14,6 +14,9 @@ import { bounds, pauseFor } from "./range.js";
 /** The largest number of bars in a histogram. */
 export const BUCKETS = 150;
 
+/** The control sequences that a search ignores; see `observe/src/logs/readable.rs`. */
+const SEQUENCES = /\x1b(\[[ -?]*[@-~]|[()][ -/]*[0-~]|\][^\x07\x1b]*(\x07|\x1b\\))/g;
+
 /**
  * Returns the term of a query that selects lines with this field.
  * @param {string} name
@@ -65,7 +68,7 @@ function LogLine({ line, filterUrl }) {
       : line.stream === "stderr"
         ? "idle"
         : "";
-  const withoutColors = line.text.replace(/\x1b\[[\d;]*[A-Za-z]/g, "");
+  const withoutColors = line.text.replace(SEQUENCES, "");
   const terms = [
     `node:${line.node}`,
     `stream:${line.stream}`,

@@ -1,7 +1,7 @@
 //! Prints the results of a search. On a terminal, a log line cannot send control sequences.
 
 use crate::error::Error;
-use observe::logs::{Answer, Batch, Histogram, Line, Query};
+use observe::logs::{Answer, Batch, Histogram, Line, Query, without_sequences};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
@@ -115,7 +115,7 @@ impl Printer {
         };
         let mut out = time.map_or(String::new(), |time| self.paint(&time, Some(TIME_COLOR)) + " ");
         out.extend(origin.map(|origin| self.paint(&origin, Some(ORIGIN_COLOR)) + " | "));
-        let text = if self.is_terminal { without_colors(&line.text) } else { line.text.clone() };
+        let text = if self.is_terminal { without_sequences(&line.text) } else { line.text.as_str().into() };
         let mut at = 0;
         for found in if self.has_color { self.query.highlights(&text) } else { Vec::new() } {
             out += &self.paint(&text[at..found.start], None);
@@ -149,19 +149,6 @@ fn harmless(text: &str) -> String {
     out
 }
 
-/// Removes the sequences with which a program colours its log.
-fn without_colors(text: &str) -> String {
-    let mut parts = text.split("\x1b[");
-    let mut out = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        match part.trim_start_matches(|next: char| next.is_ascii_digit() || next == ';').strip_prefix('m') {
-            Some(rest) => out += rest,
-            None => out.extend(["\x1b[", part]),
-        }
-    }
-    out
-}
-
 /// Draws one row for each bucket: its start, its count and a bar.
 fn bars(histogram: &Histogram) -> String {
     let largest = histogram.counts.iter().copied().max().unwrap_or(0).max(1);
@@ -184,7 +171,7 @@ mod tests {
         let line = Line {
             time: "2026-01-02T03:04:05.678000000Z".into(),
             name: "db\u{9b}".into(),
-            text: "\x1b[1;33mdisk\x1b[m full\x1b[2J\r".into(),
+            text: "\x1b[1;33mdisk\x1b[m full\x1b[2J\x1bc\r".into(),
             ..Line::default()
         };
         let print = |layout, is_terminal| {
@@ -193,7 +180,7 @@ mod tests {
         };
         assert_eq!(
             print(Layout::Search { with_node: false }, true).replace('\x1b', "^"),
-            r"^[32m2026-01-02T03:04:05.678Z^[0m ^[35mdb\u009b^[0m | ^[1;31mdisk^[0m full\u001b[2J\u000d"
+            r"^[32m2026-01-02T03:04:05.678Z^[0m ^[35mdb\u009b^[0m | ^[1;31mdisk^[0m full\u001bc\u000d"
         );
         assert_eq!(print(Layout::Service { timestamps: false, raw: true }, false), line.text);
         let json = print(Layout::Json, true);

@@ -3,6 +3,7 @@
 use crate::logs::fields;
 use crate::logs::need::Need;
 use crate::logs::origin::{Origin, glob};
+use crate::logs::readable;
 use engine::log::Stream;
 use regex::bytes::Regex;
 use serde_json::Value;
@@ -14,8 +15,18 @@ use std::ops::Range;
 pub(super) struct Subject<'a> {
     pub(super) origin: &'a Origin,
     pub(super) stream: Stream,
+    /// The line without control sequences.
     pub(super) text: &'a [u8],
+    pub(super) unescaped: OnceCell<Option<Vec<u8>>>,
     pub(super) json: OnceCell<Option<Value>>,
+}
+
+impl Subject<'_> {
+    /// Searches the line as it is printed, and with its JSON escapes decoded.
+    fn contains(&self, pattern: &Regex) -> bool {
+        let unescaped = || self.unescaped.get_or_init(|| readable::unescaped(self.text)).as_deref();
+        pattern.is_match(self.text) || unescaped().is_some_and(|text| pattern.is_match(text))
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -49,11 +60,11 @@ pub(super) enum Test {
 impl Term {
     pub(super) fn matches(&self, line: &Subject<'_>) -> bool {
         match self {
-            Self::Text { pattern, .. } => pattern.is_match(line.text),
+            Self::Text { pattern, .. } => line.contains(pattern),
             Self::Field { key, test, text, .. } => {
                 let json = line.json.get_or_init(|| fields::parse(line.text)).as_ref();
                 let result = json.and_then(|json| fields::test(json, key, &|value| test.accepts(value)));
-                result.unwrap_or_else(|| text.is_match(line.text))
+                result.unwrap_or_else(|| line.contains(text))
             }
             Self::Stream(stream) => line.stream == *stream,
             Self::Service(_) | Self::Container(_) | Self::Node(_) => self.decide(line.origin) == Some(true),
@@ -78,9 +89,9 @@ impl Term {
         }
     }
 
-    pub(super) fn highlight(&self, text: &str, found: &mut Vec<Range<usize>>) {
+    pub(super) fn highlight(&self, text: &[u8], found: &mut Vec<Range<usize>>) {
         if let Self::Text { pattern, .. } | Self::Field { text: pattern, .. } = self {
-            found.extend(pattern.find_iter(text.as_bytes()).map(|part| part.range()));
+            found.extend(pattern.find_iter(text).map(|part| part.range()));
         }
     }
 }

@@ -56,6 +56,14 @@ fn pasted_text_needs_no_quotes() {
 }
 
 #[test]
+fn escaped_text_is_highlighted_and_broken_escapes_stay_text() {
+    let line = r#"{"a":"M\u00fcller \ud83d\ude00 \u001b[1mx\/y"}"#;
+    let found = Query::parse("müller 😀 x/y", Case::Smart).unwrap().highlights(line);
+    assert!(found.into_iter().map(|range| &line[range]).eq([r"M\u00fcller", r"\ud83d\ude00", r"x\/y"]));
+    check("\\ud83d \\u00 \x1b]open \x1b[1é \\", &["ud83d", "u00", "open", "1é"], &[]);
+}
+
+#[test]
 fn fields_of_json_lines() {
     check(
         r#"{"level":"Error","status":503,"user":{"name":"Ada L"},"log.tags":["a","b"],"service":"pay","msg":"level:info"}"#,

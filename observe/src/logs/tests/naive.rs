@@ -6,9 +6,24 @@ use engine::log::{Lines, Stream};
 use engine::time::Nanos;
 use proptest::prelude::*;
 
-const WORDS: [&str; 12] =
-    ["timeout", "Timeout", "std", "a\"b", "c:\\dir", "<é>", "\t\u{1b}", "n", "2026", "\u{212a}ilo", " ", "u001b"];
-const QUERIES: [&str; 16] = [
+const WORDS: [&str; 15] = [
+    "timeout",
+    "Timeout",
+    "std",
+    "a\"b",
+    "c:\\dir",
+    "<é>",
+    "\t\u{1b}",
+    "n",
+    "2026",
+    "\u{212a}ilo",
+    " ",
+    "u001b",
+    "time\x1b[1mout",
+    r"\u0073td",
+    r"a\/b",
+];
+const QUERIES: [&str; 17] = [
     "",
     "timeout",
     "Timeout",
@@ -25,6 +40,7 @@ const QUERIES: [&str; 16] = [
     "status:>=2 stream:stderr",
     "-timeout",
     "xtimeout",
+    "a/b",
 ];
 
 /// One line: its stream, the step of the clock before it, and its text.
