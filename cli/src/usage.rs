@@ -93,6 +93,7 @@ fn explained(mut error: clap::Error, words: &[OsString]) -> clap::error::Error<F
     let hint = unsupported_hint(&error)
         .map(str::to_owned)
         .or_else(|| missing_hint(&error, command))
+        .or_else(|| inverting(command, words))
         .or_else(|| adding(&error, command));
     if let Some(hint) = hint {
         for kind in SUGGESTIONS {
@@ -124,6 +125,13 @@ fn missing_hint(error: &clap::Error, parent: &clap::Command) -> Option<String> {
     let typed = format!("{} {word}", parent.get_bin_name().unwrap_or("shoal"));
     let (_, alternative) = MISSING_COMMANDS.iter().find(|(name, _)| *name == typed)?;
     Some(format!("`{typed}` does not exist yet: {alternative}"))
+}
+
+/// Explains how `shoal grep` does the work of `grep -v`.
+fn inverting(command: &clap::Command, words: &[OsString]) -> Option<String> {
+    let is_flag = |word: &OsString| matches!(word.to_str(), Some("-v" | "-iv" | "-vi" | "--invert-match"));
+    (command.get_name() == "grep" && words.iter().any(is_flag))
+        .then(|| "there is no -v; to exclude a word, put - before it: shoal grep -- -WORD".to_owned())
 }
 
 /// Suggests `--NAME-add` for an unknown flag `--NAME`, if the command has such a flag.

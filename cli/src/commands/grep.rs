@@ -10,7 +10,7 @@ use crate::commands::{Global, log_query};
 use crate::error::Error;
 use clap::ValueEnum;
 use context::Context;
-use observe::logs::{Case, Search};
+use observe::logs::{Case, Search, TIMEOUT_MS_MAX};
 use print::{Layout, Printer};
 use source::Source;
 use std::process::ExitCode;
@@ -34,7 +34,7 @@ const BUCKETS: u32 = 40;
 /// letter. Exits with 0 if a line matches, with 1 if none does, and with 2 after an error.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The query; '' matches every line
+    /// The query; '' matches every line. Put -- before a query that looks like options: -- -ssh
     #[arg(allow_hyphen_values = true)]
     query: String,
     /// Keep printing new lines that match
@@ -74,7 +74,7 @@ pub(crate) struct Args {
     #[arg(short = 's', long)]
     case_sensitive: bool,
     /// Time after which each node answers with the lines found so far, at most 1m [default: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = oci::quantity::parse_duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = timeout_ms)]
     timeout: Option<u64>,
     /// Output format; json prints one object for each line
     #[arg(long, value_enum, default_value = "text")]
@@ -144,6 +144,13 @@ fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     // An incomplete search cannot tell that no line matches.
     Ok(ExitCode::from(if is_found { 0 } else { 1 + u8::from(!is_complete) }))
+}
+
+fn timeout_ms(text: &str) -> Result<u64, String> {
+    match oci::quantity::parse_duration_ms(text).map_err(|error| error.to_string())? {
+        timeout @ ..=TIMEOUT_MS_MAX => Ok(timeout),
+        _ => Err(format!("must be at most {}s", TIMEOUT_MS_MAX / 1000)),
+    }
 }
 
 impl Args {
