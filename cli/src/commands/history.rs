@@ -55,6 +55,8 @@ impl Selection {
         let selector = self.metric.as_ref().map(Selector::to_string).unwrap_or_default();
         if ["shoal_route_", "shoal_backend_"].iter().any(|prefix| selector.contains(prefix)) {
             "the metrics of routes are not stored; `shoal route stats` shows their current values"
+        } else if self.metric.is_some() {
+            "no series matches --metric in this period; check its name and labels"
         } else {
             "there are no samples in this period; try an earlier --since"
         }
@@ -100,11 +102,19 @@ pub(super) struct History<'a> {
     selection: &'a Selection,
     kind: &'static Kind,
     report: Report,
+    /// The explanation that is printed if there are no samples.
+    pub(super) no_samples: &'static str,
 }
 
 impl<'a> History<'a> {
     pub(super) fn new(source: Source<'a>, selection: &'a Selection, kind: &'static Kind) -> Result<Self, Error> {
-        Ok(Self { source, selection, kind, report: Report::new(selection.period()?) })
+        Ok(Self {
+            source,
+            selection,
+            kind,
+            report: Report::new(selection.period()?),
+            no_samples: selection.no_samples_message(),
+        })
     }
 
     /// Returns the labels `by` of the subjects that have samples in the period, each with the time
@@ -143,7 +153,7 @@ impl<'a> History<'a> {
         }
         report.warnings.iter().for_each(warn);
         if !form.is_asked() && report.subjects.iter().all(|subject| subject.metrics.is_empty()) {
-            eprintln!("shoal: {}", self.selection.no_samples_message());
+            eprintln!("shoal: {}", self.no_samples);
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -5,12 +5,17 @@ use crate::commands::Global;
 use crate::commands::history::{History, Kind, SHORT_ID, Selection, Subject, panel};
 use crate::commands::route::output::Document;
 use crate::error::Error;
+use engine::observe::Description;
+use engine::time::Nanos;
 use engine::{Container, Engine, EngineError, Filter, Roots};
 use observe::metrics::MetricsQuery;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 const CONTAINERS: Kind = Kind { heading: "NAME", label: "id", panels: panel::CONTAINER };
+
+/// A run that is shorter than this may end before its first sample.
+const BRIEF: Nanos = 1_000_000_000;
 
 pub(super) fn run(
     global: &Global,
@@ -28,13 +33,14 @@ pub(super) fn run(
     let source = |query: &MetricsQuery| Ok(host.metrics(query)?);
     let mut history = History::new(&source, selection, &CONTAINERS)?;
     let known = known(host.engine(), &mut history)?;
+    let found = names.iter().map(|name| named(host.engine(), &known, name)).collect::<Result<Vec<_>, _>>()?.concat();
+    if !found.is_empty() && found.iter().all(|container| container.was_brief) {
+        history.no_samples = "there are no samples: a container that ends within half a second is not sampled";
+    }
     let mut subjects = match names {
         [] => known.iter().map(|container| subject(&[container])).collect(),
-        [name] => vec![subject(&named(host.engine(), &known, name)?.iter().collect::<Vec<_>>())],
-        _ => {
-            let found = names.iter().map(|name| named(host.engine(), &known, name)).collect::<Result<Vec<_>, _>>()?;
-            found.iter().flatten().map(|container| subject(&[container])).collect()
-        }
+        [_] => vec![subject(&found.iter().collect::<Vec<_>>())],
+        _ => found.iter().map(|container| subject(&[container])).collect(),
     };
     if !no_trunc {
         subjects.iter_mut().for_each(|subject| subject.id.truncate(subject.id.floor_char_boundary(SHORT_ID)));
@@ -48,12 +54,26 @@ struct Known {
     id: String,
     name: String,
     status: String,
+    was_brief: bool,
 }
 
 impl Known {
     fn of(container: &Container) -> Self {
-        Self { id: container.id().to_owned(), name: container.name().to_owned(), status: status(container) }
+        Self {
+            id: container.id().to_owned(),
+            name: container.name().to_owned(),
+            status: status(container),
+            was_brief: is_brief(container.state.started, container.state.finished),
+        }
     }
+
+    fn removed(Description { id, name, started, finished, .. }: Description) -> Self {
+        Self { id, name, status: "removed".to_owned(), was_brief: is_brief(started, finished) }
+    }
+}
+
+fn is_brief(started: Nanos, finished: Nanos) -> bool {
+    started > 0 && finished.checked_sub(started).is_some_and(|length| length < BRIEF)
 }
 
 fn status(container: &Container) -> String {
@@ -73,7 +93,7 @@ fn known(engine: &Engine, history: &mut History<'_>) -> Result<Vec<Known>, Error
     let mut all = BTreeMap::new();
     for (mut labels, last) in sampled {
         let [id, name] = ["id", "name"].map(|label| labels.remove(label).unwrap_or_default());
-        all.insert(id.clone(), (Known { id, name, status: "removed".to_owned() }, last));
+        all.insert(id.clone(), (Known { id, name, status: "removed".to_owned(), was_brief: false }, last));
     }
     for container in engine.list(true, None, &Filter::default()).map_err(explain)?.containers {
         if container.state.status.is_active() || all.contains_key(container.id()) {
@@ -99,7 +119,13 @@ fn named(engine: &Engine, known: &[Known], word: &str) -> Result<Vec<Known>, Err
             Err(Error::new(format!("the ids of several containers start with {word}")))
         }
         (Err(error @ EngineError::NoSuchContainer { .. }), _) => {
-            Err(explain(error).hint("a removed container is found only if it ran after the time of --since"))
+            let is_meant = |one: &Description| one.name == word || (word.len() >= SHORT_ID && one.id.starts_with(word));
+            let removed = engine.removed().into_iter().map(|kept| kept.description).filter(is_meant);
+            let last = removed.max_by_key(|one| one.removed).map(|one| vec![Known::removed(one)]);
+            last.ok_or_else(|| {
+                explain(error)
+                    .hint("a removed container is found if it ran for half a second after the time of --since")
+            })
         }
         (Err(error), _) => Err(explain(error)),
     }
@@ -108,6 +134,8 @@ fn named(engine: &Engine, known: &[Known], word: &str) -> Result<Vec<Known>, Err
 /// Joins containers that had the same name one after another. The last one describes the subject.
 fn subject(containers: &[&Known]) -> Subject {
     let keys = containers.iter().map(|container| container.id.clone()).collect();
-    let Some(Known { id, name, status }) = containers.last().copied().cloned() else { return Subject::default() };
+    let Some(Known { id, name, status, was_brief: _ }) = containers.last().copied().cloned() else {
+        return Subject::default();
+    };
     Subject { name, id, status, keys, ..Subject::default() }
 }
