@@ -192,6 +192,11 @@ impl Host {
         steps.into_iter().collect()
     }
 
+    /// Returns the directory of a node's task history, which [`Self::prune_history`] keeps.
+    pub fn task_history_folder(&self) -> std::path::PathBuf {
+        self.engine().observe_folder().join("tasks")
+    }
+
     /// Deletes stored metrics, archived logs and removed containers, and hides the samples that are
     /// still in rings. Waits for a running compaction. Returns the bytes freed.
     ///

@@ -8,12 +8,10 @@ mod state;
 
 use super::view::{Deployment, NodeState, TasksView};
 use super::{Caller, ErrorKind, Fleet, FleetError, NodeProcess, Request, Work, now_ms};
-use observe::Host;
 use observe::series::Millis;
 use scheduler::model::{Availability, NodeLiveness};
 use serde::{Deserialize, Serialize};
 use state::State;
-use std::path::PathBuf;
 use std::time::Duration;
 use tracing::warn;
 
@@ -26,20 +24,16 @@ const LOOK_EVERY_MAX: Duration = Duration::from_secs(8);
 /// Number of peers that are asked for a time at which this node recorded nothing.
 const PEERS_ASKED: usize = 3;
 
-fn folder(host: &Host) -> PathBuf {
-    host.engine().observe_folder().join("tasks")
-}
-
 /// Records the history for as long as the node runs.
 pub(crate) async fn record(fleet: Fleet) {
     let (Ok(host), Some(process)) = (fleet.host(), fleet.process()) else { return std::future::pending().await };
-    let (mut writer, mut has_failed) = (files::Writer::new(folder(host)), false);
+    let (mut writer, mut has_failed) = (files::Writer::new(host.task_history_folder()), false);
     while let Ok(state) = current(process).await {
         let pause = PAUSE_PER_TASK.saturating_mul(u32::try_from(state.tasks.len()).unwrap_or(u32::MAX));
         let written = crate::spawn_blocking(move || (writer.write(now_ms(), state), writer)).await;
         let Ok((result, returned)) = written else { return };
         if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
-            warn!("failed to record the history of tasks in {}: {error}", folder(host).display());
+            warn!("failed to record the history of tasks in {}: {error}", host.task_history_folder().display());
         }
         (writer, has_failed) = (returned, result.is_err());
         tokio::time::sleep(pause.clamp(LOOK_EVERY, LOOK_EVERY_MAX)).await;
@@ -64,7 +58,7 @@ impl Request for MapAt {
 
     async fn answer(self, fleet: &Fleet, caller: Caller) -> Result<Option<State>, FleetError> {
         let at = self.at_ms.saturating_add(caller.offset_ms);
-        fleet.blocking(Work::Read, move |host| Ok(files::state_at(&folder(host), at))).await
+        fleet.blocking(Work::Read, move |host| Ok(files::state_at(&host.task_history_folder(), at))).await
     }
 }
 
@@ -80,7 +74,7 @@ pub(crate) async fn tasks(fleet: &Fleet, at: Option<Millis>) -> Result<TasksView
         view.warnings.extend(at.map(|_| "only a node records a history; start one with `shoal mesh up`".to_owned()));
         return Ok(view);
     };
-    let oldest = fleet.blocking(Work::Read, move |host| Ok(files::oldest(&folder(host), now))).await;
+    let oldest = fleet.blocking(Work::Read, move |host| Ok(files::oldest(&host.task_history_folder(), now))).await;
     view.oldest_ms = oldest.unwrap_or(now);
     let state = match at {
         Some(at_ms) => recorded(fleet, MapAt { at_ms }, &mut view.warnings).await?,
@@ -116,7 +110,8 @@ async fn recorded(fleet: &Fleet, request: MapAt, warnings: &mut Vec<String>) -> 
 pub(crate) async fn deployments(fleet: &Fleet, service: String) -> Result<Vec<Deployment>, FleetError> {
     let Some(process) = fleet.process() else { return Ok(Vec::new()) };
     let latest = current(process).await?.services.remove(&service);
-    let mut all = fleet.blocking(Work::Read, move |host| Ok(files::deployments(&folder(host), &service))).await?;
+    let mut all =
+        fleet.blocking(Work::Read, move |host| Ok(files::deployments(&host.task_history_folder(), &service))).await?;
     all.extend(latest);
     all.sort_by_key(|deployment| (deployment.generation, deployment.at_ms));
     all.dedup();

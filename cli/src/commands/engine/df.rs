@@ -87,13 +87,14 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         .map(|one| Item { bytes: size(one), used: one.state.status.is_active(), row: Value::Null })
         .collect();
     let history = engine::host::file::folder_bytes(&engine.observe_folder());
+    let tasks = engine::host::file::folder_bytes(&observe::Host::open_existing(engine.roots()).task_history_folder());
     let rows = [
         row("Images", (images.len(), used.len()), store.images_usage(&used)?),
         sum("Containers", &containers),
         sum("Local Volumes", &volumes(&engine)?),
         build_cache(&engine)?,
         // The count is that of removed containers whose metrics or logs are kept.
-        row("Metrics and Logs", (engine.removed().len(), 0), (history, history)),
+        row("Metrics and Logs", (engine.removed().len(), 0), (history, history.saturating_sub(tasks))),
     ];
     print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &[])?);
     Ok(ExitCode::SUCCESS)
