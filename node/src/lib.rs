@@ -40,6 +40,7 @@ mod public;
 #[cfg(test)]
 mod samples;
 pub mod secrets;
+mod service_events;
 pub mod sites;
 pub mod socket;
 pub mod spool;
@@ -302,7 +303,11 @@ impl Driver {
                 }
                 let tells =
                     !matches!(event, Event::Tick | Event::Reserved { .. } | Event::Report(..) | Event::Observation(_));
+                let note = service_events::describe(&self.core, &event, now);
                 self.core.handle(now, event);
+                if let Some(note) = note {
+                    self.note(&note);
+                }
                 if tells {
                     self.changed.notify_one();
                     self.edge.wake();
