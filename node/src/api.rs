@@ -126,6 +126,8 @@ pub struct Context {
     /// services. Used ports are looked up in the scheduler's state, so a request holds this lock
     /// until its service has appeared there.
     pub(super) ports: tokio::sync::Mutex<()>,
+    /// Read-locked by each remote command that stops this node, until its client has the result.
+    pub(crate) stopping_commands: Arc<tokio::sync::RwLock<()>>,
     ended: Mutex<Option<oneshot::Sender<End>>>,
 }
 
@@ -163,6 +165,7 @@ impl Context {
             feeds: feed::Feeds::default(),
             audit: audit::Audit::default(),
             ports: tokio::sync::Mutex::default(),
+            stopping_commands: Arc::default(),
             ended: Mutex::new(Some(ended)),
         })
     }

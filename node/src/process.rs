@@ -32,6 +32,8 @@ const LEFT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum time to wait at shutdown for the scheduler's queued writes to reach the replicated
 /// table.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
+/// Maximum time for a remote `mesh down` or `mesh leave` to send its result to the client.
+const RESULT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum time to wait at startup for the scheduler to load the tables and list the local
 /// containers. After that the API starts anyway, so that users can diagnose a broken engine.
 const READY_WITHIN: Duration = Duration::from_secs(20);
@@ -74,6 +76,8 @@ struct Process {
     tasks: Supervisor,
     /// Receives a shutdown request from the API.
     ended: oneshot::Receiver<End>,
+    /// See [`api::Context::stopping_commands`].
+    stopping_commands: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl Process {
@@ -250,8 +254,21 @@ impl Process {
         if let Some((secure, listen)) = secure.zip(options.api) {
             tasks.spawn("API over TLS", api::tls::serve(secure, listen.command_arguments, Arc::clone(&context)));
         }
+        let stopping_commands = Arc::clone(&context.stopping_commands);
         tasks.spawn("API", api::serve(listener, context));
-        Ok(Self { mesh, me, clock, port, handle, writer, socket, folder: options.mesh.dir, tasks, ended })
+        Ok(Self {
+            mesh,
+            me,
+            clock,
+            port,
+            handle,
+            writer,
+            socket,
+            folder: options.mesh.dir,
+            tasks,
+            ended,
+            stopping_commands,
+        })
     }
 
     /// Waits for a shutdown request and returns its kind. Returns an error if a task exits
@@ -293,8 +310,10 @@ impl Process {
         if let Some(roots) = self.port.roots().filter(|_| end == Some(End::Reboot)) {
             fleet::backfill::save(roots).await;
         }
-        self.tasks.stop().await;
+        // A command whose connection this node carries waits until the socket is gone.
         let _ = std::fs::remove_file(&self.socket);
+        drop(tokio::time::timeout(RESULT_WITHIN, self.stopping_commands.write()).await);
+        self.tasks.stop().await;
         // Ignore the error that occurs if the mesh layer has already stopped, as it has after
         // `mesh leave`.
         let _ = self.mesh.stop().await;

@@ -17,6 +17,7 @@ pub(super) mod up;
 
 use crate::commands::Global;
 use crate::error::Error;
+use crate::remote::caller;
 use clap::Args;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -136,7 +137,8 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
         true => ("/v1/down?reboot=1", ENDS_WITHIN + MOVES_WITHIN, "the host can be restarted"),
         false => ("/v1/down", ENDS_WITHIN, "its containers keep running"),
     };
-    if down.stop_proxy && !down.at.is_here() {
+    let node = || client::Client::new(global, &down.at).and_then(|client| client.process()).ok().flatten();
+    if down.stop_proxy && (!down.at.is_here() || node().is_some_and(|node| caller::is_carried_by(node.pid))) {
         return Err(Error::new("--stop-proxy works only on this host").hint("run the command on the node's host"));
     }
     if !down.stop_proxy || runs(global)? {
@@ -162,6 +164,10 @@ fn end(global: &Global, at: &client::HostFlag, path: &str, within: Duration) -> 
     client.send("POST", path, &[])?.ok()?;
     let deadline = Instant::now() + within;
     while let Some(process) = process.filter(|process| process.alive()) {
+        // A node that carries this command's connection removes its socket and then waits for us.
+        if caller::is_carried_by(process.pid) && !runs(global)? {
+            break;
+        }
         if Instant::now() > deadline {
             let text = format!("the node was asked to stop, but is still running after {} s", within.as_secs());
             return Err(Error::new(text).hint(format!("its PID: {}", process.pid)));

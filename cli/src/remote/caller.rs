@@ -13,6 +13,8 @@ use std::sync::OnceLock;
 
 /// The variable that names the private directory of a remote command. Child processes inherit it.
 pub(crate) const SESSION_VARIABLE: &str = "SHOAL_REMOTE_SESSION";
+/// The variable with the PID of the process that carries the connection: a node, or a part of sshd.
+pub(super) const CARRIER_VARIABLE: &str = "SHOAL_REMOTE_CARRIER";
 /// The request, in the private directory.
 pub(super) const REQUEST_FILE: &str = "request.json";
 /// The client's registry logins, in the private directory.
@@ -36,6 +38,11 @@ pub(crate) fn session() -> Option<&'static Session> {
         Some(Session { folder, request })
     };
     SESSION.get_or_init(load).as_ref()
+}
+
+/// Returns true if the connection to the remote client ends with the process `pid`.
+pub(crate) fn is_carried_by(pid: i32) -> bool {
+    is_remote() && std::env::var(CARRIER_VARIABLE).is_ok_and(|carrier| carrier.parse() == Ok(pid))
 }
 
 /// Returns true if this process runs for a remote client.

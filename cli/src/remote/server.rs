@@ -169,6 +169,7 @@ fn spawn(request: &Request, folder: &Path, terminal: Option<&File>) -> io::Resul
     Command::new("/proc/self/exe")
         .arg(START_COMMAND)
         .env(SESSION_VARIABLE, folder)
+        .env(caller::CARRIER_VARIABLE, nix::unistd::getppid().to_string())
         .env_remove("SHOAL_HOST")
         .envs(request.root.iter().map(|root| ("SHOAL_ROOT", root)))
         .envs(request.variables.iter().filter(|(name, _)| SETTINGS.contains(&name.as_str())))

@@ -36,9 +36,12 @@ pub(super) async fn begin(
     context.mesh.audit(call.actor.clone(), format!("run shoal {name}")).await?;
     let mut process = crate::streams::start_shoal(&[&arguments.0[..], &[name.into()]].concat())
         .map_err(|error| Problem::new(503, "cannot run commands", format!("failed to start shoal: {error}")))?;
+    let stops_node = name == "mesh down" || name == "mesh leave";
+    let running = stops_node.then(|| Arc::clone(&context.stopping_commands).try_read_owned());
     exec::upgrade(context, call, request, client::UPGRADE, move |mut stream| async move {
         // The process ends its command and exits when its socket closes.
         let _ = tokio::io::copy_bidirectional(&mut stream, &mut process).await;
+        drop(running);
     })
 }
 

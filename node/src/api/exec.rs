@@ -59,9 +59,16 @@ where
         let mut stream = TokioIo::new(stream);
         let (mut near, far) = tokio::io::duplex(BETWEEN_BYTES);
         context.handle.tasks.spawn("API stream", serve(far));
+        let revoked = async {
+            keys::ended(&context, &who).await;
+            // After `mesh leave`, no token can be checked. The node's exit ends the stream.
+            if context.mesh.has_stopped() {
+                std::future::pending::<()>().await;
+            }
+        };
         tokio::select! {
             _ = tokio::io::copy_bidirectional(&mut stream, &mut near) => {}
-            () = keys::ended(&context, &who) => {}
+            () = revoked => {}
         }
         drop(request);
     });
