@@ -7,6 +7,7 @@
 use crate::argv::takes_the_next;
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag};
+use crate::remote::selection::Selection;
 use clap::{Arg, ArgAction, Command};
 use engine::{Engine, Roots};
 use std::path::PathBuf;
@@ -42,6 +43,10 @@ struct Place {
 pub(super) fn names(global: &Global, definition: &Command, words: &[String]) -> Vec<String> {
     let Some((typed, before)) = words.split_last() else { return Vec::new() };
     let Some(place) = place(definition, before, typed) else { return Vec::new() };
+    // The names of this host mean nothing to another one, and connecting could ask for a password.
+    if place.root.is_none() && Selection::implied().is_ok_and(|selection| !selection.is_local()) {
+        return Vec::new();
+    }
     let root = place.root.or_else(|| global.root.clone());
     let mut all: Vec<String> = place.kinds.iter().flat_map(|kind| known(*kind, root.clone())).collect();
     all.retain(|name| name.starts_with(typed.as_str()) && !before.contains(name));
