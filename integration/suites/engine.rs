@@ -41,6 +41,8 @@ mod preservation;
 mod probes;
 #[path = "engine/process.rs"]
 mod process;
+#[path = "engine/races.rs"]
+mod races;
 #[path = "engine/rootless.rs"]
 mod rootless;
 #[path = "engine/security.rs"]

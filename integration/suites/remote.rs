@@ -174,3 +174,30 @@ fn the_current_context_applies_unless_a_root_or_another_context_is_given() {
         "far\ndefault\ncopy\ndefault\n"
     );
 }
+
+#[test]
+fn a_command_that_stops_the_node_reports_its_success_over_https() {
+    for line in ["mesh down", "mesh leave --yes"] {
+        let rig = Rig::https();
+        let _ = rig.shoal(line).ok();
+        eventually("the node has stopped", PATIENCE, || {
+            (!rig.server.cmd("ss").arg("-ltn").ok().contains(":4702")).then_some(())
+        });
+    }
+}
+
+#[test]
+fn creating_scaling_and_removing_a_service_are_events() {
+    let rig = Rig::https();
+    let output = std::fs::File::create(rig.file("events")).expect("writable");
+    let mut events =
+        rig.server.shoal(["mesh", "events", "--past"]).command().stdout(output).spawn().expect("it starts");
+    let create = format!("service create -d --name web --replicas 0 {IMAGE} true");
+    for (line, event) in
+        [(create.as_str(), "was created"), ("service scale -d web=1", "from 0 to 1"), ("service rm web", "was removed")]
+    {
+        let _ = rig.shoal(line).ok();
+        eventually(event, PATIENCE, || rig.read("events").contains(event).then_some(()));
+    }
+    events.kill().and_then(|()| events.wait()).expect("the process is ours");
+}

@@ -39,6 +39,20 @@ fn monitor_of(api: &Api, name: &str) -> String {
 }
 
 #[test]
+fn only_one_of_several_concurrent_starts_gets_204() {
+    let api = Api::start();
+    create(&api, "web", json!({}));
+    let mut connections = [(); 3].map(|()| api.connect());
+    for connection in &mut connections {
+        std::io::Write::write_all(connection, b"POST /containers/web/start HTTP/1.0\r\n\r\n").unwrap();
+    }
+    let mut codes = connections.map(|connection| std::io::read_to_string(connection).unwrap()[9..12].to_owned());
+    codes.sort();
+    // The answers of dockerd 28.5.2.
+    assert_eq!(codes, ["204", "304", "304"]);
+}
+
+#[test]
 fn each_step_of_the_lifecycle_has_the_status_code_of_docker() {
     let api = Api::start();
     let missing = api.post("/containers/create", &json!({"Image": "absent"})).expect(404);

@@ -114,3 +114,14 @@ fn cp_cannot_be_redirected_to_the_host_by_a_symlink_race() {
     assert_eq!(names, ["secret"], "cp wrote to the host");
     assert!(!place.host.root().join("stolen").exists(), "cp read from the host");
 }
+
+#[test]
+fn cp_maps_the_owners_in_the_volume_of_a_stopped_userns_container() {
+    let place = Place::new("cp-userns");
+    let _ = place.file("given", "text");
+    let _ = place.ok("create --name box --network none --userns auto -v data:/data BB sh -c 'stat -c %u:%g /data/*'");
+    for (name, owners) in [("before-the-first-start", "0:0"), ("later", "0:0\n0:0")] {
+        let _ = place.ok(&format!("cp ~/given box:/data/{name}"));
+        assert_eq!(place.ok("start -a box"), owners);
+    }
+}

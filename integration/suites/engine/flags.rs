@@ -32,7 +32,13 @@ fn long_resource_flags_are_applied_to_the_cgroup() {
     let place = Place::new("long");
     let _ = place.ok("run -d --name box --memory 64m --memory-reservation 32m --cpu-period 50000 --cpu-quota 25000 --cpuset-mems 0 BB sleep 1000");
     assert_eq!(place.cgroup_value("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "67108864");
-    if !kernel_ignores_v1_soft_limits() {
+    // dockerd 28.5.2 fails only at the start with so few CPUs, and gives no such warning.
+    let is_ignored = kernel_ignores_v1_soft_limits();
+    for line in ["create --name other --memory-reservation 32m BB true", "update --memory-reservation 16m other"] {
+        assert_eq!(place.run(line).expect_success().stderr.contains("has no effect"), is_ignored, "{line}");
+    }
+    let _ = place.refused("create --cpus 0.001 BB true", 125, "from 0.01");
+    if !is_ignored {
         assert_eq!(place.cgroup_value("box", ("memory", "memory.soft_limit_in_bytes"), "memory.low"), "33554432");
     }
     let quota = place.cgroup_value("box", ("cpu", "cpu.cfs_quota_us"), "cpu.max");

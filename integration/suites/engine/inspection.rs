@@ -208,3 +208,21 @@ fn boot_keeps_restart_always_containers_running() {
     let _ = place.ok("boot");
     assert_eq!(place.state("always", "Status"), "running");
 }
+
+#[test]
+fn impossible_dates_and_objects_of_another_type_are_refused() {
+    let place = Place::new("refusals");
+    let _ = place.ok("create --name box BB true");
+    // docker 28.5 with dockerd 28.5.2 gives the same results.
+    let _ = place.ok("logs --since 2028-02-29 box");
+    let lines = ["logs --since 2026-02-31 box", "logs --since 2026-02-01T00:00:00+99:00 box", "container inspect BB"];
+    assert_eq!(lines.map(|line| place.run(line).status.success()), [false; 3]);
+}
+
+#[test]
+fn diff_leaves_a_stopped_container_unmounted() {
+    let place = Place::new("diff-mounts");
+    let _ = place.ok("run --name box --network none BB touch /made");
+    assert!(place.ok("diff box").contains("A /made"));
+    assert!(integration::scratch::mounts_below(&place.host.root().join("run/containers")).is_empty());
+}

@@ -34,3 +34,11 @@ fn the_full_program_is_called_shoal_in_help_units_and_process_lists() {
     });
     events.kill().and_then(|()| events.wait()).expect("the process is ours");
 }
+
+#[test]
+fn a_symlink_in_path_finds_the_full_program_without_proc() {
+    let folder = integration::Scratch::new("no-proc");
+    std::os::unix::fs::symlink(binaries::shoal(), folder.join("shoal")).expect("the test has permission");
+    let script = "mount -t tmpfs none /proc && PATH=$0 shoal --version";
+    assert!(Cmd::new("unshare").args(["-m", "sh", "-c", script]).arg(folder.path()).ok().starts_with("shoal"));
+}

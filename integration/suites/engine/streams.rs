@@ -271,3 +271,36 @@ fn terminal_output_resumes_after_the_container_reopens_it() {
     let _ = place.cmd("run -dt --name box BB sh -c").arg(script).ok();
     eventually("output is logged again", PATIENCE, || place.ok("logs box").contains("back").then_some(()));
 }
+
+#[test]
+fn lost_output_is_an_error_and_a_closed_pipe_is_not() {
+    let place = Place::new("lost-output");
+    let _ = place.ok("run --name box --network none BB echo text");
+    // docker 28.5 exits with 1 for `version` and `logs`. Its `ps` ignores the error.
+    let lines = ["version", "logs box", "ps -a", "images", "inspect box", "--help", "grep text"];
+    let runtime = integration::Cmd::new(integration::binaries::built("shoal-runtime")).arg("features");
+    for command in lines.map(|line| place.cmd(line)).into_iter().chain([runtime]) {
+        let run = |stdout: std::process::Stdio| {
+            let out =
+                command.command().stdout(stdout).stderr(std::process::Stdio::piped()).output().expect("it starts");
+            (out.status.code(), String::from_utf8_lossy(&out.stderr).into_owned())
+        };
+        let (line, (code, text)) = (command.line(), run(std::fs::File::create("/dev/full").expect("it exists").into()));
+        assert!(
+            code == Some(1 + i32::from(line.contains("grep"))) && text.contains("No space"),
+            "{line}: {code:?} {text}"
+        );
+        let (_, closed) = std::io::pipe().expect("a pipe");
+        assert_eq!(run(closed.into()), (Some(0), String::new()), "{line}");
+    }
+}
+
+#[test]
+fn tail_keeps_a_long_line_whole_across_many_lines_of_the_other_stream() {
+    let place = Place::new("tail-pieces");
+    // Each part is larger than a pipe, so the monitor reads them in this order.
+    let script = r"head -c 100000 /dev/zero | tr '\0' x; seq 30000 >&2; echo";
+    let _ = place.cmd("run --name box --network none BB sh -c").arg(script).ok();
+    assert_eq!(place.ok("logs --tail 15000 box").len(), 100_000);
+    assert_eq!(place.ok("logs --tail 15000 --until 0s box").len(), 100_000);
+}

@@ -128,3 +128,56 @@ fn a_mesh_searches_all_nodes_and_names_a_node_that_does_not_answer() {
     let partial = first.shoal(["grep", "hello", "--timeout", "10s"]).run().expect_success();
     assert!(texts(&partial.stdout) == ["hello db 1"] && partial.stderr.contains("n2"), "{}", partial.stderr);
 }
+
+#[test]
+fn a_search_matches_the_text_behind_colours_and_json_escapes() {
+    let host = Host::new("grep-readable");
+    let _ = host.shoal(["load", "-i"]).arg(archive()).ok();
+    let lines = [
+        "\x1b[36mstatus=\x1b[0m500 ti\x1b(B\x1b[mmeout \x1b]8;;http://hidden\x07link",
+        r#"{"path":"\/api\/a"}"#,
+        r#"{"user":"M\u00fcller","msg":"a \u003e b","\u006bind":"\u001b[1mbold"}"#,
+        "\x1b[31m{\"level\":\"error\"}\x1b[0m",
+    ];
+    for driver in ["json-file", "k8s-file"] {
+        let run = host.shoal(["run", "--network", "none", "--name", driver, "--log-driver", driver]);
+        let _ = run.args([IMAGE, "printf", r"%s\n"]).args(lines).ok();
+    }
+    let check = || {
+        let count = |query: &str| host.shoal(["grep", "-c", "--", query]).run().stdout;
+        for query in ["status=500", "timeout", "/api/a", "Müller", r"M\u00fc", "\"a > b\"", "kind:bold", "level:error"]
+        {
+            assert_eq!(count(query), "2\n", "{query}");
+        }
+        assert_eq!(["36m", "hidden", "-status=500"].map(count), ["0\n", "0\n", "6\n"]);
+    };
+    check();
+    let _ = host.shoal(["rm", "json-file", "k8s-file"]).ok();
+    eventually("both logs are archived", PATIENCE, || {
+        let _ = host.shoal(["system", "compact"]).ok();
+        (fs::read_dir(host.root().join("data/observe/logs")).ok()?.count() >= 2).then_some(())
+    });
+    check();
+}
+
+#[test]
+fn messages_about_logs_and_history_name_the_real_cause() {
+    let host = Host::new("hints");
+    let _ = host.shoal(["load", "-i"]).arg(archive()).ok();
+    fs::create_dir_all(host.root().join("data/observe/tasks")).unwrap();
+    fs::write(host.root().join("data/observe/tasks/history"), vec![1; 4 << 20]).unwrap();
+    let _ = host.shoal(["run", "--rm", "--network", "none", "--name", "brief", IMAGE, "echo", "text"]).ok();
+    let cases = [
+        ("grep -v text", "-- -WORD"),
+        ("grep text --timeout 2m", "at most 60s"),
+        ("stats --since 1h brief", "removed"),
+        ("stats --since 1h --metric nosuch", "no series matches"),
+        ("system df --format {{.Type}}:{{.Reclaimable}}", "(0%)"),
+    ];
+    let wrong = cases.map(|(line, expected)| {
+        let out = host.shoal(line.split(' ')).run();
+        let is_right = (out.stdout.clone() + &out.stderr).contains(expected);
+        (!is_right || out.stderr.contains("--since")).then_some(out)
+    });
+    assert!(wrong.iter().all(Option::is_none), "{wrong:#?}");
+}

@@ -254,3 +254,31 @@ fn programs_are_stored(first: &Node, second: &Node) {
     stored(r#"many{name="many",n="9990"}"#, 1.0);
     stored(r#"visits{service="shop_web",stack="shop",node="n2"}"#, 7.0);
 }
+
+#[test]
+fn oom_kills_survive_restarts_and_a_shared_network_counts_once() {
+    let host = Host::new("counted-once");
+    let _ui = Server::start(&host.shoal(["ui", "--port", "4780"]));
+    let _ = host.shoal(["load", "-i"]).arg(archive()).ok();
+    for (name, network) in [("owner", "bridge"), ("guest", "container:owner"), ("outside", "host")] {
+        let _ = host.shoal(["run", "-d", "--name", name, "--network", network, IMAGE, "probe", "pause"]).ok();
+    }
+    let script = "echo >> /runs; [ $(wc -l < /runs) = 3 ] && exec sleep 1000; exec dd if=/dev/zero of=/dev/null bs=99M";
+    let run = host.shoal("run -d --name greedy --network none -m 16m --restart on-failure:1".split(' '));
+    let _ = run.args([IMAGE, "sh", "-c", script]).ok();
+    let value = |metric: &str, name: &str| {
+        let all = samples(&eventually("the page is served", PATIENCE, || get(&host, "http://127.0.0.1:4780/metrics")));
+        let label = format!("name=\"{name}");
+        all.into_iter().find(|((found, labels), _)| found == metric && labels.contains(&label)).map(|(_, value)| value)
+    };
+    eventually("both runs have ended", PATIENCE, || {
+        host.shoal(["inspect", "-f", "{{.State.Status}}", "greedy"]).ok().contains("exited").then_some(())
+    });
+    let has_traffic =
+        ["owner", "guest", "outside"].map(|name| value("container_network_receive_bytes_total", name).is_some());
+    assert_eq!((value("container_oom_events_total", "greedy"), has_traffic), (Some(2.0), [true, false, false]));
+    let _ = host.shoal(["restart", "greedy"]).ok();
+    assert_eq!(value("container_oom_events_total", "greedy"), Some(2.0));
+    // `docker stats` of dockerd 28.5.2 shows no traffic on the host's network either.
+    assert_eq!(host.shoal(["stats", "--no-stream", "--format", "{{.NetIO}}", "outside"]).ok(), "0B / 0B\n");
+}
