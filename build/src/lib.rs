@@ -18,7 +18,6 @@ pub mod progress;
 pub mod queue;
 pub mod record;
 pub mod request;
-mod wildcard;
 
 pub use error::BuildError;
 pub use host::Builder;

@@ -185,33 +185,8 @@ fn names(path: &Path) -> Result<Vec<(String, Digest)>, CopyError> {
 }
 
 fn wanted(tag: &str, include: &[String], exclude: &[String]) -> bool {
-    let matches = |globs: &[String]| globs.iter().any(|glob| glob_matches(glob, tag));
+    let matches = |globs: &[String]| globs.iter().any(|glob| oci::wildcard::matches(glob, tag));
     (include.is_empty() || matches(include)) && !matches(exclude)
-}
-
-/// Returns `true` if `text` matches `glob`, where `*` matches any text and `?` one character.
-///
-/// Backtracks only to the last `*`, so the running time is never exponential.
-#[must_use]
-pub fn glob_matches(glob: &str, text: &str) -> bool {
-    let (glob, text): (Vec<char>, Vec<char>) = (glob.chars().collect(), text.chars().collect());
-    let (mut g, mut t, mut star) = (0, 0, None);
-    while t < text.len() {
-        if g < glob.len() && glob[g] == '*' {
-            star = Some((g, t));
-            g += 1;
-        } else if g < glob.len() && (glob[g] == '?' || glob[g] == text[t]) {
-            g += 1;
-            t += 1;
-        } else if let Some((at, from)) = star {
-            g = at + 1;
-            t = from + 1;
-            star = Some((at, from + 1));
-        } else {
-            return false;
-        }
-    }
-    glob[g..].iter().all(|c| *c == '*')
 }
 
 fn describe(outcome: &Outcome, dry_run: bool) -> String {
@@ -242,18 +217,7 @@ mod tests {
 
     #[test]
     fn globs_choose_tags() {
-        for (glob, text, want) in [
-            ("*", "", true),
-            ("v1.*", "v1.2.3", true),
-            ("v1.*", "v2.1", false),
-            ("*-rc?", "1.0-rc1", true),
-            ("*-rc?", "1.0-rc10", false),
-            ("a*b*c", "axxbyyc", true),
-            ("a*b*c", "axxbyy", false),
-            ("latest", "latest", true),
-        ] {
-            assert_eq!(glob_matches(glob, text), want, "{glob} {text}");
-        }
+        assert!(wanted("v1", &["v[0-9]".into()], &[]));
         assert!(wanted("v1", &[], &[]));
         assert!(!wanted("v1", &["v2*".into()], &[]));
         assert!(!wanted("v1", &["v*".into()], &["v1".into()]));

@@ -18,6 +18,8 @@ pub mod quantity;
 #[cfg(feature = "image")]
 pub mod reference;
 pub mod spec;
+#[cfg(feature = "image")]
+pub mod wildcard;
 
 pub use container_id::ContainerId;
 #[cfg(feature = "image")]

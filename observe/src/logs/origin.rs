@@ -1,6 +1,7 @@
 //! The container that wrote a log, and the selection of containers by name.
 
 use crate::metrics::names::container_labels;
+use oci::wildcard;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -35,12 +36,13 @@ impl Origin {
     /// Returns true if `pattern` names the container's service (`web`) or replica (`web.2`).
     pub(super) fn is_service(&self, pattern: &str) -> bool {
         !self.service.is_empty()
-            && (glob(pattern, &self.service) || glob(pattern, &format!("{}.{}", self.service, self.slot)))
+            && (wildcard::matches(pattern, &self.service)
+                || wildcard::matches(pattern, &format!("{}.{}", self.service, self.slot)))
     }
 
     /// Returns true if `pattern` is the container's name or the beginning of its ID.
     pub(super) fn is_container(&self, pattern: &str) -> bool {
-        glob(pattern, &self.name) || (pattern.len() >= ID_DIGITS_MIN && self.id.starts_with(pattern))
+        wildcard::matches(pattern, &self.name) || (pattern.len() >= ID_DIGITS_MIN && self.id.starts_with(pattern))
     }
 
     /// Returns a hash of the service, or else of the name. Containers with the same owner share
@@ -61,12 +63,4 @@ impl Origin {
 /// Returns the first 16 digits of a container's ID, which identify it in cursors and line IDs.
 pub(super) fn key(id: &str) -> &str {
     id.get(..16).unwrap_or(id)
-}
-
-/// Returns true if `text` equals `pattern`, in which `*` stands for any text.
-pub(super) fn glob(pattern: &str, text: &str) -> bool {
-    let Some((head, rest)) = pattern.split_once('*') else { return pattern == text };
-    let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let inner = text.strip_prefix(head).and_then(|text| text.strip_suffix(tail));
-    inner.and_then(|inner| middle.split('*').try_fold(inner, |text, part| Some(text.split_once(part)?.1))).is_some()
 }

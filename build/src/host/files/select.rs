@@ -13,7 +13,7 @@ use crate::graph;
 use crate::host::now;
 use crate::ignore::Ignore;
 use crate::progress::Cancel;
-use crate::wildcard::{Malformed, Pattern, components, has_wildcards};
+use oci::wildcard::{Malformed, Pattern, components, has_wildcards};
 use std::sync::Arc;
 
 /// The number of walks after which a context that keeps changing is an error.

@@ -7,7 +7,7 @@ use super::view::View;
 use crate::error::BuildError;
 use crate::ignore::{Ignore, LastMatch};
 use crate::progress::Cancel;
-use crate::wildcard::Pattern;
+use oci::wildcard::Pattern;
 use std::collections::HashSet;
 use std::io;
 

@@ -33,10 +33,10 @@ pub(crate) struct Args {
     #[arg(short, long)]
     all: bool,
     /// Copy only tags that match this glob (can be repeated)
-    #[arg(long, value_name = "GLOB")]
+    #[arg(long, value_name = "GLOB", value_parser = glob)]
     include: Vec<String>,
     /// Skip tags that match this glob (can be repeated)
-    #[arg(long, value_name = "GLOB")]
+    #[arg(long, value_name = "GLOB", value_parser = glob)]
     exclude: Vec<String>,
     /// Bandwidth limit per direction in bytes per second, such as 10M
     #[arg(long, value_name = "BYTES", value_parser = bandwidth)]
@@ -148,6 +148,11 @@ fn side(text: &str) -> Result<Place, Error> {
 /// Returns `true` if the repository name includes a tag or digest.
 fn is_tagged(text: &str) -> bool {
     text.rsplit('/').next().is_some_and(|last| last.contains([':', '@']))
+}
+
+/// Checks the syntax of a pattern for tags.
+fn glob(text: &str) -> Result<String, oci::wildcard::Malformed> {
+    oci::wildcard::Pattern::simple(text).map(|_| text.to_owned())
 }
 
 /// Parses a nonzero bandwidth in bytes per second.

@@ -7,6 +7,7 @@ use crate::host::clock;
 use crate::time::Nanos;
 use image::{ImageRecord, Store};
 use oci::config::ImageConfig;
+use oci::wildcard::Pattern;
 
 const KEYS: &[&str] = &["dangling", "reference", "label", "label!", "before", "since", "until"];
 
@@ -14,7 +15,7 @@ const KEYS: &[&str] = &["dangling", "reference", "label", "label!", "before", "s
 #[derive(Debug, Default)]
 pub struct ImageFilter {
     dangling: Option<bool>,
-    references: Vec<String>,
+    references: Vec<Pattern>,
     /// Each label as `KEY[=VALUE]`, with true if it is required and false if it is excluded.
     labels: Vec<(String, bool)>,
     before: Option<Nanos>,
@@ -29,7 +30,10 @@ impl ImageFilter {
             let (key, value) = split(text, KEYS)?;
             match key {
                 "dangling" => filter.dangling = Some(boolean(key, value)?),
-                "reference" => filter.references.push(value.to_owned()),
+                "reference" => {
+                    let malformed = |_| FilterError::value(key, value, "a pattern such as app:1.* or team/[ab]pp");
+                    filter.references.push(Pattern::simple(value).map_err(malformed)?);
+                }
                 "before" => filter.before = Some(created(&store.config(&store.find(value)?)?)),
                 "since" => filter.since = Some(created(&store.config(&store.find(value)?)?)),
                 "until" => {
@@ -57,44 +61,8 @@ impl ImageFilter {
     pub fn matches_name(&self, name: &oci::Reference) -> bool {
         self.references.is_empty()
             || self.references.iter().any(|pattern| {
-                let familiar = (name.familiar_name(), name.familiar());
-                let full = (name.name(), name.to_string());
-                [familiar, full].iter().any(|(bare, whole)| glob(pattern, bare) || glob(pattern, whole))
+                let forms = [name.familiar_name(), name.familiar(), name.name(), name.to_string()];
+                forms.iter().any(|form| pattern.matches(form.as_bytes()))
             })
-    }
-}
-
-/// Returns `true` if `text` matches the glob `pattern`. `*` and `?` do not match `/`.
-fn glob(pattern: &str, text: &str) -> bool {
-    let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
-    // Dynamic programming: `reachable[j]` is true if the pattern so far matches the first j
-    // characters.
-    let mut reachable = vec![false; text.len() + 1];
-    reachable[0] = true;
-    for part in pattern {
-        let mut next = vec![false; text.len() + 1];
-        for j in 0..=text.len() {
-            next[j] = match part {
-                '*' => reachable[j] || (j > 0 && next[j - 1] && text[j - 1] != '/'),
-                '?' => j > 0 && reachable[j - 1] && text[j - 1] != '/',
-                part => j > 0 && reachable[j - 1] && text[j - 1] == part,
-            };
-        }
-        reachable = next;
-    }
-    reachable[text.len()]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn patterns_match_names_by_component() {
-        assert!(glob("alp*", "alpine"));
-        assert!(glob("*:3.?", "alpine:3.2"));
-        assert!(!glob("*", "user/app"));
-        assert!(glob("user/*", "user/app"));
-        assert!(!glob("alpine", "alpine:3"));
     }
 }

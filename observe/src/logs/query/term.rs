@@ -2,7 +2,7 @@
 
 use crate::logs::fields;
 use crate::logs::need::Need;
-use crate::logs::origin::{Origin, glob};
+use crate::logs::origin::Origin;
 use crate::logs::readable;
 use engine::log::Stream;
 use regex::bytes::Regex;
@@ -76,7 +76,7 @@ impl Term {
         match self {
             Self::Service(pattern) => Some(origin.is_service(pattern)),
             Self::Container(pattern) => Some(origin.is_container(pattern)),
-            Self::Node(pattern) => Some(glob(pattern, &origin.node)),
+            Self::Node(pattern) => Some(oci::wildcard::matches(pattern, &origin.node)),
             Self::Text { .. } | Self::Field { .. } | Self::Stream(_) => None,
         }
     }

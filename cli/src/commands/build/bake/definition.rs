@@ -3,7 +3,7 @@
 use crate::commands::build::explain::printable;
 use crate::error::Error;
 use build::request::boolean;
-use image::mirror::glob_matches;
+use oci::wildcard;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::btree_map::Entry;
@@ -136,7 +136,7 @@ impl Definition {
     }
 
     fn matching(&self, pattern: &str) -> Result<Vec<String>, Error> {
-        let found: Vec<String> = self.target.keys().filter(|name| glob_matches(pattern, name)).cloned().collect();
+        let found: Vec<String> = self.target.keys().filter(|name| wildcard::matches(pattern, name)).cloned().collect();
         if found.is_empty() { Err(unknown(pattern)) } else { Ok(found) }
     }
 
@@ -162,7 +162,7 @@ impl Definition {
         }
         merge(&mut all, own);
         let mut replaced = BTreeSet::new();
-        for one in overrides.iter().filter(|one| glob_matches(&one.pattern, name)) {
+        for one in overrides.iter().filter(|one| wildcard::matches(&one.pattern, name)) {
             // The first value for a list replaces it, and further ones add to it.
             if !one.adds && one.value.is_array() && replaced.insert(&one.key) {
                 all.remove(&one.key);

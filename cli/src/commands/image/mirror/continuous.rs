@@ -31,10 +31,10 @@ pub(crate) struct Add {
     #[arg(short, long)]
     all: bool,
     /// Copy only tags that match this glob (can be repeated)
-    #[arg(long, value_name = "GLOB")]
+    #[arg(long, value_name = "GLOB", value_parser = super::glob)]
     include: Vec<String>,
     /// Skip tags that match this glob (can be repeated)
-    #[arg(long, value_name = "GLOB")]
+    #[arg(long, value_name = "GLOB", value_parser = super::glob)]
     exclude: Vec<String>,
     /// Bandwidth limit per direction in bytes per second, such as 10M
     #[arg(long, value_name = "BYTES", value_parser = bandwidth)]

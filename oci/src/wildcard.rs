@@ -1,4 +1,4 @@
-//! Wildcards in the sources of COPY and in ignore files.
+//! Wildcards in the sources of COPY, in ignore files and in filters of names.
 //!
 //! `*`, `?`, `[a-z]`, `[^a-z]` and `\` mean what they mean for Go's `filepath.Match`. Ignore files
 //! add `**`. A match takes time proportional to the lengths of pattern and path multiplied.
@@ -7,12 +7,12 @@ use std::ops::RangeInclusive;
 
 /// A compiled pattern. It matches whole paths, which need not be UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Pattern(Vec<Token>);
+pub struct Pattern(Vec<Token>);
 
 /// A pattern with an unclosed or empty `[`, or with `\` at its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a character class or an escape is incomplete")]
-pub(crate) struct Malformed;
+pub struct Malformed;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Token {
@@ -34,12 +34,12 @@ type Chars<'a> = std::iter::Peekable<std::str::Chars<'a>>;
 
 impl Pattern {
     /// Compiles a pattern in which `**` is the same as `*`.
-    pub(crate) fn simple(text: &str) -> Result<Self, Malformed> {
+    pub fn simple(text: &str) -> Result<Self, Malformed> {
         Self::parse(text, false)
     }
 
     /// Compiles a pattern in which `**` matches any number of directories.
-    pub(crate) fn recursive(text: &str) -> Result<Self, Malformed> {
+    pub fn recursive(text: &str) -> Result<Self, Malformed> {
         Self::parse(text, true)
     }
 
@@ -74,7 +74,7 @@ impl Pattern {
     }
 
     /// Returns true if the pattern matches all of `path`.
-    pub(crate) fn matches(&self, path: &[u8]) -> bool {
+    pub fn matches(&self, path: &[u8]) -> bool {
         // Most patterns begin or end with a literal, which rejects most paths without allocating.
         match &self.0[..] {
             [Token::Literal(whole)] => return path == whole.as_bytes(),
@@ -93,7 +93,7 @@ impl Pattern {
     }
 
     /// Returns true if the pattern can match a path below `directory`.
-    pub(crate) fn can_match_below(&self, directory: &[u8]) -> bool {
+    pub fn can_match_below(&self, directory: &[u8]) -> bool {
         let prefix = [directory, b"/"].concat();
         let mut reached = vec![0];
         for token in &self.0 {
@@ -169,8 +169,14 @@ fn class(chars: &mut Chars<'_>) -> Result<Token, Malformed> {
     Ok(Token::Class { negated, ranges })
 }
 
+/// Returns true if `text` matches a [simple](Pattern::simple) pattern. A malformed pattern matches
+/// nothing.
+pub fn matches(pattern: &str, text: &str) -> bool {
+    Pattern::simple(pattern).is_ok_and(|pattern| pattern.matches(text.as_bytes()))
+}
+
 /// Returns true if `text` has a `*`, `?` or `[` that is not escaped.
-pub(crate) fn has_wildcards(text: &str) -> bool {
+pub fn has_wildcards(text: &str) -> bool {
     let mut is_escaped = false;
     text.chars().any(|next| {
         let is_special = !is_escaped && matches!(next, '*' | '?' | '[');
@@ -180,7 +186,7 @@ pub(crate) fn has_wildcards(text: &str) -> bool {
 }
 
 /// Splits a path into names, and resolves `.` and `..` without leaving the root.
-pub(crate) fn components(path: &str) -> Vec<&str> {
+pub fn components(path: &str) -> Vec<&str> {
     let mut names = Vec::new();
     for name in path.split('/') {
         match name {
