@@ -1,10 +1,12 @@
 //! Turns a Dockerfile into the graph of steps for one target and platform.
 
+mod changes;
 mod outline;
 mod planner;
 #[cfg(test)]
 mod tests;
 
+pub use changes::Instructions;
 pub use outline::{Argument, Credential, Outline, Target};
 
 use crate::dockerfile::directives::{Directives, check_front_end};

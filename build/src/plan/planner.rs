@@ -22,7 +22,7 @@ use crate::dockerfile::{Span, Statement};
 use crate::error::{BuildError, Diagnostic};
 use crate::graph::{BaseImage, Graph, Node, NodeId, Op};
 use oci::Platform;
-use oci::config::{CONFIG_BYTES_MAX, History, ImageConfig};
+use oci::config::{CONFIG_BYTES_MAX, ExecutionConfig, History, ImageConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -178,6 +178,23 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// Applies the instructions after the first FROM to `config`. They must not need any files.
+    pub(super) fn change(&mut self, config: ExecutionConfig) -> Result<ExecutionConfig, Diagnostic> {
+        let file = self.file;
+        let is_refused = |name: &str| matches!(name, "ADD" | "ARG" | "COPY" | "FROM" | "MAINTAINER" | "RUN");
+        if let Some(refused) = file.statements().skip(1).find(|statement| is_refused(&statement.name())) {
+            let fault = Fault::new(format!("{} is not a valid change command", refused.name()));
+            return Err(fault.hint("use it in a Dockerfile").at(&refused.span));
+        }
+        let node = self.node(&Origin::Scratch, 0, &file.stages[0].statement.span);
+        let mut state = State::new(0, node, ImageConfig { config, ..ImageConfig::default() });
+        for instruction in file.instructions() {
+            let step = Step { planner: self, state: &mut state, statement: &instruction.statement };
+            step.plan(instruction).map_err(|fault| fault.at(&instruction.statement.span))?;
+        }
+        Ok(state.config.config)
+    }
+
     pub(super) fn into_graph(mut self) -> Result<Graph, BuildError> {
         let skipped = (0..self.stages.len()).filter(|&index| self.stages[index].is_none());
         let skipped = skipped.map(|index| self.stage_name(index)).collect();
@@ -235,6 +252,19 @@ impl<'a> Planner<'a> {
 
     fn error_in_from(&self, index: usize, fault: Fault) -> BuildError {
         self.input.error(fault.at(&self.file.stages[index].statement.span))
+    }
+}
+
+impl State {
+    /// Returns the state of a stage that starts with the files of `node` and with `config`.
+    fn new(index: usize, node: NodeId, config: ImageConfig) -> Self {
+        let mut variables = Variables::default();
+        for entry in &config.config.env {
+            let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
+            variables.set(name, value);
+        }
+        let (steps, arguments) = (Vec::new(), BTreeSet::new());
+        Self { index, node, config, variables, arguments, steps, has_cmd: false, has_workdir: false }
     }
 }
 

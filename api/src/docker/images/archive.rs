@@ -1,13 +1,14 @@
 //! Images in tar archives: save, load and import.
 
-use super::commit::changes;
 use super::{names, progress};
 use crate::docker::context::Context;
 use crate::docker::error::ApiError;
 use crate::docker::request::Request;
 use crate::docker::response::{JSON, Response};
+use build::plan::Instructions;
 use engine::host::images::Images;
 use image::archive::{self, Format};
+use image::change::Changes as _;
 use image::policy::Policy;
 use image::remote::environment;
 use oci::Platform;
@@ -75,10 +76,8 @@ pub(super) fn load(context: &Context, request: &mut Request) -> Result<Response,
 /// Handles `POST /images/create` with `fromSrc=-`.
 pub(super) fn import(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let (name, platform) = (names::new_name(request)?, names::platform(request)?);
-    let mut config = ExecutionConfig::default();
-    for change in changes(request) {
-        image::change::apply(&mut config, &change).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    }
+    let config = Instructions(request.queries("changes")).apply_to(ExecutionConfig::default());
+    let config = config.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let message = request.query("message").unwrap_or("Imported from -").to_owned();
     let id = context.images()?.import(request.body(), name.as_ref(), config, message, platform)?;
     Ok(Response::bytes(JSON, progress::line(&json!({"status": id}))))

@@ -7,12 +7,14 @@ use crate::docker::error::ApiError;
 use crate::docker::json;
 use crate::docker::request::Request;
 use crate::docker::response::Response;
+use build::plan::Instructions;
 use engine::CommitOptions;
 use hyper::StatusCode;
 use oci::config::{ExecutionConfig, Healthcheck};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The members of the request's container config that an image can hold.
 #[derive(Debug, Default, Deserialize)]
@@ -76,16 +78,9 @@ pub(super) fn commit(context: &Context, request: &mut Request) -> Result<Respons
         author: request.query("author").unwrap_or_default().to_owned(),
         message: request.query("comment").unwrap_or_default().to_owned(),
         config: body.unwrap_or_default().into(),
-        changes: changes(request),
+        changes: Some(Arc::new(Instructions(request.queries("changes")))),
         no_pause: !request.flag_or("pause", true),
     };
     let id = context.engine.commit(request.query("container").unwrap_or_default(), &options)?;
     Ok(Response::json(&serde_json::json!({"Id": id})).status(StatusCode::CREATED))
-}
-
-/// Returns the Dockerfile instructions in the parameters `changes`. One value may hold several
-/// lines.
-pub(super) fn changes(request: &Request) -> Vec<String> {
-    let text = request.queries("changes").join("\n").replace("\\\n", "");
-    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
 }

@@ -1,7 +1,7 @@
 //! FROM and `--from`: finds the stage, image or context behind a name, and starts a stage on it.
 
 use super::{Origin, Planner, State, Step, bytes, set_platform, undefined};
-use crate::dockerfile::expand::{Expanded, Variables};
+use crate::dockerfile::expand::Expanded;
 use crate::dockerfile::fault::{Fault, quoted, similar};
 use crate::dockerfile::instruction::{Instruction, Kind, Setting};
 use crate::dockerfile::rules::Rule;
@@ -13,7 +13,6 @@ use crate::request::Source;
 use container::conversion::DEFAULT_PATH;
 use oci::config::{History, ImageConfig};
 use oci::{Platform, Reference};
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 const SCRATCH: &str = "scratch";
@@ -69,16 +68,11 @@ impl<'a> Planner<'a> {
         }
         let statement = &file.stages[index].statement;
         let config = self.base_config(head, &statement.span)?;
-        let mut variables = Variables::default();
-        for entry in &config.config.env {
-            let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
-            variables.set(name, value);
-        }
         let first_new = self.nodes.len();
         let node = self.node(&head.base, index, &statement.span);
         let is_step = node.0 == first_new && matches!(self.nodes[node.0].op, Op::Image(_));
-        let (steps, arguments) = (Vec::from_iter(is_step.then_some(node)), BTreeSet::new());
-        let mut state = State { index, node, config, variables, arguments, steps, has_cmd: false, has_workdir: false };
+        let mut state = State::new(index, node, config);
+        state.steps.extend(is_step.then_some(node));
         if matches!(head.base, Origin::Context(_)) {
             // A context has no layers, so its files become one.
             let copy = Copy {

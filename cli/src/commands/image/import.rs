@@ -3,6 +3,7 @@
 use crate::commands::Global;
 use crate::error::Error;
 use crate::remote::caller;
+use image::change::Changes as _;
 use oci::{Platform, Reference};
 use std::io::Read;
 use std::process::ExitCode;
@@ -30,10 +31,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let images = super::open(global)?;
-    let mut config = oci::config::ExecutionConfig::default();
-    for change in &args.change {
-        image::change::apply(&mut config, change)?;
-    }
+    let config = build::plan::Instructions(args.change.clone()).apply_to(oci::config::ExecutionConfig::default())?;
     let message = args.message.clone().unwrap_or_else(|| format!("Imported from {}", args.file));
     let archive: Box<dyn Read + Send> = match args.file.as_str() {
         "-" => Box::new(std::io::stdin()),

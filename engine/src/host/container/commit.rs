@@ -7,11 +7,13 @@ use crate::container::record::Status;
 use crate::error::EngineError;
 use crate::host::clock::now;
 use crate::time::rfc3339;
+use image::change::Changes;
 use image::layer::diff::{self, Form};
 use oci::config::{ExecutionConfig, History};
 use oci::manifest::{ImageManifest, media};
 use oci::{Digest, Reference};
 use std::io::Write;
+use std::sync::Arc;
 
 /// Options for `commit`.
 #[derive(Debug, Clone, Default)]
@@ -24,7 +26,7 @@ pub struct CommitOptions {
     /// Settings that override those of the container. Empty fields have no effect.
     pub config: ExecutionConfig,
     /// Dockerfile instructions to apply to the image configuration.
-    pub changes: Vec<String>,
+    pub changes: Option<Arc<dyn Changes>>,
     /// Do not pause a running container during the commit.
     pub no_pause: bool,
 }
@@ -113,9 +115,8 @@ impl Engine {
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         changed(&mut config.config, &container.record)?;
         overlay(&mut config.config, options.config.clone());
-        for change in &options.changes {
-            image::change::apply(&mut config.config, change)
-                .map_err(|error| EngineError::Invalid(error.to_string()))?;
+        if let Some(changes) = &options.changes {
+            config.config = changes.apply_to(config.config).map_err(|error| EngineError::Invalid(error.to_string()))?;
         }
         config.created.clone_from(&time);
         config.author = text(&options.author);
