@@ -56,7 +56,10 @@ pub fn import(store: &Store, stream: impl Read + Send, options: ImportOptions) -
 
 /// Stores a layer, recompressed by [`compression::layer`] if needed. Returns its digest and size.
 pub(super) fn store_layer(store: &Store, stream: impl Read + Send) -> Result<(Digest, u64), StoreError> {
-    let failed = StoreError::io("copy a layer into", store.path());
+    let failed = |error: io::Error| match compression::is_damage(&error) {
+        true => super::refused(error.to_string()),
+        false => StoreError::io("copy a layer into", store.path())(error),
+    };
     let mut ingest = store.ingest(None, None)?;
     let copy = compression::layer(stream).and_then(|mut stream| io::copy(&mut stream, &mut ingest));
     copy.and_then(|_| ingest.flush()).map_err(failed)?;
@@ -64,20 +67,14 @@ pub(super) fn store_layer(store: &Store, stream: impl Read + Send) -> Result<(Di
 }
 
 /// Returns a blob's uncompressed digest and its compression format. Fails if it is not a tar.
-fn plain_digest(store: &Store, digest: &Digest) -> Result<(Digest, Compression), StoreError> {
+pub(super) fn plain_digest(store: &Store, digest: &Digest) -> Result<(Digest, Compression), StoreError> {
     let path = store.layout().blob_path(digest);
     let file = store.open_blob(digest)?;
     let (stream, compression) = compression::plain(file).map_err(StoreError::io("read", &path))?;
     let mut hashed = Hashed { stream, hasher: Hasher::new(Algorithm::Sha256) };
     let mut reader = Reader::new(&mut hashed);
-    loop {
-        match reader.next_entry() {
-            Ok(Some(_)) => {}
-            Ok(None) => break,
-            Err(error) => return Err(super::refused(error.to_string())),
-        }
-    }
-    reader.drain().map_err(|error| super::refused(error.to_string()))?;
+    while reader.next_entry().map_err(super::load::tar)?.is_some() {}
+    reader.drain().map_err(super::load::tar)?;
     Ok((hashed.hasher.finish(), compression))
 }
 

@@ -404,7 +404,7 @@ fn join(path: &str, link: &str) -> String {
     parts.join("/")
 }
 
-fn tar(error: TarError) -> StoreError {
+pub(super) fn tar(error: TarError) -> StoreError {
     let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
     refused(format!("{error}{cause}"))
 }

@@ -53,16 +53,16 @@ pub fn plain<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn Read + Se
     let (stream, compression) = recognise(stream)?;
     let reader: Box<dyn Read + Send + 'a> = match compression {
         Compression::None => stream,
-        Compression::Gzip => Box::new(Gzip { member: Some(GzDecoder::new(stream)) }),
+        Compression::Gzip => Box::new(Labelled("gzip", Gzip { member: Some(GzDecoder::new(stream)) })),
         Compression::Zstd => {
             let mut decoder = zstd::stream::read::Decoder::with_buffer(stream)?;
             decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
-            Box::new(decoder)
+            Box::new(Labelled("zstd", decoder))
         }
-        Compression::Bzip2 => Box::new(bzip2::bufread::MultiBzDecoder::new(stream)),
+        Compression::Bzip2 => Box::new(Labelled("bzip2", bzip2::bufread::MultiBzDecoder::new(stream))),
         Compression::Xz => {
             let limit = XZ_DICTIONARY_MIB_MAX * 1024 + XZ_EXTRA_KIB;
-            Box::new(Xz(lzma_rust2::XzReader::new_mem_limit(stream, true, limit)))
+            Box::new(Labelled("xz", Xz(lzma_rust2::XzReader::new_mem_limit(stream, true, limit))))
         }
     };
     Ok((reader, compression))
@@ -96,6 +96,23 @@ fn recognise<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn BufRead +
     let compression = Compression::sniff(&start);
     let whole = io::Cursor::new(start).chain(stream);
     Ok((Box::new(BufReader::with_capacity(BUFFER_BYTES, whole)), compression))
+}
+
+/// Returns `true` if a decoder's error blames its input.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof)
+}
+
+/// A decoder with the name of its format, which it adds to errors about damaged input.
+struct Labelled<R>(&'static str, R);
+
+impl<R: Read> Read for Labelled<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.1.read(buffer).map_err(|error| match is_damage(&error) {
+            true => io::Error::new(error.kind(), format!("the {} data is damaged or cut short: {error}", self.0)),
+            false => error,
+        })
+    }
 }
 
 /// An xz decoder with a clear error message for oversized dictionaries.

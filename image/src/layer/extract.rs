@@ -178,6 +178,10 @@ impl Extractor {
     fn entry(&mut self, entry: &Entry, data: &mut dyn Data) -> Result<(), ExtractError> {
         let (directory, name) = split(&entry.path);
         if name.is_empty() {
+            // dockerd skips a file without a name.
+            if entry.kind == Kind::File {
+                return Ok(());
+            }
             if entry.kind != Kind::Directory {
                 return Err(refused(entry, "the root can only be a directory"));
             }
@@ -185,7 +189,7 @@ impl Extractor {
             self.remember_directory(entry);
             return Ok(());
         }
-        let whiteout = if self.options.whiteouts == Whiteouts::Keep { Name::Plain } else { whiteout::name(name) };
+        let whiteout = if self.options.whiteouts == Whiteouts::Keep { Name::Plain } else { whiteout::of(entry, name) };
         if whiteout == Name::Reserved || (whiteout != Name::Plain && entry.kind == Kind::Directory) {
             return Ok(());
         }
@@ -217,9 +221,6 @@ impl Extractor {
         let device = matches!(entry.kind, Kind::Char | Kind::Block);
         if device && !self.options.owners {
             return Ok(());
-        }
-        if entry.kind == Kind::Char && entry.device == (0, 0) && self.options.whiteouts.is_overlay() {
-            return Err(refused(entry, "a character device 0:0 would hide files of lower layers"));
         }
         let inode = inode(parent, entry)?;
         if entry.kind == Kind::HardLink {

@@ -1,8 +1,8 @@
 //! A tar reader for untrusted input. Supports ustar, PAX, GNU long names, all sparse formats and
 //! base-256 numbers.
 //!
-//! Paths are normalized and `..` is rejected. Sizes are checked before allocating. Input that tar
-//! implementations interpret differently is rejected.
+//! Paths are normalized and cannot leave the root. Sizes are checked before allocating. Odd input
+//! is read as dockerd reads it, but an entry with two names or two extended headers is rejected.
 
 mod pax;
 
@@ -139,7 +139,6 @@ pub struct Reader<R> {
     /// Number of padding bytes before the next header.
     padding: u64,
     ended: bool,
-    accepts_unpadded_end: bool,
     /// The unused part of the [`METADATA_BYTES_MAX`] budget.
     metadata_left: u64,
 }
@@ -147,21 +146,7 @@ pub struct Reader<R> {
 impl<R: Read> Reader<R> {
     /// Creates a reader that starts at the current position of `inner`.
     pub fn new(inner: R) -> Self {
-        Self {
-            inner,
-            position: 0,
-            remaining: 0,
-            padding: 0,
-            ended: false,
-            accepts_unpadded_end: false,
-            metadata_left: METADATA_BYTES_MAX,
-        }
-    }
-
-    /// Lets the stream end right after the data of an entry, as Go's reader does.
-    #[must_use]
-    pub fn accepting_unpadded_end(self) -> Self {
-        Self { accepts_unpadded_end: true, ..self }
+        Self { inner, position: 0, remaining: 0, padding: 0, ended: false, metadata_left: METADATA_BYTES_MAX }
     }
 
     /// Returns the number of bytes read so far.
@@ -179,7 +164,8 @@ impl<R: Read> Reader<R> {
         self.skip(self.remaining)?;
         self.remaining = 0;
         match self.skip_padding() {
-            Err(TarError::Truncated { .. }) if self.accepts_unpadded_end => self.ended = true,
+            // Some clients omit the last padding: see `findings/docker_build_unpadded_tar.sh`.
+            Err(TarError::Truncated { .. }) => self.ended = true,
             skipped => skipped?,
         }
         let mut pax: Option<Pax> = None;
@@ -191,7 +177,8 @@ impl<R: Read> Reader<R> {
             }
             let at = self.position;
             let Some(block) = self.header_block()? else {
-                if pax.is_some() || long_name.is_some() || long_link.is_some() {
+                let has_end_marker = self.position > at;
+                if !has_end_marker && (pax.is_some() || long_name.is_some() || long_link.is_some()) {
                     return Err(header(at, "the archive ends after an extended header without an entry"));
                 }
                 return Ok(None);
@@ -284,9 +271,6 @@ impl<R: Read> Reader<R> {
         }
         let kind = match flag {
             0 | b'0' | b'7' if slash && (flag == 0 || stored_size == 0) => Kind::Directory,
-            0 | b'0' | b'7' | b'S' if slash => {
-                return Err(refused("a file whose name ends in a slash: readers disagree about it".into()));
-            }
             0 | b'0' | b'7' | b'S' => Kind::File,
             b'1' => Kind::HardLink,
             b'2' => Kind::Symlink,
@@ -301,16 +285,8 @@ impl<R: Read> Reader<R> {
                 )));
             }
         };
-        // Only regular files have data, so reject a non-zero size on other entry types. Tar readers
-        // disagree on whether to skip that many bytes, which an attacker could use to hide entries
-        // from some of them. Hard links are exempt, because their ustar header may repeat the size
-        // of the link target.
-        let stored = match kind {
-            Kind::File => stored_size,
-            Kind::HardLink if pax.size.unwrap_or(0) == 0 => 0,
-            _ if stored_size == 0 => 0,
-            _ => return Err(refused(format!("it claims {stored_size} bytes of data but its type has none"))),
-        };
+        // Only regular files have data. Some writers record the size from `stat` for every type.
+        let stored = if kind == Kind::File { stored_size } else { 0 };
         self.remaining = stored;
         self.padding = stored.next_multiple_of(BLOCK) - stored;
         let (size, sparse) = match (kind, flag) {
@@ -355,16 +331,17 @@ impl<R: Read> Reader<R> {
             }
             _ => (0, 0),
         };
-        let id = |pax: Option<u64>, offset| -> Result<u32, TarError> {
+        let id = |pax: Option<i64>, offset| -> Result<u32, TarError> {
             let number = match pax {
                 Some(number) => number,
-                None => raw.number(offset, 8)?,
+                None => raw.signed(offset, 8)?,
             };
-            // Reject `u32::MAX` as a uid or gid, because chown(2) interprets it as "do not change".
-            u32::try_from(number)
-                .ok()
-                .filter(|id| *id != u32::MAX)
-                .ok_or_else(|| refused(format!("owner {number} is out of range")))
+            match u32::try_from(number).or_else(|_| i32::try_from(number).map(i32::cast_unsigned)) {
+                // For chown(2), -1 means "do not change", so dockerd leaves such a file to root.
+                Ok(u32::MAX) => Ok(0),
+                Ok(id) => Ok(id),
+                Err(_) => Err(refused(format!("owner {number} is out of range"))),
+            }
         };
         let (uid, gid) = (id(pax.uid, 108)?, id(pax.gid, 116)?);
         let mtime = match pax.mtime {
@@ -586,7 +563,7 @@ impl Header<'_> {
         if field[0] & 0x80 != 0 {
             return base256(field).ok_or_else(|| header(self.at, "a base-256 number is out of range"));
         }
-        let text = field.trim_ascii_start();
+        let text = &field[field.iter().take_while(|b| **b == 0 || b.is_ascii_whitespace()).count()..];
         let end = text.iter().position(|b| matches!(b, 0 | b' ')).unwrap_or(text.len());
         let (digits, rest) = text.split_at(end);
         let wrong = || header(self.at, "a numeric field is not a valid octal number");
@@ -656,16 +633,20 @@ fn pick(pax: Option<Vec<u8>>, gnu: Option<Vec<u8>>, own: Vec<u8>, at: u64, what:
     }
 }
 
-/// Returns a relative path without empty or `.` components. Rejects `..`.
+/// Returns a relative path without empty, `.` and `..` components. Links are not read.
 fn normalise(written: &[u8]) -> Result<Vec<u8>, String> {
     if written.contains(&0) {
         return Err("the name holds a NUL".into());
     }
-    let mut path = Vec::with_capacity(written.len());
+    let mut path: Vec<u8> = Vec::with_capacity(written.len());
     for component in written.split(|b| *b == b'/') {
         match component {
             b"" | b"." => continue,
-            b".." => return Err("the name holds \"..\", which could leave the root".into()),
+            b".." if path.is_empty() => return Err("the name holds a \"..\" that leaves the root".into()),
+            b".." => {
+                path.truncate(path.iter().rposition(|b| *b == b'/').unwrap_or(0));
+                continue;
+            }
             _ => {}
         }
         if component.len() > NAME_BYTES_MAX {

@@ -2,6 +2,8 @@
 //!
 //! See "Whiteouts" in the image-spec's `layer.md`.
 
+use super::tar::{Entry, Kind};
+
 const PREFIX: &[u8] = b".wh.";
 /// The marker that hides all lower-layer files in its directory.
 const OPAQUE: &[u8] = b".wh..wh..opq";
@@ -18,6 +20,15 @@ pub enum Name<'a> {
     /// A name with the whiteout prefix `.wh.` that is not a valid whiteout, such as metadata of the
     /// aufs file system. The entry is skipped.
     Reserved,
+}
+
+/// Classifies a layer's entry, whose path ends with `last`. The character device 0:0 is the
+/// whiteout of overlayfs, so it deletes a file under dockerd too.
+pub(crate) fn of<'a>(entry: &Entry, last: &'a [u8]) -> Name<'a> {
+    match name(last) {
+        Name::Plain if entry.kind == Kind::Char && entry.device == (0, 0) => Name::Removes(last),
+        other => other,
+    }
 }
 
 /// Classifies `name`, the last component of a path.

@@ -53,9 +53,7 @@ fn read(
         return Ok(Content::Dockerfile(text));
     }
     let meter = Meter::new(task, "transferring context", directory, None);
-    // `docker build -f` omits the last padding: see `findings/docker_build_unpadded_tar.sh`.
-    let mut reader =
-        tar::Reader::new(Metered { stream: head.as_slice().chain(stream), meter }).accepting_unpadded_end();
+    let mut reader = tar::Reader::new(Metered { stream: head.as_slice().chain(stream), meter });
     // COPY sets the owners itself. Without owners, the extractor also creates no devices.
     let options = Options { whiteouts: Whiteouts::Keep, owners: false };
     Extractor::new(File::open(directory)?.into(), options).layer(&mut reader)?;

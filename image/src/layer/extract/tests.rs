@@ -146,7 +146,7 @@ fn a_directory_replaces_a_link_and_never_changes_its_target() {
 
 #[test]
 fn dot_dot_paths_are_rejected_and_absolute_paths_stay_inside() {
-    for path in ["../evil", "a/../../evil", "..", "a/.."] {
+    for path in ["../evil", "a/../../evil", "..", "a/../.."] {
         let fixture = Fixture::new();
         assert!(fixture.unpack(&[&[entry(path, File)]], Whiteouts::Apply).is_err(), "{path}");
         let hard = [entry("f", File), link("l", HardLink, "../outside/canary")];

@@ -1,6 +1,6 @@
 //! Parses and validates untrusted PAX extended headers.
 //!
-//! Global headers that would alter entries are rejected, because only some tar readers honour them.
+//! Global headers are ignored, or rejected if they would alter the names or contents of entries.
 
 use super::{Extent, TarError, XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX, header};
 
@@ -10,8 +10,8 @@ pub(super) struct Pax {
     pub(super) path: Option<Vec<u8>>,
     pub(super) link: Option<Vec<u8>>,
     pub(super) size: Option<u64>,
-    pub(super) uid: Option<u64>,
-    pub(super) gid: Option<u64>,
+    pub(super) uid: Option<i64>,
+    pub(super) gid: Option<i64>,
     pub(super) mtime: Option<(i64, u32)>,
     pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     pub(super) sparse: PaxSparse,
@@ -46,14 +46,15 @@ pub(super) fn parse_pax(data: &[u8], at: u64) -> Result<Pax, TarError> {
 impl Pax {
     fn take(&mut self, key: &[u8], value: &[u8], at: u64) -> Result<(), TarError> {
         let number = || decimal(value).ok_or_else(|| header(at, "an extended header contains an invalid number"));
+        let owner = || String::from_utf8_lossy(value).parse::<i64>().map_err(|_| header(at, "invalid uid or gid"));
         // POSIX specifies that a PAX record with an empty value unsets its key.
         let given = !value.is_empty();
         match key {
             b"path" => self.path = given.then(|| value.to_vec()),
             b"linkpath" => self.link = given.then(|| value.to_vec()),
             b"size" => self.size = given.then(number).transpose()?,
-            b"uid" => self.uid = given.then(number).transpose()?,
-            b"gid" => self.gid = given.then(number).transpose()?,
+            b"uid" => self.uid = given.then(owner).transpose()?,
+            b"gid" => self.gid = given.then(owner).transpose()?,
             b"mtime" => {
                 let time = || decimal_time(value).ok_or_else(|| header(at, "invalid mtime"));
                 self.mtime = given.then(time).transpose()?;
@@ -130,14 +131,12 @@ fn records(data: &[u8], at: u64) -> impl Iterator<Item = Result<(&[u8], &[u8]), 
     })
 }
 
-/// Rejects a global PAX header that sets a path, size, owner or similar field for later entries.
+/// Rejects a global PAX header that sets a path or a size for later entries.
 /// Some tar readers apply such headers and others ignore them, so the archive would be ambiguous.
 pub(super) fn refuse_meaningful_globals(data: &[u8], at: u64) -> Result<(), TarError> {
     for record in records(data, at) {
         let (key, _) = record?;
-        let meaningful = matches!(key, b"path" | b"linkpath" | b"size" | b"uid" | b"gid" | b"mtime")
-            || key.starts_with(b"GNU.sparse.")
-            || key.starts_with(b"SCHILY.xattr.");
+        let meaningful = matches!(key, b"path" | b"linkpath" | b"size") || key.starts_with(b"GNU.sparse.");
         if meaningful {
             let key = String::from_utf8_lossy(key);
             return Err(header(at, &format!("a global header sets \"{key}\": readers disagree about it")));

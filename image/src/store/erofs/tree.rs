@@ -113,6 +113,10 @@ impl Tree {
         }
         let (directory, name) = split(&entry.path);
         if name.is_empty() {
+            // dockerd skips a file without a name.
+            if entry.kind == Kind::File {
+                return Ok(());
+            }
             if entry.kind != Kind::Directory {
                 return Err(refused(entry, "the root can only be a directory"));
             }
@@ -120,7 +124,7 @@ impl Tree {
             self.set(0, entry);
             return Ok(());
         }
-        let whiteout = whiteout::name(name);
+        let whiteout = whiteout::of(entry, name);
         if whiteout == Name::Reserved || (whiteout != Name::Plain && entry.kind == Kind::Directory) {
             return Ok(());
         }
@@ -151,9 +155,6 @@ impl Tree {
             Kind::Directory => Content::Directory(BTreeMap::new()),
             Kind::File => Content::File { size: entry.size, offset: entry.data_offset, extents: entry.sparse.clone() },
             Kind::Symlink => Content::Symlink(entry.link.clone()),
-            Kind::Char if entry.device == (0, 0) => {
-                return Err(refused(entry, "a character device 0:0 would hide files of lower layers"));
-            }
             Kind::Char => Content::Char(entry.device.0, entry.device.1),
             Kind::Block => Content::Block(entry.device.0, entry.device.1),
             Kind::Fifo => Content::Fifo,
