@@ -65,19 +65,21 @@ pub fn load_with_policy(
     };
     let (stream, _) = compression::plain(stream).map_err(|error| refused(error.to_string()))?;
     let mut reader = Reader::new(stream);
-    let mut files = Files::default();
+    let (mut files, mut count) = (Files::default(), 0);
     while let Some(entry) = reader.next_entry().map_err(tar)? {
         let path = String::from_utf8_lossy(&entry.path).into_owned();
-        if files.blobs.len() + files.links.len() >= FILES_MAX {
+        count += usize::from(entry.kind != Kind::Directory);
+        if count > FILES_MAX {
             return Err(refused(format!("it holds more than {FILES_MAX} files")));
         }
+        // The last entry of a name counts, as `tar --append` expects.
+        files.blobs.remove(&path);
+        files.links.remove(&path);
         match entry.kind {
             Kind::File if entry.sparse.is_some() => return Err(refused(format!("{path} is a sparse file"))),
             Kind::File => {
                 let blob = take_file(store, &mut reader, &path, entry.size)?;
-                if files.blobs.insert(path.clone(), blob).is_some() {
-                    return Err(refused(format!("{path} appears twice")));
-                }
+                files.blobs.insert(path, blob);
             }
             Kind::HardLink => {
                 files.links.insert(path, String::from_utf8_lossy(&entry.link).into_owned());
@@ -86,15 +88,29 @@ pub fn load_with_policy(
                 let target = join(&path, &String::from_utf8_lossy(&entry.link));
                 files.links.insert(path, target);
             }
-            Kind::Directory => {}
-            _ => return Err(refused(format!("{path} is a device or a pipe"))),
+            Kind::Directory | Kind::Char | Kind::Block | Kind::Fifo => {}
         }
     }
     let loaded = if files.blobs.contains_key("index.json") && files.blobs.contains_key("oci-layout") {
         judge(Local::OciArchive(path, None))?;
-        let mut loaded = files.load_oci(store)?;
-        loaded.extend(files.load_unindexed(store, &loaded)?);
-        loaded
+        let has_docker_images = files.docker_images(store).is_ok_and(|images| !images.is_empty());
+        match files.load_oci(store) {
+            Ok(mut loaded) if !(loaded.is_empty() && has_docker_images) => {
+                loaded.extend(files.load_unindexed(store, &loaded)?);
+                loaded
+            }
+            Err(error)
+                if !(has_docker_images
+                    && matches!(error, StoreError::Missing { .. } | StoreError::Document { .. })) =>
+            {
+                return Err(error);
+            }
+            // dockerd reads only `manifest.json`, so its clients may leave the OCI part incomplete.
+            _ => {
+                judge(Local::DockerArchive)?;
+                files.load_docker(store)?
+            }
+        }
     } else if files.find(DOCKER_MANIFEST).is_some() {
         judge(Local::DockerArchive)?;
         files.load_docker(store)?
@@ -135,17 +151,16 @@ pub fn load_unlisted(store: &Store, layout: &Layout, target: &Descriptor) -> Res
     copy_tree(store, layout, target, 0, &mut BTreeSet::new())
 }
 
-/// Stores one archive file as a blob. A file under `blobs/` must match the digest in its path.
+/// Stores one archive file as a blob. A file under `blobs/` must match the digest in its path,
+/// unless it is an empty placeholder.
 fn take_file<R: Read>(
     store: &Store,
     reader: &mut Reader<R>,
     path: &str,
     size: u64,
 ) -> Result<(Digest, u64), StoreError> {
-    let expected = match path.strip_prefix("blobs/").and_then(|rest| rest.split_once('/')) {
-        Some((algorithm, hex)) => Some(format!("{algorithm}:{hex}").parse::<Digest>()?),
-        None => None,
-    };
+    let named = path.strip_prefix("blobs/").filter(|_| size > 0);
+    let expected = named.and_then(|rest| rest.replacen('/', ":", 1).parse::<Digest>().ok());
     if let Some(digest) = expected
         && store.has(&digest)?
     {
@@ -169,11 +184,12 @@ impl Files {
     fn find(&self, path: &str) -> Option<(Digest, u64)> {
         let mut path = join("", path);
         for _ in 0..LINKS_MAX {
-            match (self.blobs.get(&path), self.links.get(&path)) {
-                (Some(blob), _) => return Some(*blob),
-                (None, Some(target)) => path.clone_from(target),
-                (None, None) => return None,
+            if let Some(blob) = self.blobs.get(&path) {
+                return Some(*blob);
             }
+            let mut ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
+            let (target, end) = ends.find_map(|end| Some((self.links.get(&path[..end])?, end)))?;
+            path = join("", &format!("{target}{}", &path[end..]));
         }
         None
     }
@@ -237,14 +253,23 @@ impl Files {
         }
         let mut layers = Vec::with_capacity(paths.len());
         for (path, diff_id) in paths.iter().zip(&config.rootfs.diff_ids) {
-            let (mut digest, mut size) = self.find(path).ok_or_else(|| missing(path))?;
+            let sent = self.find(path);
+            let (mut digest, mut size) = match sent {
+                Some((digest, size)) if digest == *diff_id || sniff(store, &digest)? != Compression::None => {
+                    (digest, size)
+                }
+                // Clients leave out the layers that the engine has, or send placeholders for them.
+                _ => stored_layer(store, diff_id)?.ok_or_else(|| match sent {
+                    Some((digest, 1..)) => {
+                        StoreError::Mismatch { expected: diff_id.to_string(), actual: digest.to_string() }
+                    }
+                    _ => refused(format!("layer {diff_id} is neither in {path:?} nor in the store: pull its image")),
+                })?,
+            };
             let mut compression = sniff(store, &digest)?;
             if matches!(compression, Compression::Bzip2 | Compression::Xz) {
                 (digest, size) = super::import::store_layer(store, store.open_blob(&digest)?)?;
                 compression = Compression::Gzip;
-            }
-            if compression == Compression::None && digest != *diff_id {
-                return Err(StoreError::Mismatch { expected: diff_id.to_string(), actual: digest.to_string() });
             }
             let media_type = match compression {
                 Compression::None => media::DOCKER_LAYER,
@@ -260,6 +285,26 @@ impl Files {
         let names = image.repo_tags.iter().flatten().map(|name| name.parse()).collect::<Result<Vec<Reference>, _>>()?;
         finish(store, target, names)
     }
+}
+
+/// Returns the digest and size of a stored blob whose uncompressed content is the layer `diff_id`.
+fn stored_layer(store: &Store, diff_id: &Digest) -> Result<Option<(Digest, u64)>, StoreError> {
+    store.hold(diff_id)?;
+    if let Some(size) = store.blob_size(diff_id)? {
+        return Ok(Some((*diff_id, size)));
+    }
+    for image in store.images()? {
+        let Some(place) = store.diff_ids(&image).unwrap_or_default().iter().position(|id| id == diff_id) else {
+            continue;
+        };
+        let digest = image.layers[place].digest;
+        store.hold(&digest)?;
+        // The config of that image may lie about the content of its blobs.
+        if super::import::plain_digest(store, &digest).is_ok_and(|(found, _)| found == *diff_id) {
+            return Ok(store.blob_size(&digest)?.map(|size| (digest, size)));
+        }
+    }
+    Ok(None)
 }
 
 /// Tags each image listed in an OCI index with the name in its annotations. Entries with the same
@@ -383,7 +428,8 @@ fn copy_tree(
 fn sniff(store: &Store, digest: &Digest) -> Result<Compression, StoreError> {
     let mut start = Vec::new();
     store
-        .open_blob(digest)?
+        .stream_blob(digest)?
+        .0
         .take(6)
         .read_to_end(&mut start)
         .map_err(StoreError::io("read", store.layout().blob_path(digest)))?;
