@@ -7,12 +7,10 @@
 use crate::copy::{Copied, CopyError, CopyOptions, Place, copy, estimate};
 use crate::progress::{Event, Progress};
 use crate::remote::client::Repository;
-use crate::remote::transport::Transport;
 use crate::store::{Layout, Store};
 use oci::digest::Digest;
 use oci::reference::{Reference, is_tag};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Options for mirroring a repository.
 #[derive(Debug, Clone, Default)]
@@ -112,14 +110,12 @@ impl Side {
                 return Err(CopyError::Place { place: format!("{other:?}"), reason });
             }
         };
-        let (config, identity, limits) = if write {
-            (&options.to.config, &options.to.identity, options.to.limits)
-        } else {
-            (&options.from.config, &options.from.identity, options.from.limits)
-        };
-        let transport = Arc::new(Transport::new(config.clone(), identity.clone(), limits));
-        let repository = Repository::open(transport, reference.registry(), reference.repository(), write)
-            .map_err(|source| CopyError::Remote { step: "open", place: reference.name(), source: Box::new(source) })?;
+        let repository = if write { options.to.writer(reference) } else { options.from.repository(reference) };
+        let repository = repository.map_err(|source| CopyError::Remote {
+            step: "open",
+            place: reference.name(),
+            source: Box::new(source),
+        })?;
         Ok(Self::Registry(reference.clone(), Box::new(repository)))
     }
 

@@ -6,10 +6,10 @@
 use crate::fetch;
 use crate::policy::{Policy, PolicyError};
 use crate::progress::{Content, Event, Progress, Silent};
-use crate::remote;
 use crate::remote::client::Repository;
 use crate::remote::config::{self, Endpoint};
-use crate::remote::transport::{Identity, Limits, Transport, random};
+use crate::remote::transport::{Identity, Limits, random};
+use crate::remote::{self, Settings};
 use crate::store::{Claim, ImageRecord, Partial, Store, StoreError};
 use futures::StreamExt as _;
 use oci::config::ImageConfig;
@@ -61,10 +61,20 @@ pub struct PullOptions {
 }
 
 impl PullOptions {
+    /// Returns the options for pulling the host's platform.
+    pub fn new(settings: Settings, policy: Option<Policy>) -> Self {
+        let Settings { config, identity, limits } = settings;
+        Self { platform: None, all_platforms: false, config, identity, limits, policy }
+    }
+
+    /// Returns the settings for access to registries.
+    pub fn settings(&self) -> Settings {
+        Settings { config: self.config.clone(), identity: self.identity.clone(), limits: self.limits }
+    }
+
     /// Opens the remote repository of `reference` for reading, with these settings and credentials.
     pub fn repository(&self, reference: &Reference) -> remote::Result<Repository> {
-        let transport = Transport::new(self.config.clone(), self.identity.clone(), self.limits);
-        Repository::open(Arc::new(transport), reference.registry(), reference.repository(), false)
+        self.settings().reader(reference, None)
     }
 }
 
@@ -124,11 +134,6 @@ impl Failure {
     }
 }
 
-fn transport(store: &Store, options: &PullOptions) -> Arc<Transport> {
-    let transport = Transport::new(options.config.clone(), options.identity.clone(), options.limits);
-    Arc::new(transport.with_store(store.path()))
-}
-
 /// Pulls `reference` into `store` and tags it.
 ///
 /// Dropping the future cancels the transfer. The next pull resumes from the data already received.
@@ -138,8 +143,7 @@ pub async fn pull(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
-    let transport = transport(store, options);
-    pull_with(store, reference, options, transport, false, progress).await
+    pull_with(store, reference, options, false, progress).await
 }
 
 /// Downloads one blob from the repository of `reference`. Only the lease of `store` protects it.
@@ -150,7 +154,9 @@ pub async fn pull_blob(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<(), PullError> {
-    let repository = Repository::open(transport(store, options), reference.registry(), reference.repository(), false)
+    let repository = options
+        .settings()
+        .reader(reference, Some(store.path()))
         .map_err(|source| PullError::Remote { reference: reference.to_string(), source })?;
     fetch_blob(store, &repository, blob, progress).await.map_err(|failure| failure.of(reference))
 }
@@ -158,9 +164,7 @@ pub async fn pull_blob(
 /// Asks the registry for the current digest of `reference` without pulling the image.
 pub async fn resolve(store: &Store, reference: &Reference, options: &PullOptions) -> Result<Digest, PullError> {
     let remote = |source| PullError::Remote { reference: reference.to_string(), source };
-    let transport = transport(store, options);
-    let repository =
-        Repository::open(transport, reference.registry(), reference.repository(), false).map_err(remote)?;
+    let repository = options.settings().reader(reference, Some(store.path())).map_err(remote)?;
     repository.resolve(&reference.identifier()).await.map_err(remote)
 }
 
@@ -172,15 +176,13 @@ pub async fn pull_ready(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
-    let transport = transport(store, options);
-    pull_with(store, reference, options, transport, !options.all_platforms, progress).await
+    pull_with(store, reference, options, !options.all_platforms, progress).await
 }
 
 async fn pull_with(
     store: &Store,
     reference: &Reference,
     options: &PullOptions,
-    transport: Arc<Transport>,
     unpack: bool,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
@@ -191,8 +193,7 @@ async fn pull_with(
     info!(image = %reference, "pulling");
     let remote = |source| PullError::Remote { reference: reference.to_string(), source };
     let kept = |source| PullError::Store { reference: reference.to_string(), source };
-    let repository =
-        Repository::open(transport, reference.registry(), reference.repository(), false).map_err(remote)?;
+    let repository = options.settings().reader(reference, Some(store.path())).map_err(remote)?;
     let top = repository.manifest(&reference.identifier()).await.map_err(remote)?;
     if let Some(policy) = &options.policy {
         policy

@@ -7,9 +7,8 @@
 use crate::compress::{self, Choice};
 use crate::fetch;
 use crate::progress::{Event, Progress};
+use crate::remote;
 use crate::remote::client::{Repository, Uploaded, Watch};
-use crate::remote::transport::{Identity, Limits, Transport};
-use crate::remote::{self, config};
 use crate::store::sending::Sending;
 use crate::store::{Store, StoreError};
 use futures::StreamExt as _;
@@ -23,16 +22,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// Maximum number of repositories to try for a cross-repository blob mount.
 const MOUNTS_MAX: usize = 4;
 
-/// Options for pushing an image.
-#[derive(Debug, Clone, Default)]
-pub struct PushOptions {
-    /// Registry settings: certificates and insecure registries.
-    pub config: config::Config,
-    /// The source of registry credentials.
-    pub identity: Identity,
-    /// Timeouts and transfer limits.
-    pub limits: Limits,
-}
+/// Options for pushing an image, which needs only access to the registry.
+pub type PushOptions = remote::Settings;
 
 /// An error from pushing an image.
 #[derive(Debug, thiserror::Error)]
@@ -124,10 +115,9 @@ async fn send(
     options: &PushOptions,
     progress: &dyn Progress,
 ) -> Result<Pushed, PushError> {
-    let transport = Arc::new(Transport::new(options.config.clone(), options.identity.clone(), options.limits));
     let remote = |source| PushError::Remote { reference: reference.to_string(), source };
     let kept = |source| PushError::Store { reference: reference.to_string(), source };
-    let repository = Repository::open(transport, reference.registry(), reference.repository(), true).map_err(remote)?;
+    let repository = options.writer(reference).map_err(remote)?;
     let top = store.manifest(&target.digest, Some(&target.media_type)).map_err(kept)?;
     let manifests = gather(store, top, &mut HashSet::new()).map_err(kept)?;
     let digest = *manifests[0].digest();

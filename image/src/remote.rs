@@ -8,11 +8,13 @@ pub mod challenge;
 pub mod client;
 pub mod config;
 pub mod error;
+mod settings;
 mod suffix;
 pub(crate) mod tls;
 pub mod transport;
 
 pub use error::{Error, Result};
+pub use settings::Settings;
 pub use tls::web_client;
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.

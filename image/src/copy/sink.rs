@@ -7,7 +7,6 @@ use crate::archive::Format;
 use crate::hash::Hasher;
 use crate::progress::{Event, Progress};
 use crate::remote::client::Repository;
-use crate::remote::transport::Transport;
 use crate::store::{Layout, Store, StoreError};
 use kernel::file::{Draft, Durable};
 use oci::descriptor::{ANNOTATION_REF_NAME, Descriptor};
@@ -55,12 +54,11 @@ impl Sink {
         let (kind, text) = match place {
             Place::Registry(reference) => {
                 let text = format!("docker://{reference}");
-                let to = &options.to;
-                let transport = Arc::new(Transport::new(to.config.clone(), to.identity.clone(), to.limits));
-                let repository =
-                    Repository::open(transport, reference.registry(), reference.repository(), true).map_err(
-                        |source| CopyError::Remote { step: "write", place: text.clone(), source: Box::new(source) },
-                    )?;
+                let repository = options.to.writer(reference).map_err(|source| CopyError::Remote {
+                    step: "write",
+                    place: text.clone(),
+                    source: Box::new(source),
+                })?;
                 (Kind::Registry { repository, reference: reference.clone() }, text)
             }
             Place::Layout(path, name) => {

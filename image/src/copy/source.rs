@@ -5,7 +5,6 @@ use crate::policy::Local;
 use crate::progress::Progress;
 use crate::pull::{Failure, PullError, fetch_blob};
 use crate::remote::client::Repository;
-use crate::remote::transport::Transport;
 use crate::store::{Layout, Store, StoreError, TemporaryDir};
 use oci::descriptor::Descriptor;
 use oci::digest::Digest;
@@ -13,7 +12,6 @@ use oci::manifest::{MANIFEST_BYTES_MAX, Manifest, media};
 use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// The opened source of an image copy.
 pub(super) struct Source {
@@ -66,13 +64,9 @@ impl Source {
         let (kind, text) = match place {
             Place::Registry(reference) => {
                 let text = format!("docker://{reference}");
-                let from = &options.from;
-                let transport = Transport::new(from.config.clone(), from.identity.clone(), from.limits);
-                let transport = Arc::new(transport.with_store(store.path()));
-                let repository =
-                    Repository::open(transport, reference.registry(), reference.repository(), false).map_err(
-                        |source| CopyError::Remote { step: "read", place: text.clone(), source: Box::new(source) },
-                    )?;
+                let repository = options.from.settings().reader(reference, Some(store.path())).map_err(|source| {
+                    CopyError::Remote { step: "read", place: text.clone(), source: Box::new(source) }
+                })?;
                 (Kind::Registry { repository, reference: reference.clone() }, text)
             }
             Place::Layout(path, name) => {

@@ -53,12 +53,17 @@ pub struct Repository {
 impl Repository {
     /// Creates a client for `registry/name`. With `write`, it requests tokens that allow pushing.
     pub fn open(transport: Arc<Transport>, registry: &str, name: &str, write: bool) -> Result<Self> {
-        let sources = transport.config.endpoints(registry, name, false)?;
         let target = transport.config.endpoints(registry, name, true)?;
         let target = target.into_iter().next().ok_or_else(|| Error::Url {
             url: format!("{registry}/{name}"),
             reason: "the configuration has no endpoint to push to".to_owned(),
         })?;
+        // A writer must not base a change on the stale content of a mirror.
+        let sources = if write {
+            vec![Endpoint { resolves_tags: true, ..target.clone() }]
+        } else {
+            transport.config.endpoints(registry, name, false)?
+        };
         let actions = if write { "pull,push" } else { "pull" };
         let scopes = vec![format!("repository:{name}:{actions}")];
         let (registry, name) = (registry.to_owned(), name.to_owned());
@@ -71,10 +76,8 @@ impl Repository {
     }
 
     fn scopes(&self, endpoint: &Endpoint) -> Vec<String> {
-        if endpoint.repository == self.name {
-            return self.scopes.clone();
-        }
-        vec![format!("repository:{}:pull", endpoint.repository)]
+        let (own, renamed) = (format!(":{}:", self.name), format!(":{}:", endpoint.repository));
+        self.scopes.iter().map(|scope| scope.replacen(&own, &renamed, 1)).collect()
     }
 
     fn request(&self, endpoint: &Endpoint, method: Method, rest: &str) -> Request {
@@ -110,6 +113,24 @@ impl Repository {
             url: format!("{}/{}", self.registry, self.name),
             reason: "no configured endpoint is allowed to resolve tags".to_owned(),
         }))
+    }
+
+    /// Requests a listing from the registry itself, because a mirror may know only a part of it.
+    /// The mirrors are asked if the registry is unreachable.
+    async fn list<'a, T>(&'a self, ask: impl Fn(&'a Endpoint) -> BoxFuture<'a, Result<T>>) -> Result<T> {
+        let outage = match ask(self.sources.last().unwrap_or(&self.target)).await {
+            Err(error) if error.is_outage() => error,
+            answer => return answer,
+        };
+        for endpoint in &self.sources {
+            if endpoint.mirror
+                && endpoint.resolves_tags
+                && let Ok(answer) = ask(endpoint).await
+            {
+                return Ok(answer);
+            }
+        }
+        Err(outage)
     }
 
     /// Returns `true` if `endpoint` is a mirror that failed recently.
@@ -252,7 +273,10 @@ impl Repository {
 
     /// Lists all tags in the registry's order.
     pub async fn tags(&self) -> Result<Vec<String>> {
-        let target = &self.sources.last().unwrap_or(&self.target).clone();
+        self.list(|endpoint| self.tags_at(endpoint).boxed()).await
+    }
+
+    async fn tags_at(&self, target: &Endpoint) -> Result<Vec<String>> {
         let mut tags = Vec::new();
         let mut next = Some(format!("/{}/tags/list?n=1000", target.repository));
         for page in 0.. {
@@ -286,7 +310,10 @@ impl Repository {
     /// Lists the OCI referrers (such as signatures) of the manifest `subject`. If the registry has
     /// no referrers API, reads the index stored under the tag `sha256-HEX` instead.
     pub async fn referrers(&self, subject: &Digest) -> Result<Vec<Descriptor>> {
-        let target = self.sources.last().unwrap_or(&self.target);
+        self.list(|endpoint| self.referrers_at(endpoint, *subject).boxed()).await
+    }
+
+    async fn referrers_at(&self, target: &Endpoint, subject: Digest) -> Result<Vec<Descriptor>> {
         let (mut all, mut bytes) = (Vec::new(), 0);
         let mut next = Some(format!("/{}/referrers/{subject}", target.repository));
         for page in 0.. {
@@ -295,7 +322,11 @@ impl Repository {
             let response = self.transport.send(target, &request).await?;
             let is_index = header(&response, &CONTENT_TYPE).is_some_and(|kind| kind.starts_with(media::OCI_INDEX));
             if response.status() != StatusCode::OK || !is_index {
-                return self.referrers_by_tag(subject).await;
+                // A failure of the referrers API does not mean that the registry lacks it.
+                if page > 0 || transport::is_busy(response.status()) {
+                    return Err(transport::refused(&Method::GET, response).await);
+                }
+                return self.referrers_by_tag(target, &subject).await;
             }
             let url = response.url().clone();
             next = next_page(&response, target, &path);
@@ -313,8 +344,8 @@ impl Repository {
         Ok(all)
     }
 
-    async fn referrers_by_tag(&self, subject: &Digest) -> Result<Vec<Descriptor>> {
-        match self.manifest(&fallback_tag(subject)).await {
+    async fn referrers_by_tag(&self, endpoint: &Endpoint, subject: &Digest) -> Result<Vec<Descriptor>> {
+        match self.manifest_from(endpoint, &fallback_tag(subject), None).await {
             Ok(index) => Ok(index.index().map(|index| index.manifests.clone()).unwrap_or_default()),
             Err(error) if error.is_not_found() => Ok(Vec::new()),
             Err(error) => Err(error),
@@ -339,7 +370,7 @@ impl Repository {
     /// Records `referrer` as an OCI referrer of `subject` on a registry that has no referrers API.
     /// The list of referrers is kept as an image index under the tag returned by [`fallback_tag`].
     pub async fn add_fallback_referrer(&self, subject: &Digest, referrer: Descriptor) -> Result<()> {
-        let mut all = self.referrers_by_tag(subject).await?;
+        let mut all = self.referrers_by_tag(&self.target, subject).await?;
         if all.iter().any(|known| known.digest == referrer.digest) {
             return Ok(());
         }

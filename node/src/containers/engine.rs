@@ -17,8 +17,7 @@ use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
 use container::{ContainerConfig, HealthStatus, Mount};
 use image::pull::PullOptions;
-use image::remote::config::Config;
-use image::remote::transport::{Identity, Limits};
+use image::remote::Settings;
 use scheduler::exec::Ask;
 use scheduler::model::FailureKind;
 use scheduler::port::{
@@ -42,7 +41,8 @@ const LOG_BYTES_MAX: usize = 2 << 20;
 pub struct Host {
     pub(super) engine: Engine,
     roots: Roots,
-    pub(super) options: PullOptions,
+    /// Looks up the variables that locate the registry settings.
+    environment: fn(&str) -> Option<String>,
     network_state: Mutex<NetworkState>,
     /// Names of the volumes that contained data when [`port::Engine::inventory`] was last called.
     pub(super) filled: Mutex<BTreeSet<String>>,
@@ -63,35 +63,32 @@ impl Host {
     /// Opens the engine with the state directories in `roots` and the host's registry
     /// configuration.
     pub fn open(roots: &Roots) -> Result<Self, HostError> {
-        Self::open_with(roots, |name| std::env::var(name).ok().filter(|value| !value.is_empty()))
+        Self::open_with(roots, image::remote::environment)
     }
 
-    pub(super) fn open_with(roots: &Roots, environment: impl Fn(&str) -> Option<String>) -> Result<Self, HostError> {
-        let environment = &environment;
-        let options = PullOptions {
-            platform: None,
-            all_platforms: false,
-            config: Config::load(environment).map_err(HostError::of)?,
-            identity: Identity { files: image::remote::auth::default_files(None, environment), ..Identity::default() },
-            limits: Limits::default(),
-            // The host's signature policy also applies to services. An unreadable policy prevents
-            // the node from starting.
-            policy: image::policy::Policy::of_host(environment).map_err(HostError::of)?,
-        };
+    pub(super) fn open_with(roots: &Roots, environment: fn(&str) -> Option<String>) -> Result<Self, HostError> {
         let engine = Engine::open(roots).map_err(HostError::of)?;
         let host = Self {
             contents: Mutex::new(Contents::load(&engine)),
             engine,
             roots: roots.clone(),
-            options,
+            environment,
             network_state: Mutex::default(),
             filled: Mutex::default(),
             cleanups: Cleanups::new(roots),
             files: Files::new(&roots.run),
             routed: Mutex::default(),
         };
+        // Unreadable settings prevent the node from starting.
+        host.pull_options()?;
         host.label_volumes()?;
         Ok(host)
+    }
+
+    /// Reads the host's current registry settings and signature policy.
+    pub(super) fn pull_options(&self) -> Result<PullOptions, HostError> {
+        let policy = image::policy::Policy::of_host(self.environment).map_err(HostError::of)?;
+        Ok(PullOptions::new(Settings::of_host(self.environment).map_err(HostError::of)?, policy))
     }
 
     /// Marks the volumes of existing service containers with the service label. Older versions did

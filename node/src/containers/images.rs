@@ -9,7 +9,6 @@ use image::Store;
 use image::copy::{CopyOptions, Place};
 use image::mirror::{MirrorOptions, Outcome};
 use image::pull::{PullError, PullOptions};
-use image::push::PushOptions;
 use image::remote::transport::Limits;
 use oci::{Descriptor, Digest};
 use scheduler::mirror::{FAILED_MAX, Policy, Report};
@@ -63,8 +62,8 @@ impl Images for Host {
     fn resolve(&self, image: &str) -> Result<Digest, HostError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
-        let limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..self.options.limits };
-        let options = PullOptions { limits, ..self.options.clone() };
+        let mut options = self.pull_options()?;
+        options.limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..options.limits };
         let store = self.engine.images().map_err(HostError::of)?;
         runtime.block_on(image::pull::resolve(&store, &reference, &options)).map_err(HostError::of)
     }
@@ -73,7 +72,8 @@ impl Images for Host {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let store = self.engine.images().map_err(HostError::of)?;
         let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
-        let pulled = image::pull::pull(&store, &reference, &self.options, &image::progress::Silent);
+        let options = self.pull_options()?;
+        let pulled = image::pull::pull(&store, &reference, &options, &image::progress::Silent);
         let record = runtime
             .block_on(pulled)
             .map_err(|error| StartError { kind: kind_of_pull(&error), cause: HostError::of(error) })?;
@@ -103,7 +103,7 @@ impl Images for Host {
     fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>) -> Result<(), HostError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let target: Descriptor = serde_json::from_str(target).map_err(HostError::of)?;
-        if let Some(policy) = &self.options.policy
+        if let Some(policy) = self.pull_options()?.policy
             && !policy.accepts_unconditionally(&reference)
         {
             // This host's policy requires a signature for the image. Peers do not send signatures,
@@ -117,18 +117,13 @@ impl Images for Host {
     }
 
     fn mirror(&self, policy: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
-        let mut config = self.options.config.clone();
-        config.insecure |= policy.insecure;
+        let mut pull = PullOptions { all_platforms: true, ..self.pull_options()? };
+        pull.config.insecure |= policy.insecure;
+        pull.limits.bandwidth = policy.bandwidth;
         let repository = |text: &str| text.parse::<oci::Reference>().map_err(HostError::of);
         let (from, to) = (repository(&policy.from)?, repository(&policy.to)?);
-        let limits = Limits { bandwidth: policy.bandwidth, ..Limits::default() };
         let options = MirrorOptions {
-            copy: CopyOptions {
-                from: PullOptions { all_platforms: true, limits, config: config.clone(), ..self.options.clone() },
-                to: PushOptions { config, identity: self.options.identity.clone(), limits },
-                all: true,
-                referrers: policy.all,
-            },
+            copy: CopyOptions { to: pull.settings(), from: pull, all: true, referrers: policy.all },
             include: policy.include.clone(),
             exclude: policy.exclude.clone(),
             dry_run: false,
@@ -178,10 +173,12 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn host_signature_policy_applies_to_service_images() {
+        static CONFIG_HOME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
         let folder = tempfile::tempdir().unwrap();
+        CONFIG_HOME.set(folder.path().display().to_string()).unwrap();
         let file = folder.path().join("containers/policy.json");
         std::fs::create_dir_all(folder.path().join("containers")).unwrap();
-        let environment = |name: &str| (name == "XDG_CONFIG_HOME").then(|| folder.path().display().to_string());
+        let environment = |name: &str| (name == "XDG_CONFIG_HOME").then(|| CONFIG_HOME.get().unwrap().clone());
         let open = |policy: &str| {
             std::fs::write(&file, policy).unwrap();
             Host::open_with(&Roots::below(&folder.path().join("root")), environment)

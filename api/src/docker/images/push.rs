@@ -8,7 +8,7 @@ use crate::docker::request::Request;
 use crate::docker::response::Response;
 use engine::host::images::Images;
 use image::push::{PushError, PushOptions, Pushed};
-use image::remote::{self, transport::Limits};
+use image::remote;
 use oci::{Platform, Reference};
 use serde_json::json;
 
@@ -24,8 +24,7 @@ pub(super) fn push(context: &Context, request: &mut Request) -> Result<Response,
     }
     let all_tags = request.query("tag").is_none() && names::is_repository(request.name());
     let (images, platform) = (context.images()?, names::platform(request)?);
-    let options =
-        PushOptions { config: registry::config()?, identity: registry::identity(request), limits: Limits::default() };
+    let options = registry::settings(registry::identity(request))?;
     progress::stream(request.hangup(), &STAGES, async move |reporter| {
         reporter.send(json!({"status": format!("The push refers to repository [{}]", reference.name())}));
         let mut tags: Vec<Reference> = images.tags_of(&reference)?.into_iter().map(|(_, tag)| tag).collect();

@@ -15,14 +15,12 @@ use image::policy::Policy;
 use image::pull::PullOptions;
 use image::remote::auth::{Credentials, registry_host};
 use image::remote::client::Repository;
-use image::remote::config::Config;
-use image::remote::transport::{Identity, Limits, Transport};
-use image::remote::{self, block_on, environment};
+use image::remote::transport::Identity;
+use image::remote::{self, Settings, block_on, environment};
 use oci::config::{CONFIG_BYTES_MAX, ImageConfig};
 use oci::manifest::{Manifest, media};
 use oci::{Platform, Reference};
 use serde::Deserialize;
-use std::sync::Arc;
 
 /// The body of `POST /auth`, and the content of the header `X-Registry-Auth`.
 #[derive(Default, Deserialize)]
@@ -84,21 +82,15 @@ pub(super) fn identity(request: &Request) -> Identity {
     request.header("x-registry-auth").and_then(AuthConfig::from_header).unwrap_or_default().identity()
 }
 
-/// Loads the host's registry settings: mirrors, certificates and insecure registries.
-pub(super) fn config() -> Result<Config, ApiError> {
-    Config::load(environment).map_err(|error| ApiError::internal(&error))
+/// Loads the host's registry settings, with the client's credentials in place of the host's.
+pub(super) fn settings(identity: Identity) -> Result<Settings, ApiError> {
+    Ok(Settings { identity, ..Settings::of_host(environment).map_err(|error| ApiError::internal(&error))? })
 }
 
 /// Returns the options for reading from a registry on behalf of a request.
 pub(super) fn pull_options(request: &Request, platform: Option<Platform>) -> Result<PullOptions, ApiError> {
-    Ok(PullOptions {
-        platform,
-        all_platforms: false,
-        config: config()?,
-        identity: identity(request),
-        limits: Limits::default(),
-        policy: Policy::of_host(environment).map_err(|error| ApiError::internal(&error))?,
-    })
+    let policy = Policy::of_host(environment).map_err(|error| ApiError::internal(&error))?;
+    Ok(PullOptions { platform, ..PullOptions::new(settings(identity(request))?, policy) })
 }
 
 /// Handles `POST /auth`: checks credentials with the registry, and stores nothing.
@@ -109,8 +101,7 @@ pub(super) fn login(_: &Context, request: &mut Request) -> Result<Response, ApiE
         host if oci::reference::is_registry(&host) => host,
         host => return Err(ApiError::bad_request(format!("invalid registry address {host:?}"))),
     };
-    let transport = Arc::new(Transport::new(config()?, auth.identity(), Limits::default()));
-    match block_on(async { Repository::open(transport, &host, "", true)?.ping().await })? {
+    match block_on(settings(auth.identity())?.check_login(&host))? {
         Ok(()) => Ok(Response::json(&serde_json::json!({"IdentityToken": "", "Status": "Login Succeeded"}))),
         Err(remote::Error::Unauthorized { reason, .. }) => Err(ApiError::new(
             StatusCode::UNAUTHORIZED,

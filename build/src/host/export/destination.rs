@@ -7,7 +7,7 @@ use crate::host::source::Task;
 use crate::progress::Cancel;
 use crate::request::Output;
 use image::archive::{self, Format};
-use image::push::{PushOptions, push_compressed};
+use image::push::push_compressed;
 use image::{ImageRecord, Store};
 use kernel::file::{Draft, Durable};
 use oci::reference::DEFAULT_TAG;
@@ -89,8 +89,7 @@ pub(super) fn registry(
     is_insecure: bool,
     task: Task<'_>,
 ) -> Result<(), BuildError> {
-    let from = session.registry;
-    let mut options = PushOptions { config: from.config.clone(), identity: from.identity.clone(), limits: from.limits };
+    let mut options = session.registry.settings();
     options.config.insecure |= is_insecure;
     let choice = compression::choice(session.request);
     let pushed = task.block_on(async {

@@ -5,7 +5,7 @@ use super::interrupt::{INTERRUPTED, Watcher};
 use super::progress::{Display, Mode, Reporter};
 use crate::commands::Global;
 use crate::commands::engine::warn;
-use crate::commands::image::registry_args::{RegistryArgs, limits, policy};
+use crate::commands::image::registry_args::{RegistryArgs, policy};
 use crate::error::Error;
 use build::host::Built;
 use build::progress::{Cancel, Progress};
@@ -61,14 +61,7 @@ pub(super) fn builder_name(name: &str) -> Result<String, &'static str> {
 
 impl Flags {
     pub(super) fn start(&self, global: &Global, mode: Mode) -> Result<Session, Error> {
-        let registry = PullOptions {
-            platform: None,
-            all_platforms: false,
-            config: self.registry.config()?,
-            identity: self.registry.identity(),
-            limits: limits(),
-            policy: policy(self.signature_policy.as_ref())?,
-        };
+        let registry = PullOptions::new(self.registry.settings()?, policy(self.signature_policy.as_ref())?);
         Session::new(global, registry, mode, self.jobs.map(NonZeroUsize::get))
     }
 }

@@ -195,8 +195,15 @@ fn pin_images(global: &Global, project: &mut Project) -> Result<(), Error> {
         let failed = |error: Error| error.context(format!("failed to resolve the digest of {image}"));
         let reference: oci::Reference = image.parse().map_err(Error::from).map_err(failed)?;
         if reference.digest().is_none() {
-            let digest = block_on(image::pull::resolve(&store, &reference, &options))?;
-            *image = reference.with_digest(digest.map_err(Error::from).map_err(failed)?).to_string();
+            let mut pinned = Err(Error::new("it names no image"));
+            for candidate in options.config.qualify(image)? {
+                let digest = block_on(image::pull::resolve(&store, &candidate, &options))?;
+                pinned = digest.map(|digest| candidate.with_digest(digest)).map_err(Error::from);
+                if pinned.is_ok() {
+                    break;
+                }
+            }
+            *image = pinned.map_err(failed)?.to_string();
         }
     }
     Ok(())

@@ -1,15 +1,14 @@
 //! `shoal image copy`.
 
-use super::registry_args::{ProgressArgs, RegistryArgs, block_on, limits, policy};
+use super::registry_args::{ProgressArgs, RegistryArgs, block_on, policy};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::progress::Reporter;
 use crate::remote::caller;
 use image::copy::{CopyOptions, Place, copy};
 use image::pull::PullOptions;
-use image::push::PushOptions;
+use image::remote::Settings;
 use image::remote::auth::Credentials;
-use image::remote::transport::Identity;
 use oci::{Platform, Reference};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -59,21 +58,16 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if let (Place::Registry(from), Place::Registry(to)) = (&from, &to) {
         one_side(&args.registry, (from, args.src_creds.is_some()), (to, args.dest_creds.is_some()))?;
     }
-    let identity = sided(&args.registry, args.src_creds.as_deref());
     let options = CopyOptions {
         from: PullOptions {
             platform: args.platform.clone(),
             all_platforms: args.all,
-            config: args.registry.config()?,
-            identity,
-            limits: limits(),
-            policy: policy(args.signature_policy.as_ref())?,
+            ..PullOptions::new(
+                sided(&args.registry, args.src_creds.as_deref())?,
+                policy(args.signature_policy.as_ref())?,
+            )
         },
-        to: PushOptions {
-            config: args.registry.config()?,
-            identity: sided(&args.registry, args.dest_creds.as_deref()),
-            limits: limits(),
-        },
+        to: sided(&args.registry, args.dest_creds.as_deref())?,
         all: args.all,
         referrers: args.referrers,
     };
@@ -112,12 +106,12 @@ pub(crate) fn one_side(
     Ok(())
 }
 
-/// Returns the credential sources for one side of the copy. `own` is the value of `--src-creds` or
+/// Returns the registry settings for one side of the copy. `own` is the value of `--src-creds` or
 /// `--dest-creds`; if present, it overrides `--creds`.
-pub(crate) fn sided(registry: &RegistryArgs, own: Option<&str>) -> Identity {
-    let mut identity = registry.identity();
+pub(crate) fn sided(registry: &RegistryArgs, own: Option<&str>) -> Result<Settings, Error> {
+    let mut settings = registry.settings()?;
     if let Some(pair) = own {
-        identity.explicit = Some(Credentials::from_pair(pair));
+        settings.identity.explicit = Some(Credentials::from_pair(pair));
     }
-    identity
+    Ok(settings)
 }

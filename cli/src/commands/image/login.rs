@@ -1,14 +1,13 @@
 //! `shoal login`.
 
-use super::registry_args::{RegistryArgs, block_on, environment, limits};
+use super::registry_args::{RegistryArgs, block_on, environment};
 use crate::commands::Global;
 use crate::error::Error;
+use image::remote::Settings;
 use image::remote::auth::{AuthFile, Credentials, registry_host};
-use image::remote::client::Repository;
-use image::remote::transport::{Identity, Transport};
+use image::remote::transport::Identity;
 use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::process::ExitCode;
-use std::sync::Arc;
 
 /// Log in to a registry and store the credentials
 #[derive(Debug, clap::Args)]
@@ -49,8 +48,8 @@ pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     let credentials = Credentials::Basic { user: user.clone(), password: password.clone() };
     let identity = Identity { explicit: Some(credentials), ..Identity::default() };
-    let transport = Arc::new(Transport::new(args.registry.config()?, identity, limits()));
-    block_on(async { Repository::open(transport, &server, "", true)?.ping().await })??;
+    let settings = Settings { identity, ..args.registry.settings()? };
+    block_on(settings.check_login(&server))??;
     let file = AuthFile::pick_for(&server, args.registry.authfile.as_deref(), environment);
     file.store(&server, &user, &password)?;
     println!("Login Succeeded");

@@ -4,15 +4,13 @@
 pub(in crate::commands) mod continuous;
 
 use super::copy::{one_side, sided};
-use super::registry_args::{ProgressArgs, RegistryArgs, block_on, limits, policy};
+use super::registry_args::{ProgressArgs, RegistryArgs, block_on, policy};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::progress::Reporter;
 use image::copy::{CopyOptions, Place};
 use image::mirror::{MirrorOptions, Outcome, mirror};
 use image::pull::PullOptions;
-use image::push::PushOptions;
-use image::remote::transport::Limits;
 use oci::quantity::parse_bytes;
 use oci::{Platform, Reference};
 use std::process::ExitCode;
@@ -62,22 +60,18 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if let (Place::Registry(from), Place::Registry(to)) = (&from, &to) {
         one_side(&args.registry, (from, args.src_creds.is_some()), (to, args.dest_creds.is_some()))?;
     }
-    let limits = Limits { bandwidth: args.bandwidth, ..limits() };
+    let mut source = sided(&args.registry, args.src_creds.as_deref())?;
+    let mut destination = sided(&args.registry, args.dest_creds.as_deref())?;
+    source.limits.bandwidth = args.bandwidth;
+    destination.limits.bandwidth = args.bandwidth;
     let options = MirrorOptions {
         copy: CopyOptions {
             from: PullOptions {
                 platform: args.only_platform.clone(),
                 all_platforms: args.only_platform.is_none(),
-                config: args.registry.config()?,
-                identity: sided(&args.registry, args.src_creds.as_deref()),
-                limits,
-                policy: policy(None)?,
+                ..PullOptions::new(source, policy(None)?)
             },
-            to: PushOptions {
-                config: args.registry.config()?,
-                identity: sided(&args.registry, args.dest_creds.as_deref()),
-                limits,
-            },
+            to: destination,
             all: args.only_platform.is_none(),
             referrers: args.all,
         },

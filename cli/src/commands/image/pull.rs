@@ -1,6 +1,6 @@
 //! `shoal pull`.
 
-use super::registry_args::{ProgressArgs, RegistryArgs, block_on, limits, policy};
+use super::registry_args::{ProgressArgs, RegistryArgs, block_on, policy};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::progress::Reporter;
@@ -35,14 +35,10 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let images = super::open(global)?;
-    let config = args.registry.config()?;
     let options = PullOptions {
         platform: args.platform.clone(),
         all_platforms: args.all_platforms,
-        identity: args.registry.identity(),
-        limits: limits(),
-        policy: policy(args.signature_policy.as_ref())?,
-        config,
+        ..PullOptions::new(args.registry.settings()?, policy(args.signature_policy.as_ref())?)
     };
     let names = options.config.qualify(&args.image)?;
     let reporter = Reporter::new(args.progress.progress, args.progress.quiet, "Pull complete");

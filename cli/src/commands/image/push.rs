@@ -1,12 +1,12 @@
 //! `shoal push`.
 
-use super::registry_args::{ProgressArgs, RegistryArgs, block_on, limits};
+use super::registry_args::{ProgressArgs, RegistryArgs, block_on};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::progress::Reporter;
 use crate::remote::caller;
 use image::compress::{Choice, Codec};
-use image::push::{PushOptions, push_compressed};
+use image::push::push_compressed;
 use oci::Reference;
 use std::process::ExitCode;
 
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let images = super::open(global)?;
-    let options = PushOptions { config: args.registry.config()?, identity: args.registry.identity(), limits: limits() };
+    let options = args.registry.settings()?;
     let mut jobs = Vec::new();
     if args.all_tags {
         let wanted: Reference = args.image.parse()?;

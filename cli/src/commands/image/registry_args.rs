@@ -5,11 +5,13 @@ use crate::progress::Mode;
 use crate::remote::caller;
 use clap::{ArgAction, Args};
 use image::policy::Policy;
+use image::pull::PullOptions;
+use image::remote::Settings;
 use image::remote::auth::{self, Credentials};
-use image::remote::config::Config;
 pub(crate) use image::remote::environment;
-use image::remote::transport::{Identity, Limits};
 use std::path::PathBuf;
+
+const CREDS_VARIABLE: &str = "SHOAL_REGISTRY_CREDS";
 
 /// Authentication and TLS flags for registry access.
 #[derive(Debug, Args)]
@@ -19,7 +21,7 @@ pub(crate) struct RegistryArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) authfile: Option<PathBuf>,
     /// Credentials for the registry
-    #[arg(long, value_name = "USER:PASSWORD", env = "SHOAL_REGISTRY_CREDS", hide_env_values = true)]
+    #[arg(long, value_name = "USER:PASSWORD", env = CREDS_VARIABLE, hide_env_values = true)]
     pub(crate) creds: Option<String>,
     /// Verify TLS certificates and require HTTPS (loopback registries may use HTTP)
     #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
@@ -41,44 +43,28 @@ pub(crate) struct ProgressArgs {
 }
 
 impl RegistryArgs {
-    /// Loads the host's registry configuration and applies these flags to it.
-    pub(crate) fn config(&self) -> Result<Config, Error> {
-        let mut config = Config::load(environment)?;
+    /// Loads the host's registry settings and applies these flags. Retries are reported on stderr.
+    pub(crate) fn settings(&self) -> Result<Settings, Error> {
+        let Settings { mut config, mut identity, mut limits } = Settings::of_host(environment)?;
         config.insecure = !self.tls_verify;
         if let Some(folder) = &self.cert_dir {
             config.certs_folder(folder);
         }
-        Ok(config)
-    }
-
-    /// Returns the credential sources for registry authentication.
-    pub(crate) fn identity(&self) -> Identity {
-        let files = match caller::logins() {
+        match caller::logins() {
             // A remote client has read its own `--authfile`. Its logins come before this host's.
-            Some(of_client) => [vec![of_client], auth::default_files(None, environment)].concat(),
-            None => auth::default_files(self.authfile.as_deref(), environment),
-        };
-        Identity { explicit: self.creds.as_deref().map(Credentials::from_pair), files, ..Identity::default() }
+            Some(of_client) => identity.files.insert(0, of_client),
+            None => identity.files = auth::default_files(self.authfile.as_deref(), environment),
+        }
+        identity.explicit = self.creds.as_deref().map(Credentials::from_pair);
+        limits.tell = Some(|text| eprintln!("shoal: {}", plain(text)));
+        Ok(Settings { config, identity, limits })
     }
 }
 
 /// Returns the options of a pull without flags: the host's registries, logins and policy.
-pub(crate) fn default_pull_options() -> Result<image::pull::PullOptions, Error> {
-    let flags = RegistryArgs { authfile: None, creds: None, tls_verify: true, cert_dir: None };
-    Ok(image::pull::PullOptions {
-        platform: None,
-        all_platforms: false,
-        identity: flags.identity(),
-        limits: limits(),
-        policy: policy(None)?,
-        config: flags.config()?,
-    })
-}
-
-/// Returns the registry client's default [`Limits`], with a callback that prints each retry to
-/// stderr.
-pub(crate) fn limits() -> Limits {
-    Limits { tell: Some(|text| eprintln!("shoal: {}", plain(text))), ..Limits::default() }
+pub(crate) fn default_pull_options() -> Result<PullOptions, Error> {
+    let flags = RegistryArgs { authfile: None, creds: environment(CREDS_VARIABLE), tls_verify: true, cert_dir: None };
+    Ok(PullOptions::new(flags.settings()?, policy(None)?))
 }
 
 /// Loads the signature policy from `explicit`, or the host's policy if no path is given.

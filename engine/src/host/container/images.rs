@@ -109,7 +109,7 @@ impl Engine {
     /// locally.
     pub(super) fn ancestry(&self, name: &str) -> Result<Option<Vec<Digest>>, EngineError> {
         let store = self.images()?;
-        let Ok(record) = store.find(name) else { return Ok(None) };
+        let Ok(record) = find(&store, name, "") else { return Ok(None) };
         let failed = |error| image_error(&format!("read the image {name}"), error);
         Ok(Some(store.config(&record).map_err(failed)?.rootfs.diff_ids))
     }
@@ -256,6 +256,17 @@ impl Engine {
 /// Finds a stored image by name. If `platform` is not empty, fails unless the image is available
 /// for that platform.
 fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreError> {
+    let found = find_exact(store, name, platform);
+    if !matches!(found, Err(StoreError::NoSuchImage { .. })) {
+        return found;
+    }
+    // A pull stores a short name under its alias or search registry. It also reports bad settings.
+    let settings = image::remote::Settings::of_host(image::remote::environment).unwrap_or_default();
+    let candidates = settings.config.qualify(name).unwrap_or_default();
+    candidates.iter().find_map(|full| find_exact(store, &full.to_string(), platform).ok()).map_or(found, Ok)
+}
+
+fn find_exact(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreError> {
     match platform.parse::<Platform>() {
         Ok(platform) if !name.starts_with("sha256:") => {
             let found = store.find_for(name, &platform)?;
