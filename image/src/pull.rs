@@ -8,7 +8,7 @@ use crate::policy::{Policy, PolicyError};
 use crate::progress::{Content, Event, Progress, Silent};
 use crate::remote::client::Repository;
 use crate::remote::config::{self, Endpoint};
-use crate::remote::transport::{Identity, Limits, random};
+use crate::remote::transport::{Identity, Limits, next_chunk, random};
 use crate::remote::{self, Settings};
 use crate::store::{Claim, ImageRecord, Partial, Store, StoreError};
 use futures::StreamExt as _;
@@ -514,7 +514,7 @@ impl Download<'_> {
                 self.whole.store(true, Ordering::Relaxed);
                 continue;
             }
-            if self.partial.received() > before {
+            if self.partial.received() > before && !matches!(error, remote::Error::SlowResponse { .. }) {
                 failures = 0;
             }
             failures += 1;
@@ -574,14 +574,7 @@ impl Download<'_> {
         // response holds the whole blob, so read it to the end.
         let stop = if range.is_some() && at == first && response.status().as_u16() == 206 { end } else { size };
         while at < stop {
-            let chunk = response.chunk().await.map_err(|error| {
-                let error = remote::Error::exchange(&url, error);
-                if let Some(endpoint) = endpoint {
-                    self.repository.note_failure(endpoint, &error);
-                }
-                error
-            })?;
-            let Some(chunk) = chunk else {
+            let Some(chunk) = next_chunk(&mut response).await? else {
                 let reason = format!("it ended at byte {at} of {stop}");
                 return Err(remote::Error::Broken { host: remote::error::host(&url), reason }.into());
             };

@@ -138,10 +138,11 @@ impl Repository {
         self.transport.is_skipped(endpoint)
     }
 
-    /// Marks a mirror as failed if `error` shows that it stopped sending data or returned an HTML
+    /// Marks a mirror as failed if `error` shows that it is silent or too slow, or returned an HTML
     /// page instead of an API response.
     pub(crate) fn note_failure(&self, endpoint: &Endpoint, error: &Error) {
-        if endpoint.mirror && matches!(error, Error::Silent { .. } | Error::WebPage { .. }) {
+        if endpoint.mirror && matches!(error, Error::Silent { .. } | Error::SlowResponse { .. } | Error::WebPage { .. })
+        {
             self.transport.mirror_failed(endpoint, &error.to_string());
         }
     }

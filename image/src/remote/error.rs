@@ -45,6 +45,12 @@ pub enum Error {
         /// Host and port.
         host: String,
     },
+    /// The server sent too little data within the timeout.
+    #[error("{host} sends too slowly")]
+    SlowResponse {
+        /// Host and port.
+        host: String,
+    },
     /// The server returned a web page instead of an API response.
     #[error("{url} answered with a web page: a login page or a proxy answered instead of the registry")]
     WebPage {
@@ -132,7 +138,11 @@ impl Error {
     /// Returns `true` if the server cannot be reached or is busy, so that another one may help.
     pub(crate) fn is_outage(&self) -> bool {
         match self {
-            Self::Connect { .. } | Self::Broken { .. } | Self::Silent { .. } | Self::TooSlow { .. } => true,
+            Self::Connect { .. }
+            | Self::Broken { .. }
+            | Self::Silent { .. }
+            | Self::SlowResponse { .. }
+            | Self::TooSlow { .. } => true,
             Self::Status { status, .. } => super::transport::is_busy(*status),
             _ => false,
         }

@@ -5,7 +5,10 @@
 //! size of the body.
 
 mod mirrors;
+mod pace;
 mod token;
+
+pub(crate) use pace::next_chunk;
 
 use super::auth::Credentials;
 use super::challenge::{self, Challenge};
@@ -14,6 +17,7 @@ use super::error::{Error, Result};
 use crate::fetch;
 use bytes::Bytes;
 use mirrors::Mirrors;
+use pace::Pace;
 use reqwest::header::{
     AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE,
 };
@@ -43,7 +47,7 @@ const MIRROR_ATTEMPTS_MAX: u32 = 3;
 pub struct Limits {
     /// Connect timeout, including the TLS handshake.
     pub connect: Duration,
-    /// Maximum time without receiving any data.
+    /// Maximum time without receiving data, and the period in which a minimum must arrive.
     pub stall: Duration,
     /// Maximum number of attempts per request.
     pub attempts: u32,
@@ -193,8 +197,11 @@ impl Transport {
     /// Requests with a file body are not retried here, because the caller must first ask the
     /// registry how many bytes it received. Dropping the future cancels the request.
     pub async fn send(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
-        let outcome = self.send_with_retries(endpoint, request).await;
+        let mut outcome = self.send_with_retries(endpoint, request).await;
         if endpoint.mirror {
+            if let Ok(response) = &mut outcome {
+                response.extensions_mut().insert(Pace::new(self.limits.stall, true));
+            }
             match &outcome {
                 Ok(busy) if is_busy(busy.status()) => {
                     self.mirror_failed(endpoint, &format!("{} answered {}", endpoint.registry, busy.status()));
@@ -203,6 +210,8 @@ impl Transport {
                 Err(error) if error.is_outage() => self.mirror_failed(endpoint, &error.to_string()),
                 Err(_) => {}
             }
+        } else if outcome.is_ok() {
+            self.mirrors.answers(&endpoint.base);
         }
         outcome
     }
@@ -213,10 +222,14 @@ impl Transport {
             (_, true) => self.limits.attempts.min(MIRROR_ATTEMPTS_MAX),
             (_, false) => self.limits.attempts,
         };
-        let mut attempt = 0;
+        let (mut attempt, mut connecting) = (0, Duration::ZERO);
         loop {
             attempt += 1;
+            let began = Instant::now();
             let outcome = self.send_in_time(endpoint, request).await;
+            if matches!(outcome, Err(Error::Connect { .. })) && !self.mirrors.has_answered(&endpoint.base) {
+                connecting += began.elapsed();
+            }
             let status = outcome.as_ref().ok().map(|response| response.status().as_u16());
             debug!(registry = endpoint.registry, mirror = endpoint.mirror, attempt, status, method = %request.method, "sent a request");
             let wait = match &outcome {
@@ -226,7 +239,9 @@ impl Transport {
                 Err(error) if error.is_transient() && !endpoint.mirror => error.retry_after(),
                 _ => return outcome,
             };
-            if attempt >= attempts {
+            // TCP and the resolver have repeated their packets during such a long wait. A server
+            // that has never answered is then unreachable.
+            if attempt >= attempts || connecting >= self.limits.connect / 2 {
                 return outcome;
             }
             let Some(pause) = fetch::pause(attempt, random(), wait) else { return outcome };
@@ -415,7 +430,8 @@ impl Transport {
                         Arc::clone(&self.throttle),
                     ))),
             };
-            let response = builder.send().await.map_err(|error| Error::exchange(&url, error))?;
+            let mut response = builder.send().await.map_err(|error| Error::exchange(&url, error))?;
+            response.extensions_mut().insert(Pace::new(self.limits.stall, false));
             let status = response.status();
             if !status.is_redirection() || status == StatusCode::NOT_MODIFIED {
                 return Ok(response);
@@ -474,7 +490,7 @@ impl Transport {
 pub async fn bounded(mut response: Response, max: u64) -> Result<Bytes> {
     let url = response.url().clone();
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| Error::exchange(&url, error))? {
+    while let Some(chunk) = next_chunk(&mut response).await? {
         if (body.len() + chunk.len()) as u64 > max {
             return Err(Error::protocol(&url, &format!("answered with more than {max} bytes")));
         }
