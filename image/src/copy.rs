@@ -1,10 +1,15 @@
 //! Copies an image between any two [`Place`]s, such as registries, archives and the local store.
 //!
-//! Manifests are never rewritten, so the digest is preserved. Blobs are written first, then
+//! An image's manifests are never rewritten, so it keeps its digest. Blobs are written first, then
 //! manifests, then the tag. Blobs that the destination already has are skipped.
 
+mod collection;
+mod related;
 mod sink;
 mod source;
+
+pub(crate) use collection::Collection;
+pub(crate) use related::subject_tag;
 
 use crate::fetch;
 use crate::progress::{Event, Progress};
@@ -30,8 +35,6 @@ const MANIFESTS_MAX: usize = 10_000;
 /// Maximum total size of the manifests in one copy operation. The limit bounds memory use, because
 /// all manifests are kept in memory until the copy finishes.
 const MANIFESTS_BYTES_MAX: usize = 256 << 20;
-/// Maximum length of a referrer chain, such as a signature of an SBOM of an image.
-const REFERRERS_DEPTH_MAX: usize = 3;
 
 /// The source or destination of a copy, in skopeo's `TRANSPORT:DETAILS` syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,7 +138,7 @@ pub struct CopyOptions {
     pub to: PushOptions,
     /// Copy the whole index instead of one platform's image.
     pub all: bool,
-    /// Also copy referrers such as signatures and SBOMs. Works only between registries.
+    /// Also copy referrers such as signatures and SBOMs. Archives and the store cannot hold them.
     pub referrers: bool,
 }
 
@@ -225,61 +228,120 @@ pub async fn copy(
     options: &CopyOptions,
     progress: &dyn Progress,
 ) -> Result<(Digest, Copied), CopyError> {
-    let store = &store.leased();
-    let source = Source::open(store, from, options).await?;
-    let top = source.top(options).await?;
-    to.takes(top.digest())?;
-    let mut sink = Sink::open(store, to, options).await?;
-    sink.mounts_from(from);
-    let mut copied = Copied::default();
-    let digest = *top.digest();
-    let manifests = gather(&source, top, options).await?;
-    move_blobs(&source, &sink, &manifests, progress, &mut copied).await?;
-    for manifest in manifests.iter().skip(1).rev() {
-        sink.put_manifest(manifest, None).await?;
-        copied.manifests += 1;
+    if let (Place::OciArchive(path, _), true) = (from, options.referrers) {
+        let reason = "referrers cannot be read from an archive: unpack it and copy from oci:DIRECTORY";
+        return Err(source::place_error(&path.to_string_lossy(), reason));
     }
-    let top = &manifests[0];
-    if options.referrers {
-        sink.put_manifest(top, None).await?;
-        for manifest in &manifests {
-            move_referrers(&source, &mut sink, manifest.digest(), progress, &mut copied).await?;
-        }
-    }
-    sink.finish(top).await?;
-    copied.manifests += 1;
-    Ok((digest, copied))
+    let sides = (Collection::open(store, from, options, false)?, Collection::open(store, to, options, true)?);
+    let tag = match to {
+        Place::Registry(reference) => reference.tag(),
+        Place::Layout(_, name) => name.as_deref(),
+        _ => None,
+    };
+    let mut transfer = Transfer::new(store, sides.0.as_ref(), sides.1.as_ref(), options, progress);
+    let digest = transfer.image(from, to, tag).await?;
+    Ok((digest, transfer.copied))
 }
 
-/// Computes how much a copy would transfer, without copying any blobs.
-pub async fn estimate(
-    store: &Store,
-    from: &Place,
-    to: &Place,
-    options: &CopyOptions,
-) -> Result<(Digest, Copied), CopyError> {
-    let source = Source::open(store, from, options).await?;
-    let top = source.top(options).await?;
-    to.takes(top.digest())?;
-    let sink = Sink::open(store, to, options).await?;
-    let digest = *top.digest();
-    let manifests = gather(&source, top, options).await?;
-    let mut copied = Copied { manifests: manifests.len() as u64, ..Copied::default() };
-    for (blob, _) in fetch::blobs(&manifests) {
-        if !sink.has(blob).await? {
-            copied.blobs += 1;
-            copied.bytes += blob.size;
-        }
-    }
-    Ok((digest, copied))
+/// The copy of one image, and of the artifacts that refer to it.
+pub(crate) struct Transfer<'a> {
+    store: Store,
+    /// The collections in which the source and the destination keep such artifacts.
+    from: Option<&'a Collection>,
+    to: Option<&'a Collection>,
+    options: &'a CopyOptions,
+    progress: &'a dyn Progress,
+    /// Only count the missing blobs, and write nothing.
+    pub(crate) dry_run: bool,
+    pub(crate) copied: Copied,
+    /// The [`subject_tag`] of each manifest whose artifacts were copied.
+    pub(crate) followed: Vec<String>,
 }
 
-/// Returns the manifests to copy, starting with the top-level manifest `top`. The manifests that an
-/// index lists are included only if `options.all` is set.
-async fn gather(source: &Source, top: Manifest, options: &CopyOptions) -> Result<Vec<Manifest>, CopyError> {
-    if !options.all {
-        return Ok(vec![top]);
+impl<'a> Transfer<'a> {
+    pub(crate) fn new(
+        store: &Store,
+        from: Option<&'a Collection>,
+        to: Option<&'a Collection>,
+        options: &'a CopyOptions,
+        progress: &'a dyn Progress,
+    ) -> Self {
+        let (store, copied) = (store.leased(), Copied::default());
+        Self { store, from, to, options, progress, dry_run: false, copied, followed: Vec::new() }
     }
+
+    /// Copies an image and returns its digest at the destination. `tag` is the tag of `to`.
+    pub(crate) async fn image(&mut self, from: &Place, to: &Place, tag: Option<&str>) -> Result<Digest, CopyError> {
+        let relation = tag.filter(|tag| subject_tag(tag).is_some());
+        let source = Source::open(&self.store, from, self.options).await?;
+        let top = source.top(self.options, self.options.all || relation.is_some()).await?;
+        to.takes(top.digest())?;
+        let mut sink = self.sink(to).await?;
+        if let Some(sink) = &mut sink {
+            sink.mounts_from(from);
+        }
+        let mut manifests = gather(&source, top).await?;
+        // Some registries accept a referrer only after its subject.
+        self.content(&source, sink.as_mut(), &manifests, usize::from(!self.options.referrers)).await?;
+        if self.options.referrers {
+            self.follow(&source, &manifests).await?;
+        }
+        let mut top = manifests.swap_remove(0);
+        if let (Some(tag), Some(to)) = (relation, self.to) {
+            top = related::merge(tag, top, to.manifest(tag).await?)?;
+        }
+        self.finish(sink, &top).await?;
+        Ok(*top.digest())
+    }
+
+    /// Opens a destination. Returns `None` in a dry run if that would create files.
+    async fn sink(&self, to: &Place) -> Result<Option<Sink>, CopyError> {
+        match to {
+            Place::Dir(_) if self.dry_run => Ok(None),
+            Place::Layout(path, _) if self.dry_run && !collection::is_layout(path) => Ok(None),
+            _ => Sink::open(&self.store, to, self.options).await.map(Some),
+        }
+    }
+
+    /// Copies the blobs of `manifests`, and then all but the first `skipped` manifests, untagged.
+    async fn content(
+        &mut self,
+        source: &Source,
+        sink: Option<&mut Sink>,
+        manifests: &[Manifest],
+        skipped: usize,
+    ) -> Result<(), CopyError> {
+        self.copied.manifests += manifests.len() as u64;
+        if self.dry_run {
+            for (blob, _) in fetch::blobs(manifests) {
+                if let Some(sink) = &sink
+                    && sink.has(blob).await?
+                {
+                    continue;
+                }
+                self.copied.blobs += 1;
+                self.copied.bytes += blob.size;
+            }
+        } else if let Some(sink) = sink {
+            move_blobs(source, sink, manifests, self.progress, &mut self.copied).await?;
+            for manifest in manifests.iter().skip(skipped).rev() {
+                sink.put_manifest(manifest, None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes `top` under the name of the destination.
+    async fn finish(&self, sink: Option<Sink>, top: &Manifest) -> Result<(), CopyError> {
+        match sink {
+            Some(mut sink) if !self.dry_run => sink.finish(top).await,
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns `top`, followed by all manifests below it if it is an index.
+async fn gather(source: &Source, top: Manifest) -> Result<Vec<Manifest>, CopyError> {
     let mut all = Vec::new();
     let mut seen = HashSet::from([*top.digest()]);
     let mut queue = VecDeque::from([(top, 0)]);
@@ -347,40 +409,6 @@ async fn move_blobs(
         let bytes = moved?;
         copied.bytes += bytes;
         copied.blobs += u64::from(bytes > 0);
-    }
-    Ok(())
-}
-
-/// Copies the OCI referrers (such as signatures and SBOMs) of the manifest `subject`. Referrers of
-/// those referrers are copied too, breadth first.
-async fn move_referrers(
-    source: &Source,
-    sink: &mut Sink,
-    subject: &Digest,
-    progress: &dyn Progress,
-    copied: &mut Copied,
-) -> Result<(), CopyError> {
-    let mut level = source.referrers(subject).await?;
-    let mut seen = HashSet::from([*subject]);
-    for _ in 0..REFERRERS_DEPTH_MAX {
-        let mut next = Vec::new();
-        for referrer in level {
-            if !media::is_document(&referrer.media_type) || !seen.insert(referrer.digest) {
-                continue;
-            }
-            if seen.len() > MANIFESTS_MAX {
-                return Err(too_many(source, "too many manifests refer to it"));
-            }
-            let manifest = source.manifest(&referrer.digest.to_string(), Some(&referrer.media_type)).await?;
-            move_blobs(source, sink, std::slice::from_ref(&manifest), progress, copied).await?;
-            sink.put_manifest(&manifest, None).await?;
-            copied.manifests += 1;
-            next.extend(source.referrers(&referrer.digest).await?);
-        }
-        if next.is_empty() {
-            break;
-        }
-        level = next;
     }
     Ok(())
 }

@@ -4,13 +4,12 @@
 //! image is copied, its tag is written last. An interrupted run therefore leaves no incomplete
 //! image and can be resumed.
 
-use crate::copy::{Copied, CopyError, CopyOptions, Place, copy, estimate};
+use crate::copy::{Collection, Copied, CopyError, CopyOptions, Place, Transfer, subject_tag};
 use crate::progress::{Event, Progress};
-use crate::remote::client::Repository;
-use crate::store::{Layout, Store};
+use crate::store::Store;
 use oci::digest::Digest;
-use oci::reference::{Reference, is_tag};
-use std::path::{Path, PathBuf};
+use oci::reference::is_tag;
+use std::collections::HashSet;
 
 /// Options for mirroring a repository.
 #[derive(Debug, Clone, Default)]
@@ -47,15 +46,28 @@ pub async fn mirror(
     options: &MirrorOptions,
     progress: &dyn Progress,
 ) -> Result<Vec<(String, Outcome)>, CopyError> {
-    let source = Side::open(from, &options.copy, false)?;
-    let target = Side::open(to, &options.copy, true)?;
-    let mut outcomes = Vec::new();
-    for tag in source.tags().await? {
-        if !wanted(&tag, &options.include, &options.exclude) {
+    let open = |place: &Place, write: bool| {
+        let side = Collection::open(store, place, &options.copy, write)?;
+        side.filter(|_| !matches!(place, Place::Layout(_, Some(_)))).ok_or_else(|| CopyError::Place {
+            place: format!("{place:?}"),
+            reason: "each side of a mirror must be a repository, oci:DIRECTORY or dir:DIRECTORY".to_owned(),
+        })
+    };
+    let (source, target) = (open(from, false)?, open(to, true)?);
+    let (mut outcomes, mut followed) = (Vec::new(), HashSet::<String>::new());
+    let mut tags = source.tags().await?;
+    // Images come first, because they may bring the tags of their signatures along.
+    tags.sort_by_key(|tag| subject_tag(tag).is_some());
+    for tag in tags {
+        let is_copied = subject_tag(&tag).is_some_and(|subject| followed.contains(subject));
+        if is_copied || !wanted(&tag, &options.include, &options.exclude) {
             continue;
         }
         let outcome = if is_tag(&tag) {
-            let done = one(store, &tag, (&source, &target), options, progress).await;
+            let mut transfer = Transfer::new(store, Some(&source), Some(&target), &options.copy, progress);
+            transfer.dry_run = options.dry_run;
+            let done = one(&mut transfer, &tag, (&source, &target), options).await;
+            followed.extend(transfer.followed);
             done.unwrap_or_else(|error| Outcome::Failed(chain(&error)))
         } else {
             // Reject image names that are not valid tags. An OCI layout allows any name, and one
@@ -69,11 +81,10 @@ pub async fn mirror(
 }
 
 async fn one(
-    store: &Store,
+    transfer: &mut Transfer<'_>,
     tag: &str,
-    (source, target): (&Side, &Side),
+    (source, target): (&Collection, &Collection),
     options: &MirrorOptions,
-    progress: &dyn Progress,
 ) -> Result<Outcome, CopyError> {
     let (theirs, ours) = (source.digest(tag).await?, target.digest(tag).await?);
     if let (Some(theirs), Some(ours)) = (theirs, ours)
@@ -83,101 +94,10 @@ async fn one(
         return Ok(Outcome::Equal(ours));
     }
     let (from, to) = (source.place(tag)?, target.place(tag)?);
-    let (digest, copied) = if options.dry_run {
-        estimate(store, &from, &to, &options.copy).await?
-    } else {
-        copy(store, &from, &to, &options.copy, progress).await?
-    };
+    let digest = transfer.image(&from, &to, Some(tag)).await?;
+    let copied = transfer.copied;
     let equal = ours == Some(digest) && copied.bytes == 0;
     Ok(if equal { Outcome::Equal(digest) } else { Outcome::Copied(digest, copied) })
-}
-
-/// The source or destination of a mirror run.
-enum Side {
-    Registry(Reference, Box<Repository>),
-    Layout(PathBuf),
-    Folders(PathBuf),
-}
-
-impl Side {
-    fn open(place: &Place, options: &CopyOptions, write: bool) -> Result<Self, CopyError> {
-        let reference = match place {
-            Place::Registry(reference) => reference,
-            Place::Layout(path, None) => return Ok(Self::Layout(path.clone())),
-            Place::Dir(path) => return Ok(Self::Folders(path.clone())),
-            other => {
-                let reason = "each side of a mirror must be a repository, oci:DIRECTORY or dir:DIRECTORY".to_owned();
-                return Err(CopyError::Place { place: format!("{other:?}"), reason });
-            }
-        };
-        let repository = if write { options.to.writer(reference) } else { options.from.repository(reference) };
-        let repository = repository.map_err(|source| CopyError::Remote {
-            step: "open",
-            place: reference.name(),
-            source: Box::new(source),
-        })?;
-        Ok(Self::Registry(reference.clone(), Box::new(repository)))
-    }
-
-    async fn tags(&self) -> Result<Vec<String>, CopyError> {
-        match self {
-            Self::Registry(reference, repository) => repository.tags().await.map_err(|source| CopyError::Remote {
-                step: "list the tags of",
-                place: reference.name(),
-                source: Box::new(source),
-            }),
-            Self::Layout(path) => Ok(names(path)?.into_iter().map(|(name, _)| name).collect()),
-            Self::Folders(path) => {
-                let failed = |source| CopyError::File { step: "list", path: path.clone(), source };
-                let entries = std::fs::read_dir(path).map_err(failed)?.flatten();
-                let images = entries.filter(|entry| entry.path().join(MANIFEST).exists());
-                let mut tags: Vec<String> = images.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-                tags.sort();
-                Ok(tags)
-            }
-        }
-    }
-
-    /// Returns the digest of `tag`, or `None` if it is not known.
-    async fn digest(&self, tag: &str) -> Result<Option<Digest>, CopyError> {
-        match self {
-            Self::Registry(reference, repository) => {
-                let failed = |source| CopyError::Remote {
-                    step: "look up a tag in",
-                    place: reference.name(),
-                    source: Box::new(source),
-                };
-                Ok(repository.head_manifest(tag).await.map_err(failed)?.and_then(|(digest, _)| digest))
-            }
-            Self::Layout(path) if !path.exists() => Ok(None),
-            Self::Layout(path) => Ok(names(path)?.into_iter().find(|(name, _)| name == tag).map(|(_, digest)| digest)),
-            Self::Folders(path) => {
-                Ok(std::fs::read(path.join(tag).join(MANIFEST)).ok().map(|raw| Digest::sha256(&raw)))
-            }
-        }
-    }
-
-    /// Returns the location of the image tagged `tag` in this repository, OCI layout or directory.
-    fn place(&self, tag: &str) -> Result<Place, CopyError> {
-        match self {
-            Self::Registry(reference, _) => reference
-                .with_tag(tag)
-                .map(Place::Registry)
-                .map_err(|error| CopyError::Place { place: reference.name(), reason: error.to_string() }),
-            Self::Layout(path) => Ok(Place::Layout(path.clone(), Some(tag.to_owned()))),
-            Self::Folders(path) => Ok(Place::Dir(path.join(tag))),
-        }
-    }
-}
-
-/// File name of the top-level manifest in the `dir:` format.
-const MANIFEST: &str = "manifest.json";
-
-/// Lists the image names in an OCI layout with their digests.
-fn names(path: &Path) -> Result<Vec<(String, Digest)>, CopyError> {
-    let read = |source| CopyError::Store { step: "read", place: path.display().to_string(), source: Box::new(source) };
-    let index = Layout::open(path).and_then(|layout| layout.index()).map_err(read)?;
-    Ok(index.manifests.iter().filter_map(|entry| Some((entry.ref_name()?.to_owned(), entry.digest))).collect())
 }
 
 fn wanted(tag: &str, include: &[String], exclude: &[String]) -> bool {

@@ -8,7 +8,7 @@ use crate::compress::{self, Choice};
 use crate::fetch;
 use crate::progress::{Event, Progress};
 use crate::remote;
-use crate::remote::client::{Repository, Uploaded, Watch};
+use crate::remote::client::{Repository, Uploaded, Watch, as_referrer};
 use crate::store::sending::Sending;
 use crate::store::{Store, StoreError};
 use futures::StreamExt as _;
@@ -150,10 +150,7 @@ async fn send(
 async fn send_manifest(repository: &Repository, name: &str, manifest: &Manifest) -> remote::Result<()> {
     let keeps_referrers = repository.push_manifest(name, manifest).await?;
     if let (Some(subject), false) = (manifest.subject(), keeps_referrers) {
-        let mut referrer = manifest.descriptor();
-        referrer.artifact_type = manifest.artifact_type().map(str::to_owned);
-        referrer.annotations = manifest.annotations().clone();
-        repository.add_fallback_referrer(&subject.digest, referrer).await?;
+        repository.add_fallback_referrer(&subject.digest, as_referrer(manifest)).await?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use super::{CopyError, CopyOptions, Place};
 use crate::archive::Format;
 use crate::hash::Hasher;
 use crate::progress::{Event, Progress};
-use crate::remote::client::Repository;
+use crate::remote::client::{Repository, as_referrer};
 use crate::store::{Layout, Store, StoreError};
 use kernel::file::{Draft, Durable};
 use oci::descriptor::{ANNOTATION_REF_NAME, Descriptor};
@@ -200,10 +200,7 @@ impl Sink {
                 let name = name.map_or_else(|| digest.to_string(), str::to_owned);
                 let keeps = repository.push_manifest(&name, manifest).await.map_err(|source| self.remote(source))?;
                 if let (Some(subject), false) = (manifest.subject(), keeps) {
-                    let mut referrer = manifest.descriptor();
-                    referrer.artifact_type = manifest.artifact_type().map(str::to_owned);
-                    referrer.annotations = manifest.annotations().clone();
-                    let added = repository.add_fallback_referrer(&subject.digest, referrer).await;
+                    let added = repository.add_fallback_referrer(&subject.digest, as_referrer(manifest)).await;
                     added.map_err(|source| self.remote(source))?;
                 }
                 Ok(())

@@ -131,9 +131,9 @@ impl Source {
         Ok(Self { kind, place: text, store: store.clone(), _staging: staging })
     }
 
-    /// Returns the manifest to copy. If `options.all` is set, this is the top-level manifest or
+    /// Returns the manifest to copy. If `all` is set, this is the top-level manifest or
     /// index. Otherwise it is the manifest for the requested platform.
-    pub(super) async fn top(&self, options: &CopyOptions) -> Result<Manifest, CopyError> {
+    pub(super) async fn top(&self, options: &CopyOptions, all: bool) -> Result<Manifest, CopyError> {
         let mut manifest = match &self.kind {
             Kind::Registry { repository, reference } => {
                 let manifest = self.manifest(&reference.identifier(), None).await?;
@@ -147,7 +147,7 @@ impl Source {
             Kind::Dir(_) => self.manifest("", None).await?,
         };
         for _ in 0..super::DEPTH_MAX {
-            let Some(index) = manifest.index().filter(|_| !options.all) else { return Ok(manifest) };
+            let Some(index) = manifest.index().filter(|_| !all) else { return Ok(manifest) };
             let wanted = platform(options);
             let child = crate::platform::select(index, &wanted).ok_or_else(|| {
                 place_error(
@@ -242,16 +242,6 @@ impl Source {
             None => Ok(None),
         }
     }
-
-    /// Lists the referrers of a manifest. The list is empty unless the source is a registry.
-    pub(super) async fn referrers(&self, subject: &Digest) -> Result<Vec<Descriptor>, CopyError> {
-        match &self.kind {
-            Kind::Registry { repository, .. } => repository.referrers(subject).await.map_err(|source| {
-                CopyError::Remote { step: "list the referrers of", place: self.place.clone(), source: Box::new(source) }
-            }),
-            _ => Ok(Vec::new()),
-        }
-    }
 }
 
 /// A progress wrapper for downloading blobs during an image copy. It drops the `Queued`, `Exists`
@@ -270,7 +260,10 @@ impl Progress for Unfinished<'_> {
 
 fn choose(layout: &Layout, name: Option<&str>, text: &str) -> Result<Descriptor, CopyError> {
     let index = layout.index().map_err(|source| unreadable(text, source))?;
-    let fits = |entry: &&Descriptor| name.is_none_or(|name| entry.ref_name() == Some(name));
+    let fits = |entry: &&Descriptor| match name {
+        Some(_) => entry.ref_name() == name,
+        None => index.manifests.len() == 1 || entry.ref_name().and_then(super::subject_tag).is_none(),
+    };
     let mut found = index.manifests.iter().filter(fits);
     match (found.next(), found.next()) {
         (Some(one), None) => Ok(one.clone()),
@@ -279,7 +272,7 @@ fn choose(layout: &Layout, name: Option<&str>, text: &str) -> Result<Descriptor,
     }
 }
 
-fn read_small(path: &Path) -> Result<Vec<u8>, CopyError> {
+pub(super) fn read_small(path: &Path) -> Result<Vec<u8>, CopyError> {
     use std::io::Read as _;
     let fail = |source| CopyError::File { step: "read", path: path.to_owned(), source };
     let mut raw = Vec::new();

@@ -182,23 +182,6 @@ impl Repository {
             .map_err(|error| Error::protocol(&url, &format!("sent a manifest that is not valid: {error}")))
     }
 
-    /// Returns a manifest's digest and size, or `None` if it does not exist. Bypasses mirrors.
-    pub async fn head_manifest(&self, name: &str) -> Result<Option<(Option<Digest>, u64)>> {
-        let request =
-            self.request(&self.target, Method::HEAD, &format!("/manifests/{name}")).header(ACCEPT, MANIFEST_ACCEPT);
-        let response = self.transport.send(&self.target, &request).await?;
-        match response.status() {
-            StatusCode::OK if is_login(&response) => Err(Error::web_page(response.url())),
-            StatusCode::OK => {
-                let digest = header(&response, &HeaderName::from_static("docker-content-digest"));
-                let size = header(&response, &CONTENT_LENGTH).and_then(|text| text.parse().ok()).unwrap_or(0);
-                Ok(Some((digest.and_then(|text| text.parse().ok()), size)))
-            }
-            StatusCode::NOT_FOUND => Ok(None),
-            _ => Err(transport::refused(&Method::HEAD, response).await),
-        }
-    }
-
     /// Resolves a tag to a digest. Downloads the manifest if `HEAD` does not return the digest.
     pub async fn resolve(&self, tag: &str) -> Result<Digest> {
         self.ask(true, |endpoint| self.resolve_at(endpoint, tag).boxed()).await
@@ -401,6 +384,14 @@ impl Repository {
 pub fn fallback_tag(subject: &Digest) -> String {
     let hex = subject.hex();
     format!("{}-{}", subject.algorithm().name(), &hex[..hex.len().min(64)])
+}
+
+/// Returns the entry of `manifest` in a list of referrers.
+pub(crate) fn as_referrer(manifest: &Manifest) -> Descriptor {
+    let mut referrer = manifest.descriptor();
+    referrer.artifact_type = manifest.artifact_type().map(str::to_owned);
+    referrer.annotations = manifest.annotations().clone();
+    referrer
 }
 
 /// Returns `true` if the response looks like a login page: HTML without `Docker-Content-Digest`.
