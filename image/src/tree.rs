@@ -8,7 +8,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 /// Maximum recursion depth while removing a directory tree. Each level holds two file descriptors,
@@ -167,10 +167,10 @@ fn open_below(folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::RDONLY | OFlags::CLOEXEC;
     match rustix::fs::openat(folder, name, flags, Mode::empty()) {
         Err(Errno::ACCESS) => {
-            // Make the directory accessible and retry. If it has been replaced by a symlink in the
-            // meantime, the retry fails because of `O_NOFOLLOW`.
-            rustix::fs::chmodat(folder, name, Mode::RWXU, AtFlags::empty())?;
-            rustix::fs::openat(folder, name, flags, Mode::empty())
+            // Change the mode through a descriptor, because a symlink may replace the name.
+            let held = rustix::fs::openat(folder, name, flags | OFlags::PATH, Mode::empty())?;
+            rustix::fs::chmod(format!("/proc/self/fd/{}", held.as_raw_fd()), Mode::RWXU).map_err(|_| Errno::ACCESS)?;
+            rustix::fs::openat(&held, ".", flags, Mode::empty())
         }
         other => other,
     }
