@@ -25,6 +25,9 @@ pub trait Blobs: Debug + Send + Sync {
 
     /// Stores a small document that the caller has verified.
     fn put(&self, digest: &Digest, bytes: &[u8]) -> io::Result<()>;
+
+    /// Ends the protection of the blobs that were kept or stored long enough before `now`.
+    fn release_expired(&self, _now: std::time::Instant) {}
 }
 
 /// Reads a whole blob of at most `max` bytes, `None` when it is not there.

@@ -817,3 +817,25 @@ async fn every_push_is_announced_and_a_full_channel_delays_none() {
     assert_eq!(pushes.try_recv(), Ok(push(&[])));
     assert!(pushes.try_recv().is_err(), "the third found the channel full");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_push_with_too_many_tags_sets_none() {
+    let fixture = Fixture::new();
+    let (raw, digest) = fixture.image("a", "v1", "1").await;
+    let tags: Vec<String> = (0..11).map(|number| format!("tag=t{number}")).collect();
+    let path = |count: usize| format!("{digest}?{}", tags[..count].join("&"));
+    fixture.put("a", &path(11), media::OCI_MANIFEST, &raw).await.refused(414, "UNSUPPORTED");
+    fixture.get("/v2/a/manifests/t0").await.is(404);
+    fixture.put("a", &path(10), media::OCI_MANIFEST, &raw).await.is(201);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_index_renews_the_protection_of_its_blobs() {
+    let fixture = Fixture::new();
+    let index = json!({"schemaVersion": 2, "manifests": [fixture.blob("a", b"x", "x/y").await]});
+    let links = fixture.folder.path().join("images/registry/repositories/a/_blobs/sha256");
+    let link = std::fs::File::open(links.join(Digest::sha256(b"x").hex())).unwrap();
+    link.set_modified(std::time::UNIX_EPOCH).unwrap();
+    fixture.put("a", "v1", media::OCI_INDEX, index.to_string().as_bytes()).await.is(201);
+    assert!(link.metadata().unwrap().modified().unwrap() > std::time::UNIX_EPOCH);
+}

@@ -147,10 +147,11 @@ impl Registry {
         Arc::clone(&self.stats)
     }
 
-    /// Removes stale temporary files and uploads idle for a day. Call it about once an hour.
+    /// Removes stale temporary files and leases, and uploads idle for a day. Call it hourly.
     pub fn sweep(&self) {
         self.uploads.sweep_abandoned(&self.storage);
         self.storage.sweep();
+        self.storage.blobs.release_expired(std::time::Instant::now());
     }
 
     /// Handles one request, turning errors into error responses.

@@ -5,11 +5,13 @@
 
 use crate::source::Blobs;
 use crate::store::ingest::publish;
-use crate::store::{Store, StoreError};
+use crate::store::{RECENT_PERIOD, Recent, Store, StoreError};
 use oci::Digest;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::PoisonError;
+use std::time::Instant;
 
 impl Store {
     /// Moves the file at `path` into the store. It must be on the same file system and already
@@ -44,6 +46,14 @@ impl Blobs for Store {
         Self::adopt(self, digest, path).map_err(into_io)
     }
 
+    fn release_expired(&self, now: Instant) {
+        let mut recent = self.inner.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        // A lease takes digests for one period, and must keep the last of them for another.
+        if recent.now.as_ref().is_some_and(|(since, _)| now.duration_since(*since) >= 2 * RECENT_PERIOD) {
+            *recent = Recent::default();
+        }
+    }
+
     fn put(&self, digest: &Digest, bytes: &[u8]) -> io::Result<()> {
         self.hold_recent(digest).map_err(into_io)?;
         self.leased().put_as("application/octet-stream", bytes, digest.algorithm()).map(drop).map_err(into_io)
@@ -62,4 +72,20 @@ fn into_io(error: StoreError) -> io::Error {
         source = at.source();
     }
     io::Error::new(kind, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gc;
+
+    #[test]
+    fn an_idle_server_releases_its_recent_blobs() {
+        let (_dir, store) = crate::store::testing::scratch();
+        Blobs::put(&store, &Digest::sha256(b"x"), b"x").unwrap();
+        for (periods, removed) in [(1, 0), (2, 1)] {
+            store.release_expired(Instant::now() + RECENT_PERIOD * periods);
+            assert_eq!(gc::run(&store, gc::Options::default()).unwrap().blobs.len(), removed);
+        }
+    }
 }

@@ -12,7 +12,7 @@ use oci::descriptor::Descriptor;
 use oci::digest::{Algorithm, Digest};
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest, media};
 
-/// Maximum number of `?tag=` parameters used from one manifest push.
+/// Maximum number of `?tag=` parameters in one manifest push.
 const TAGS_A_PUSH_MAX: usize = 10;
 
 impl Registry {
@@ -66,7 +66,11 @@ impl Registry {
             Name::Digest(digest) => (Some(digest), Vec::new()),
             Name::Tag(tag) => (value(query, "digest").map(route::digest).transpose()?, vec![tag]),
         };
-        for tag in query.iter().filter(|(name, _)| name == "tag").take(TAGS_A_PUSH_MAX) {
+        for (count, tag) in query.iter().filter(|(name, _)| name == "tag").enumerate() {
+            if count == TAGS_A_PUSH_MAX {
+                let message = format!("a push takes at most {TAGS_A_PUSH_MAX} tag parameters: send several requests");
+                return Err(Refusal::new(Code::Unsupported, message).status(StatusCode::URI_TOO_LONG));
+            }
             tags.push(route::tag(&tag.1)?);
         }
         let algorithm = expected.map_or(Algorithm::Sha256, |digest| digest.algorithm());
@@ -130,7 +134,7 @@ impl Registry {
             }
             let there = if manifest.index().is_some() {
                 self.storage.manifest(repository, &child.digest)?.is_some()
-                    || self.storage.blob(repository, &child.digest)?.is_some()
+                    || self.storage.renew_blob(repository, &child.digest)?.is_some()
             } else {
                 match self.storage.renew_blob(repository, &child.digest)? {
                     Some(size) if size != child.size => {
