@@ -47,6 +47,8 @@ pub struct Options {
     pub partial: bool,
     /// Also remove the unused copies of layers that were unpacked for one-off containers.
     pub hot_copies: bool,
+    /// Also remove the data of removed images that [`Store::retain`] kept.
+    pub retained: bool,
     /// Report the garbage without removing it.
     pub dry_run: bool,
 }
@@ -76,6 +78,9 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
     let turn_path = store.path().join("gc.turn");
     let turn = layout::open_lock(&turn_path)?;
     turn.lock().map_err(StoreError::io("lock", &turn_path))?;
+    if options.retained && !options.dry_run {
+        store.release_retained()?;
+    }
     let mut known = Known::default();
     // Search for reachable content once before taking the GC lock. This caches the parsed manifests
     // in `known`, so that the final search under the lock is fast and blocks writers only briefly.
@@ -88,7 +93,7 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
             break;
         }
     }
-    needed.extend(store.pinned()?);
+    needed.extend(store.pinned(!options.retained)?);
     add_derived(store, options, &mut needed)?;
     let garbage: Vec<(PathBuf, Item)> =
         everything(store)?.into_iter().filter(|(_, item)| !item.is_needed(&needed)).collect();
@@ -105,7 +110,7 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
         // reads would be missed and lose its blobs.
         let mut needed = lease::held(store.path())?;
         needed.extend(mark(store, &mut known)?);
-        needed.extend(store.pinned()?);
+        needed.extend(store.pinned(!options.retained)?);
         add_derived(store, options, &mut needed)?;
         let idle = idle(store, options, &trash)?;
         let leftovers = registry_leftovers(store, options, &needed);
@@ -150,6 +155,12 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
 }
 
 impl Store {
+    /// Keeps the data of an image, even after its removal, until a collection with
+    /// [`Options::retained`].
+    pub fn retain(&self, target: &Descriptor) -> Result<(), StoreError> {
+        self.pin_retained(&target.digest, walk(self, &mut Known::default(), vec![(target.clone(), false)])?)
+    }
+
     /// Measures pinned layers as if their pins were removed in this order, each followed by a
     /// collection. Everything that only pins protect counts as free.
     pub fn pinned_usage(&self, layers: &[built::Layer]) -> Result<Vec<PinnedUsage>, StoreError> {
@@ -279,6 +290,14 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
         todo.push((Descriptor::new("", used.manifest, 0), false));
         todo.push((Descriptor::new(media::OCI_CONFIG, used.config, 0), false));
     }
+    needed.extend(walk(store, known, todo)?);
+    add_pushed(store, known, &mut needed)?;
+    Ok(needed)
+}
+
+/// Returns the digests that are reachable from `todo`, which [`mark`] describes.
+fn walk(store: &Store, known: &mut Known, mut todo: Vec<(Descriptor, bool)>) -> Result<HashSet<Digest>, StoreError> {
+    let mut needed = HashSet::new();
     // Track visited manifests and configs in their own sets instead of using `needed`. A malicious
     // image can list a victim image's manifest as a layer, which adds the manifest's digest to
     // `needed` without reading it. If `needed` meant "visited", the victim's manifest would be
@@ -295,7 +314,6 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
             needed.extend(diff_ids);
         }
     }
-    add_pushed(store, known, &mut needed)?;
     Ok(needed)
 }
 

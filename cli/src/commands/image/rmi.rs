@@ -23,7 +23,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let images = super::open(global)?;
     let mut code = ExitCode::SUCCESS;
     for text in &args.images {
-        if let Err(error) = remove(&images, text, args.force) {
+        if let Err(error) = remove(&images, text, args) {
             code = super::explain(error).report();
         }
     }
@@ -34,8 +34,12 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(code)
 }
 
-fn remove(images: &Images, text: &str, force: bool) -> Result<(), ImageError> {
-    for effect in images.remove(&images.removal(text)?, force)? {
+fn remove(images: &Images, text: &str, args: &Args) -> Result<(), ImageError> {
+    let removal = images.removal(text)?;
+    if args.no_prune {
+        images.store.retain(&removal.image.target)?;
+    }
+    for effect in images.remove(&removal, args.force)? {
         match effect {
             Removed::Untagged(name) => println!("Untagged: {name}"),
             Removed::Deleted(id) => println!("Deleted: {id}"),
