@@ -375,14 +375,18 @@ pub(crate) fn mount_overlay(lower: &[PathBuf], overlay: Overlay<'_>) -> Result<(
     let user = !sys::is_host_root();
     // `userxattr` turns these features off by itself, and conflicts with naming them.
     let features_off: &[&str] = if is_layer && !user { &["redirect_dir", "metacopy"] } else { &[] };
+    // Overlayfs removes backslashes from the paths of all options but `lowerdir+`.
+    let escape = |path: &Path| path.display().to_string().replace('\\', "\\\\").replace(':', "\\:").replace(',', "\\,");
     let made = (|| {
         let fs = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
         rustix::mount::fsconfig_set_string(fs.as_fd(), "source", "shoal")?;
         for dir in lower {
             rustix::mount::fsconfig_set_string(fs.as_fd(), "lowerdir+", dir)?;
         }
-        rustix::mount::fsconfig_set_string(fs.as_fd(), "upperdir", upper)?;
-        rustix::mount::fsconfig_set_string(fs.as_fd(), "workdir", work)?;
+        for (key, dir) in [("upperdir", upper), ("workdir", work)] {
+            let escaped = dir.to_str().map(|_| PathBuf::from(escape(dir)));
+            rustix::mount::fsconfig_set_string(fs.as_fd(), key, escaped.as_deref().unwrap_or(dir))?;
+        }
         // Turn off the overlayfs `index` feature even if the host enables it by default. With it, a
         // container could not be mounted again while its previous mount is still in use.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "index", "off")?;
@@ -414,8 +418,6 @@ pub(crate) fn mount_overlay(lower: &[PathBuf], overlay: Overlay<'_>) -> Result<(
         )
         .map_err(StoreError::errno(step, target)),
         Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => {
-            let escape =
-                |path: &Path| path.display().to_string().replace('\\', "\\\\").replace(':', "\\:").replace(',', "\\,");
             let dirs: Vec<String> = lower.iter().map(|dir| escape(dir)).collect();
             let options = format!(
                 "lowerdir={},upperdir={},workdir={},index=off{}{}{}",
