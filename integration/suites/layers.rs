@@ -3,6 +3,8 @@
 
 #[path = "layers/hostile.rs"]
 mod hostile;
+#[path = "layers/odd.rs"]
+mod odd;
 
 use integration::{Cmd, Scratch, image::Builder};
 use std::collections::BTreeMap;
@@ -375,5 +377,45 @@ fn other_tools_read_the_store_in_place_and_archives_keep_digests() {
         assert_eq!(Cmd::new(&skopeo).args(["inspect", "--format", "{{.Digest}}", &store]).ok(), before);
         let path = format!("{format}:{}", archive.display());
         Cmd::new(&skopeo).args(["inspect", &path]).ok();
+    }
+}
+
+#[test]
+fn import_names_the_damage_of_a_compressed_file() {
+    let scratch = Scratch::new("damaged");
+    for (format, start) in
+        [("xz", &b"\xfd7zXZ\0\0\x04"[..]), ("bzip2", &b"BZh91AY&SY"[..]), ("gzip", &b"\x1f\x8b\x08\0\0\0"[..])]
+    {
+        let said = shoal(&scratch, &["import", "-"]).input(start).run().expect_failure().stderr;
+        assert!(said.contains(&format!("the {format} data is damaged or cut short")), "{said}");
+    }
+}
+
+#[test]
+fn data_kept_by_no_prune_stays_until_gc() {
+    let scratch = Scratch::new("noprune");
+    for name in ["kept", "other"] {
+        shoal(&scratch, &["import", "-", name]).input(archive(&scratch, name, &format!("echo {name} > f"), "f")).ok();
+    }
+    let blobs = || std::fs::read_dir(scratch.join("root/data/images/blobs/sha256")).expect("a store").count();
+    shoal(&scratch, &["rmi", "--no-prune", "kept"]).ok();
+    shoal(&scratch, &["rmi", "other"]).ok();
+    assert_eq!(blobs(), 3);
+    shoal(&scratch, &["image", "gc"]).ok();
+    assert_eq!(blobs(), 0);
+}
+
+#[test]
+fn a_store_path_may_have_the_separators_of_mount_options() {
+    let scratch = Scratch::new("separators");
+    let layer = archive(&scratch, "plain", "echo x > f", "f");
+    // The new mount API takes no path of more than 255 bytes, so a longer one uses mount(2).
+    for length in [1, 240] {
+        let root = scratch.join(&format!(r"a,b:c\{}", "d".repeat(length)));
+        let shoal = || Cmd::new(integration::binaries::shoal()).arg("--root").arg(&root);
+        shoal().args(["import", "-", "plain"]).input(layer.clone()).ok();
+        shoal().args(["create", "--network=none", "--name=box", "plain", "/f"]).ok();
+        shoal().args(["cp", "box:/f"]).arg(scratch.join("copied")).ok();
+        shoal().args(["rm", "box"]).ok();
     }
 }

@@ -12,6 +12,10 @@ mod faults;
 mod place;
 #[path = "registry/proxy.rs"]
 mod proxy;
+#[path = "registry/related.rs"]
+mod related;
+#[path = "registry/settings.rs"]
+mod settings;
 #[path = "registry/signature.rs"]
 mod signature;
 #[path = "registry/soak.rs"]

@@ -33,13 +33,23 @@ pub(crate) struct Reply {
     pub(crate) cut_after: Option<usize>,
     /// Stop sending after half of the body.
     pub(crate) stall: bool,
+    /// Send the body at ten bytes per second.
+    pub(crate) trickle: bool,
     /// Overrides `Content-Length` with a wrong value.
     pub(crate) length: Option<usize>,
 }
 
 impl Reply {
     pub(crate) fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
-        Self { status, headers: Vec::new(), body: body.into(), cut_after: None, stall: false, length: None }
+        Self {
+            status,
+            headers: Vec::new(),
+            body: body.into(),
+            cut_after: None,
+            stall: false,
+            trickle: false,
+            length: None,
+        }
     }
 
     pub(crate) fn header(mut self, name: &str, value: impl Into<String>) -> Self {
@@ -155,6 +165,13 @@ fn talk(
         }
         let end = what.cut_after.unwrap_or(what.body.len()).min(what.body.len());
         let end = if what.stall { end / 2 } else { end };
+        if what.trickle {
+            for byte in &what.body {
+                out.write_all(&[*byte])?;
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            continue;
+        }
         out.write_all(&what.body[..end])?;
         bytes.fetch_add(end as u64, Ordering::Relaxed);
         if what.stall {

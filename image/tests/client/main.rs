@@ -29,6 +29,8 @@ async fn connection_retries_are_reported_once() {
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut options = options();
     options.limits.attempts = 3;
+    // On a busy machine, a refusal must not look like a timeout.
+    options.limits.connect = Duration::from_secs(60);
     options.limits.tell = Some(|text| TOLD.lock().unwrap().push(text.to_owned()));
     let (_folder, store) = store();
     let reference: Reference = format!("{address}/a/b:1").parse().unwrap();

@@ -121,3 +121,45 @@ async fn a_failed_mirror_is_retried_if_the_registry_is_unreachable() {
     let kept = std::fs::read_dir(store.path().join("mirrors")).unwrap().count();
     assert_eq!(kept, 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_that_trickles_is_skipped() {
+    static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let trickling = async |part: &'static str| {
+        let image = Image::new(1000);
+        let registry = honest(&image);
+        let mirror = FakeRegistry::start(move |seen| Reply { trickle: seen.path.contains(part), ..image.answer(seen) });
+        let mut options = mirrored(registry.address, mirror.address, |text| TOLD.lock().unwrap().push(text.to_owned()));
+        options.limits.mirror_answer = Duration::from_secs(60);
+        let (_folder, store) = store();
+        pull(&store, &registry.reference("a:1"), &options, &Silent).await.unwrap();
+    };
+    trickling("/manifests/").await;
+    trickling("/blobs/").await;
+    let told = TOLD.lock().unwrap();
+    assert!(told.len() == 2 && told.iter().all(|told| told.contains("sends too slowly")), "{told:?}");
+}
+
+/// dockerd 28.5.2 gives up after one timeout of 15 s.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_registry_that_drops_packets_is_tried_once() {
+    // The kernel drops the connection requests for a listener whose queue is full.
+    let full = Closed::new().0.listen(0).unwrap();
+    let address = full.local_addr().unwrap();
+    let _queued = std::net::TcpStream::connect(address).unwrap();
+    let mut options = options();
+    options.limits =
+        Limits { connect: Duration::from_millis(300), tell: Some(|retry| panic!("{retry}")), ..options.limits };
+    let (_folder, store) = store();
+    let error = pull(&store, &format!("{address}/a:1").parse().unwrap(), &options, &Silent).await.unwrap_err();
+    assert!(crate::fake::text(&error).contains("no answer within the time limit"), "{error:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_lists_the_tags_of_an_unreachable_registry() {
+    let (registry, mirror) = (Closed::new(), FakeRegistry::start(|_| Reply::new(200, r#"{"tags":["1"]}"#)));
+    let mut options = mirrored(registry.address(), mirror.address, |_| {});
+    options.limits.attempts = 1;
+    let repository = options.repository(&format!("{}/a", registry.address()).parse().unwrap()).unwrap();
+    assert_eq!(repository.tags().await.unwrap(), ["1"]);
+}

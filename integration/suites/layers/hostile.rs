@@ -32,7 +32,7 @@ fn raw(entries: &[Raw<'_>]) -> Vec<u8> {
     tar
 }
 
-fn header(name: &str, kind: u8, link: &str, size: usize, mode: u32) -> [u8; 512] {
+pub(super) fn header(name: &str, kind: u8, link: &str, size: usize, mode: u32) -> [u8; 512] {
     let mut block = [0; 512];
     let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, name.as_bytes());

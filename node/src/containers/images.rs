@@ -196,6 +196,14 @@ mod tests {
         assert!(matches!(fetch(host), HostError::Unsigned { .. }));
         let host = open(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).unwrap();
         assert!(matches!(fetch(host), HostError::Unwanted), "a peer was asked");
+        // A running node follows edits of the settings, as each new command does.
+        let host = open(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).unwrap();
+        std::fs::write(&file, r#"{"default":[{"type":"reject"}]}"#).unwrap();
+        std::fs::write(file.with_file_name("registries.conf"), "[[registry]]\nprefix='r.example'\nblocked=true")
+            .unwrap();
+        let blocked = tokio::task::block_in_place(|| Images::resolve(&host, "r.example/a:1")).unwrap_err();
+        assert!(format!("{blocked:?}").to_lowercase().contains("blocked"), "{blocked:?}");
+        assert!(matches!(fetch(host), HostError::Unsigned { .. }));
         let broken = open("{").unwrap_err().to_string();
         assert!(broken.contains("policy.json"), "an unreadable policy is an error: {broken}");
     }

@@ -1,0 +1,90 @@
+//! Tests that signatures and referrers travel with an image, on docker-registry 2.8.
+
+use crate::place::{Served, noise, shoal, upload};
+use integration::{Cmd, Scratch};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+
+fn curl(registry: &Served, repository: &str, name: &str) -> Cmd {
+    let url = format!("http://{}/v2/{repository}/manifests/{name}", registry.address);
+    Cmd::new("curl").args(["-fsS", "--noproxy", "*", "-H", &format!("Accept: {INDEX}, {MANIFEST}"), &url])
+}
+
+fn descriptor(raw: &str) -> Value {
+    json!({"mediaType": MANIFEST, "digest": format!("sha256:{}", hex::encode(Sha256::digest(raw))), "size": raw.len()})
+}
+
+/// Gives the image `v1` a referrer, a signature and an attestation, each annotated with the name of
+/// the repository. They reuse the image's blobs.
+fn attach(registry: &Served, repository: &str, tag: &str) {
+    let put = |name: &str, kind: &str, document: &Value| {
+        let request = curl(registry, repository, name).args(["-XPUT", "-H", &format!("Content-Type: {kind}")]);
+        request.arg("--data-binary").arg(document.to_string()).ok();
+    };
+    let raw = curl(registry, repository, "v1").ok();
+    let mut artifact: Value = serde_json::from_str(&raw).expect("JSON");
+    artifact["layers"][0]["annotations"] = json!({"by": repository});
+    put(&format!("{tag}.sig"), MANIFEST, &artifact);
+    put(&format!("{tag}.att"), MANIFEST, &artifact);
+    artifact["subject"] = descriptor(&raw);
+    artifact["annotations"] = json!({"by": repository});
+    let mut entry = descriptor(&artifact.to_string());
+    put(entry["digest"].as_str().expect("text"), MANIFEST, &artifact);
+    entry["annotations"] = json!({"by": repository});
+    put(tag, INDEX, &json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [entry]}));
+}
+
+/// `cosign copy` 3.0.4 brings the tags `.sig` and `.att` along, and `oras cp -r` 1.2.3 keeps the
+/// referrers of both sides. Cosign refuses to replace the destination's signatures; shoal merges.
+#[test]
+fn signatures_and_referrers_are_followed_and_merged_on_every_path() {
+    let scratch = Scratch::new("related");
+    let (registry, ours) = (Served::theirs(&scratch), Served::ours(&scratch, &scratch.join("server"), false));
+    let (archive, digest) = noise(scratch.path(), 1, 100);
+    let (tag, host) = (digest.replace(':', "-"), &registry.address);
+    let image = |line: &str| shoal(&scratch.join("root"), &["image"]).args(line.split(' ')).folder(scratch.path());
+    upload(&registry, &archive, "src:v1");
+    attach(&registry, "src", &tag);
+    let (mirror, copy, own) = ("mirror --all --include v*", "copy --referrers", ours.name("own"));
+    let paths = [
+        format!("{mirror} {host}/src TO"),
+        format!("mirror {host}/src TO"),
+        format!("{mirror} {host}/src oci:a;{mirror} oci:a dir:b;{mirror} dir:b {own};mirror --all {own} TO"),
+        format!("{copy} docker://{host}/src:v1 oci:c;{copy} oci:c dir:d;{copy} dir:d TO:v1"),
+    ];
+    for (number, path) in paths.iter().enumerate() {
+        let name = format!("to{number}");
+        let to = format!("docker://{host}/{name}");
+        image(&format!("copy docker://{host}/src:v1 {to}:v1")).ok();
+        attach(&registry, &name, &tag);
+        for line in path.replace("TO", &to).split(';') {
+            image(line).ok();
+        }
+        for (suffix, list) in [("", "manifests"), (".sig", "layers"), (".att", "layers")] {
+            let raw = curl(&registry, &name, &format!("{tag}{suffix}")).ok();
+            let document: Value = serde_json::from_str(&raw).expect("JSON");
+            let entries = document[list].as_array().expect("a list").iter();
+            let authors: Value = entries.map(|entry| entry["annotations"]["by"].clone()).collect();
+            assert_eq!(authors, json!([name, "src"]), "{path}: {tag}{suffix}");
+        }
+    }
+    let again = image(&format!("mirror {host}/src {host}/to1")).ok();
+    assert!(again.lines().all(|line| line.ends_with(" equal")), "{again}");
+    let refused = image(&format!("{copy} docker://{host}/src:v1 oci-archive:e")).run().expect_failure();
+    assert!(refused.stderr.contains("cannot hold its signatures"), "{}", refused.stderr);
+}
+
+#[test]
+fn a_dry_run_creates_no_destination() {
+    let scratch = Scratch::new("dryrun");
+    let _ = noise(scratch.path(), 1, 100);
+    let image = |line: &str| shoal(&scratch.join("root"), &["image"]).args(line.split(' ')).folder(scratch.path()).ok();
+    image("copy oci-archive:noise.tar oci:from:v1");
+    for kind in ["oci", "dir"] {
+        assert!(image(&format!("mirror --dry-run oci:from {kind}:to")).contains(" missing "));
+        assert!(!scratch.join("to").exists(), "{kind}");
+    }
+}
