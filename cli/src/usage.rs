@@ -55,7 +55,7 @@ const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
     ("--cpu-rt-period", "not supported: --cap-add SYS_NICE with --ulimit rtprio allows real-time scheduling"),
     ("--cpu-rt-runtime", "not supported: --cap-add SYS_NICE with --ulimit rtprio allows real-time scheduling"),
     ("--disable-content-trust", "not needed: signatures are verified according to containers-policy.json"),
-    ("--link-local-ip", "not supported: --ip and --ip6 give addresses of the network's subnets"),
+    ("--link-local-ip", "use --network name=NETWORK,link-local-ip=ADDRESS"),
     ("--use-api-socket", "there is no daemon socket to mount"),
 ];
 

@@ -6,7 +6,7 @@
 use crate::{Device, DeviceRate, DeviceRequest, HealthCheck, LogConfig, Mount, ParseError, RestartPolicy};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Special timeout value that means "wait forever". The command line writes it as `-1`.
 pub const FOREVER: u64 = u64::MAX;
@@ -367,6 +367,20 @@ impl ContainerConfig {
         let mask = u32::from_str_radix(text, 8).ok().filter(|mask| *mask <= 0o777 && !text.starts_with('+'));
         mask.ok_or_else(|| ParseError::new(text, "umask must be octal, from 0 to 0777"))
     }
+
+    /// Returns the priority of `network` in the choice of the default route.
+    pub fn gw_priority(&self, network: &str) -> i64 {
+        self.endpoints.get(network).and_then(|endpoint| endpoint.gw_priority).unwrap_or(0)
+    }
+
+    /// Returns the names that the user has chosen for network interfaces.
+    pub fn interface_names(&self) -> Vec<String> {
+        self.endpoints
+            .values()
+            .filter_map(|own| own.driver_options.get(crate::INTERFACE_NAME_OPTION))
+            .cloned()
+            .collect()
+    }
 }
 
 /// Settings of a container on one network.
@@ -380,6 +394,15 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub links: Vec<String>,
     pub mac: Option<String>,
+    /// Further, link-local addresses of the interface.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub link_local: Vec<IpAddr>,
+    /// Options of the network's driver; see [`crate::InterfaceSettings`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub driver_options: BTreeMap<String, String>,
+    /// The network with the highest priority provides the default route. The default is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gw_priority: Option<i64>,
 }
 
 /// Resource limits and reservations of a container.

@@ -10,6 +10,7 @@ pub mod conversion;
 mod device;
 mod health;
 mod host_port;
+mod interface;
 mod logging;
 mod mount;
 mod network;
@@ -26,6 +27,7 @@ pub use config::{Amount, ContainerConfig, Endpoint, FOREVER, Limits, Resources};
 pub use device::{Device, DeviceRate};
 pub use health::{HealthCheck, HealthStatus};
 pub use host_port::HostPort;
+pub use interface::{INTERFACE_NAME_OPTION, InterfaceSettings};
 pub use logging::{LOG_TAG, LogConfig, LogError, LogNames, facility};
 pub use mount::{
     Mount, MountKind, SUBMOUNTS_WRITABLE, csv_fields, is_socket, parse_mount, parse_mount_template, parse_tmpfs,

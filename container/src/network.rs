@@ -42,7 +42,19 @@ impl FromStr for NetworkAttachment {
                 "ip" => endpoint.ip = Some(value.parse().map_err(no_address)?),
                 "ip6" => endpoint.ip6 = Some(value.parse().map_err(no_address)?),
                 "mac-address" => endpoint.mac = Some(value.to_owned()),
-                _ => return Err(refuse(format!("unknown key {key}: use name, alias, ip, ip6 or mac-address"))),
+                "link-local-ip" => endpoint.link_local.push(value.parse().map_err(no_address)?),
+                "driver-opt" => {
+                    let (name, value) =
+                        value.split_once('=').ok_or_else(|| refuse(format!("{key} needs KEY=VALUE")))?;
+                    endpoint.driver_options.insert(name.to_owned(), value.to_owned());
+                }
+                "gw-priority" => {
+                    endpoint.gw_priority = Some(value.parse().map_err(|_| refuse(format!("{key} needs a number")))?);
+                }
+                _ => {
+                    let known = "name, alias, ip, ip6, mac-address, link-local-ip, driver-opt or gw-priority";
+                    return Err(refuse(format!("unknown key {key}: use {known}")));
+                }
             }
         }
         if name.is_empty() {

@@ -192,6 +192,9 @@ pub struct Attach {
     pub ip: Option<Ipv4Addr>,
     pub ip6: Option<Ipv6Addr>,
     pub mac: Option<[u8; 6]>,
+    pub interface: container::InterfaceSettings,
+    /// Names that other networks of the container will give their interfaces.
+    pub reserved_names: Vec<String>,
     /// Additional DNS names (`--network-alias`).
     pub aliases: Vec<String>,
     /// Links to other containers, as `NAME[:ALIAS]`.

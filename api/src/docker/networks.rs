@@ -114,9 +114,6 @@ fn connect(context: &Context, request: &mut Request) -> Result<Response, ApiErro
     let Connect { container, endpoint_config } = request.json()?;
     let container = context.engine.find(&container)?;
     let network = Entry::find(&context.engine, &overlays::local_name(context, request.name())?)?;
-    if endpoint_config.gw_priority != 0 {
-        return Err(ApiError::bad_request("GwPriority is supported only when a container is created"));
-    }
     let mut endpoint = containers::endpoint(endpoint_config)?;
     if request.version < Version::v1(44) {
         // In older versions the MAC address only reports state, and clients send stale values.

@@ -107,22 +107,17 @@ fn endpoint(network: ServiceNetwork, keys: &mut Keys<'_>) -> Endpoint {
         ipv4_address,
         ipv6_address,
         mac_address,
-        driver_opts,
+        mut driver_opts,
         interface_name,
         link_local_ips,
-        gw_priority: _,
+        gw_priority,
         priority: _,
         extensions: _,
         origin,
     } = network;
     let subject = format!("services.{}.networks", keys.name);
-    let unsupported = [
-        ("driver_opts", driver_opts.len()),
-        ("interface_name", interface_name.len()),
-        ("link_local_ips", link_local_ips.len()),
-    ];
-    for (key, _) in unsupported.into_iter().filter(|(_, length)| *length > 0) {
-        keys.report.error(origin.of(key), format!("{subject}: {key} is not supported"));
+    if !interface_name.is_empty() {
+        driver_opts.insert(container::INTERFACE_NAME_OPTION.to_owned(), interface_name);
     }
     let given = |text: String| Some(text).filter(|text| !text.is_empty());
     Endpoint {
@@ -131,6 +126,14 @@ fn endpoint(network: ServiceNetwork, keys: &mut Keys<'_>) -> Endpoint {
         aliases: [keys.name.to_owned()].into_iter().chain(aliases).collect(),
         links: Vec::new(),
         mac: given(mac_address),
+        link_local: link_local_ips
+            .iter()
+            .filter_map(|text| {
+                keys.report.check(origin.of("link_local_ips"), &subject, text.parse::<std::net::IpAddr>())
+            })
+            .collect(),
+        driver_options: driver_opts,
+        gw_priority: (gw_priority != 0).then_some(gw_priority),
     }
 }
 

@@ -71,6 +71,8 @@ fn reject_address_options(config: &ContainerConfig) -> Result<(), EngineError> {
         ("--ip", config.ip.is_some() || said(|endpoint| endpoint.ip.is_some())),
         ("--ip6", config.ip6.is_some() || said(|endpoint| endpoint.ip6.is_some())),
         ("--mac-address", config.mac.is_some() || said(|endpoint| endpoint.mac.is_some())),
+        ("link-local-ip=", said(|endpoint| !endpoint.link_local.is_empty())),
+        ("driver-opt=", said(|endpoint| !endpoint.driver_options.is_empty())),
         ("alias=", said(|endpoint| !endpoint.aliases.is_empty())),
     ];
     match given.iter().find(|(_, given)| *given) {
@@ -118,6 +120,7 @@ pub(crate) fn config(
     for mac in config.endpoints.values().filter_map(|endpoint| endpoint.mac.as_ref()).chain(&config.mac) {
         mac_address(mac)?;
     }
+    config.endpoints.values().try_for_each(|endpoint| container::InterfaceSettings::of(endpoint).map(drop))?;
     if config.hostname.len() > 64 {
         return invalid("-h: a host name has at most 64 characters");
     }

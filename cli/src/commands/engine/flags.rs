@@ -176,6 +176,7 @@ struct NetworkFlags {
     expose: Vec<String>,
     /// Connect to a network: a network name, bridge, host, none or container:NAME; in rootless mode
     /// also pasta or slirp4netns. Long form: name=NAME[,alias=…][,ip=…][,ip6=…][,mac-address=…]
+    /// [,link-local-ip=…][,driver-opt=KEY=VALUE][,gw-priority=…]
     #[arg(long, visible_alias = "net", value_name = "NETWORK", value_parser = reason_only(NetworkAttachment::from_str))]
     network: Vec<NetworkAttachment>,
     /// Add a DNS alias for the container on its network

@@ -4,7 +4,7 @@ use super::{open, warn};
 use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::ExitCode;
 
 /// Connect a container to a network
@@ -25,6 +25,15 @@ pub(crate) struct Connect {
     /// MAC address of the container on the network
     #[arg(long, value_name = "MAC")]
     mac_address: Option<String>,
+    /// Add a link-local address to the container's interface
+    #[arg(long, value_name = "ADDRESS")]
+    link_local_ip: Vec<IpAddr>,
+    /// Set an option of the interface: com.docker.network.endpoint.ifname or .sysctls
+    #[arg(long, value_name = "KEY=VALUE")]
+    driver_opt: Vec<String>,
+    /// The network with the highest priority provides the default route
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    gw_priority: Option<i64>,
     /// Network name or ID
     network: String,
     /// Container name or ID
@@ -44,12 +53,19 @@ pub(crate) struct Disconnect {
 }
 
 pub(crate) fn connect(global: &Global, args: &Connect) -> Result<ExitCode, Error> {
+    let option = |text: &String| {
+        let pair = text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
+        pair.ok_or_else(|| Error::new(format!("--driver-opt {text:?}: expected KEY=VALUE")).code(2))
+    };
     let wanted = container::Endpoint {
         ip: args.ip,
         ip6: args.ip6,
         aliases: args.alias.clone(),
         links: args.link.clone(),
         mac: args.mac_address.clone(),
+        link_local: args.link_local_ip.clone(),
+        driver_options: args.driver_opt.iter().map(option).collect::<Result<_, _>>()?,
+        gw_priority: args.gw_priority,
     };
     warn(&open(global)?.network_connect(&args.network, &args.container, &wanted)?);
     Ok(ExitCode::SUCCESS)

@@ -393,9 +393,11 @@ pub(crate) fn parse_mount(text: &str) -> Result<Mount, Error> {
 pub(crate) fn add_network(spec: &mut ServiceSpec, text: &str) -> Result<(), Error> {
     let bad = |reason: &str| Error::new(format!("--network {text:?}: {reason}")).code(2);
     let NetworkAttachment { name, endpoint } = text.parse().map_err(|error: ParseError| bad(&error.reason))?;
-    let container::Endpoint { ip: None, ip6: None, mac: None, links: _, aliases } = endpoint.unwrap_or_default() else {
-        return Err(bad("the instances of a service cannot have a fixed address"));
-    };
+    let mut endpoint = endpoint.unwrap_or_default();
+    let aliases = std::mem::take(&mut endpoint.aliases);
+    if endpoint != container::Endpoint::default() {
+        return Err(bad("the instances of a service cannot have a fixed address or interface settings"));
+    }
     add(&mut spec.template.container.networks, &[name]);
     add(&mut spec.aliases, &aliases);
     Ok(())

@@ -9,7 +9,7 @@ use crate::host::network::Networks;
 use crate::host::network::usernet;
 use crate::monitor::protocol::{Reply, Request};
 use crate::network::{Attach, Attachment, Mode};
-use container::Endpoint;
+use container::{Endpoint, InterfaceSettings};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -48,10 +48,16 @@ impl Engine {
         // Validate the MAC address even if the container is stopped, so that an error is reported
         // now and not at the next start.
         let mac = wanted.mac.as_deref().map(mac_address).transpose()?;
+        let interface = InterfaceSettings::of(wanted)?;
         let mut warnings = Vec::new();
         if locked.is_active() {
             let mut attachments = self.attachments(&locked.container);
-            let leads_out = self.way_out(&attachments)?.is_none() && !network.internal;
+            let way_out = self.way_out(&attachments)?;
+            let leads_out = way_out.is_none() && !network.internal;
+            let highest = way_out.map(|at| locked.container.record.config.gw_priority(&attachments[at].network));
+            if wanted.gw_priority.zip(highest).is_some_and(|(own, highest)| own > highest) {
+                return Err(locked.container.state_error("is running: stop it to give it another default route"));
+            }
             let mark = locked.container.data.join(CONNECTING);
             std::fs::write(&mark, "").map_err(EngineError::io(format!("write {}", mark.display())))?;
             let mut attachment = networks.attach(
@@ -64,6 +70,7 @@ impl Engine {
                     ip: wanted.ip,
                     ip6: wanted.ip6,
                     mac,
+                    interface,
                     aliases: wanted.aliases.clone(),
                     links: wanted.links.clone(),
                     domain: locked.container.record.config.domainname.clone(),

@@ -298,11 +298,13 @@ impl Engine {
             return Ok(Some(file.to_string_lossy().into_owned()));
         }
         let networks = self.networks();
-        let found = names.iter().map(|name| networks.find(name)).collect::<Result<Vec<_>, _>>()?;
+        let mut found = names.iter().map(|name| networks.find(name)).collect::<Result<Vec<_>, _>>()?;
+        let first_id = found.first().map(|network| network.id.clone());
+        found.sort_by_key(|network| std::cmp::Reverse(config.gw_priority(&network.name)));
         let outward = outward(found.iter().map(|network| network.internal));
         let mut attachments: Vec<Attachment> = Vec::new();
         for (at, network) in found.iter().enumerate() {
-            let first = at == 0;
+            let first = first_id.as_ref() == Some(&network.id);
             // Only one network provides the container's default route and published ports: the
             // first that is not internal. If all networks are internal, pick the first one anyway.
             // Attaching to it then warns the user that `-p` has no effect.
@@ -315,6 +317,7 @@ impl Engine {
                     aliases: config.network_aliases.clone(),
                     links: Vec::new(),
                     mac: config.mac.clone().filter(|_| first),
+                    ..Endpoint::default()
                 },
             };
             let request = Attach {
@@ -325,6 +328,8 @@ impl Engine {
                 ip: own.ip,
                 ip6: own.ip6,
                 mac: own.mac.as_deref().map(mac_address).transpose()?,
+                interface: container::InterfaceSettings::of(&own)?,
+                reserved_names: config.interface_names(),
                 aliases: own.aliases,
                 links: config
                     .links

@@ -108,7 +108,7 @@ impl Networks {
             File::open(&request.netns).step(|| format!("open network namespace {}", request.netns.display()))?;
         let mut inside = Socket::open_in(Family::Route, &request.netns)
             .step(|| format!("enter network namespace {}", request.netns.display()))?;
-        out.interface = interface_name(&mut inside)?;
+        out.interface = interface_name(&mut inside, request)?;
         let mut host = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
         match network.driver {
             Driver::Bridge => {
@@ -478,17 +478,24 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
     link::up(inside, route::LOOPBACK_INDEX).step(|| "set lo up".to_owned())?;
     let found = link::find(inside, &out.interface).step(|| format!("look up {}", out.interface))?;
     let interface = found.ok_or_else(|| Error::NotFound { name: out.interface.clone() })?.index;
-    let has_ipv6 = out.ipv6().is_some();
+    let has_ipv6 = out.ipv6().is_some() || request.interface.link_local.iter().any(IpAddr::is_ipv6);
     // Make the container ignore IPv6 router advertisements, because other containers could forge
     // them. The exception is macvlan with IPv6, where they come from the routers of the user's own
     // LAN.
-    if !(has_ipv6 && network.driver == Driver::Macvlan) {
+    if !(out.ipv6().is_some() && network.driver == Driver::Macvlan) {
         in_namespace(&request.netns, || disable_router_advertisements(&out.interface, has_ipv6))
             .and_then(|done| done)
             .step(|| format!("disable router advertisements on {}", out.interface))?;
     }
-    for address in &out.addresses {
-        route::address_add(inside, interface, *address)
+    for (path, value) in request.interface.sysctls(&out.interface) {
+        in_namespace(&request.netns, || fs::write(&path, value))
+            .and_then(|done| done)
+            .step(|| format!("set {path} to {value}"))?;
+    }
+    let link_local = request.interface.link_local.iter();
+    let link_local = link_local.filter_map(|ip| IpNet::new(*ip, if ip.is_ipv4() { 16 } else { 64 }).ok());
+    for address in out.addresses.iter().copied().chain(link_local) {
+        route::address_add(inside, interface, address)
             .step(|| format!("give {} the address {address}", out.interface))?;
     }
     link::up(inside, interface).step(|| format!("set {} up", out.interface))?;
@@ -516,12 +523,17 @@ pub fn loopback(netns: &Path) -> Result<(), Error> {
     link::up(&mut inside, route::LOOPBACK_INDEX).step(step)
 }
 
-/// Returns the first free name of `eth0`, `eth1` and so on.
-fn interface_name(inside: &mut Socket) -> Result<String, Error> {
+/// Returns the requested name, or the first free one of `eth0`, `eth1` and so on.
+fn interface_name(inside: &mut Socket, request: &Attach) -> Result<String, Error> {
+    if let Some(name) = &request.interface.name {
+        return Ok(name.clone());
+    }
     let mut number = 0;
     loop {
         let name = format!("eth{number}");
-        if link::find(inside, &name).step(|| format!("look up {name}"))?.is_none() {
+        if !request.reserved_names.contains(&name)
+            && link::find(inside, &name).step(|| format!("look up {name}"))?.is_none()
+        {
             return Ok(name);
         }
         number += 1;

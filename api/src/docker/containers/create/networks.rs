@@ -1,6 +1,6 @@
 //! Translates the networks, links and published ports of a `create` request.
 
-use crate::docker::containers::resources::{given, refuse};
+use crate::docker::containers::resources::given;
 use crate::docker::document::container::types::{self, IpamConfig, PortBinding};
 use crate::docker::error::ApiError;
 use container::Endpoint;
@@ -67,9 +67,8 @@ pub(in crate::docker) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, A
         mac_address,
         driver_opts,
         ip_address,
+        gw_priority,
         links,
-        // The caller handles this field.
-        gw_priority: _,
         // A client that copies an inspected container also sends the state of that container.
         network_id: _,
         gateway: _,
@@ -81,7 +80,8 @@ pub(in crate::docker) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, A
         dns_names: _,
     } = wanted;
     let IpamConfig { ipv4_address, ipv6_address, link_local_ips } = ipam_config.unwrap_or_default();
-    refuse(&[("DriverOpts", driver_opts.and_then(given).is_some()), ("LinkLocalIPs", !link_local_ips.is_empty())])?;
+    let link_local =
+        link_local_ips.iter().filter_map(|text| address::<std::net::IpAddr>(text, "link local IP").transpose());
     // The engine derives the default MAC address from the IP address. A copy of a running container
     // must not keep it, because another container may get that IP address later.
     let derived = ip_address.parse().ok().map(|ip| container_mac(Some(ip), "", "").map(|byte| format!("{byte:02x}")));
@@ -90,8 +90,11 @@ pub(in crate::docker) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, A
         ip: address(&ipv4_address, "IPv4")?,
         ip6: address(&ipv6_address, "IPv6")?,
         aliases: aliases.unwrap_or_default(),
-        links: links.iter().flatten().map(|text| link(text)).collect(),
+        links: links.iter().flatten().map(|text| if text.contains('/') { link(text) } else { text.clone() }).collect(),
         mac: given(mac_address).filter(|_| !is_generated),
+        link_local: link_local.collect::<Result<_, _>>()?,
+        driver_options: driver_opts.unwrap_or_default(),
+        gw_priority: given(gw_priority),
     })
 }
 

@@ -84,25 +84,28 @@ pub(super) fn endpoints(
 /// Returns the addresses and aliases that the user requested on `network`.
 fn requested(record: &Record, network: &str) -> Endpoint {
     let config = &record.config;
-    let (ip, ip6, mac, aliases) = match config.endpoints.get(network) {
-        Some(container::Endpoint { ip, ip6, aliases, links: _, mac }) => {
-            (ip.map(|ip| ip.to_string()), ip6.map(|ip| ip.to_string()), mac.clone(), aliases)
-        }
-        None if config.networks.first().is_none_or(|first| first == network) => {
-            (config.ip.clone(), config.ip6.clone(), config.mac.clone(), &config.network_aliases)
-        }
-        None => (None, None, None, &config.network_aliases),
+    let is_first = config.networks.first().is_none_or(|first| first == network);
+    let from_flags = || container::Endpoint {
+        ip: config.ip.as_ref().filter(|_| is_first).and_then(|text| text.parse().ok()),
+        ip6: config.ip6.as_ref().filter(|_| is_first).and_then(|text| text.parse().ok()),
+        aliases: config.network_aliases.clone(),
+        mac: config.mac.clone().filter(|_| is_first),
+        ..container::Endpoint::default()
     };
-    let ipam_config = (ip.is_some() || ip6.is_some()).then(|| IpamConfig {
-        ipv4_address: ip.unwrap_or_default(),
-        ipv6_address: ip6.unwrap_or_default(),
-        link_local_ips: Vec::new(),
+    let container::Endpoint { ip, ip6, aliases, links, mac, link_local, driver_options, gw_priority } =
+        config.endpoints.get(network).cloned().unwrap_or_else(from_flags);
+    let ipam_config = (ip.is_some() || ip6.is_some() || !link_local.is_empty()).then(|| IpamConfig {
+        ipv4_address: ip.map(|ip| ip.to_string()).unwrap_or_default(),
+        ipv6_address: ip6.map(|ip| ip.to_string()).unwrap_or_default(),
+        link_local_ips: link_local.iter().map(ToString::to_string).collect(),
     });
     Endpoint {
         ipam_config,
-        links: config.endpoints.get(network).map(|own| own.links.clone()).filter(|links| !links.is_empty()),
-        aliases: Some(aliases.clone()),
+        links: (!links.is_empty()).then_some(links),
+        aliases: Some(aliases),
         mac_address: mac.unwrap_or_default(),
+        driver_opts: (!driver_options.is_empty()).then_some(driver_options),
+        gw_priority: gw_priority.unwrap_or(0),
         ..Endpoint::default()
     }
 }
@@ -117,12 +120,8 @@ fn connected(record: &Record, attachment: &Attachment) -> Endpoint {
     let (ip_address, ip_prefix_len, gateway) = family(IpAddr::is_ipv4);
     let (global_ipv6_address, global_ipv6_prefix_len, ipv6_gateway) = family(IpAddr::is_ipv6);
     Endpoint {
-        ipam_config: requested(record, &attachment.network).ipam_config,
-        links: requested(record, &attachment.network).links,
         aliases: Some(attachment.aliases.clone()),
         mac_address: attachment.mac.clone(),
-        driver_opts: None,
-        gw_priority: 0,
         network_id: attachment.network_id.clone(),
         endpoint_id: attachment.host_interface.clone(),
         gateway,
@@ -132,6 +131,7 @@ fn connected(record: &Record, attachment: &Attachment) -> Endpoint {
         global_ipv6_address,
         global_ipv6_prefix_len,
         dns_names: (attachment.network != DEFAULT).then(|| dns_names(record, attachment)),
+        ..requested(record, &attachment.network)
     }
 }
 
