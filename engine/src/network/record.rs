@@ -319,9 +319,10 @@ fn choose_subnets(request: &Create, id: &str, taken: &[IpNet], salt: u64) -> Res
         .collect())
 }
 
+/// Returns true if `name` can be a network's folder, and is no mode such as `container:NAME`.
 pub(crate) fn is_name(name: &str) -> bool {
-    let rest = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-');
-    name.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric) && name.bytes().all(rest) && name.len() <= 128
+    let is_forbidden = |letter: char| letter.is_control() || matches!(letter, '/' | ':');
+    !name.trim().is_empty() && !name.starts_with('.') && !name.contains(is_forbidden) && name.len() <= 128
 }
 
 pub(crate) fn check_name(name: &str) -> Result<(), Error> {
@@ -330,7 +331,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), Error> {
     }
     if !is_name(name) {
         return Err(Error::Invalid {
-            reason: format!("invalid network name {name:?}: only [a-zA-Z0-9][a-zA-Z0-9_.-]* are allowed, at most 128"),
+            reason: format!("invalid network name {name:?}: use 1 to 128 bytes, without '/', ':' or a leading '.'"),
         });
     }
     Ok(())
