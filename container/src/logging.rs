@@ -59,8 +59,8 @@ impl LogConfig {
     /// Rejects unknown drivers, unknown options and invalid values.
     pub fn check(&self) -> Result<(), LogError> {
         let (driver, known): (&'static str, &[&str]) = match self.driver() {
-            "json-file" => ("json-file", &["max-size", "max-file", "tag", "labels", "env", "mode"]),
-            "local" => ("local", &["max-size", "max-file", "compress"]),
+            "json-file" => ("json-file", &["max-size", "max-file", "tag", "labels", "env", "compress"]),
+            "local" => ("local", &["max-size", "max-file", "tag", "labels", "env", "compress"]),
             "k8s-file" => ("k8s-file", &["max-size", "max-file", "path"]),
             "syslog" => ("syslog", &["syslog-address", "syslog-facility", "tag"]),
             "journald" => ("journald", &["tag", "labels", "env"]),
@@ -69,7 +69,7 @@ impl LogConfig {
         };
         for (option, value) in &self.options {
             let refuse = |reason| LogError::Option { driver, option: option.clone(), value: value.clone(), reason };
-            if !known.contains(&option.as_str()) {
+            if !known.contains(&option.as_str()) && !matches!(option.as_str(), "mode" | "max-buffer-size") {
                 return Err(refuse("this driver has no such option"));
             }
             match option.as_str() {
@@ -84,8 +84,11 @@ impl LogConfig {
                         "expected {{.ID}}, {{.FullID}}, {{.Name}}, {{.ImageID}}, {{.ImageFullID}} or {{.ImageName}}",
                     ));
                 }
-                "compress" if value != "false" => return Err(refuse("compression is not supported")),
-                "mode" if value != "blocking" => return Err(refuse("only blocking is supported")),
+                "compress" if boolean(value).is_none() => return Err(refuse("expected true or false")),
+                "mode" if !matches!(value.as_str(), "" | "blocking" | "non-blocking") => {
+                    return Err(refuse("expected blocking or non-blocking"));
+                }
+                "max-buffer-size" if parse_bytes(value).is_err() => return Err(refuse("expected a size such as 1m")),
                 "syslog-address" if !value.starts_with("unix") && !value.starts_with("udp://") => {
                     return Err(refuse("expected unixgram:///PATH or udp://HOST:PORT"));
                 }
@@ -96,6 +99,19 @@ impl LogConfig {
             }
         }
         Ok(())
+    }
+
+    /// Returns a warning for each of docker's options that shoal accepts but does not apply.
+    pub fn warnings(&self) -> Vec<String> {
+        let warning = |(option, value): (&String, &String)| {
+            let reason = match (option.as_str(), value.as_str()) {
+                ("compress", _) if boolean(value) == Some(true) => "rotated log files stay uncompressed",
+                ("mode", "non-blocking") | ("max-buffer-size", _) => "log lines are written without a buffer",
+                _ => return None,
+            };
+            Some(format!("log option {option}={value} has no effect: {reason}"))
+        };
+        self.options.iter().filter_map(warning).collect()
     }
 
     /// Returns the attributes attached to each log line: the tag, and the labels and environment
@@ -134,6 +150,14 @@ impl LogConfig {
     pub fn max_file(&self) -> u32 {
         let default = if self.driver() == "local" { LOCAL_FILES } else { 1 };
         self.options.get("max-file").and_then(|text| text.parse().ok()).unwrap_or(default)
+    }
+}
+
+fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "t" | "true" => Some(true),
+        "0" | "f" | "false" => Some(false),
+        _ => None,
     }
 }
 

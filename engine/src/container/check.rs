@@ -164,7 +164,7 @@ pub(crate) fn config(
             return Err(EngineError::Invalid(format!("duplicate mount point: {}", mount.target)));
         }
     }
-    let mut warnings = Vec::new();
+    let mut warnings = config.logging.warnings();
     let publishes = !config.publish.is_empty() || config.publish_all;
     if publishes && matches!(mode, Mode::Host | Mode::None) {
         let name = if mode == Mode::Host { "host" } else { "none" };
