@@ -114,6 +114,10 @@ pub struct RunSettings {
     pub ssh: BTreeMap<String, Vec<PathBuf>>,
     /// The network of steps that name none.
     pub network: Network,
+    /// The network of this host, or `container:NAME`, that replaces the default network.
+    pub network_name: Option<String>,
+    /// Lets a step change its own `/etc/hosts` and `/etc/resolv.conf`, as the classic builder does.
+    pub has_writable_hosts: bool,
     /// Entries for `/etc/hosts` as `NAME:ADDRESS`.
     pub extra_hosts: Vec<String>,
     pub ulimits: Vec<Ulimit>,

@@ -198,7 +198,7 @@ impl Runner {
         warnings.extend(sandbox.connect().map_err(|error| {
             BuildError::Invalid {
                 message: BuildError::failed("set up the network of the step")(error).with_causes(),
-                hint: (network == Network::Default)
+                hint: (network == Network::Default && self.settings.network_name.is_none())
                     .then(|| "build with --network host, or --network none if no step needs one".to_owned()),
             }
         })?);
@@ -211,7 +211,7 @@ impl Runner {
         let hostname = hostname.map_or(HOSTNAME, String::as_str);
         let mut config = ContainerConfig {
             networks: match network {
-                Network::Default => Vec::new(),
+                Network::Default => self.settings.network_name.iter().cloned().collect(),
                 Network::None => vec!["none".to_owned()],
                 Network::Host => vec!["host".to_owned()],
             },

@@ -122,6 +122,7 @@ impl Request {
 
     /// Applies a value of `--network`. As in docker, `host` implies its entitlement.
     pub fn set_network(&mut self, text: &str) -> Result<(), BuildError> {
+        self.run.network_name = None;
         self.run.network = match text {
             "" | "default" | "bridge" => Network::Default,
             "none" => Network::None,
@@ -129,7 +130,14 @@ impl Request {
                 self.run.entitlements.push(Entitlement::NetworkHost);
                 Network::Host
             }
-            _ => return Err(invalid("--network", text, "expected default, none or host")),
+            // Options of pasta and slirp4netns could open the host's network without the entitlement.
+            _ if text.contains(':') && !text.starts_with("container:") => {
+                return Err(invalid("--network", text, "expected default, none, host, a network or container:NAME"));
+            }
+            name => {
+                self.run.network_name = Some(name.to_owned());
+                Network::Default
+            }
         };
         Ok(())
     }

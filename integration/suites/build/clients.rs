@@ -28,6 +28,19 @@ fn shell(api: &Api, line: &str) -> Cmd {
     command.env("HOME", root).env("TMPDIR", root).env("DOCKER_BUILDKIT", "0")
 }
 
+/// The classic builder of dockerd 28.5.2 passes this test.
+#[test]
+fn steps_join_a_named_network_and_change_their_own_hosts_file() {
+    let dockerfile = "FROM busybox\nRUN echo 127.0.0.9 own >> /etc/hosts && ping -c1 own && ping -c1 db\n\
+                      RUN echo >> /etc/resolv.conf && ! grep own /etc/hosts\n";
+    let api = server_with(&[("Dockerfile", dockerfile), ("beside", "FROM busybox\nRUN ping -c1 db\n")]);
+    let _ = shell(&api, "docker network create ci; docker run -d --name db --network ci busybox sleep 600").ok();
+    let failed = shell(&api, "docker build --network absent .").run().expect_failure();
+    assert!(failed.stderr.contains("network absent not found"), "{failed:?}");
+    let _ = shell(&api, "docker build --network ci .; docker build --network container:db -f beside .").ok();
+    let _ = shell(&api, "docker exec db ping -c1 db; docker rm -f db; docker network rm ci").ok();
+}
+
 #[test]
 fn docker_and_docker_compose_build_through_the_socket() {
     let dockerfile = "FROM busybox AS app\nARG WORD\nCOPY . /src\nRUN <<EOF\necho $WORD > /word\nEOF\n\

@@ -124,6 +124,7 @@ impl<'a> Peers<'a> {
             || run.insecure
             || !run.devices.is_empty()
             || [run.network, settings.network].contains(&Network::Host)
+            || settings.network_name.is_some()
             || settings.shell_on_failure;
         let fits = |platform: &Platform| platform.architecture == run.platform.architecture;
         if is_bound || fits(&Platform::base()) {
@@ -193,6 +194,8 @@ impl<'a> Peers<'a> {
             ulimits,
             shm_size,
             limits,
+            has_writable_hosts,
+            network_name: _,
             secrets: _,
             ssh: _,
             entitlements: _,
@@ -207,6 +210,7 @@ impl<'a> Peers<'a> {
             sources: step.sources.iter().map(|layers| seal(layers)).collect::<Result<_, _>>()?,
             args,
             network: *network,
+            has_writable_hosts: *has_writable_hosts,
             extra_hosts: extra_hosts.clone(),
             ulimits: ulimits.iter().map(ToString::to_string).collect(),
             shm_size: *shm_size,

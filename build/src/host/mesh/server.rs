@@ -211,6 +211,7 @@ fn request(job: &Job) -> Result<Request, BuildError> {
     let ulimits = job.ulimits.iter().map(|text| text.parse()).collect::<Result<_, _>>();
     let run = RunSettings {
         network: job.network,
+        has_writable_hosts: job.has_writable_hosts,
         extra_hosts: job.extra_hosts.clone(),
         ulimits: ulimits.map_err(BuildError::failed("read the limits of the step"))?,
         shm_size: job.shm_size,

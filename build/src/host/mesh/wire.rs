@@ -46,6 +46,8 @@ pub(super) struct Job {
     /// The build arguments that reach a step without an ARG.
     pub(super) args: BTreeMap<String, String>,
     pub(super) network: Network,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_writable_hosts: bool,
     pub(super) extra_hosts: Vec<String>,
     pub(super) ulimits: Vec<String>,
     pub(super) shm_size: Option<u64>,

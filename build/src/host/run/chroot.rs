@@ -55,6 +55,7 @@ struct Tree {
 pub(super) fn check(run: &Run, network: Network, settings: &RunSettings) -> Result<(), BuildError> {
     let wishes = [
         (network == Network::None, "--network=none"),
+        (network == Network::Default && settings.network_name.is_some(), "--network=NAME"),
         (run.insecure, "--security=insecure"),
         (!run.devices.is_empty(), "--device"),
         (settings.limits != container::Limits::default(), "a limit for memory or CPUs"),

@@ -44,6 +44,9 @@ fn run_here(job: &Job<'_>, runtime: &Path) -> Result<(), BuildError> {
         mounts::prepare(job, &bundle, &mut |layers, writable| merge(&mut scratch, step.work, layers, writable))?;
     let process = job.process(ready.iter().map(spec_mount).collect());
     let mut spec = sandbox.spec(process, &base).map_err(|error| BuildError::invalid(error.to_string()))?;
+    if job.settings.has_writable_hosts {
+        copy_network_files(&mut spec, &ready, &bundle).map_err(BuildError::failed("copy /etc/hosts for the step"))?;
+    }
     let (rootfs, stubs) = mount_root(job, &mut scratch, &base, &spec).map_err(mount_error)?;
     spec.root.iter_mut().for_each(|root| root.path = rootfs.to_string_lossy().into_owned());
 
@@ -64,6 +67,22 @@ fn run_here(job: &Job<'_>, runtime: &Path) -> Result<(), BuildError> {
         command(job, runtime, &bundle, &spec)?.spawn()
     });
     Err(BuildError::Exit { code })
+}
+
+/// Replaces the read-only `hosts` and `resolv.conf`, which later steps share, with writable copies.
+fn copy_network_files(spec: &mut Spec, ready: &[Ready<'_>], bundle: &Path) -> io::Result<()> {
+    for mount in &mut spec.mounts {
+        if let Some(name @ ("hosts" | "resolv.conf")) = mount.destination.strip_prefix("/etc/")
+            && ready.iter().all(|own| own.target != mount.destination)
+            && let Some(source) = &mut mount.source
+        {
+            let copy = bundle.join(name);
+            fs::copy(&*source, &copy)?;
+            *source = copy.to_string_lossy().into_owned();
+            mount.options.retain(|option| option != "ro");
+        }
+    }
+    Ok(())
 }
 
 /// Mounts the source of a mount. The changes to a writable one go to a directory below `work`.

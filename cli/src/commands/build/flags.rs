@@ -108,7 +108,7 @@ struct StepFlags {
     /// Offer an ssh agent or keys to RUN --mount=type=ssh: default or ID=PATH[,PATH]
     #[arg(long, value_name = "AGENT")]
     ssh: Vec<String>,
-    /// Network of RUN steps: default, none or host
+    /// Network of RUN steps: default, none, host, the name of a network or container:NAME
     #[arg(long, value_name = "MODE")]
     network: Option<String>,
     /// Add an entry to /etc/hosts of RUN steps

@@ -61,6 +61,7 @@ pub(super) fn parse(request: &Request) -> Result<build::Request, ApiError> {
         pull: request.flag("pull"),
         ..build::Request::default()
     };
+    wanted.run.has_writable_hosts = request.query("version") != Some("2");
     wanted.run.shm_size = request.number("shmsize")?.filter(|bytes| *bytes > 0);
     for Ulimit { name, soft, hard } in json::<Vec<Ulimit>>(request, "ulimits")? {
         let limit = format!("{name}={soft}:{hard}").parse();

@@ -34,7 +34,7 @@ impl Grants {
         let (read, written) = paths(request);
         self.read.extend(read);
         self.written.extend(written);
-        self.entitlements.extend(&request.run.entitlements);
+        self.entitlements.extend(needed(request));
         self.has_ssh |= !request.run.ssh.is_empty() || uses_agent(request);
     }
 
@@ -63,7 +63,7 @@ impl Grants {
             used.map(|path| format!("--allow fs.{kind}={}", path.display())).collect()
         };
         let mut missing = [outside("read", read, &self.read), outside("write", written, &self.written)].concat();
-        let entitlements = request.run.entitlements.iter().filter(|wanted| !self.entitlements.contains(wanted));
+        let entitlements = needed(request).filter(|wanted| !self.entitlements.contains(wanted));
         missing.extend(entitlements.map(|wanted| format!("--allow {}", wanted.name())));
         if !self.has_ssh && uses_agent(request) {
             missing.push("--allow ssh".to_owned());
@@ -76,6 +76,12 @@ impl Grants {
         let hint = printable(&format!("if you trust the file, add {}", missing.join(" ")));
         Err(Error::new("it needs privileges that were not granted").hint(hint))
     }
+}
+
+/// Returns the entitlements that a request needs. A named network counts as the host's, because it
+/// gives access to the user's containers.
+fn needed(request: &Request) -> impl Iterator<Item = Entitlement> {
+    request.run.entitlements.iter().copied().chain(request.run.network_name.as_ref().map(|_| Entitlement::NetworkHost))
 }
 
 /// Returns true if a request uses the user's ssh agent, as a context at an ssh address does.
