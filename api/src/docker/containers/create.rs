@@ -28,7 +28,8 @@ pub(super) fn create(context: &Context, request: &mut Request) -> Result<Respons
     let created = complete(engine, &mut wanted).and_then(|()| engine.create(&wanted.config));
     let created = created.map_err(|error| refusal(error, &wanted.config.image))?;
     let sized = wanted.terminal_size.map_or(Ok(()), |size| engine.set_initial_size(&created.id, size));
-    if let Err(error) = sized.and_then(|()| label_volumes(engine, &created.id, &wanted)) {
+    let saved = sized.and_then(|()| wanted.sent.save(engine, &created.id, wanted.config.remove));
+    if let Err(error) = saved.and_then(|()| label_volumes(engine, &created.id, &wanted)) {
         engine.remove(&created.id, false, true).ok();
         return Err(error.into());
     }
@@ -46,6 +47,12 @@ fn complete(engine: &Engine, wanted: &mut Wanted) -> Result<(), EngineError> {
     let config = &mut wanted.config;
     if wanted.needs_image_command {
         config.args = engine.image_of(config)?.defaults.cmd;
+    }
+    // As in docker, a shared namespace follows its container through a rename.
+    for mode in config.networks.iter_mut().chain([&mut config.pid, &mut config.ipc]) {
+        if let Some(other) = mode.strip_prefix("container:").and_then(|name| engine.find(name).ok()) {
+            *mode = format!("container:{}", other.id());
+        }
     }
     // An entry of `Config.Volumes` gets an anonymous volume only if nothing else is mounted there.
     let mut taken = config.mounts.clone();

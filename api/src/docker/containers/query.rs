@@ -47,9 +47,10 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
 pub(super) fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let container = context.engine.find(request.name())?;
     let mut document = document::container::document(&context.engine, &container, request.flag("size"));
+    document::container::sent::omit_zeros(&mut document["Config"]["Healthcheck"]);
     for (part, fields) in OPTIONAL {
         if let Some(part) = document[part].as_object_mut() {
-            part.retain(|key, value| !(fields.contains(&key.as_str()) && is_empty(value)));
+            part.retain(|key, value| !(fields.contains(&key.as_str()) && is_empty(key, value)));
         }
     }
     if request.version < Version::v1(45) {
@@ -58,10 +59,11 @@ pub(super) fn inspect(context: &Context, request: &mut Request) -> Result<Respon
     Ok(Response::json(&document))
 }
 
-fn is_empty(value: &Value) -> bool {
+fn is_empty(field: &str, value: &Value) -> bool {
     match value {
         Value::Null => true,
-        Value::Bool(value) => !value,
+        // For `Init`, docker tells `false` from "not set".
+        Value::Bool(value) => !value && field != "Init",
         Value::Number(_) => false,
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),

@@ -2,6 +2,7 @@
 
 pub(crate) mod mounts;
 mod network;
+pub(crate) mod sent;
 pub(crate) mod settings;
 pub(crate) mod types;
 
@@ -79,7 +80,11 @@ fn volume_folders(engine: &Engine, container: &Container) -> BTreeMap<String, Pa
 
 /// Returns docker's inspect JSON for a container.
 pub fn document(engine: &Engine, container: &Container, size: bool) -> Value {
-    document_of(container, &Facts::look_up(engine, container, size))
+    let mut document = document_of(container, &Facts::look_up(engine, container, size));
+    if let Some(sent) = sent::Sent::load(container) {
+        sent.restore(&container.record, &mut document);
+    }
+    document
 }
 
 /// Builds docker's inspect JSON from a container and `facts`, without querying the engine. It also

@@ -5,6 +5,7 @@ use super::networks::{self, Networks};
 use super::security::{self, Security};
 use crate::docker::containers::check;
 use crate::docker::containers::resources::{self, given, refuse};
+use crate::docker::document::container::sent::Sent;
 use crate::docker::document::container::settings::RUNTIME;
 use crate::docker::document::container::types::{Config, Endpoint, Healthcheck, HostConfig, Resources, Ulimit, Words};
 use crate::docker::error::ApiError;
@@ -23,6 +24,7 @@ const RUNTIMES: [&str; 4] = ["", RUNTIME, "runc", "io.containerd.runc.v2"];
 #[derive(Debug)]
 pub(super) struct Wanted {
     pub(super) config: ContainerConfig,
+    pub(super) sent: Sent,
     /// The anonymous volumes of `Config.Volumes`, which other mounts take precedence over.
     pub(super) volumes: Vec<Mount>,
     pub(super) volume_labels: VolumeLabels,
@@ -94,6 +96,7 @@ fn translate(
     wanted_limits: &Resources,
     endpoints: BTreeMap<String, Endpoint>,
 ) -> Result<Wanted, ApiError> {
+    let sent = Sent::new(&config, &host);
     let Config {
         hostname,
         domainname,
@@ -201,7 +204,7 @@ fn translate(
         // The engine closes stdin after its first client unless the container is detached.
         detach: if open_stdin { !stdin_once } else { !(attach_stdin || attach_stdout || attach_stderr) },
         remove: auto_remove,
-        init,
+        init: init.unwrap_or(false),
         restart_policy: resources::restart_policy(&restart_policy)?,
         healthcheck: healthcheck.map(health_check).transpose()?.and_then(given),
         logging: LogConfig { driver: log_config.r#type, options: log_config.config },
@@ -250,7 +253,7 @@ fn translate(
         platform: String::new(),
     };
     let terminal_size = crate::docker::streams::console_size(&console_size).filter(|_| config.tty);
-    Ok(Wanted { config, volumes, volume_labels, needs_image_command, terminal_size, warnings })
+    Ok(Wanted { config, sent, volumes, volume_labels, needs_image_command, terminal_size, warnings })
 }
 
 /// Translates a health check.

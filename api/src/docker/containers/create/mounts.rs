@@ -63,7 +63,8 @@ fn bind(text: &str) -> Result<Mount, ApiError> {
 
 /// Translates an entry of `HostConfig.Mounts`.
 pub(in crate::docker) fn long_form(wanted: types::Mount) -> Result<Mount, ApiError> {
-    let types::Mount { r#type, source, target, read_only, bind_options, volume_options, tmpfs_options } = wanted;
+    let types::Mount { r#type, source, target, read_only, consistency: _, bind_options, volume_options, tmpfs_options } =
+        wanted;
     let invalid = |reason: &str| ApiError::bad_request(format!("invalid mount config for type {type:?}: {reason}"));
     let new = r#type.parse().and_then(|kind| Mount::new(kind, &source, &target));
     let mut mount = Mount { read_only, ..new.map_err(|error| invalid(&error.reason))? };

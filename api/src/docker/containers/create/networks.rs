@@ -112,11 +112,7 @@ fn link(text: &str) -> String {
 /// Converts `PortBindings` to the syntax of `-p`.
 pub(super) fn publish(bindings: BTreeMap<String, Vec<PortBinding>>) -> Result<Vec<String>, ApiError> {
     let mut publish = Vec::new();
-    for (port, mut hosts) in bindings {
-        if hosts.is_empty() {
-            // As in docker, a port without bindings is published on a free port.
-            hosts.push(PortBinding::default());
-        }
+    for (port, hosts) in bindings {
         for PortBinding { host_ip, host_port } in hosts {
             // Some clients repeat the protocol behind the host's port.
             let host_port = host_port.split('/').next().unwrap_or_default();

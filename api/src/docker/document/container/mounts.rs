@@ -112,6 +112,7 @@ pub(crate) fn long_form(mount: &Mount) -> types::Mount {
         source: if anonymous { String::new() } else { source },
         target,
         read_only,
+        consistency: String::new(),
         bind_options: (kind == MountKind::Bind && bind != BindOptions::default()).then_some(bind),
         volume_options: (kind == MountKind::Volume && volume != VolumeOptions::default()).then_some(volume),
         tmpfs_options: (kind == MountKind::Tmpfs).then_some(tmpfs),
@@ -123,7 +124,7 @@ pub(super) fn mount_point(mount: &Mount, volumes: &BTreeMap<String, PathBuf>) ->
     let mut point = json!({
         "Type": mount.kind.name(),
         "Source": mount.source,
-        "Destination": mount.target,
+        "Destination": mount.target.trim_end_matches('/'),
         "Mode": options(mount),
         "RW": !mount.read_only,
         "Propagation": if mount.kind == MountKind::Bind { propagation(mount).unwrap_or("rprivate") } else { "" },

@@ -122,7 +122,7 @@ pub(crate) struct HostConfig {
     pub(crate) mounts: Vec<Mount>,
     pub(crate) masked_paths: Option<Vec<String>>,
     pub(crate) readonly_paths: Option<Vec<String>>,
-    pub(crate) init: bool,
+    pub(crate) init: Option<bool>,
     pub(crate) cgroup_parent: String,
     pub(crate) devices: Vec<Device>,
     pub(crate) device_cgroup_rules: Vec<String>,
@@ -248,6 +248,9 @@ pub(crate) struct Mount {
     pub(crate) source: String,
     pub(crate) target: String,
     pub(crate) read_only: bool,
+    /// A hint for Docker Desktop, without meaning on Linux.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) consistency: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) bind_options: Option<BindOptions>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -273,7 +276,7 @@ pub(crate) struct BindOptions {
 pub(crate) struct VolumeOptions {
     pub(crate) no_copy: bool,
     /// Labels for the volume, if the mount creates it.
-    #[serde(skip_serializing)]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) subpath: String,
     pub(crate) driver_config: VolumeDriver,
