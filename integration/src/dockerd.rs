@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// The longest wait for dockerd to start, and for one command of a client.
 const TIMEOUT: Duration = Duration::from_secs(180);
+/// The number of lines of the log that a failed test prints.
+const LOG_LINES_MAX: usize = 40;
 /// A private `/run` keeps dockerd away from the machine's containerd and from other tests.
 const WITH_PRIVATE_RUN: &str = r#"mount -t tmpfs tmpfs /run && exec "$@""#;
 
@@ -92,7 +94,9 @@ impl Dockerd {
 impl Drop for Dockerd {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", fs::read_to_string(&self.log).unwrap_or_default());
+            // containerd's shims can repeat one line thousands of times.
+            let log = fs::read_to_string(&self.log).unwrap_or_default();
+            log.lines().take(LOG_LINES_MAX).for_each(|line| eprintln!("{line}"));
         }
         let _ = self.client("sh").args(["-c", "docker ps -aq | xargs -r docker rm -f"]).attempt();
         let _ = Cmd::new("kill").arg(self.pid().to_string()).attempt();

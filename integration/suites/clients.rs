@@ -3,6 +3,8 @@
 //!
 //! `cargo xtask clients` installs the clients. `cargo xtask soak api` records the snapshots again.
 
+#[path = "clients/ansible.rs"]
+mod ansible;
 #[path = "clients/answers.rs"]
 mod answers;
 #[path = "clients/commands.rs"]
@@ -14,6 +16,8 @@ mod libraries;
 mod rig;
 #[path = "clients/scenario.rs"]
 mod scenario;
+#[path = "clients/sent.rs"]
+mod sent;
 #[path = "clients/snapshot.rs"]
 mod snapshot;
 #[path = "clients/watchers.rs"]

@@ -147,7 +147,7 @@ pub(crate) const COUNTS: &[Count] = &[
     },
     Count {
         name: "api",
-        round: "runs of the clients suite against dockerd; the first run records the suite's snapshots",
+        round: "runs of the clients suite against dockerd, of which the first records snapshots; then one against shoal",
         ci: 0,
         soak: 2,
         variable: None,

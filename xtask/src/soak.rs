@@ -150,14 +150,17 @@ fn dockerfile(files: u32) -> Result<()> {
 }
 
 /// Records the snapshots of the `clients` suite from dockerd. Further runs check that dockerd
-/// gives the same results again.
+/// gives the same results again. The last run is against shoal, with the long Ansible playbooks.
 fn api(runs: u32) -> Result<()> {
     crate::clients::install()?;
     crate::clients::dockerd::install()?;
     let suite = suite::binary("clients")?;
-    for run in 0..runs {
+    for run in 0..=runs {
         let mut command = Command::new(&suite);
-        command.env("SHOAL_API_SERVER", "dockerd").env("SHOAL_BIN_DIR", shell::bin_dir());
+        command
+            .arg("--include-ignored")
+            .env("SHOAL_API_SERVER", if run < runs { "dockerd" } else { "shoal" })
+            .env("SHOAL_BIN_DIR", shell::bin_dir());
         command.envs((run == 0).then_some(("SHOAL_API_RECORD", "1")));
         shell::status(command)?;
     }

@@ -110,6 +110,16 @@ fn a_running_container_can_be_copied_from_its_inspect_document() {
     assert_eq!(listed(&api, r#"filters={"label":["a=b"],"name":["old"]}"#), ["/old running"]);
 }
 
+/// dockerd 28.5.2 passes this test.
+#[test]
+fn an_empty_list_of_bindings_publishes_no_port() {
+    let api = Api::start();
+    let host = json!({"PortBindings": {"80/tcp": [], "81/tcp": null}});
+    create(&api, "web", json!({"ExposedPorts": {"80/tcp": {}, "81/tcp": {}}, "HostConfig": host}));
+    assert_eq!(act(&api, "web/start"), 204);
+    assert_eq!(inspect(&api, "web")["NetworkSettings"]["Ports"], json!({"80/tcp": null, "81/tcp": null}));
+}
+
 #[test]
 fn the_cached_list_follows_changes_by_other_processes() {
     if is_dockerd() {

@@ -1,5 +1,5 @@
-//! Compares raw answers at version 1.41 with dockerd's: status codes, error messages, and the keys
-//! and types of JSON documents.
+//! Compares raw answers at versions 1.41 and 1.50 with dockerd's: status codes, error messages,
+//! and the keys and types of JSON documents.
 //!
 //! An answer is reduced to facts, one per line, such as `.State.Pid: number`. Every fact of
 //! dockerd's answer must hold for shoal's. shoal may send more keys, because clients ignore them.
@@ -23,9 +23,13 @@ const MACHINE_DEPENDENT: &[&str] = &[
 
 #[test]
 fn answers_have_the_status_message_and_shape_of_dockerd() {
-    let api = Api::start();
-    let observed = send_requests(&api);
-    let expected = snapshot::expected(&api, "answers", &observed);
+    let (mut expected, mut observed) = (String::new(), String::new());
+    for version in ["1.41", "1.50"] {
+        let api = Api::start();
+        let answers = send_requests(&api, version);
+        expected += &snapshot::expected(&api, &format!("answers-{version}"), &answers);
+        observed += &answers;
+    }
     let (expected, observed) = (sections(&expected), sections(&observed));
     assert!(expected.iter().map(|(request, _)| request).eq(observed.iter().map(|(request, _)| request)));
 
@@ -61,7 +65,7 @@ fn counterpart<'a>(fact: &str, facts: &[&'a str]) -> &'a str {
 }
 
 /// Splits a text into headings and the indented lines below each. Skips comments and empty lines.
-fn sections(text: &str) -> Vec<(&str, Vec<&str>)> {
+pub(crate) fn sections(text: &str) -> Vec<(&str, Vec<&str>)> {
     let mut sections: Vec<(&str, Vec<&str>)> = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty() && !line.trim_start().starts_with('#')) {
         match line.strip_prefix("  ") {
@@ -73,7 +77,7 @@ fn sections(text: &str) -> Vec<(&str, Vec<&str>)> {
 }
 
 /// Sends each request of `requests.txt`, and returns the requests with the facts of their answers.
-fn send_requests(api: &Api) -> String {
+fn send_requests(api: &Api, version: &str) -> String {
     let folder = api.host.root();
     fs::write(folder.join("note"), "text").expect("the scratch folder is writable");
     let _ = Cmd::new("tar").args(["-cf", "note.tar", "note"]).folder(folder).ok();
@@ -82,21 +86,21 @@ fn send_requests(api: &Api) -> String {
     for (request, _) in sections(&requests) {
         let now = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set");
         let now = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());
-        let (status, content_type, body) = send(api, &request.replace("{id}", &id).replace("{now}", &now));
+        let (status, content_type, body) = send(api, version, &request.replace("{id}", &id).replace("{now}", &now));
         if let (201, Ok(answer)) = (status, serde_json::from_str::<Value>(&body)) {
             id = answer["Id"].as_str().unwrap_or_default().to_owned();
         }
-        text += &format!("{request}\n  status: {status}\n");
+        text += &format!("{request} ({version})\n  status: {status}\n");
         text.extend(facts(&content_type, &body).iter().map(|fact| format!("  {fact}\n")));
     }
     snapshot::without_ids(&text)
 }
 
 /// Sends `METHOD PATH [BODY]`, and returns the answer's status, content type and body.
-fn send(api: &Api, request: &str) -> (u16, String, String) {
+pub(crate) fn send(api: &Api, version: &str, request: &str) -> (u16, String, String) {
     let mut words = request.splitn(3, ' ');
     let (method, path) = words.next().zip(words.next()).expect("a request has a method and a path");
-    let url = format!("http://docker/v1.41{}", path.replace('"', "%22"));
+    let url = format!("http://docker/v{version}{}", path.replace('"', "%22"));
     let mut curl = api.client("curl").folder(api.host.root()).arg("--unix-socket").arg(&api.socket);
     curl = curl.args(["-sSg", "--noproxy", "*", "-w", "%{stderr}%{http_code} %{content_type}", "-X", method, &url]);
     if let Some(body) = words.next() {

@@ -34,6 +34,27 @@ fn the_docker_command_manages_containers_and_images() {
     scenario.compare();
 }
 
+#[test]
+fn an_endpoint_names_its_interface_and_sets_addresses_and_sysctls() {
+    let mut scenario = Scenario::start("endpoints");
+    scenario.run("for n in 1 2 3; do docker network create --subnet 10.7.$n.0/24 \"net $n\"; done");
+    let option = "com.docker.network.endpoint";
+    scenario.run(&format!(
+        "docker create --name web --network 'name=net 1,link-local-ip=169.254.1.1,driver-opt={option}.ifname=lan' \
+         busybox sleep 600"
+    ));
+    scenario.run("docker network connect --gw-priority 1 'net 2' web && docker start web");
+    scenario.run("! docker network connect --link-local-ip 10.0.0.1 'net 3' web");
+    scenario.run(&format!(
+        "docker network connect --driver-opt {option}.sysctls=net.ipv4.conf.IFNAME.arp_ignore=2 \
+         --driver-opt {option}.ifname=late 'net 3' web"
+    ));
+    scenario.show("docker exec web ip route | cut -d ' ' -f 1-3 | sort");
+    scenario.show("docker exec web sh -c 'cd /proc/sys/net/ipv4/conf; grep -l 2 */arp_ignore'");
+    scenario.show("docker run --rm --network 'net 1' busybox ping -c1 web | grep -c 'bytes from'");
+    scenario.compare();
+}
+
 /// The steps that both versions of compose share. `compose` is the program.
 fn compose_scenario(name: &'static str, compose: &str) {
     let mut scenario = Scenario::start(name);

@@ -54,6 +54,8 @@ impl Scenario {
             .env("TMUX", "")
             .env("LC_ALL", "C.UTF-8")
             .env("no_proxy", "*")
+            // With newer versions, docker-compose 1.29 cannot replace a container of dockerd 28.5.
+            .env("COMPOSE_API_VERSION", if crate::rig::is_dockerd() { "1.41" } else { "" })
             // Testcontainers can neither pull its helper image nor guess the simulated host.
             .env("TESTCONTAINERS_RYUK_DISABLED", "true")
             .env("TESTCONTAINERS_HOST_OVERRIDE", "127.0.0.1")
