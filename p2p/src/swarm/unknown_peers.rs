@@ -98,14 +98,11 @@ impl NetworkBehaviour for UnknownPeerLimits {
     ) -> Result<THandler<Self>, ConnectionDenied> {
         self.handshakes.remove(&connection);
         if !self.is_member(&peer) {
-            if self.strangers.len() >= STRANGERS_MAX {
-                // Before denying the connection, stop counting peers that have become known members
-                // since they connected.
-                let known: Vec<ConnectionId> =
-                    self.strangers.iter().filter(|(_, (peer, _))| self.is_member(peer)).map(|(it, _)| *it).collect();
-                for connection in known {
-                    self.strangers.remove(&connection);
-                }
+            // Stop counting peers that have become members since they connected.
+            if self.strangers.len() >= STRANGERS_OF_ONE_MAX {
+                let mut strangers = std::mem::take(&mut self.strangers);
+                strangers.retain(|_, (peer, _)| !self.is_member(peer));
+                self.strangers = strangers;
             }
             if self.strangers.len() >= STRANGERS_MAX {
                 return Err(ConnectionDenied::new(TooMany("without a certificate")));
@@ -210,5 +207,16 @@ mod tests {
         assert!(enter(&mut strangers, ConnectionId::new_unchecked(20_001), key()), "one of them is a member now");
         assert!(!enter(&mut strangers, ConnectionId::new_unchecked(20_002), key()));
         assert!((0..300).all(|n| enter(&mut strangers, ConnectionId::new_unchecked(30_000 + n), member)));
+    }
+
+    #[test]
+    fn any_number_of_nodes_can_join_from_one_address() {
+        let admitted = Admitted::default();
+        let mut limits = UnknownPeerLimits::new(Admitted::clone(&admitted));
+        for number in 0..=STRANGERS_MAX {
+            let (connection, peer) = (ConnectionId::new_unchecked(number), key());
+            assert!(limits.handle_established_inbound_connection(connection, peer, &from(0), &from(1)).is_ok());
+            admitted.write().unwrap().certified.insert(node_of(&peer).unwrap().0);
+        }
     }
 }
