@@ -247,7 +247,7 @@ impl Admission {
     /// See [`WireError`].
     pub fn decode(frame: &[u8]) -> Result<Self, WireError> {
         if frame.len() > ADMIT_MAX {
-            return Err(WireError::Oversize(frame.len() as u64));
+            return Err(WireError::Oversize { length: frame.len() as u64, most: ADMIT_MAX });
         }
         // Older builds send an `Ask` message without its last field, `name`. Append a zero byte, so
         // that such a message decodes with an empty name. After a complete message, the extra byte
@@ -260,8 +260,8 @@ impl Admission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The frame exceeds its size limit, usually [`FRAME_MAX`].
-    #[error("a frame of {0} bytes, at most {FRAME_MAX} are allowed")]
-    Oversize(u64),
+    #[error("a frame of {length} bytes, at most {most} are allowed")]
+    Oversize { length: u64, most: usize },
     /// The body is invalid for this message kind.
     #[error("a malformed message of kind {0}")]
     Malformed(u8),
@@ -329,7 +329,7 @@ impl Message {
     /// See [`WireError`].
     pub fn decode(frame: &[u8]) -> Result<Self, WireError> {
         if frame.len() > FRAME_MAX {
-            return Err(WireError::Oversize(frame.len() as u64));
+            return Err(WireError::Oversize { length: frame.len() as u64, most: FRAME_MAX });
         }
         let (&kind, body) = frame.split_first().ok_or(WireError::Empty)?;
         fn read<'a, T: Deserialize<'a>>(kind: u8, body: &'a [u8]) -> Result<T, WireError> {
@@ -423,8 +423,8 @@ pub fn frame_length(bytes: &[u8], most: usize) -> Result<Option<(usize, usize)>,
         Ok(length) if length <= most as u64 => {
             Ok(Some((usize::try_from(length).expect("bounded by a usize"), bytes.len() - reader.left())))
         }
-        Ok(length) => Err(WireError::Oversize(length)),
-        Err(_) if bytes.len() >= 10 => Err(WireError::Oversize(u64::MAX)),
+        Ok(length) => Err(WireError::Oversize { length, most }),
+        Err(_) if bytes.len() >= 10 => Err(WireError::Oversize { length: u64::MAX, most }),
         Err(_) => Ok(None),
     }
 }
@@ -488,7 +488,8 @@ mod tests {
     fn a_length_is_refused_before_it_is_allocated() {
         let mut bytes = Vec::new();
         put_varint(&mut bytes, u64::from(u32::MAX));
-        assert!(matches!(frame_length(&bytes, FRAME_MAX), Err(WireError::Oversize(_))));
+        let error = frame_length(&bytes, 100).unwrap_err();
+        assert_eq!(error.to_string(), "a frame of 4294967295 bytes, at most 100 are allowed");
         assert_eq!(frame_length(&[0x80], FRAME_MAX), Ok(None));
         assert!(frame_length(&[0xff; 10], FRAME_MAX).is_err());
         let framed = frame(&[7; 300]);

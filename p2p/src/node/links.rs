@@ -254,7 +254,8 @@ impl Node {
         let ahead = hello.your_epoch > self.replica.epoch().saturating_add(EPOCH_STEP_MAX);
         let leaf = match checked {
             Ok(_) if ahead || hello.epoch > codec::EPOCH_MAX => {
-                let why = format!("node {peer} sent an impossible epoch ({})", hello.your_epoch);
+                let epoch = if ahead { hello.your_epoch } else { hello.epoch };
+                let why = format!("node {peer} sent an impossible epoch ({epoch})");
                 self.out.push_back(refuse(why.clone()));
                 self.alarm(now, "admission", why);
                 self.links.remove(&peer);

@@ -659,6 +659,16 @@ fn a_peer_cannot_force_an_epoch_near_overflow() {
 }
 
 #[test]
+fn the_alarm_names_the_epoch_that_is_impossible() {
+    let mut lab = Lab::new(&[1, 2]);
+    let (now, chain) = (lab.now, vec![certificate(2, Role::Operator, 200)]);
+    let hello =
+        Hello { cluster: cluster(), chain, instance: 2, epoch: u64::MAX, your_epoch: 1, site: "s".into(), level: 1 };
+    lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
+    assert!(lab.of(1).alarms().any(|alarm| alarm.text.contains(&format!("epoch ({})", u64::MAX))));
+}
+
+#[test]
 fn buffering_for_an_unauthenticated_peer_is_bounded() {
     let mut node = node(1, Role::Operator);
     let now = Now { ms: 2_000, unix_ms: UNIX_MS };
