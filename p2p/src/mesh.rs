@@ -680,7 +680,7 @@ impl Mesh {
     }
 
     /// Applies a backup to the running cluster as ordinary writes and returns the number of rows
-    /// written. The whole document is validated first. Rows that `select` rejects are left out. The
+    /// written. The whole document is validated first. `select` may change or reject each row. The
     /// node keeps serving other requests meanwhile.
     ///
     /// # Errors
@@ -689,11 +689,11 @@ impl Mesh {
         &self,
         document: Vec<u8>,
         actor: Actor,
-        select: impl FnMut(&Row) -> bool,
+        select: impl FnMut(&mut Row) -> bool,
     ) -> Result<usize, Error> {
         let mut rows =
             tokio::task::spawn_blocking(move || crate::backup::read(&document)).await.map_err(|_| Error::Stopped)??;
-        rows.retain(select);
+        rows.retain_mut(select);
         let written = self.change(|answer| Command::Restore(rows, actor, answer)).await?;
         self.commands.send(Command::EndRepair).await.map_err(|_| Error::Stopped)?;
         Ok(written)

@@ -9,8 +9,10 @@ use super::{Call, Context, services};
 use crate::journal::{self, Subject};
 use crate::secrets::LockedKeys;
 use hyper::Response;
-use p2p::table::{Row, Table};
+use p2p::table::{Body as RowBody, Row, Table};
+use scheduler::conflict::{LostVersion, settled};
 use scheduler::core::Core;
+use scheduler::model::ServiceRow;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -64,11 +66,15 @@ pub(super) async fn restore(context: &Context, call: &Call) -> Answer {
         core.services().filter(|(row, _)| !row.spec.mode.is_job()).map(|(row, _)| row.spec.name.clone()).collect()
     };
     let existing = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
+    let lost = context.handle.look(query).await.ok_or_else(Problem::ending)?;
     let mut updates = Vec::new();
-    let select = |row: &Row| {
+    let select = |row: &mut Row| {
         let exists = existing.contains(row.key.id.as_str());
         if exists && row.key.table == Table::SERVICE {
             updates.push(row.clone());
+        } else if row.key.table == Table::SERVICE {
+            supersede(&mut row.body, &lost);
         }
         !(exists && [Table::SERVICE, Table::ROLLOUT].contains(&row.key.table))
     };
@@ -89,6 +95,17 @@ pub(super) async fn restore(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Restored { done, warnings, failures, waiting: waiting_volumes(context).await? }))
 }
 
+/// Marks the open conflicts of a saved service as settled, as an update does. Otherwise a version
+/// that lost one of them could replace the restored service.
+fn supersede(saved: &mut RowBody, lost: &[LostVersion]) {
+    let Some(mut row) = saved.parse::<ServiceRow>().ok().filter(|row| row.accept().is_ok()) else { return };
+    let edits = settled(lost.iter().filter(|version| version.service == row.spec.name));
+    if !edits.is_subset(&row.settled) {
+        row.settled = edits;
+        *saved = RowBody::json(&row).expect("the value serializes to JSON");
+    }
+}
+
 /// Describes the volumes that replicas wait for, once the scheduler has seen the restored rows.
 async fn waiting_volumes(context: &Context) -> Result<Vec<String>, Problem> {
     let homes = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?.iter().filter(|row| !row.deleted).count();
@@ -98,4 +115,30 @@ async fn waiting_volumes(context: &Context) -> Result<Vec<String>, Problem> {
         core.services().flat_map(|(row, _)| core.lost_volumes(&row.spec.name)).map(|wait| wait.to_string()).collect()
     };
     context.handle.look(query).await.ok_or_else(Problem::ending)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use scheduler::conflict::settle;
+
+    fn version(generation: u64, seen_alive: u32) -> RowBody {
+        let row = serde_json::json!({
+            "v": 1, "id": "sid", "generation": generation, "created_ms": 0, "updated_ms": 0,
+            "spec": {"name": "web", "template": {"image": "a"}},
+            "seen_alive": seen_alive, "signed": {"generation": generation, "at_ms": 0},
+        });
+        RowBody::json(&row).unwrap()
+    }
+
+    #[test]
+    fn a_restored_service_does_not_lose_to_an_earlier_conflict() {
+        let row = version(2, 3).parse().ok();
+        let lost = [LostVersion { id: "c".into(), service: "web".into(), row, writer: "n".into(), at_ms: 1 }];
+        let loses = |saved: &RowBody| settle(&saved.parse::<ServiceRow>().unwrap(), lost.iter(), 3).is_some();
+        let mut saved = version(1, 1);
+        assert!(loses(&saved));
+        supersede(&mut saved, &lost);
+        assert!(!loses(&saved));
+    }
 }

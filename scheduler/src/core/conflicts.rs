@@ -64,6 +64,11 @@ impl Core {
         of_it.filter(move |version| stands.is_none_or(|row| version.counts(row)))
     }
 
+    /// Returns the versions of all services, also of removed ones, that lost an edit conflict.
+    pub fn lost_versions(&self) -> impl Iterator<Item = &LostVersion> {
+        self.conflicts.lost.values()
+    }
+
     /// Adds the data needed for conflict resolution to a new version of a service: the number of
     /// mesh members that this node sees alive, and the earlier conflicting edits that the new
     /// version supersedes. Also sets the row's format version.
