@@ -73,9 +73,10 @@ impl SavedSettings {
         Ok(kept)
     }
 
-    /// Saves the settings for the node's next start.
+    /// Saves the settings for the node's next start. Stored settings of a newer version are kept.
     pub(super) fn save(mut self, folder: &Path) -> Result<(), Error> {
         self.version = VERSION;
+        self.unknown = Self::load(folder).map(|stored| stored.unknown).unwrap_or_default();
         let path = folder.join(FILE);
         let text = serde_json::to_vec_pretty(&self).map_err(std::io::Error::from);
         text.and_then(|text| kernel::file::replace_private(&path, &text, Durable::Named))
