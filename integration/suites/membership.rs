@@ -347,6 +347,8 @@ fn name_conflict_renames_the_claimant_which_can_still_rejoin() {
     let _ = first.shoal(["mesh", "down"]).ok();
     let _ = first.shoal(["mesh", "up", "--detach", "--name", "n2"]).ok();
     let name = eventually("the first node is renamed", PATIENCE, || {
+        let meant = second.shoal(["node", "inspect", "--format", "{{.ID}}", "n2"]).ok();
+        assert_eq!(second.status()["id"], meant.trim());
         let name = first.status()["name"].as_str()?.to_owned();
         name.starts_with("n2-").then_some(name)
     });

@@ -258,6 +258,11 @@ impl Fleet {
             "self" => node.peer.is_none(),
             _ => node.id == wanted || node.name == wanted || (wanted.len() >= 4 && node.id.starts_with(wanted)),
         });
+        if let Some(process) = self.process().filter(|_| nodes.len() > 1)
+            && let Some(id) = crate::cluster::naming::keeper(&process.mesh.members().await?, wanted)
+        {
+            nodes.retain(|node| node.name != wanted || node.id == id);
+        }
         match nodes.len() {
             1 => Ok(nodes),
             0 => Err(FleetError::new(ErrorKind::NotFound, format!("no node {wanted}; `shoal node ls` lists them"))),

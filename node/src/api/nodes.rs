@@ -6,6 +6,7 @@ use super::services::shown;
 use super::view::{Done, NodePatch, NodeView, VolumesAtDrain};
 use super::{Call, Context, drain};
 use crate::capacity;
+use crate::cluster::naming;
 use crate::merged_labels;
 use crate::policy;
 use container::Amount;
@@ -132,7 +133,12 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<NodeView, Pr
             || (wanted == "self" && view.is_self)
             || (wanted.len() >= 4 && view.id.starts_with(wanted))
     };
-    let found: Vec<&NodeView> = views.iter().filter(fits).collect();
+    let mut found: Vec<&NodeView> = views.iter().filter(fits).collect();
+    if found.len() > 1
+        && let Some(id) = naming::keeper(&context.mesh.members().await?, wanted)
+    {
+        found.retain(|view| view.name != wanted || view.id == id);
+    }
     match found.as_slice() {
         [one] => Ok((*one).clone()),
         [] => Err(Problem::not_found(format!("no node {wanted}; `shoal node ls` lists them"))),

@@ -15,10 +15,22 @@ const KEPT: usize = 58;
 /// that joined first wins.
 pub(crate) fn name_owner(members: &[Member]) -> Option<&Member> {
     let me = members.iter().find(|member| member.is_self)?;
-    let claim = |member: &Member| (member.name_is_new, member.joined_ms, member.id);
     members.iter().find(|other| {
         other.name == me.name && other.liveness == Liveness::Alive && other.joined_ms > 0 && claim(other) < claim(me)
     })
+}
+
+/// Returns the id of the live member that keeps `name`, while its namesakes are about to rename
+/// themselves. A namesake that has been down does not, so the name stays ambiguous.
+pub(crate) fn keeper(members: &[Member], name: &str) -> Option<String> {
+    let named = || members.iter().filter(|member| member.name == name && member.liveness != Liveness::Left);
+    let first = named().min_by_key(|member| claim(member)).filter(|member| member.liveness == Liveness::Alive)?;
+    named().all(|member| member.liveness == Liveness::Alive || member.name_is_new).then(|| first.id.to_string())
+}
+
+/// Orders the members that have one name. The first keeps it.
+fn claim(member: &Member) -> (bool, u64, p2p::NodeId) {
+    (member.name_is_new, member.joined_ms, member.id)
 }
 
 /// Returns this node's name with the first four digits of its id appended.
@@ -81,5 +93,14 @@ mod tests {
         let long = member(0x1234_0000_0000_0000, &"n".repeat(63), 1, true);
         assert!(scheduler::service::check_name(&other_name(&long)).is_ok());
         assert!(other_name(&long).ends_with("n-1234"));
+    }
+
+    #[test]
+    fn a_shared_name_means_the_member_that_keeps_it() {
+        let mut members = [member(1, "web", 5, true), member(2, "web", 9, false)];
+        members[0].name_is_new = true;
+        assert_eq!(keeper(&members, "web"), Some(members[1].id.to_string()));
+        members[1].liveness = Liveness::Down;
+        assert_eq!(keeper(&members, "web"), None);
     }
 }
