@@ -126,3 +126,29 @@ fn killing_service_exec_terminates_the_remote_process() {
         }
     }
 }
+
+#[test]
+fn a_restart_keeps_the_api_certificate_and_unknown_settings() {
+    let mesh = Mesh::with(&[&["--api", "127.0.0.1:4702"]]);
+    let node = &mesh.nodes[0];
+    let path = |name: &str| node.host.root().join("data").join(name);
+    let read = |name: &str| std::fs::read_to_string(path(name)).unwrap();
+    let restart = |flags: &[&str]| {
+        let _ = node.shoal(["mesh", "down"]).ok();
+        let _ = node.shoal(["mesh", "up", "--detach"]).args(flags).ok();
+        read("api/certificate.pem")
+    };
+    let first = read("api/certificate.pem");
+    std::fs::write(path("copy.pem"), &first).unwrap();
+    std::fs::write(path("mesh/settings.json"), read("mesh/settings.json").replacen('{', r#"{"tomorrow": 1,"#, 1))
+        .unwrap();
+    assert_eq!(restart(&[]), first);
+    let curl = node.host.cmd("curl").args(["-sS", "--noproxy", "*", "https://127.0.0.1:4702/v1/health", "--cacert"]);
+    let _ = curl.arg(path("copy.pem")).ok();
+
+    std::fs::remove_file(path("api/key.pem")).unwrap();
+    let second = restart(&[]);
+    assert_ne!(second, first, "a new key needs a new certificate");
+    assert_ne!(restart(&["--api-name", "a.example"]), second, "so does a new name");
+    assert!(read("mesh/settings.json").contains("tomorrow"));
+}

@@ -26,7 +26,7 @@ use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use web::origin::Site;
 use web::session::Credential;
 
@@ -88,8 +88,8 @@ pub struct ApiEndpoint {
     pub certificate: PathBuf,
 }
 
-/// Binds the socket, loads or generates the key in `folder`, and creates a certificate for the node
-/// `name`. `aliases` are further DNS names of the node.
+/// Binds the socket, and loads or generates the key and the certificate of the node `name` in
+/// `folder`. `aliases` are further DNS names of the node.
 ///
 /// # Errors
 /// See [`TlsError`].
@@ -105,8 +105,8 @@ pub fn open(address: &str, folder: &Path, name: &str, aliases: &[String]) -> Res
     let failed = |what, reason: String| TlsError::Key { what, path: path.clone(), reason };
     let certificate =
         certificate(&key, name, aliases, bound.ip()).map_err(|error| failed("generate", error.to_string()))?;
-    std::fs::write(&path, certificate.pem()).map_err(|error| failed("write", error.to_string()))?;
-    let acceptor = acceptor(&key, &certificate).map_err(|error| failed("use", error.to_string()))?;
+    let certificate = stored(&path, &certificate).map_err(|error| failed("write", error.to_string()))?;
+    let acceptor = acceptor(&key, certificate).map_err(|error| failed("use", error.to_string()))?;
     let told = ApiEndpoint { url: format!("https://{bound}"), pin, certificate: path };
     let names = [&[name.to_owned(), crate::host::name()], aliases].concat();
     Ok(Listener { socket, acceptor, names, told })
@@ -118,17 +118,29 @@ pub(super) fn open_temporary(address: SocketAddr) -> Result<Listener, crate::err
     socket.set_nonblocking(true)?;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let pin = pin(&rcgen::PublicKeyData::subject_public_key_info(&key));
-    let acceptor = acceptor(&key, &certificate(&key, "standby", &[], address.ip())?)?;
+    let acceptor = acceptor(&key, certificate(&key, "standby", &[], address.ip())?.der().clone())?;
     let told = ApiEndpoint { url: format!("https://{address}"), pin, certificate: PathBuf::new() };
     Ok(Listener { socket, acceptor, names: Vec::new(), told })
 }
 
-fn acceptor(key: &KeyPair, certificate: &rcgen::Certificate) -> Result<TlsAcceptor, tokio_rustls::rustls::Error> {
+/// Returns the certificate at `path` if it differs from `new` only in its signature, so that the
+/// copies of clients stay valid. Otherwise stores and returns `new`.
+fn stored(path: &Path, new: &rcgen::Certificate) -> std::io::Result<CertificateDer<'static>> {
+    let signed_part =
+        |der: &[u8]| Some(x509_parser::parse_x509_certificate(der).ok()?.1.tbs_certificate.as_ref().to_vec());
+    let text = std::fs::read(path).unwrap_or_default();
+    match x509_parser::pem::parse_x509_pem(&text) {
+        Ok((_, old)) if signed_part(&old.contents) == signed_part(new.der()) => Ok(old.contents.into()),
+        _ => std::fs::write(path, new.pem()).map(|()| new.der().clone()),
+    }
+}
+
+fn acceptor(key: &KeyPair, certificate: CertificateDer<'static>) -> Result<TlsAcceptor, tokio_rustls::rustls::Error> {
     let private = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let config = ServerConfig::builder_with_provider(Arc::new(tokio_rustls::rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
-        .with_single_cert(vec![certificate.der().clone()], private)?;
+        .with_single_cert(vec![certificate], private)?;
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
