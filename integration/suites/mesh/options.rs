@@ -2,6 +2,7 @@
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, addresses_in, ask, ask_udp};
 use integration::{Cmd, Scratch, eventually};
+use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Returns a `service create` command for the test server. `flags` are separated by spaces.
@@ -159,4 +160,22 @@ fn replicas_go_where_their_storage_is() {
     let _ = first.shoal(update).arg("free").ok();
     let mounts = second.shoal(["exec", &container(second, "free"), "cat", "/proc/mounts"]).ok();
     assert!(mounts.contains("/cache tmpfs"), "{mounts}");
+}
+
+/// The expected values are those of docker 28.5.2.
+#[test]
+fn commands_in_flags_are_split_like_shell_words() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let _ = create(node, "web", "-d --replicas 0").ok();
+    for (flag, field) in [("--args", "args"), ("--entrypoint", "entrypoint")] {
+        let update = |text| node.shoal(["service", "update", "--dry-run", flag, text, "web"]);
+        for (text, words) in
+            [(r#"sh -c "echo \"a b\"""#, json!(["sh", "-c", r#"echo "a b""#])), (r"a\ b #c d", json!(["a b"]))]
+        {
+            let spec: Value = serde_json::from_str(&update(text).ok()).unwrap();
+            assert_eq!(spec["template"][field], words);
+        }
+        assert!(update("a \"b").run().expect_failure().stderr.contains("a quote is not closed"));
+    }
 }

@@ -29,7 +29,7 @@ pub(crate) struct Update {
     #[arg(long)]
     image: Option<String>,
     /// New command for the service's containers
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", allow_hyphen_values = true)]
     args: Option<String>,
     /// New number of replicas
     #[arg(long, value_name = "N")]
@@ -243,7 +243,7 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
         template.container.image.clone_from(image);
     }
     if let Some(args) = &update.args {
-        template.container.args = words(args);
+        template.container.args = words("--args", args)?;
     }
     template.force += u64::from(update.force);
     // Apply removals first, so that an entry that is both removed and added ends up with its new

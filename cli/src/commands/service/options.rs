@@ -180,7 +180,7 @@ impl Shared {
         self.container.apply(&mut template.container);
         set(&mut template.container.hostname, self.hostname.clone());
         if let Some(entrypoint) = &self.entrypoint {
-            template.container.entrypoint = Some(words(entrypoint));
+            template.container.entrypoint = Some(words("--entrypoint", entrypoint)?);
         }
         let resources = &mut template.container.resources;
         set(&mut resources.reservations.cpu_nanos, self.reserve_cpu);
@@ -315,35 +315,11 @@ pub(super) fn set<T>(field: &mut T, value: Option<T>) {
     }
 }
 
-/// Splits a command into arguments at unquoted whitespace.
-pub(crate) fn words(text: &str) -> Vec<String> {
-    let mut out = Vec::new();
-    let mut word = String::new();
-    let (mut quote, mut begun) = (None, false);
-    for c in text.chars() {
-        match quote {
-            Some(end) if c == end => quote = None,
-            Some(_) => word.push(c),
-            None if c == '"' || c == '\'' => {
-                quote = Some(c);
-                begun = true;
-            }
-            None if c.is_whitespace() => {
-                if begun {
-                    out.push(std::mem::take(&mut word));
-                    begun = false;
-                }
-            }
-            None => {
-                word.push(c);
-                begun = true;
-            }
-        }
-    }
-    if begun {
-        out.push(word);
-    }
-    out
+/// Splits the value of `flag` into arguments, with the quoting rules of a POSIX shell.
+pub(crate) fn words(flag: &str, text: &str) -> Result<Vec<String>, Error> {
+    let invalid =
+        || Error::new(format!("{flag} {text:?}: a quote is not closed, or a backslash is at the end")).code(2);
+    shlex::split(text).ok_or_else(invalid)
 }
 
 /// Parses `[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`, in which the ports may be ranges, and
@@ -443,10 +419,5 @@ mod tests {
         for bad in ["", "x", "8080-8081:80", "target=80,host_ip=here", "80/sctp", "target=80,colour=red", "70000:80"] {
             assert!(parse_port(bad).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn words_are_split_as_a_shell_would() {
-        assert_eq!(words("sh -c 'a b' \"\""), ["sh", "-c", "a b", ""]);
     }
 }
