@@ -75,7 +75,8 @@ pub fn config<'a>(service: &'a Service, rollout: Option<&RolloutRow>) -> &'a Upd
 /// ready.
 #[must_use]
 pub fn settle_ms(service: &Service, config: &UpdateConfig) -> Ms {
-    if service.spec.template.container.healthcheck.is_some() { 0 } else { config.monitor_ms.min(SETTLE_MS) }
+    let check = service.spec.template.container.healthcheck.as_ref();
+    if check.is_some_and(|check| check.argv(&[]).is_some()) { 0 } else { config.monitor_ms.min(SETTLE_MS) }
 }
 
 /// Decides the next step of a rolling update.

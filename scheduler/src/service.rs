@@ -581,7 +581,7 @@ impl ServiceSpec {
             request.check().map_err(|error| ("device_requests", error.to_string()))?;
         }
         if let Some(check) = &container.healthcheck {
-            let known = matches!(check.test.first().map(String::as_str), Some("CMD" | "CMD-SHELL" | "NONE"));
+            let known = matches!(check.test.first().map(String::as_str), None | Some("CMD" | "CMD-SHELL" | "NONE"));
             if !known {
                 return Err(("healthcheck.test", "the first element must be CMD, CMD-SHELL or NONE".to_owned()));
             }

@@ -1,6 +1,7 @@
 //! Tests of service options: port addresses, aliases, mounts, devices and privileges.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, addresses_in, ask, ask_udp};
+use integration::image::Builder;
 use integration::{Cmd, Scratch, eventually};
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
@@ -178,4 +179,18 @@ fn commands_in_flags_are_split_like_shell_words() {
         }
         assert!(update("a \"b").run().expect_failure().stderr.contains("a quote is not closed"));
     }
+}
+
+/// dockerd 28.5.2 takes the command and the timeout from the image.
+#[test]
+fn health_flags_adjust_the_check_of_the_image() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let mut image = Builder::busybox(IMAGE);
+    image.config["Healthcheck"] = json!({"Test": ["CMD-SHELL", "true"], "Timeout": 7_000_000_000_u64});
+    let _ = node.shoal(["load", "-i"]).arg(image.archive_in(node.host.root())).ok();
+    let _ = create(node, "web", "-d --health-interval 1s").ok();
+    let format = "{{with .Config.Healthcheck}}{{.Test}} {{.Interval}} {{.Timeout}}{{end}}";
+    let shown = node.shoal(["inspect", "--format", format, &container(node, "web")]).ok();
+    assert_eq!(shown, "[CMD-SHELL true] 1000000000 7000000000\n");
 }

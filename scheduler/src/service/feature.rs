@@ -42,6 +42,8 @@ pub enum Feature {
     ServiceRoutes,
     /// Instances that are prepared before their predecessor stops. No spec requires this feature.
     Standby,
+    /// Settings for the image's health check, without a command.
+    ImageHealthCheck,
 }
 
 impl Feature {
@@ -57,6 +59,7 @@ impl Feature {
         Self::DeviceRequests,
         Self::ServiceRoutes,
         Self::Standby,
+        Self::ImageHealthCheck,
     ];
 
     /// Returns the name under which the feature is stored and shown. It must never change.
@@ -73,6 +76,7 @@ impl Feature {
             Self::DeviceRequests => "device-requests",
             Self::ServiceRoutes => "service-routes",
             Self::Standby => "standby",
+            Self::ImageHealthCheck => "image-health-check",
         }
     }
 
@@ -86,6 +90,7 @@ impl Feature {
             Self::DeviceRequests => !container.device_requests.is_empty(),
             Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
             Self::Standby => false,
+            Self::ImageHealthCheck => container.healthcheck.as_ref().is_some_and(|check| check.test.is_empty()),
             Self::MountOptions => container.mounts.iter().any(has_mount_options),
             Self::ContainerOptions => has_container_options(container),
             Self::ConstraintSpelling => {

@@ -80,7 +80,9 @@ fn container(project: &Project, name: &str, service: &Service, keys: &mut Keys<'
     config.networks = network::networks(project, service, keys);
     config.stop_grace_ms.get_or_insert(STOP_GRACE_MS);
     config.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
-    if let Some(HealthCheck { interval, timeout, retries, .. }) = &mut config.healthcheck {
+    if let Some(HealthCheck { interval, timeout, retries, .. }) =
+        config.healthcheck.as_mut().filter(|check| !check.test.is_empty())
+    {
         for nanos in [interval, timeout].into_iter().filter(|nanos| **nanos == 0) {
             *nanos = CHECK_NANOS;
         }

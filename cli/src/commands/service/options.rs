@@ -205,7 +205,7 @@ impl Shared {
             template.container.ulimits.push(limit.to_string());
         }
         self.further.apply(spec)?;
-        self.apply_health(spec)?;
+        self.apply_health(spec);
         set(&mut spec.placement.max_replicas_per_node, self.replicas_max_per_node);
         let endpoint_mode = self.endpoint_mode.map(|mode| match mode {
             Endpoint::Vip => EndpointMode::Vip,
@@ -234,7 +234,7 @@ impl Shared {
         Ok(())
     }
 
-    fn apply_health(&self, spec: &mut ServiceSpec) -> Result<(), Error> {
+    fn apply_health(&self, spec: &mut ServiceSpec) {
         let times = [self.health_interval, self.health_timeout, self.health_start_period, self.health_start_interval];
         let given = self.health_cmd.is_some() || self.health_retries.is_some() || times.iter().any(Option::is_some);
         let none = || HealthCheck {
@@ -247,24 +247,24 @@ impl Shared {
         };
         if self.no_healthcheck {
             spec.template.container.healthcheck = Some(none());
-            return Ok(());
+            return;
         }
         if !given {
-            return Ok(());
+            return;
         }
-        let check = spec.template.container.healthcheck.get_or_insert_with(none);
+        let check = &mut spec.template.container.healthcheck;
+        check.take_if(|check| check.test == ["NONE"]);
+        // Without a command, the image supplies the command and the settings that are not given.
+        let check =
+            check.get_or_insert_with(|| if self.health_cmd.is_some() { none() } else { HealthCheck::default() });
         if let Some(command) = &self.health_cmd {
             check.test = vec!["CMD-SHELL".to_owned(), command.clone()];
-        }
-        if check.test.first().is_some_and(|word| word == "NONE") {
-            return Err(Error::new("health check options require --health-cmd").code(2));
         }
         set(&mut check.interval, self.health_interval);
         set(&mut check.timeout, self.health_timeout);
         set(&mut check.retries, self.health_retries);
         set(&mut check.start_period, self.health_start_period);
         set(&mut check.start_interval, self.health_start_interval);
-        Ok(())
     }
 }
 
