@@ -43,6 +43,19 @@ fn finish(mut hash: u64) -> u64 {
     hash ^ (hash >> 31)
 }
 
+/// Returns the last 12 characters of the id of a service or instance. The first characters encode a
+/// time, so they tell ids apart badly.
+#[must_use]
+pub fn short_id(id: &str) -> &str {
+    id.get(id.len().saturating_sub(12)..).unwrap_or(id)
+}
+
+/// Returns true if `prefix` is the start of `id` or of its [short form](short_id).
+#[must_use]
+pub fn is_id(id: &str, prefix: &str) -> bool {
+    id.starts_with(prefix) || short_id(id).starts_with(prefix)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

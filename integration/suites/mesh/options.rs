@@ -194,3 +194,17 @@ fn health_flags_adjust_the_check_of_the_image() {
     let shown = node.shoal(["inspect", "--format", format, &container(node, "web")]).ok();
     assert_eq!(shown, "[CMD-SHELL true] 1000000000 7000000000\n");
 }
+
+#[test]
+fn the_ids_in_tables_select_their_objects() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let _ = create(node, "web", "-d").ok();
+    container(node, "web");
+    let filtered_id = |list: &[&str]| {
+        let id = node.shoal(list).ok().lines().nth(1).unwrap().split(' ').next().unwrap().to_owned();
+        assert!(node.shoal(list).args(["--filter", &format!("id={id}")]).ok().contains(&id));
+        id
+    };
+    filtered_id(&["service", "ps", &filtered_id(&["service", "ls"])]);
+}

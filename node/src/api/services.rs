@@ -22,7 +22,7 @@ use scheduler::model::history::{History, RevisionOutcome, RollbackError};
 use scheduler::model::{InstanceRow, Ms, Node, NodeLiveness, Phase, RolloutRow, RolloutState, ServiceRow};
 use scheduler::place::lacks_network;
 use scheduler::port::{LogPart, LogQuery};
-use scheduler::random::{Rng, mix};
+use scheduler::random::{Rng, is_id, mix};
 use scheduler::reconcile::{NodeEffect, wanted};
 use scheduler::route::endpoint;
 use scheduler::route::table::{self, RouteTable};
@@ -656,7 +656,7 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<ServiceView,
         if let Some((row, service)) = core.service(&name) {
             return with_addresses(core, &cluster, vec![view(core, row, service, now)]);
         }
-        let by_id = core.services().filter(|(row, _)| name.len() >= 4 && row.id.starts_with(&name));
+        let by_id = core.services().filter(|(row, _)| name.len() >= 4 && is_id(&row.id, &name));
         with_addresses(core, &cluster, by_id.map(|(row, service)| view(core, row, service, now)).collect())
     };
     let mut found = context.handle.look(look).await.ok_or_else(Problem::ending)?;

@@ -14,6 +14,7 @@ use engine::filter::has_label;
 use node::api::view::{InstanceView, ServiceView};
 use oci::quantity::show_ago;
 use scheduler::model::Phase;
+use scheduler::random::is_id;
 use scheduler::service::{Port, PortMode, ServiceSpec};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -68,7 +69,7 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
         let spec = &view.service.spec;
         filters.all(|key, value| match key {
             "name" => spec.name.contains(value),
-            "id" => view.service.id.starts_with(value),
+            "id" => is_id(&view.service.id, value),
             "mode" => mode(view) == value,
             _ => has_label(&spec.labels, value),
         })
@@ -149,7 +150,7 @@ fn replicas(view: &ServiceView) -> String {
 /// Shortens an ID to its last 12 characters. The first characters encode a timestamp, so they are
 /// too similar to tell IDs apart.
 fn tail_of(id: &str, no_trunc: bool) -> String {
-    if no_trunc || id.len() <= 12 { id.to_owned() } else { id[id.len() - 12..].to_owned() }
+    String::from(if no_trunc { id } else { scheduler::random::short_id(id) })
 }
 
 fn ports(ports: &[Port]) -> String {
@@ -216,7 +217,7 @@ pub(crate) fn ps_of(
         filters.all(|key, value| match key {
             "node" => view.node_name == value || view.instance.node.starts_with(value),
             "name" => view.name.contains(value),
-            "id" => view.instance.id.starts_with(value),
+            "id" => is_id(&view.instance.id, value),
             _ => view.desired == (value == "running"),
         })
     });
