@@ -27,7 +27,7 @@ use scheduler::port::{
 use scheduler::service::{PortMode, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Maximum time to wait for an instance without a health check to listen on its ports. After that
 /// it is considered ready even if it does not listen.
@@ -190,10 +190,9 @@ impl Host {
 /// service's ports, and it was started less than [`LISTEN_MAX`] ago.
 fn begins(container: &Container) -> bool {
     let Some(ports) = container.record.config.labels.get(LABEL_LISTEN) else { return false };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let ran = now.saturating_sub(Duration::from_nanos(container.state.started));
-    // `ran` is the time since the container started. It is zero if the system clock has been set
-    // back to before the start.
+    // Both times count from the boot, so setting the clock has no effect. A tick has 10 ms.
+    let now = Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).unwrap_or_default();
+    let ran = now.saturating_sub(Duration::from_millis(container.state.process.start.saturating_mul(10)));
     ran < LISTEN_MAX && !listening::everywhere(container.state.process.pid, ports)
 }
 
