@@ -22,7 +22,7 @@ use scheduler::model::{
     Answer, InstanceRow, NodeFacts, NodeId, NodeLiveness, NodePolicy, Release, Reserve, RolloutRow, ServiceRow,
     VolumeHome,
 };
-use scheduler::port::{LogPart, LogQuery};
+use scheduler::port::{LABEL_INSTANCE, LogPart, LogQuery};
 use scheduler::service::LIST_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -127,7 +127,7 @@ pub(crate) async fn serve(
                     }
                     Ask::Held { ports, addressed } => {
                         let ports = ports.into_iter().map(|(port, protocol)| HostPort::any(port, protocol));
-                        serde_json::to_vec(&held_here(ports.chain(addressed).take(LIST_MAX).collect()).await)
+                        serde_json::to_vec(&held_here(&worker, ports.chain(addressed).take(LIST_MAX).collect()).await)
                     }
                     Ask::Logs { id, tail, since, times, after } => {
                         let is_older = after.is_none();
@@ -216,9 +216,9 @@ pub(crate) async fn tell_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
 
 /// Asks a node, possibly this one, which of `ports` are already in use by processes on its host.
 /// Returns an empty list if the request fails.
-pub(crate) async fn ask_held(mesh: &Mesh, me: &NodeId, to: &NodeId, ports: &[HostPort]) -> Vec<Held> {
-    if to == me {
-        return held_here(ports.to_vec()).await;
+pub(crate) async fn ask_held(mesh: &Mesh, worker: &Worker, to: &NodeId, ports: &[HostPort]) -> Vec<Held> {
+    if *to == mesh.id().to_string() {
+        return held_here(worker, ports.to_vec()).await;
     }
     let (addressed, ports): (Vec<HostPort>, Vec<HostPort>) = ports.iter().partition(|port| port.address.is_some());
     let ask = Ask::Held { ports: ports.iter().map(|port| (port.port, port.protocol)).collect(), addressed };
@@ -226,8 +226,21 @@ pub(crate) async fn ask_held(mesh: &Mesh, me: &NodeId, to: &NodeId, ports: &[Hos
     asked.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-async fn held_here(ports: Vec<HostPort>) -> Vec<Held> {
-    tokio::task::spawn_blocking(move || listening::unavailable(&ports, &[])).await.unwrap_or_default()
+async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {
+    let engine = worker.port();
+    let find = move || {
+        let mut held = listening::unavailable(&ports, &[]);
+        for container in
+            engine.running().unwrap_or_default().iter().filter(|own| !own.labels.contains_key(LABEL_INSTANCE))
+        {
+            for port in ports.iter().filter(|port| container.published.iter().any(|own| own.overlaps(port))) {
+                held.retain(|other| other.port != *port);
+                held.push(Held { port: *port, program: format!("container {}", container.name), is_published: true });
+            }
+        }
+        held
+    };
+    tokio::task::spawn_blocking(find).await.unwrap_or_default()
 }
 
 async fn call<T: DeserializeOwned>(mesh: &Mesh, to: &NodeId, ask: &Ask) -> Result<T, CallError> {

@@ -31,6 +31,18 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
         second.shoal(args.concat()).run().expect_success().stderr
     };
 
+    // dockerd 28.5.2 accepts a service on the port of a container. shoal refuses both orders.
+    let _ = first.shoal(["run", "-d", "--name", "plain", "-p", "8086:8000", IMAGE]).args(SERVE).ok();
+    let said = second.shoal(["service", "create", "-d", "-p", "8086:8000", IMAGE]).run().expect_failure().stderr;
+    assert!(said.contains("port 8086/tcp is held by container plain on n1"), "{said}");
+    let _ = first.shoal(["rm", "-f", "plain"]).ok();
+
+    let file = format!("services: {{a: {{image: '{IMAGE}', ports: ['8087:1'], deploy: {{replicas: 0}}}}}}");
+    let said =
+        second.shoal(["stack", "deploy", "-d", "-c", "-", "s"]).input(file.as_str()).run().expect_success().stderr;
+    assert!(said.contains("port 8087/tcp is held by probe ("), "{said}");
+    let _ = second.shoal(["stack", "rm", "s"]).ok();
+
     let said = create("web", &["-p", "8087:8000"]);
     assert!(
         said.contains("port 8087/tcp is held by probe (") && said.contains(" on n1: the service does not answer"),

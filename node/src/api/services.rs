@@ -9,7 +9,6 @@ use super::secrets::select_versions;
 use super::view::{Done, InstanceView, LogView, RouteView, RoutesView, ServiceConflict, ServiceView};
 use super::{Call, Context, features};
 use crate::cluster;
-use crate::containers::listening::Held;
 use crate::pin::pin as pin_image;
 use crate::port::Images;
 use crate::traffic;
@@ -193,6 +192,7 @@ async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[String]
 
 /// Returns a warning for each newly published port that a program on some node already listens on.
 /// That program keeps the port, so the service cannot be reached through it on that node.
+/// Fails if a standalone container publishes such a port.
 async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> Result<Vec<String>, Problem> {
     let new = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && !before.contains(port));
     let ports: Vec<HostPort> = new.map(Port::on_host).collect();
@@ -204,18 +204,21 @@ async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> R
         alive.map(|node| (node.id.clone(), node.name().to_owned())).collect()
     };
     let nodes = context.handle.look(look).await.ok_or_else(Problem::ending)?;
-    let me = context.mesh.id().to_string();
-    let (me, ports) = (&me, &ports);
+    let ports = &ports;
     let asked = nodes.iter().map(|(id, _)| async move {
-        let held = cluster::ask_held(&context.mesh, me, id, ports).await;
+        let held = cluster::ask_held(&context.mesh, &context.worker, id, ports).await;
         crate::edge::peers::without_released(&context.mesh, &context.edge, id, held).await
     });
-    let held = futures::future::join_all(asked).await;
-    let say = |((_, name), held): (&(String, String), Vec<Held>)| -> Vec<String> {
-        let each = held.iter().map(|held| format!("{held} on {name}: the service does not answer on that port there"));
-        each.collect()
-    };
-    Ok(nodes.iter().zip(held).flat_map(say).collect())
+    let answers = futures::future::join_all(asked).await;
+    let mut warnings = Vec::new();
+    for ((_, name), all) in nodes.iter().zip(answers) {
+        if let Some(held) = all.iter().find(|held| held.is_published) {
+            return Err(Problem::conflict(format!("{held} on {name}; stop the container, or publish another port")));
+        }
+        warnings
+            .extend(all.iter().map(|held| format!("{held} on {name}: the service does not answer on that port there")));
+    }
+    Ok(warnings)
 }
 
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.

@@ -41,6 +41,9 @@ pub struct Held {
     pub port: HostPort,
     /// The process name and pid, such as `nginx (812)`, or empty if unknown.
     pub program: String,
+    /// True if a standalone container publishes the port. `program` then names the container.
+    #[serde(default)]
+    pub is_published: bool,
 }
 
 impl fmt::Display for Held {
@@ -79,7 +82,7 @@ pub fn held(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
     let programs = if new.is_empty() { BTreeMap::new() } else { programs(&new) };
     let held = found.into_iter().map(|(port, inode)| {
         let program = || programs.get(&inode).cloned().unwrap_or_default();
-        before(&port).cloned().unwrap_or_else(|| Held { port, program: program() })
+        before(&port).cloned().unwrap_or_else(|| Held { port, program: program(), is_published: false })
     });
     held.collect()
 }
@@ -93,7 +96,7 @@ pub(crate) fn unavailable(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
     let (forwarded, published) = (Vec::<HostPort>::new(), Vec::<HostPort>::new());
     let new = ports.iter().copied().filter(|port| !forwarded.contains(port));
     let (taken, rest): (Vec<_>, Vec<_>) = new.partition(|port| published.iter().any(|other| other.overlaps(port)));
-    let taken = taken.into_iter().map(|port| Held { port, program: "a container".to_owned() });
+    let taken = taken.into_iter().map(|port| Held { port, program: "a container".to_owned(), is_published: false });
     taken.chain(held(&rest, known)).collect()
 }
 
