@@ -208,3 +208,27 @@ fn the_ids_in_tables_select_their_objects() {
     };
     filtered_id(&["service", "ps", &filtered_id(&["service", "ls"])]);
 }
+
+#[test]
+fn a_constraint_cannot_lead_away_from_data_that_no_service_has_used() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    let _ = first.shoal(["run", "--rm", "-v", "data:/data", IMAGE, "touch", "/data/row"]).ok();
+    let _ = create(first, "db", "-d --replicas 0 --mount src=data,dst=/data").ok();
+    let _ = create(first, "bare", "-d --replicas 0 --constraint node.name==n2").ok();
+    let commands = || {
+        [
+            create(first, "new", "-d --replicas 0 --mount src=data,dst=/data --constraint node.name==n2"),
+            first.shoal("service update -d --constraint-add node.name==n2 db".split(' ')),
+            first.shoal("service update -d --mount-add src=data,dst=/data bare".split(' ')),
+        ]
+    };
+    for command in commands() {
+        let said = command.run().expect_failure().stderr;
+        assert!(said.contains("shoal volume copy n1:data n2:data"), "{said}");
+    }
+    let _ = second.shoal(["volume", "create", "data"]).ok();
+    for command in commands() {
+        let _ = command.ok();
+    }
+}

@@ -76,6 +76,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     warnings.extend(held_ports(context, &spec, &[]).await?);
     warnings.extend(spec.order_warning());
     let service = spec.clone().accept_new().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
+    super::homes::check_constraints(context, &service).await?;
     let now = context.clock.unix_ms();
     let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
     let id = context.handle.look(move |core: &Core, _| free_id(core, rng, now)).await.ok_or_else(Problem::ending)?;

@@ -115,6 +115,25 @@ impl Core {
         })
     }
 
+    /// Returns the local volumes of `next` that have no home yet, if it has constraints and they or
+    /// its mounts are new.
+    #[must_use]
+    pub fn constrained_volumes(&self, next: &Service) -> BTreeSet<String> {
+        let (spec, known) = (&next.spec, self.services.get(&next.spec.name));
+        let is_unchanged = known.is_some_and(|known| {
+            known.row.spec.placement.constraints == spec.placement.constraints
+                && known.row.spec.template.container.mounts == spec.template.container.mounts
+        });
+        let slots = spec.replicas().filter(|_| !is_unchanged && !next.constraints.is_empty());
+        let id = known.map_or("", |known| known.row.id.as_str());
+        (0..slots.map_or(0, |count| count.max(1)))
+            .flat_map(|slot| home::kept(spec, id, &Slot::Number(slot)))
+            .filter(|kept| kept.mount.kind == MountKind::Volume && kept.mount.driver_options.is_empty())
+            .map(|kept| kept.volume)
+            .filter(|volume| self.rows_of(volume).next().is_none())
+            .collect()
+    }
+
     /// Returns the replicas of a service that cannot start because of a volume.
     #[must_use]
     pub fn volume_waits(&self, service: &str) -> Vec<VolumeWait> {
