@@ -232,3 +232,12 @@ fn a_constraint_cannot_lead_away_from_data_that_no_service_has_used() {
         let _ = command.ok();
     }
 }
+
+/// `docker volume rm` 28.5.2 exits with 1 for a missing volume.
+#[test]
+fn removing_a_missing_volume_of_a_node_needs_force() {
+    let mesh = Mesh::with(&[&[]]);
+    for (line, code) in [("create db", 0), ("rm n1:db", 0), ("rm n1:db", 1), ("rm -f n1:db", 0), ("rm -f n9:db", 1)] {
+        assert_eq!(mesh.nodes[0].shoal(["volume"]).args(line.split(' ')).run().status.code(), Some(code), "{line}");
+    }
+}

@@ -4,6 +4,7 @@ use super::reply::{Body, Problem, json};
 use super::view::{Done, VolumeView, VolumesView};
 use super::{Call, Context, exec, homes, nodes};
 use crate::journal::{self, Subject};
+use crate::port::Content;
 use crate::volumes::Copy;
 use crate::volumes::protocol::UPGRADE;
 use container::MountKind;
@@ -99,8 +100,15 @@ fn may_name(source: &str, volume: &str) -> bool {
 pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
     let node = nodes::find(context, call.part("node")).await?;
     let volume = call.part("volume");
+    let before = context.volumes.status(&node.id, volume, &node.id).await;
     context.volumes.remove(&node.id, volume).await.map_err(|error| Problem::of_volumes(&node.name, &error))?;
-    let _ = homes::removed(context, call, volume, &node.id).await?;
+    let (records, _) = homes::removed(context, call, volume, &node.id).await?;
+    if records == 0 && before.is_ok_and(|status| status.content == Content::Absent) {
+        return Err(Problem::not_found(format!(
+            "no such volume: {}:{volume}; `shoal volume ls` lists them",
+            node.name
+        )));
+    }
     journal::note("volume", Subject::Volume(volume), &format!("removed from {} by {}", node.name, call.actor.who));
     Ok(json(200, &Done { subject: format!("{}:{volume}", node.name), durability: None, count: None }))
 }

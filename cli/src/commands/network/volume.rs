@@ -160,7 +160,7 @@ pub(crate) fn rm(global: &Global, args: &Rm) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     each(&args.volumes, |name| {
         if let Some((node, volume)) = name.rsplit_once(':') {
-            return mesh::remove(global, node, volume).map(Some);
+            return mesh::remove(global, node, volume, args.force);
         }
         match engine.remove_volume(name) {
             Ok(volume) => {

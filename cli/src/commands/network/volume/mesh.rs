@@ -123,7 +123,10 @@ pub(super) fn prune(global: &Global, force: bool) -> Result<ExitCode, Error> {
     }
     let (mut code, mut freed) = (ExitCode::SUCCESS, 0);
     for volume in &view.volumes {
-        match remove_from(&client, &volume.node, &volume.volume.name) {
+        match client
+            .send("DELETE", &path(&volume.node, &volume.volume.name), &[])
+            .and_then(|answer| answer.json::<Done>())
+        {
             Ok(done) => {
                 println!("{}", done.subject);
                 freed += volume.volume.bytes;
@@ -135,13 +138,19 @@ pub(super) fn prune(global: &Global, force: bool) -> Result<ExitCode, Error> {
     Ok(code)
 }
 
-fn remove_from(client: &Client, node: &str, volume: &str) -> Result<Done, Error> {
-    client.send("DELETE", &format!("/v1/volumes/{}/{}", encode(node), encode(volume)), &[])?.json()
+fn path(node: &str, volume: &str) -> String {
+    format!("/v1/volumes/{}/{}", encode(node), encode(volume))
 }
 
-/// Removes a volume of a node.
-pub(super) fn remove(global: &Global, node: &str, volume: &str) -> Result<String, Error> {
-    Ok(remove_from(&Client::new(global, &HostFlag::default())?, node, volume)?.subject)
+/// Removes a volume of a node and returns its name. With `force`, a missing volume gives `None`.
+pub(super) fn remove(global: &Global, node: &str, volume: &str, force: bool) -> Result<Option<String>, Error> {
+    let client = Client::new(global, &HostFlag::default())?;
+    let answer = client.send("DELETE", &path(node, volume), &[])?;
+    if force && answer.status() == 404 {
+        // A missing node is still an error.
+        return client.get::<Value>(&format!("/v1/nodes/{}", encode(node))).map(|_| None);
+    }
+    Ok(Some(answer.json::<Done>()?.subject))
 }
 
 /// Tells the mesh that a volume was removed from this host, or prints a warning.
