@@ -84,6 +84,11 @@ impl Reader {
         Ok(Batch { lines, notices })
     }
 
+    /// Returns true if the log of a selected instance could not be read.
+    pub fn has_failed(&self) -> bool {
+        !self.reported.is_empty()
+    }
+
     /// Returns the lines that the last poll held back in order to sort them with the next ones.
     pub fn rest(&mut self) -> Batch {
         Batch { lines: self.merge.rest(), notices: Vec::new() }

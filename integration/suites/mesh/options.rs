@@ -241,3 +241,15 @@ fn removing_a_missing_volume_of_a_node_needs_force() {
         assert_eq!(mesh.nodes[0].shoal(["volume"]).args(line.split(' ')).run().status.code(), Some(code), "{line}");
     }
 }
+
+#[test]
+fn service_logs_fails_if_a_node_does_not_answer() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    let _ = create(second, "web", "--constraint node.name==n1").ok();
+    let logs = || second.shoal(["service", "logs", "web"]);
+    let _ = logs().ok();
+    let _ = first.shoal(["mesh", "down"]).ok();
+    assert!(logs().run().expect_failure().stderr.contains("its node"));
+    let _ = logs().args(["--grep", "a"]).run().expect_failure();
+}

@@ -104,7 +104,7 @@ fn print_selected(client: Client, selected: Selected, which: &LogOptions) -> Res
     // Like docker, show all lines if the value of `--tail` is not a number.
     let selection = Selection { since: since.transpose()?, tail: which.tail.parse().ok(), follow: which.follow };
     if let Some(query) = &which.grep {
-        return search(client, &selected, query, selection, which).map(|()| ExitCode::SUCCESS);
+        return search(client, &selected, query, selection, which);
     }
     let mut reader = Reader::new(selected.keys().cloned().collect(), selection);
     for (service, slots) in selected {
@@ -115,7 +115,7 @@ fn print_selected(client: Client, selected: Selected, which: &LogOptions) -> Res
         batch.notices.iter().for_each(|notice| eprintln!("shoal: {notice}"));
         crate::output::write(|out| write(out, &batch.lines, which));
         if !which.follow || crate::output::closed() {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(if reader.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -128,7 +128,7 @@ fn search(
     query: &str,
     selection: Selection,
     which: &LogOptions,
-) -> Result<(), Error> {
+) -> Result<ExitCode, Error> {
     let names = |(service, slots): (&String, &Option<BTreeSet<String>>)| match slots {
         Some(slots) => slots.iter().map(|slot| format!("{service}.{slot}")).collect(),
         None => vec![service.clone()],
@@ -140,12 +140,13 @@ fn search(
     let (mut printer, source) = (Printer::new(layout, log_query::check(&search)?), Source::mesh(client, None));
     let limit = tail.unwrap_or(LINES_MAX).min(LINES_MAX);
     if follow {
-        return source.follow(&search, limit, &mut printer);
+        return source.follow(&search, limit, &mut printer).map(|()| ExitCode::SUCCESS);
     }
-    if source.show(&search, limit, &mut printer)?.more && limit == LINES_MAX {
+    let answer = source.show(&search, limit, &mut printer)?;
+    if answer.more && limit == LINES_MAX {
         eprintln!("shoal: these are the newest {limit} matching lines; use `shoal grep --until` for older ones");
     }
-    Ok(())
+    Ok(if answer.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn write(out: impl Write, lines: &[Line], which: &LogOptions) -> std::io::Result<()> {
