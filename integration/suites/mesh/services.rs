@@ -164,11 +164,18 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     repeats_are_followed(&mesh.nodes[2], "polite");
     let deaf = ["sh", "-c", "trap '' TERM; while :; do sleep 0.1; done"];
     let _ = create(&mesh, 0, "deaf", &["--stop-grace-period", "1s"], &deaf).expect_success();
-    for name in ["polite", "deaf"] {
+    // dockerd 28.5.2 also reports 137 for a task that outlasts its grace period.
+    for (name, code) in [("polite", 0), ("deaf", 137)] {
         let began = Instant::now();
-        let _ = first.shoal(["service", "scale", &format!("{name}=0"), "--wait"]).deadline(SLOW).ok();
-        // Check only how long the stop took. The container's exit code is no longer available,
-        // because scaling to zero deletes both the container and its instance record.
+        let _ = first.shoal(["service", "restart", "--detach", name]).ok();
+        let ended = eventually("the old instance has ended", SLOW, || {
+            first
+                .json(&["service", "ps", name])
+                .as_array()?
+                .iter()
+                .find_map(|view| view["instance"]["exit_code"].as_i64())
+        });
+        assert_eq!(ended, code, "{name}");
         assert!(began.elapsed() < Duration::from_secs(12), "{name} took {:?}", began.elapsed());
     }
     let _ = first.shoal(["service", "rm", "crash", "once", "absent", "polite", "deaf"]).ok();
