@@ -12,6 +12,7 @@ pub mod causes;
 pub mod conditions;
 mod conflicts;
 mod duties;
+mod fallback;
 mod gate;
 mod homes;
 mod images;

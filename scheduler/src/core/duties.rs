@@ -354,7 +354,9 @@ impl Core {
         let now = self.now;
         let listed = self.ready();
         let unclear = self.is_unclear(&row.service);
-        let known = self.known_for(&row).or_else(|| (row.phase == Phase::Stopping).then(|| self.former(&row))?);
+        let may_be_former =
+            row.phase == Phase::Stopping || (row.phase < Phase::Running && self.is_reserved_during_rollout(&row));
+        let known = self.known_for(&row).or_else(|| may_be_former.then(|| self.former(&row))?);
         let own = self.own.entry(id.to_owned()).or_default();
         match row.phase {
             Phase::Stopping => {

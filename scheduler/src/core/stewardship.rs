@@ -92,10 +92,19 @@ impl Core {
         let order = rollout::order(&known.service, rollout.as_ref());
         let mut missing = BTreeMap::new();
         let done = self.done(&known).cloned().unwrap_or_default();
+        let (fallback, mut falls_back) = (self.fallback(&known), BTreeSet::new());
         for slot in wanted.iter().filter(|slot| !done.contains(slot)) {
-            if let Some(attempt) = self.missing(&known, slot, &slots[slot], &pending, order, &mut wake) {
-                missing.insert(slot.clone(), attempt);
-            }
+            let view = &slots[slot];
+            let attempt = if let Some(fallback) = &fallback
+                && let Some(last) = self.lost_fallback(&known, fallback, slot, view)
+            {
+                falls_back.insert(slot.clone());
+                let old = SlotView { ended: Some(last).filter(|row| row.phase.ended()), ..SlotView::default() };
+                self.again(fallback, &old, &mut wake).filter(|_| view.stopping.is_empty() && !pending.contains(slot))
+            } else {
+                self.missing(&known, slot, view, &pending, order, &mut wake)
+            };
+            missing.extend(attempt.map(|attempt| (slot.clone(), attempt)));
         }
         let contest = self.settle_conflict(&known, rank);
         let progress_at = self.watches.get(name).map_or(now, |watch| watch.progress_at);
@@ -117,6 +126,10 @@ impl Core {
         };
         self.forget_found(name, &missing);
         let due = self.due(name, &missing, &slots, rank, &mut wake);
+        let (old, due): (Vec<_>, Vec<_>) = due.into_iter().partition(|(slot, _)| falls_back.contains(slot));
+        if let Some(fallback) = &fallback {
+            self.place(fallback, old, false, used, &mut wake);
+        }
         let beside = starts.iter().cloned().map(|slot| {
             let attempt = self.again(&known, &slots[&slot], &mut wake).unwrap_or_default();
             (slot, attempt)

@@ -261,3 +261,29 @@ fn a_reboot_does_not_fail_an_update_and_a_crash_does() {
         assert_eq!(rollout(&sim).message.ends_with("exit code 3; last log line: no such table"), code.is_some());
     }
 }
+
+/// dockerd 28.5.2 starts the failed revision instead, and so loses its last working replica.
+#[test]
+fn a_paused_update_restarts_old_replicas_with_the_old_revision() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        for image in ["crash", "unready", "missing"] {
+            let mut sim = serving(spec("a:1", 3));
+            update(&mut sim, image, |spec| spec.update.order = order);
+            let before = sim.count("a:1");
+            for _ in 0..2 {
+                let old: Vec<_> =
+                    observer(&sim).instances().filter(|row| row.works() && row.image == "a:1").cloned().collect();
+                for row in old {
+                    sim.at(sim.now, Due::Ended(index(&row.node), row.id, Some(1)));
+                }
+                sim.run(20_000);
+                assert_eq!(sim.count("a:1"), before, "{order:?} {image}");
+            }
+            sim.kill(1);
+            sim.run(60_000);
+            assert_eq!((sim.count("a:1"), rollout(&sim).state), (before, RolloutState::Paused), "{order:?} {image}");
+            update(&mut sim, "a:2", |_| ());
+            assert_eq!((sim.count("a:1"), sim.count("a:2")), (0, 3));
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Keeps the replicas that a paused update has not replaced on the last healthy revision.
+//!
+//! Otherwise each crash or host failure would spread the failed revision to one more replica.
+
+use super::leaving::MUST_LEAVE;
+use super::{Core, Known};
+use crate::model::{InstanceRow, Phase, RolloutState, ServiceRow, Slot};
+use crate::reconcile::SlotView;
+use crate::service::{ServiceSpec, UpdateOrder};
+
+impl Core {
+    /// Returns the service with its last healthy spec, if its update is paused.
+    pub(super) fn fallback(&self, known: &Known) -> Option<Known> {
+        self.current_rollout(known).filter(|rollout| rollout.state == RolloutState::Paused)?;
+        let spec = ServiceSpec { mode: known.row.spec.mode, ..known.row.rollback_target(None).ok()?.spec };
+        let mut row = ServiceRow { spec, ..known.row.clone() };
+        row.set_version();
+        let service = row.accept().ok().filter(|service| service.revision != known.service.revision)?;
+        Some(Known { row, service })
+    }
+
+    /// Returns the last instance of `fallback` in `slot`, if the slot lost it for another reason
+    /// than the update.
+    pub(super) fn lost_fallback(
+        &self,
+        known: &Known,
+        fallback: &Known,
+        slot: &Slot,
+        view: &SlotView<'_>,
+    ) -> Option<&InstanceRow> {
+        let spec = &known.service.spec;
+        let is_taken = match spec.order(&spec.update) {
+            UpdateOrder::StopFirst => !view.current.is_empty(),
+            UpdateOrder::StartFirst => view.is_updated(),
+        };
+        if is_taken || !view.outdated.is_empty() || !view.leaving.is_empty() {
+            return None;
+        }
+        let rows = self.instances_of(&known.row.id).filter(|row| row.slot == *slot);
+        let (old, other): (Vec<_>, Vec<_>) = rows.partition(|row| row.revision == fallback.service.revision);
+        let last = old.into_iter().max_by_key(|row| (row.generation, row.id.clone()))?;
+        // Only an operator may start the old program on data that a newer one has opened.
+        let has_newer_data = spec.has_exclusive_mount()
+            && other.iter().any(|row| row.generation > last.generation && row.container.is_some());
+        (!has_newer_data && (last.phase != Phase::Shutdown || last.message == MUST_LEAVE)).then_some(last)
+    }
+
+    /// Returns true if an instance was reserved after the current rollout began. If it has an
+    /// earlier revision, the steward chose that on purpose.
+    pub(super) fn is_reserved_during_rollout(&self, row: &InstanceRow) -> bool {
+        let rollout = self.services.get(&row.service).and_then(|known| self.current_rollout(known));
+        rollout.is_some_and(|rollout| row.generation >= rollout.generation)
+    }
+}
