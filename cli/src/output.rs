@@ -28,10 +28,9 @@ pub(crate) mod file;
 pub(crate) mod format;
 pub(crate) mod graph;
 pub(crate) mod table;
-pub(crate) mod template;
 
 pub(crate) use format::{Column, Format};
-pub(crate) use template::Template;
+pub(crate) use scheduler::template::{self, Template};
 
 /// Set once a write to stdout has failed.
 static CLOSED: AtomicBool = AtomicBool::new(false);

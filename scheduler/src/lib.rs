@@ -27,4 +27,5 @@ mod row_version;
 pub mod service;
 pub mod stack;
 pub mod steward;
+pub mod template;
 pub mod volume_wait;

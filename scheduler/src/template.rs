@@ -13,7 +13,7 @@ const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
 /// An error in parsing or rendering a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TemplateError(String);
+pub struct TemplateError(String);
 
 impl std::fmt::Display for TemplateError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -29,7 +29,7 @@ fn error<T>(text: impl Into<String>) -> Result<T, TemplateError> {
 
 /// A parsed template.
 #[derive(Debug)]
-pub(crate) struct Template {
+pub struct Template {
     nodes: Vec<Node>,
 }
 
@@ -58,7 +58,7 @@ enum Operand {
 
 impl Template {
     /// Parses a template.
-    pub(crate) fn parse(text: &str) -> Result<Self, TemplateError> {
+    pub fn parse(text: &str) -> Result<Self, TemplateError> {
         let mut parts = parts(text)?.into_iter().peekable();
         let (nodes, end) = block(&mut parts, 0)?;
         match end {
@@ -68,7 +68,7 @@ impl Template {
     }
 
     /// Renders the template with `root` as its data.
-    pub(crate) fn render(&self, root: &Value) -> Result<String, TemplateError> {
+    pub fn render(&self, root: &Value) -> Result<String, TemplateError> {
         let mut scope = Scope { root, variables: BTreeMap::new() };
         let mut out = String::new();
         scope.run(&self.nodes, root, &mut out)?;
