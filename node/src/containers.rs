@@ -441,7 +441,7 @@ impl Worker {
         }
         let files = tokio::select! {
             biased;
-            files = self.secrets.contents(&request.service.spec.template.files) => files,
+            files = self.secrets.rendered(&request) => files,
             operation = operations.recv() => {
                 let message = "stopped while waiting for its secrets and configs".to_owned();
                 self.send(id, Observed::Ended { code: None, message }).await;

@@ -18,6 +18,7 @@ use keyring::Keyring;
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Change, Durability};
 use p2p::table::{Body, Key, Row, Table};
+use scheduler::port::InstanceConfig;
 use scheduler::service::{FileKind, FileRef};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -52,6 +53,8 @@ pub(crate) struct Edit<'a> {
     pub(crate) labels: BTreeMap<String, String>,
     /// The value of a new version, or `None` to keep the current version.
     pub(crate) value: Option<&'a [u8]>,
+    /// True if a new record is for a Go template. An existing record keeps its setting.
+    pub(crate) templated: bool,
     pub(crate) now_ms: u64,
 }
 
@@ -67,7 +70,7 @@ impl Edit<'_> {
     }
 
     fn unchecked_record(&self) -> Record {
-        let Self { kind: _, name, before, ref labels, value, now_ms } = *self;
+        let Self { kind: _, name, before, ref labels, value, templated, now_ms } = *self;
         let mut record = before.cloned().unwrap_or_else(|| Record {
             v: rows::FORMAT,
             id: hex::encode(rand::random::<[u8; 12]>()),
@@ -76,6 +79,7 @@ impl Edit<'_> {
             generation: 0,
             version: String::new(),
             keys: Vec::new(),
+            templated,
             created_ms: now_ms,
             updated_ms: now_ms,
             extra: BTreeMap::new(),
@@ -223,9 +227,29 @@ impl Secrets {
         key.decrypt(&rows::context(kind, name, version), &encrypted).ok_or_else(damaged)
     }
 
+    /// Returns the secrets and configs of an instance, with their templates rendered.
+    pub(crate) async fn rendered(&self, instance: &InstanceConfig) -> Result<Vec<FileContent>, SecretError> {
+        let stored = self.contents(&instance.service.spec.template.files).await?;
+        if !stored.iter().any(|content| content.file.templated) {
+            return Ok(stored);
+        }
+        let instance = instance.clone();
+        let render = move || -> Result<Vec<FileContent>, SecretError> {
+            let all: Vec<_> = stored.iter().map(|content| (&content.file, content.bytes.as_slice())).collect();
+            let mut contents = Vec::new();
+            for &(file, text) in &all {
+                let bytes =
+                    if file.templated { instance.render(file, text, &all)?.into_bytes() } else { text.to_vec() };
+                contents.push(FileContent { file: file.clone(), bytes });
+            }
+            Ok(contents)
+        };
+        crate::spawn_blocking(render).await.map_err(|_| mesh::Error::Stopped)?
+    }
+
     /// Decrypts the secrets and configs of an instance. Waits for missing rows and keys, because
     /// the service's row can reach this node before they do.
-    pub(crate) async fn contents(&self, files: &[FileRef]) -> Result<Vec<FileContent>, SecretError> {
+    async fn contents(&self, files: &[FileRef]) -> Result<Vec<FileContent>, SecretError> {
         let deadline = tokio::time::Instant::now() + ARRIVE_WITHIN;
         let (mut contents, mut delay) = (Vec::new(), RETRY_MIN);
         while let Some(file) = files.get(contents.len()) {

@@ -1,5 +1,9 @@
 //! Builds the container configuration of an instance from its service's template.
 
+mod files;
+
+pub use files::RenderError;
+
 use crate::placeholder::Values;
 use crate::port::InstanceConfig;
 use crate::route::names::domain;

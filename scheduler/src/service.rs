@@ -15,7 +15,7 @@ mod routes;
 pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
 pub use feature::Feature;
-pub use files::{FileError, FileKind, FileRef};
+pub use files::{FileError, FileKind, FileRef, is_templated};
 pub use name::{DOMAIN, NameError, STACK_LABEL, check_alias, check_name, check_new_name};
 pub use placeholder::PlaceholderError;
 pub(crate) use placeholder::{Placeholder, walk};

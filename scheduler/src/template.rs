@@ -1,9 +1,10 @@
-//! A subset of Go's text/template for `--format`.
+//! A subset of Go's text/template for `--format` and for templated secrets and configs.
 //!
 //! Supports fields, pipelines, functions, variables, `if`, `range` and `with`. A template can
-//! access only the JSON value it is rendered with.
+//! access only the JSON value and the functions that it is rendered with.
 
 use serde_json::Value;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 /// Maximum nesting depth of blocks and parentheses; ample for handwritten templates.
@@ -11,9 +12,17 @@ const DEPTH_MAX: usize = 32;
 /// Maximum size of the rendered output, in bytes.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
+/// Maximum work for a template that a node renders, counted in bytes of intermediate values.
+const WORK_MAX: usize = 32 << 20;
+/// The work that each step counts for, besides its value.
+const STEP_WORK: usize = 64;
+
+/// Evaluates a function with the given name and arguments.
+type Functions<'a> = &'a dyn Fn(&str, Vec<Value>) -> Result<Value, TemplateError>;
+
 /// An error in parsing or rendering a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TemplateError(String);
+pub struct TemplateError(pub(crate) String);
 
 impl std::fmt::Display for TemplateError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -59,7 +68,23 @@ enum Operand {
 impl Template {
     /// Parses a template.
     pub fn parse(text: &str) -> Result<Self, TemplateError> {
-        let mut parts = parts(text)?.into_iter().peekable();
+        Self::parse_with(text, &FORMAT_FUNCTIONS)
+    }
+
+    /// Parses a template that may call `functions` besides those of Go.
+    pub(crate) fn parse_with(text: &str, functions: &[&str]) -> Result<Self, TemplateError> {
+        let parts = parts(text)?;
+        for part in &parts {
+            let Part::Action(tokens) = part else { continue };
+            for token in tokens {
+                if let Token::Word(name) = token
+                    && !BUILT_IN.iter().chain(functions).any(|known| known == name)
+                {
+                    return error(format!("function {name:?} not defined"));
+                }
+            }
+        }
+        let mut parts = parts.into_iter().peekable();
         let (nodes, end) = block(&mut parts, 0)?;
         match end {
             None => Ok(Self { nodes }),
@@ -69,10 +94,16 @@ impl Template {
 
     /// Renders the template with `root` as its data.
     pub fn render(&self, root: &Value) -> Result<String, TemplateError> {
-        let mut scope = Scope { root, variables: BTreeMap::new() };
+        let mut scope = Scope { root, variables: BTreeMap::new(), functions: &call, work: None };
         let mut out = String::new();
-        scope.run(&self.nodes, root, &mut out)?;
-        Ok(out)
+        scope.run(&self.nodes, root, &mut out).map(|()| out)
+    }
+
+    /// Renders the template with limited time and memory. `functions` evaluates all calls.
+    pub(crate) fn render_with(&self, root: &Value, functions: Functions<'_>) -> Result<String, TemplateError> {
+        let mut scope = Scope { root, variables: BTreeMap::new(), functions, work: Some(Cell::new(0)) };
+        let mut out = String::new();
+        scope.run(&self.nodes, root, &mut out).map(|()| out)
     }
 }
 
@@ -375,12 +406,7 @@ fn pipeline_at(tokens: &[Token], at: &mut usize, depth: usize) -> Result<Pipelin
             Token::Field(names) => command.push(Operand::Fields(names.clone())),
             Token::Variable(name, fields) => command.push(Operand::Variable(name.clone(), fields.clone())),
             Token::Literal(value) => command.push(Operand::Literal(value.clone())),
-            Token::Word(name) => {
-                if !FUNCTIONS.contains(&name.as_str()) {
-                    return error(format!("function {name:?} not defined"));
-                }
-                command.push(Operand::Function(name.clone()));
-            }
+            Token::Word(name) => command.push(Operand::Function(name.clone())),
             Token::Open => {
                 *at += 1;
                 let inner = pipeline_at(tokens, at, depth + 1)?;
@@ -398,15 +424,20 @@ fn pipeline_at(tokens: &[Token], at: &mut usize, depth: usize) -> Result<Pipelin
     Ok(Pipeline(commands))
 }
 
-/// The functions available in templates.
-const FUNCTIONS: [&str; 25] = [
-    "json", "join", "len", "printf", "print", "println", "upper", "lower", "title", "split", "index", "slice", "eq",
-    "ne", "lt", "le", "gt", "ge", "and", "or", "not", "pad", "truncate", "html", "toJson",
+/// The keywords and functions of Go's templates.
+const BUILT_IN: [&str; 21] = [
+    "if", "else", "with", "range", "end", "len", "printf", "print", "println", "index", "slice", "eq", "ne", "lt",
+    "le", "gt", "ge", "and", "or", "not", "html",
 ];
+/// The functions that docker adds for `--format`.
+const FORMAT_FUNCTIONS: [&str; 9] = ["json", "join", "upper", "lower", "title", "split", "pad", "truncate", "toJson"];
 
 struct Scope<'a> {
     root: &'a Value,
     variables: BTreeMap<String, Value>,
+    functions: Functions<'a>,
+    /// The work so far, if it is limited.
+    work: Option<Cell<usize>>,
 }
 
 impl Scope<'_> {
@@ -437,7 +468,8 @@ impl Scope<'_> {
                         }
                         Value::Object(map) => map.into_iter().map(|(key, item)| (key.into(), item)).collect(),
                         Value::Null => Vec::new(),
-                        other => return error(format!("range can't iterate over {other}")),
+                        // The message omits the value, which may be a secret.
+                        _ => return error("range can't iterate over a plain value"),
                     };
                     if items.is_empty() {
                         self.run(otherwise, dot, out)?;
@@ -467,7 +499,7 @@ impl Scope<'_> {
                 let mut arguments =
                     rest.iter().map(|operand| self.operand(operand, dot)).collect::<Result<Vec<_>, _>>()?;
                 arguments.extend(last.take());
-                last = Some(call(name, arguments)?);
+                last = Some(self.counted((self.functions)(name, arguments)?)?);
             } else if rest.is_empty() && last.is_none() {
                 last = Some(self.operand(first, dot)?);
             } else {
@@ -487,7 +519,7 @@ impl Scope<'_> {
     }
 
     fn operand(&self, operand: &Operand, dot: &Value) -> Result<Value, TemplateError> {
-        match operand {
+        let value = match operand {
             Operand::Fields(names) => walk(dot, names),
             Operand::Variable(name, names) if name.is_empty() => walk(self.root, names),
             Operand::Variable(name, names) => match self.variables.get(name) {
@@ -496,8 +528,16 @@ impl Scope<'_> {
             },
             Operand::Literal(value) => Ok(value.clone()),
             Operand::Nested(pipeline, names) => walk(&self.value(pipeline, dot)?, names),
-            Operand::Function(name) => call(name, Vec::new()),
-        }
+            Operand::Function(name) => (self.functions)(name, Vec::new()),
+        };
+        self.counted(value?)
+    }
+
+    /// Adds an intermediate value to the work, and fails above [`WORK_MAX`].
+    fn counted(&self, value: Value) -> Result<Value, TemplateError> {
+        let Some(work) = &self.work else { return Ok(value) };
+        work.set(work.get() + STEP_WORK + shown(&value).len());
+        if work.get() > WORK_MAX { error("rendering takes too much time or memory") } else { Ok(value) }
     }
 }
 
@@ -544,7 +584,8 @@ fn shown(value: &Value) -> String {
     }
 }
 
-fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
+/// Evaluates one of the functions of Go and of `--format`.
+pub(crate) fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
     let text = |at: usize| arguments.get(at).map(shown).unwrap_or_default();
     let need = |count: usize| {
         if arguments.len() < count { error(format!("{name}: {count} arguments needed")) } else { Ok(()) }
@@ -697,7 +738,7 @@ fn printf(format: &str, arguments: &[Value]) -> String {
     let mut out = String::new();
     let mut arguments = arguments.iter();
     let mut letters = format.chars().peekable();
-    while let Some(letter) = letters.next() {
+    while let Some(letter) = letters.next().filter(|_| out.len() <= OUTPUT_BYTES_MAX) {
         if letter != '%' {
             out.push(letter);
             continue;

@@ -24,6 +24,28 @@ impl Swarm {
         self.api.docker(line.split(' ')).ok().trim().to_owned()
     }
 
+    /// Runs shoal with the words of `line` as its arguments.
+    fn shoal(&self, line: &str) -> String {
+        self.api.host.shoal(line.split(' ')).deadline(PATIENCE).ok()
+    }
+
+    /// Creates a service that runs `script` and then waits. Returns the script's output.
+    fn output_of(&self, name: &str, flags: &str, script: &str) -> String {
+        let line =
+            format!("service create -d --no-resolve-image --stop-signal KILL --name {name} {flags} {IMAGE} sh -c");
+        let _ = self.api.docker(line.split(' ')).arg(format!("{script}; echo end; exec sleep 1000")).ok();
+        eventually("the script has run", PATIENCE, || {
+            self.shoal(&format!("service logs --raw {name}")).strip_suffix("end\n").map(str::to_owned)
+        })
+    }
+
+    /// Waits until `service ps` reports an error that contains `text`.
+    fn await_error(&self, name: &str, text: &str) {
+        eventually(text, PATIENCE, || {
+            self.docker(&format!("service ps --no-trunc {name}")).contains(text).then_some(())
+        });
+    }
+
     /// Returns the stored row of a service, as the node's own API shows it.
     fn stored(&self, name: &str) -> Value {
         let text = self.api.host.shoal(["service", "ls", "-o", "json"]).deadline(PATIENCE).ok();
@@ -94,4 +116,37 @@ fn the_docker_cli_deploys_updates_and_removes_a_stack() {
     });
     assert_eq!(swarm.docker("service ls -q") + &swarm.docker("secret ls -q"), "");
     api.get("/networks/shop_default").expect(404);
+}
+
+/// The expected output is that of dockerd 28.5.2.
+#[test]
+fn templated_configs_and_secrets_are_rendered() {
+    if is_dockerd() {
+        return;
+    }
+    let swarm = Swarm::start(Api::start());
+    let text = concat!(
+        r#"{{.Service.Name}} {{.Task.Slot}} {{env "A"}}|{{env "NO"}}|{{env "T"}}|{{env "PATH"}}|{{secret "st"}} "#,
+        r#"{{config "d"}} {{if eq .Task.Slot "1"}}one{{end}} {{range $k,$v := .Service.Labels}}{{$k}}={{$v}}{{end}} "#,
+        r#"{{join "-" "a" "b"}}"#,
+    );
+    for (kind, name, text) in
+        [("secret", "s", "pw"), ("secret", "u", text), ("config", "c", text), ("config", "d", "x{{.Task.Slot}}")]
+    {
+        let _ = swarm.api.docker([kind, "create", "--template-driver", "golang", name, "-"]).input(text).ok();
+    }
+    assert_eq!(swarm.api.get("/configs/d").json()["Spec"]["Templating"], json!({"Name": "golang"}));
+    let flags = "-l k=v -e A=1 -e T={{.Task.Slot}} --secret source=s,target=st --secret u --config c --config d";
+    let output = swarm.output_of("t", flags, "cat /c /run/secrets/u");
+    assert_eq!(output, "t 1 1||1||pw x{{.Task.Slot}} one k=v a-b".repeat(2));
+    swarm.docker("service update -d --secret-rm s --secret-rm u t");
+    swarm.await_error("t", "secret target not found");
+
+    let service = json!({"image": IMAGE, "command": "cat /c", "configs": ["c"], "deploy": {"mode": "global-job"}});
+    let config = json!({"content": "{{.Service.Name}}\n", "template_driver": "golang"});
+    let file = json!({"services": {"a": service}, "configs": {"c": config}}).to_string();
+    for command in ["deploy", "plan"] {
+        let _ = swarm.api.host.shoal(["stack", command, "-c", "-", "s"]).input(file.as_str()).deadline(PATIENCE).ok();
+    }
+    assert_eq!(swarm.shoal("service logs --raw s_a"), "s_a\n");
 }

@@ -115,6 +115,7 @@ impl From<SecretError> for Problem {
             SecretError::NoPassphrase => Self::new(428, "passphrase required", detail),
             SecretError::ReadKeys { .. } | SecretError::WriteKeys { .. } => Self::new(500, "failed", detail),
             SecretError::Name(_)
+            | SecretError::Render(_)
             | SecretError::TooLarge { .. }
             | SecretError::NoVersion { .. }
             | SecretError::NoKey { .. }

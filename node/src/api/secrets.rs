@@ -51,13 +51,21 @@ pub(super) async fn config_data(context: &Context, call: &Call) -> Answer {
 }
 
 pub(super) async fn create(context: &Context, call: &Call, kind: FileKind) -> Answer {
-    let FileCreate { name, labels, data } = call.json()?;
+    let FileCreate { name, labels, data, templated } = call.json()?;
     let value = decode(&data)?;
     store(context).check_access().await?;
     if store(context).get(kind, &name).await?.is_some() {
         return Err(SecretError::Exists { kind, name }.into());
     }
-    let edit = Edit { kind, name: &name, before: None, labels, value: Some(&value), now_ms: context.clock.unix_ms() };
+    let edit = Edit {
+        kind,
+        name: &name,
+        before: None,
+        labels,
+        value: Some(&value),
+        templated,
+        now_ms: context.clock.unix_ms(),
+    };
     let (record, durability) = apply(context, call, &edit).await?;
     let file = view(context, kind, record, &[]);
     let change = FileChange {
@@ -89,7 +97,15 @@ pub(super) async fn update(context: &Context, call: &Call, kind: FileKind) -> An
     };
     let labels = labels.unwrap_or_else(|| before.labels.clone());
     let changed = value.is_some() || labels != before.labels;
-    let edit = Edit { kind, name: &before.name, before: Some(&before), labels, value, now_ms: context.clock.unix_ms() };
+    let edit = Edit {
+        kind,
+        name: &before.name,
+        before: Some(&before),
+        labels,
+        value,
+        templated: before.templated,
+        now_ms: context.clock.unix_ms(),
+    };
     let (record, durability) = if changed { apply(context, call, &edit).await? } else { (before.clone(), None) };
     // Update the services that use this secret or config even if its value is unchanged. An earlier
     // request may have stored the value and been interrupted before it updated them.
@@ -134,8 +150,10 @@ pub(super) async fn select_versions(
 ) -> Result<(), Problem> {
     for file in files {
         let (kind, name) = (file.kind, file.source.clone());
+        let record = store(context).get(kind, &name).await?;
+        file.templated = record.as_ref().map_or(file.templated, |record| record.templated);
         let text = if file.version.is_empty() {
-            if let Some(record) = store(context).get(kind, &name).await? {
+            if let Some(record) = record {
                 file.version = record.version;
                 continue;
             }
@@ -256,8 +274,9 @@ async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {
 
 fn view(context: &Context, kind: FileKind, record: Record, consumers: &[Consumer]) -> FileView {
     let has_key = store(context).can_decrypt(&record);
-    let Record { v: _, id, name, labels, generation, version, keys: _, created_ms, updated_ms, extra: _ } = record;
+    let Record { v: _, id, name, labels, generation, version, keys: _, templated, created_ms, updated_ms, extra: _ } =
+        record;
     let using = consumers.iter().filter(|consumer| consumer.needs().any(|file| file.refers_to(kind, &name)));
     let services = using.map(|consumer| consumer.row.spec.name.clone()).collect();
-    FileView { id, name, labels, generation, version, created_ms, updated_ms, services, has_key }
+    FileView { id, name, labels, generation, version, created_ms, updated_ms, services, has_key, templated }
 }

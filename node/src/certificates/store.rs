@@ -96,7 +96,8 @@ impl Store {
         self.secrets.check_access().await?;
         let (before, now_ms) = (self.secrets.get_internal(name).await?, self.clock.unix_ms());
         let value = Some(value.as_bytes());
-        let edit = Edit { kind: FileKind::Secret, name, before: before.as_ref(), labels, value, now_ms };
+        let edit =
+            Edit { kind: FileKind::Secret, name, before: before.as_ref(), labels, value, templated: false, now_ms };
         Ok(self.secrets.write_internal(&edit, actor).await?)
     }
 

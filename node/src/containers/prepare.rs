@@ -53,7 +53,7 @@ impl Worker {
         if let Err(error) = self.ensure_image(&config.instance.image).await {
             return Err(Observed::NoImage { kind: error.kind(), message: error.to_string() });
         }
-        let files = self.secrets.contents(&config.service.spec.template.files).await;
+        let files = self.secrets.rendered(config).await;
         files.map(drop).map_err(|error| Observed::Ended { code: None, message: error.to_string() })
     }
 }

@@ -9,6 +9,8 @@ use thiserror::Error;
 pub enum SecretError {
     #[error(transparent)]
     Name(#[from] FileError),
+    #[error(transparent)]
+    Render(#[from] scheduler::instance::RenderError),
     #[error("the value of {kind} {name} has {bytes} bytes; at most {} are allowed", kind.bytes_max())]
     TooLarge { kind: FileKind, name: String, bytes: usize },
     #[error("no {kind} {name}; `shoal {kind} ls` lists them")]

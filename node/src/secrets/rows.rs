@@ -35,6 +35,9 @@ pub(crate) struct Record {
     pub(crate) version: String,
     /// The ids of the keys that encrypt the latest versions, starting with the current one.
     pub(crate) keys: Vec<String>,
+    /// True if the value is a Go template, which is rendered for each instance.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) templated: bool,
     pub(crate) created_ms: u64,
     pub(crate) updated_ms: u64,
     /// Unknown fields written by a newer version, preserved unchanged.

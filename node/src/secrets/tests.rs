@@ -29,7 +29,15 @@ impl Node {
     }
 
     async fn create(&self, name: &str, value: &[u8]) -> Record {
-        let edit = Edit { kind: KIND, name, before: None, labels: BTreeMap::new(), value: Some(value), now_ms: 1 };
+        let edit = Edit {
+            kind: KIND,
+            name,
+            before: None,
+            labels: BTreeMap::new(),
+            value: Some(value),
+            templated: false,
+            now_ms: 1,
+        };
         self.secrets.write(&edit, &Actor::default()).await.unwrap().0
     }
 
@@ -104,8 +112,15 @@ async fn useless_keys_from_a_member_do_not_block_a_new_key() {
 async fn pruning_keeps_needed_versions_and_a_stale_write_leaves_no_rows() {
     let node = Node::start("n1", Intent::ResumeOrCreate).await;
     let old = node.create("a", b"1").await;
-    let edit =
-        Edit { kind: KIND, name: "a", before: Some(&old), labels: BTreeMap::new(), value: Some(b"2"), now_ms: 2 };
+    let edit = Edit {
+        kind: KIND,
+        name: "a",
+        before: Some(&old),
+        labels: BTreeMap::new(),
+        value: Some(b"2"),
+        templated: false,
+        now_ms: 2,
+    };
     let (new, _) = node.secrets.write(&edit, &Actor::default()).await.unwrap();
     assert!(node.secrets.write(&edit, &Actor::default()).await.is_err());
     assert_eq!(node.secrets.part_keys(KIND, "a").await.unwrap().len(), 2);
@@ -120,7 +135,15 @@ async fn pruning_keeps_needed_versions_and_a_stale_write_leaves_no_rows() {
 async fn an_internal_secret_is_hidden_from_users_and_cannot_be_mounted() {
     let node = Node::start("n1", Intent::ResumeOrCreate).await;
     let (name, actor) = ("tls:own:shop", Actor::default());
-    let edit = Edit { kind: KIND, name, before: None, labels: BTreeMap::new(), value: Some(b"key"), now_ms: 1 };
+    let edit = Edit {
+        kind: KIND,
+        name,
+        before: None,
+        labels: BTreeMap::new(),
+        value: Some(b"key"),
+        templated: false,
+        now_ms: 1,
+    };
     assert!(matches!(node.secrets.write(&edit, &actor).await, Err(SecretError::Name(_))));
     node.secrets.write_internal(&edit, &actor).await.unwrap();
     let record = node.secrets.list_internal("tls:").await.unwrap().remove(0);

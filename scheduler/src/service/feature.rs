@@ -44,6 +44,8 @@ pub enum Feature {
     Standby,
     /// Settings for the image's health check, without a command.
     ImageHealthCheck,
+    /// Secrets and configs that are Go templates.
+    TemplatedFiles,
 }
 
 impl Feature {
@@ -60,6 +62,7 @@ impl Feature {
         Self::ServiceRoutes,
         Self::Standby,
         Self::ImageHealthCheck,
+        Self::TemplatedFiles,
     ];
 
     /// Returns the name under which the feature is stored and shown. It must never change.
@@ -77,6 +80,7 @@ impl Feature {
             Self::ServiceRoutes => "service-routes",
             Self::Standby => "standby",
             Self::ImageHealthCheck => "image-health-check",
+            Self::TemplatedFiles => "templated-files",
         }
     }
 
@@ -90,6 +94,7 @@ impl Feature {
             Self::DeviceRequests => !container.device_requests.is_empty(),
             Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
             Self::Standby => false,
+            Self::TemplatedFiles => spec.template.files.iter().any(|file| file.templated),
             Self::ImageHealthCheck => container.healthcheck.as_ref().is_some_and(|check| check.test.is_empty()),
             Self::MountOptions => container.mounts.iter().any(has_mount_options),
             Self::ContainerOptions => has_container_options(container),

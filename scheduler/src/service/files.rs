@@ -48,6 +48,9 @@ pub struct FileRef {
     /// The file's permission bits, at most 0777.
     #[serde(default = "readable_by_all")]
     pub mode: u32,
+    /// True if the value is a Go template, which is rendered for each instance. The node sets it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub templated: bool,
 }
 
 /// An invalid name of a secret or config, or an invalid reference to one.
@@ -67,6 +70,8 @@ pub enum FileError {
     Owner { id: u32 },
     #[error("{path} is the target of more than one secret, config or mount")]
     Twice { path: String },
+    #[error("unknown template driver {name:?}: the only one is golang")]
+    TemplateDriver { name: String },
 }
 
 impl FileKind {
@@ -106,7 +111,16 @@ impl FileRef {
     #[must_use]
     pub fn new(kind: FileKind, source: &str) -> Self {
         let source = source.to_owned();
-        Self { kind, source, version: String::new(), target: String::new(), uid: 0, gid: 0, mode: readable_by_all() }
+        Self {
+            kind,
+            source,
+            version: String::new(),
+            target: String::new(),
+            uid: 0,
+            gid: 0,
+            mode: readable_by_all(),
+            templated: false,
+        }
     }
 
     /// Returns true if this is a reference to the given secret or config.
@@ -131,7 +145,7 @@ impl FileRef {
     }
 
     fn check(&self) -> Result<(), FileError> {
-        let Self { kind, source, version, target, uid, gid, mode } = self;
+        let Self { kind, source, version, target, uid, gid, mode, templated: _ } = self;
         kind.check_name(source)?;
         if version.len() > VERSION_BYTES_MAX || !version.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return Err(FileError::Version { version: version.clone() });
@@ -149,6 +163,15 @@ impl FileRef {
             return Err(FileError::Owner { id: u32::MAX });
         }
         Ok(())
+    }
+}
+
+/// Returns true for the template driver `golang`, and false for an empty name.
+pub fn is_templated(driver: &str) -> Result<bool, FileError> {
+    match driver {
+        "" => Ok(false),
+        "golang" => Ok(true),
+        _ => Err(FileError::TemplateDriver { name: driver.to_owned() }),
     }
 }
 

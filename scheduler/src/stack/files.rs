@@ -1,7 +1,7 @@
 //! Translates the secrets and configs of a compose project.
 
 use super::Keys;
-use crate::service::{FileKind, FileRef};
+use crate::service::{FileKind, FileRef, is_templated};
 use compose::Report;
 use compose::model::{FileReference, FileSource, Project, Service};
 use std::collections::BTreeMap;
@@ -19,6 +19,8 @@ pub struct StackFile {
     pub name: String,
     pub labels: BTreeMap<String, String>,
     pub source: StackFileSource,
+    /// True if the value is a Go template.
+    pub templated: bool,
 }
 
 /// The place where a deploy finds the value of a secret or config.
@@ -76,10 +78,9 @@ fn stack_file(project: &Project, kind: FileKind, source: &FileSource, keys: &mut
         extensions: _,
         origin: _,
     } = source;
-    let drivers =
-        [("driver", driver.len()), ("driver_opts", driver_opts.len()), ("template_driver", template_driver.len())];
+    let drivers = [("driver", driver.len()), ("driver_opts", driver_opts.len())];
     for (key, _) in drivers.into_iter().filter(|(_, length)| *length > 0) {
-        keys.fail(key, "not supported: the mesh stores the value as it is given");
+        keys.fail(key, "not supported: the mesh stores the value itself");
     }
     if !project.name.is_empty() {
         keys.check("name", kind.check_name(name));
@@ -94,7 +95,8 @@ fn stack_file(project: &Project, kind: FileKind, source: &FileSource, keys: &mut
         }
         () => StackFileSource::Value(content.clone()),
     };
-    StackFile { kind, name: name.clone(), labels: labels.clone(), source }
+    let templated = keys.check("template_driver", is_templated(template_driver)).unwrap_or_default();
+    StackFile { kind, name: name.clone(), labels: labels.clone(), source, templated }
 }
 
 /// Returns the secrets and configs that `service` mounts. A deploy fills in their versions.
@@ -116,6 +118,7 @@ pub(super) fn references(project: &Project, service: &Service, keys: &mut Keys<'
             uid: id("uid", uid)?,
             gid: id("gid", gid)?,
             mode: mode.map_or(DEFAULT_MODE, |mode| mode.0),
+            templated: false,
         })
     };
     secrets.chain(configs).filter_map(translate).collect()

@@ -10,6 +10,9 @@ use serde_json::{Value, json};
 /// holds the value of a config.
 pub fn secret(view: &FileView, data: Option<&[u8]>) -> Value {
     let mut spec = json!({"Name": view.name, "Labels": view.labels});
+    if view.templated {
+        spec["Templating"] = json!({"Name": "golang"});
+    }
     if let Some(data) = data {
         spec["Data"] = BASE64.encode(data).into();
     }

@@ -10,7 +10,7 @@ use crate::docker::response::Response;
 use crate::mesh::client::{Client, ClientError};
 use hyper::StatusCode;
 use node::api::view::{FileChange, FileCreate, FileUpdate, FileView};
-use scheduler::service::FileKind;
+use scheduler::service::{FileKind, is_templated};
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -70,11 +70,10 @@ fn value(client: &Client, kind: FileKind, view: &FileView) -> Result<Option<Vec<
 pub(super) fn create(kind: FileKind, context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
     let FileSpec { name, labels, data, driver, templating } = request.json()?;
-    refuse(&[
-        (!driver.name.is_empty(), "Driver is not supported: the mesh stores the value itself"),
-        (!templating.name.is_empty(), "Templating is not supported: the mesh stores the value as it is given"),
-    ])?;
-    let change: FileChange = send(&client, "POST", &format!("/v1/{kind}s"), &FileCreate { name, labels, data })?;
+    refuse(&[(!driver.name.is_empty(), "Driver is not supported: the mesh stores the value itself")])?;
+    let templated = is_templated(&templating.name).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let change: FileChange =
+        send(&client, "POST", &format!("/v1/{kind}s"), &FileCreate { name, labels, data, templated })?;
     Ok(Response::json(&json!({"ID": change.file.id})).status(StatusCode::CREATED))
 }
 
@@ -93,7 +92,7 @@ pub(super) fn update(kind: FileKind, context: &Context, request: &mut Request) -
     };
     if name != view.name
         || !driver.name.is_empty()
-        || !templating.name.is_empty()
+        || !templating.name.is_empty() && is_templated(&templating.name) != Ok(view.templated)
         || !data.is_empty() && is_new_value()?
     {
         return Err(ApiError::bad_request("only updates to Labels are allowed"));

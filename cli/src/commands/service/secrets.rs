@@ -51,8 +51,8 @@ pub(crate) struct Create {
     /// Docker's flag for external secret stores; always refused
     #[arg(short, long, hide = true)]
     driver: Option<String>,
-    /// Docker's flag for templates in the value; always refused
-    #[arg(long, hide = true)]
+    /// Render the value as a Go template for each instance
+    #[arg(long, value_name = "DRIVER", value_parser = ["golang"])]
     template_driver: Option<String>,
     /// Validate the name and the value without storing them
     #[arg(long)]
@@ -140,12 +140,9 @@ fn create(kind: FileKind, global: &Global, create: &Create) -> Result<ExitCode, 
     if driver.is_some() {
         return Err(Error::new("--driver is not supported: the mesh stores the value itself").code(2));
     }
-    if template_driver.is_some() {
-        let error = Error::new("--template-driver is not supported: containers get the value unchanged");
-        return Err(error.hint("expand the template first, and store the result").code(2));
-    }
+    let templated = template_driver.is_some();
     let labels = label.iter().map(|label| pair(label)).collect();
-    let request = FileCreate { name: name.clone(), labels, data: BASE64.encode(read_value(kind, file)?) };
+    let request = FileCreate { name: name.clone(), labels, data: BASE64.encode(read_value(kind, file)?), templated };
     let FileChange { file, .. } = send_create(&Client::new(global, at)?, kind, &request, *dry_run)?;
     if *dry_run {
         println!("would create {kind} {name}");

@@ -26,6 +26,9 @@ pub struct FileView {
     pub services: Vec<String>,
     /// True if the answering node has the key that decrypts the current version.
     pub has_key: bool,
+    /// True if the value is a Go template, which is rendered for each instance.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub templated: bool,
 }
 
 /// The result of creating or updating a secret or config.
@@ -56,6 +59,9 @@ pub struct FileCreate {
     pub labels: BTreeMap<String, String>,
     /// The value, as base64.
     pub data: String,
+    /// True if the value is a Go template, which is rendered for each instance.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub templated: bool,
 }
 
 /// A request to change a secret or config. Absent fields stay unchanged.

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use node::api::view::{FileCreate, FileUpdate, FileView};
 use scheduler::service::STACK_LABEL;
 use scheduler::service::{FileKind, ServiceSpec};
-use std::collections::BTreeMap;
+use scheduler::stack::StackFile;
 use std::fmt;
 
 /// A secret or config that a deploy has prepared. `Display` prints its line of the plan.
@@ -21,6 +21,7 @@ pub(crate) struct Prepared {
     /// The id of the current version. After a dry run with a new value, this id names a version
     /// that was never stored.
     pub(crate) version: String,
+    templated: bool,
     pub(crate) outcome: Outcome,
 }
 
@@ -44,7 +45,7 @@ impl fmt::Display for Prepared {
 }
 
 /// Creates a secret or config of `stack`, or updates it if its value or labels differ. Adds the
-/// stack's label to `labels`. The node compares the old and new values itself, so no hash of the
+/// stack's label to its own. The node compares the old and new values itself, so no hash of the
 /// value has to be stored.
 ///
 /// If the value changes, the node updates the services outside the stack at once. It skips the
@@ -55,19 +56,27 @@ impl fmt::Display for Prepared {
 pub(crate) fn ensure(
     client: &Client,
     stack: &str,
-    (kind, name): (FileKind, &str),
-    mut labels: BTreeMap<String, String>,
+    file: &StackFile,
     value: &[u8],
     dry_run: bool,
 ) -> Result<Prepared, Error> {
+    let (kind, name, templated) = (file.kind, file.name.as_str(), file.templated);
+    let mut labels = file.labels.clone();
     check_size(kind, name, value)?;
     labels.insert(STACK_LABEL.to_owned(), stack.to_owned());
     let data = BASE64.encode(value);
-    let prepared = |view: FileView, outcome| Prepared { kind, name: view.name, version: view.version, outcome };
+    let prepared =
+        |view: FileView, outcome| Prepared { kind, name: view.name, version: view.version, templated, outcome };
     let Some(existing) = find(client, kind, name)? else {
-        let created = send_create(client, kind, &FileCreate { name: name.to_owned(), labels, data }, dry_run)?;
+        let created =
+            send_create(client, kind, &FileCreate { name: name.to_owned(), labels, data, templated }, dry_run)?;
         return Ok(prepared(created.file, Outcome::Create));
     };
+    if existing.templated != templated {
+        return Err(
+            Error::new(format!("the template_driver of {kind} {name} cannot change")).hint("give it a new name")
+        );
+    }
     let is_ours = belongs_to(&existing, stack);
     let request = FileUpdate { labels: is_ours.then_some(labels), data: Some(data) };
     let update = |dry_run: bool| {
@@ -93,7 +102,13 @@ pub(crate) fn require(client: &Client, kind: FileKind, name: &str) -> Result<Pre
         let error = Error::new(format!("external {kind} {name} does not exist"));
         return Err(error.hint(format!("create it: shoal {kind} create {name} FILE")));
     };
-    Ok(Prepared { kind, name: view.name, version: view.version, outcome: Outcome::Unchanged })
+    Ok(Prepared {
+        kind,
+        name: view.name,
+        version: view.version,
+        templated: view.templated,
+        outcome: Outcome::Unchanged,
+    })
 }
 
 /// Sets the version of each reference in `spec` to the prepared one.
@@ -101,6 +116,7 @@ pub(crate) fn set_versions(spec: &mut ServiceSpec, prepared: &[Prepared]) {
     for file in &mut spec.template.files {
         if let Some(found) = prepared.iter().find(|prepared| file.refers_to(prepared.kind, &prepared.name)) {
             file.version.clone_from(&found.version);
+            file.templated = found.templated;
         }
     }
 }

@@ -70,7 +70,7 @@ pub(super) fn store(client: &Client, stack: &mut Stack, dry_run: bool) -> Result
     let values: Vec<Option<Vec<u8>>> = stack.files.iter().map(value).collect::<Result<_, _>>()?;
     let prepare_all = |dry_run: bool| -> Result<Vec<Prepared>, Error> {
         let prepare = |(file, value): (&StackFile, &Option<Vec<u8>>)| match value {
-            Some(value) => ensure(client, &stack.name, (file.kind, &file.name), file.labels.clone(), value, dry_run),
+            Some(value) => ensure(client, &stack.name, file, value, dry_run),
             None => require(client, file.kind, &file.name),
         };
         stack.files.iter().zip(&values).map(prepare).collect()
