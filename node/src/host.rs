@@ -31,6 +31,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         images: BTreeSet::new(),
         networks: None,
         devices: container::DeviceCatalog::default(),
+        generic_resources: options.generic_resources.clone(),
         volumes: None,
         missing_volumes: BTreeMap::new(),
         absence: None,

@@ -86,6 +86,8 @@ pub struct Options {
     pub api: Option<ApiListen>,
     /// The resources that services may reserve. Detected from the host if absent.
     pub capacity: Option<container::Amount>,
+    /// The generic resources that the node offers, each as `KIND=COUNT` or `KIND=NAME`.
+    pub generic_resources: std::collections::BTreeSet<String>,
     /// The settings for ordering certificates. Without them, this node orders none.
     pub acme: Option<certificates::Acme>,
 }

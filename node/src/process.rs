@@ -398,7 +398,14 @@ mod tests {
             names: Vec::new(),
             command_arguments: Vec::new(),
         };
-        Options { mesh, socket: folder.join("socket"), api: Some(api), capacity: None, acme: None }
+        Options {
+            mesh,
+            socket: folder.join("socket"),
+            api: Some(api),
+            capacity: None,
+            generic_resources: [].into(),
+            acme: None,
+        }
     }
 
     fn journal() -> Arc<Journal> {

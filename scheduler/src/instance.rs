@@ -4,6 +4,7 @@ mod files;
 
 pub use files::RenderError;
 
+use crate::generic_resource;
 use crate::placeholder::Values;
 use crate::port::InstanceConfig;
 use crate::route::names::domain;
@@ -46,8 +47,11 @@ impl InstanceConfig {
         // Replace requests for a number of devices, such as two GPUs, with the specific devices
         // that this node reserved when it accepted the instance.
         container.device_requests.retain(|request| !request.is_counted());
-        if !self.instance.devices.is_empty() {
-            container.device_requests.push(DeviceRequest::named(self.instance.devices.clone()));
+        let mut devices = self.instance.devices.clone();
+        container.env.extend(generic_resource::variables(&devices));
+        devices.retain(|device| generic_resource::reservation(device).is_none());
+        if !devices.is_empty() {
+            container.device_requests.push(DeviceRequest::named(devices));
         }
         let has_own = container.networks.iter().any(|name| {
             matches!(name.as_str(), "host" | "none") || Some(name.as_str()) == network || name.starts_with("container:")

@@ -9,6 +9,7 @@ pub mod conflict;
 pub mod core;
 pub mod disk;
 pub mod exec;
+pub mod generic_resource;
 pub mod health;
 pub mod home;
 pub mod instance;

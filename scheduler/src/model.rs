@@ -288,7 +288,8 @@ pub struct InstanceRow {
     /// The host ports that the instance occupies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<crate::service::Port>,
-    /// The full names of the CDI devices that are reserved for the instance.
+    /// The full names of the CDI devices that are reserved for the instance, and its generic
+    /// resources with the prefix `generic:`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<String>,
     /// The current lifecycle phase.
@@ -689,6 +690,9 @@ pub struct NodeFacts {
     /// The host's GPUs and other CDI devices.
     #[serde(default, skip_serializing_if = "DeviceCatalog::is_empty")]
     pub devices: DeviceCatalog,
+    /// The generic resources that the node offers, each as `KIND=COUNT` or `KIND=NAME`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub generic_resources: BTreeSet<String>,
     /// The non-empty named volumes stored locally on this host. A very long list is truncated.
     ///
     /// Older shoal releases omit this field. They do not track volume locations, so replicas with

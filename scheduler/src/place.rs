@@ -8,6 +8,7 @@
 pub mod filter;
 pub mod score;
 
+use crate::generic_resource;
 use crate::model::{Availability, InstanceRow, Ms, Node, NodeId, NodeLiveness, image_key};
 use crate::random::mix;
 use crate::service::{Port, PortMode, Service};
@@ -373,11 +374,13 @@ pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &
     if taken { Err(Obstacle::HostPort) } else { Ok(()) }
 }
 
-/// Checks that a node has the CDI devices of one more instance, and returns those that the instance
-/// must reserve. Only requests for a count reserve devices.
+/// Checks that a node has the CDI devices and generic resources of one more instance, and returns
+/// those that it must reserve. Only requests for a count reserve devices.
 pub fn choose_devices(service: &Service, node: &Node, reserved: &BTreeSet<String>) -> Result<Vec<String>, Obstacle> {
     let selected = node.facts.devices.select(&service.spec.template.container.device_requests, reserved);
-    selected.map(|selected| selected.counted).map_err(Obstacle::Devices)
+    let generic =
+        generic_resource::reserve(&service.spec.template.generic_resources, &node.facts.generic_resources, reserved);
+    selected.and_then(|selected| Ok([selected.counted, generic?].concat())).map_err(Obstacle::Devices)
 }
 
 /// Checks, on the chosen node itself, that it can accept one more instance.

@@ -158,6 +158,10 @@ pub struct Template {
     /// The secrets and configs that each instance gets as files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<FileRef>,
+    /// The number of generic resources of each kind that an instance reserves on its node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("x-public" = true))]
+    pub generic_resources: BTreeMap<String, u64>,
     /// A check that an instance must pass to get traffic. A failure does not restart the instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<Readiness>,
@@ -502,6 +506,7 @@ impl ServiceSpec {
             ("placement.constraints", self.placement.constraints.len()),
             ("placement.preferences", self.placement.preferences.len()),
             ("files", self.template.files.len()),
+            ("generic_resources", self.template.generic_resources.len()),
             ("env", container.env.len()),
             ("args", container.args.len()),
             ("mounts", container.mounts.len()),
@@ -577,6 +582,10 @@ impl ServiceSpec {
         }
         files::check(&self.template.files, &container.mounts)
             .map_err(|error| ("secrets and configs", error.to_string()))?;
+        for (kind, count) in &self.template.generic_resources {
+            check_name(kind).map_err(|error| ("generic_resources", error.to_string()))?;
+            i64::try_from(*count).map_err(|_| ("generic_resources", format!("{count} is too large")))?;
+        }
         for request in &container.device_requests {
             request.check().map_err(|error| ("device_requests", error.to_string()))?;
         }

@@ -150,3 +150,27 @@ fn templated_configs_and_secrets_are_rendered() {
     }
     assert_eq!(swarm.shoal("service logs --raw s_a"), "s_a\n");
 }
+
+/// The variables and documents are those of dockerd 28.5.2 with `--node-generic-resource`.
+#[test]
+fn generic_resources_are_reserved_and_named_in_the_environment() {
+    if is_dockerd() {
+        return;
+    }
+    let swarm = Swarm::start(Api::start());
+    swarm.shoal("mesh down");
+    swarm.shoal("mesh up -d --generic-resource gpu=a --generic-resource gpu=b --generic-resource ssd=3");
+    let output = swarm.output_of("t", "--generic-resource gpu=2 --generic-resource ssd=2", "env | grep DOCKER | sort");
+    assert_eq!(output, "DOCKER_RESOURCE_GPU=a,b\nDOCKER_RESOURCE_SSD=2\n");
+    let gpu = |name| json!({"NamedResourceSpec": {"Kind": "gpu", "Value": name}});
+    let with_ssds = |count| json!([gpu("a"), gpu("b"), {"DiscreteResourceSpec": {"Kind": "ssd", "Value": count}}]);
+    assert_eq!(swarm.api.get("/nodes/n1").json()["Description"]["Resources"]["GenericResources"], with_ssds(3));
+    assert_eq!(swarm.api.get("/tasks").json()[0]["GenericResources"], with_ssds(2));
+
+    let reservations = json!({"generic_resources": [{"discrete_resource_spec": {"kind": "ssd", "value": 2}}]});
+    let file = json!({"services": {"a": {"image": IMAGE, "deploy": {"resources": {"reservations": reservations}}}}});
+    let _ = swarm.api.host.shoal(["stack", "deploy", "-d", "-c", "-", "s"]).input(file.to_string().as_str()).ok();
+    swarm.await_error("s_a", "short of ssd (need 2, free 1)");
+    swarm.shoal("service update -d --generic-resource-rm ssd --generic-resource-add gpu=1 s_a");
+    swarm.await_error("s_a", "short of gpu (need 1, free 0)");
+}

@@ -187,6 +187,7 @@ fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView 
         arch: node.facts.arch.clone(),
         capacity: node.facts.capacity,
         devices: node.facts.devices.clone(),
+        generic_resources: node.facts.generic_resources.iter().cloned().collect(),
         reserved,
         instances,
         version: node.facts.version.clone(),

@@ -199,6 +199,9 @@ pub struct NodeView {
     /// The node's GPUs and other CDI devices.
     #[serde(default, skip_serializing_if = "DeviceCatalog::is_empty")]
     pub devices: DeviceCatalog,
+    /// The generic resources that the node offers, each as `KIND=COUNT` or `KIND=NAME`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub generic_resources: Vec<String>,
     /// Number of instances that have not ended.
     pub instances: usize,
     /// The node's shoal version.

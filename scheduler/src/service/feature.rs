@@ -46,6 +46,8 @@ pub enum Feature {
     ImageHealthCheck,
     /// Secrets and configs that are Go templates.
     TemplatedFiles,
+    /// Reservations of generic resources.
+    GenericResources,
 }
 
 impl Feature {
@@ -63,6 +65,7 @@ impl Feature {
         Self::Standby,
         Self::ImageHealthCheck,
         Self::TemplatedFiles,
+        Self::GenericResources,
     ];
 
     /// Returns the name under which the feature is stored and shown. It must never change.
@@ -80,6 +83,7 @@ impl Feature {
             Self::ServiceRoutes => "service-routes",
             Self::Standby => "standby",
             Self::ImageHealthCheck => "image-health-check",
+            Self::GenericResources => "generic-resources",
             Self::TemplatedFiles => "templated-files",
         }
     }
@@ -94,6 +98,7 @@ impl Feature {
             Self::DeviceRequests => !container.device_requests.is_empty(),
             Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
             Self::Standby => false,
+            Self::GenericResources => !spec.template.generic_resources.is_empty(),
             Self::TemplatedFiles => spec.template.files.iter().any(|file| file.templated),
             Self::ImageHealthCheck => container.healthcheck.as_ref().is_some_and(|check| check.test.is_empty()),
             Self::MountOptions => container.mounts.iter().any(has_mount_options),

@@ -49,9 +49,14 @@ pub(super) fn apply(service: &Service, spec: &mut ServiceSpec, keys: &mut Keys<'
     if let Some(policy) = restart_policy {
         spec.template.restart = restart(policy, &mut keys.below("restart_policy", &policy.origin));
     }
-    if let Some(reserved) = resources.reservations.as_ref().filter(|reserved| !reserved.generic_resources.is_empty()) {
+    if let Some(reserved) = &resources.reservations {
         let mut keys = keys.below("resources.reservations", &reserved.origin);
-        keys.fail("generic_resources", "not supported: ask for GPUs and other CDI devices with `devices`");
+        for resource in &reserved.generic_resources {
+            let wanted = resource.discrete_resource_spec.as_ref();
+            let entry = wanted.and_then(|wanted| Some((wanted.kind.clone(), u64::try_from(wanted.value).ok()?)));
+            let entry = entry.ok_or("expected a discrete_resource_spec whose value is not negative");
+            spec.template.generic_resources.extend(keys.check("generic_resources", entry));
+        }
     }
 }
 

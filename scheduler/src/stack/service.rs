@@ -69,7 +69,7 @@ fn key_of(field: &str) -> &str {
         "args" => "command",
         "routes" | "ready" => "x-mesh",
         "aliases" => "networks",
-        "replicas" | "placement" | "resources" | "update" | "rollback" => "deploy",
+        "replicas" | "placement" | "resources" | "generic_resources" | "update" | "rollback" => "deploy",
         key => key,
     }
 }

@@ -1,6 +1,6 @@
 //! Converts the nodes of a mesh to docker's JSON schema.
 
-use super::service::amount;
+use super::service::{amount, generic_resource};
 use node::api::view::NodeView;
 use scheduler::model::NodeLiveness;
 use serde_json::{Value, json};
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 /// as managers.
 pub fn node(view: &NodeView) -> Value {
     let (host, port) = address(view);
+    let generic = view.generic_resources.iter().filter_map(|text| text.split_once('=')).map(generic_resource);
     let mut document = json!({
         "ID": view.id,
         "Version": {"Index": version(view)},
@@ -20,7 +21,7 @@ pub fn node(view: &NodeView) -> Value {
         "Description": {
             "Hostname": view.name,
             "Platform": {"Architecture": view.arch, "OS": "linux"},
-            "Resources": amount(&view.capacity),
+            "Resources": amount(&view.capacity, generic),
             "Engine": {"EngineVersion": view.version, "Labels": view.labels},
         },
         "Status": {"State": state(view), "Addr": host},

@@ -115,11 +115,14 @@ pub fn spec(spec: &ServiceSpec, catalog: &Catalog) -> Value {
 
 /// Returns docker's `TaskSpec`.
 pub(super) fn task_template(spec: &ServiceSpec, catalog: &Catalog) -> Value {
-    let Template { container: config, restart, force, files: _, ready: _, extra: _ } = &spec.template;
+    let Template { container: config, restart, force, generic_resources, files: _, ready: _, extra: _ } =
+        &spec.template;
     let resources = &config.resources;
+    let generic = generic_resources.iter().map(|(kind, count)| generic_resource((kind, &count.to_string())));
+    let reservations = amount(&resources.reservations, generic);
     json!({
         "ContainerSpec": container(&spec.template, catalog),
-        "Resources": {"Limits": limits(&resources.limits), "Reservations": amount(&resources.reservations)},
+        "Resources": {"Limits": limits(&resources.limits), "Reservations": reservations},
         "RestartPolicy": {
             "Condition": restart.condition,
             "Delay": nanos(restart.delay_ms),
@@ -256,8 +259,21 @@ fn mount(mount: &Mount) -> types::Mount {
 }
 
 /// Returns docker's `Resources`.
-pub(super) fn amount(amount: &Amount) -> Value {
-    json!({"NanoCPUs": amount.cpu_nanos, "MemoryBytes": amount.memory_bytes, "Pids": amount.pids})
+pub(super) fn amount(amount: &Amount, generic: impl Iterator<Item = Value>) -> Value {
+    json!({
+        "NanoCPUs": amount.cpu_nanos,
+        "MemoryBytes": amount.memory_bytes,
+        "Pids": amount.pids,
+        "GenericResources": generic.collect::<Value>(),
+    })
+}
+
+/// Returns docker's `GenericResource` for a kind with a count or a name.
+pub(super) fn generic_resource((kind, value): (&str, &str)) -> Value {
+    match scheduler::generic_resource::count(value) {
+        Some(count) => json!({"DiscreteResourceSpec": {"Kind": kind, "Value": count}}),
+        None => json!({"NamedResourceSpec": {"Kind": kind, "Value": value}}),
+    }
 }
 
 fn limits(limits: &Limits) -> Value {

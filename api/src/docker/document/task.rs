@@ -1,8 +1,9 @@
 //! Converts the instances of services to docker's tasks.
 
 use super::catalog::Catalog;
-use super::service::{job_iteration, ports, task_template, time};
+use super::service::{generic_resource, job_iteration, ports, task_template, time};
 use node::api::view::{InstanceView, ServiceView};
+use scheduler::generic_resource::reservation;
 use scheduler::model::{InstanceRow, Phase, Slot};
 use scheduler::service::ServiceSpec;
 use serde_json::{Value, json};
@@ -129,6 +130,10 @@ fn placed(row: &InstanceRow, spec: &ServiceSpec, catalog: &Catalog) -> Value {
         "Status": status(row),
         "NetworksAttachments": networks.iter().map(|network| network.attachment(&row.addresses)).collect::<Vec<_>>(),
     });
+    let generic: Vec<_> = row.devices.iter().filter_map(|device| reservation(device)).map(generic_resource).collect();
+    if !generic.is_empty() {
+        document["GenericResources"] = generic.into();
+    }
     if let Slot::Number(number) = row.slot {
         document["Slot"] = json!(slot(spec, number));
     }

@@ -93,7 +93,20 @@ struct Quantities {
     nano_cpus: u64,
     memory_bytes: u64,
     pids: i64,
-    generic_resources: Vec<IgnoredAny>,
+    generic_resources: Vec<GenericResource>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct GenericResource {
+    discrete_resource_spec: Option<DiscreteResource>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct DiscreteResource {
+    kind: String,
+    value: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -198,13 +211,21 @@ impl<'a> Translator<'a> {
         } = task;
         refuse(&[(!["", "container"].contains(&runtime.as_str()), "Runtime: only containers are supported")])?;
         let (mut container, files) = container_spec.translate(self.catalog, &mut self.warnings)?;
-        container.resources = resources.translate()?;
+        let generic_resources = resources.generic()?;
+        container.resources = resources.translate();
         let LogDriver { name, options } = log_driver;
         container.logging =
             LogConfig { driver: if name == LogConfig::default().driver() { String::new() } else { name }, options };
         let restart = restart_policy.translate()?;
-        spec.template =
-            Template { container, files, ready: None, restart, force: force_update, extra: BTreeMap::new() };
+        spec.template = Template {
+            container,
+            files,
+            generic_resources,
+            ready: None,
+            restart,
+            force: force_update,
+            extra: BTreeMap::new(),
+        };
         spec.placement = placement.translate()?;
         self.attach(if networks.is_empty() { old_networks } else { networks }, spec)
     }
@@ -292,13 +313,16 @@ impl DockerRestart {
 }
 
 impl Resources {
-    fn translate(self) -> Result<container::Resources, ApiError> {
+    fn generic(&self) -> Result<BTreeMap<String, u64>, ApiError> {
+        let given = &self.reservations.generic_resources;
+        let counts = given.iter().filter_map(|resource| resource.discrete_resource_spec.as_ref());
+        let counts: BTreeMap<_, _> = counts.map(|count| (count.kind.clone(), count.value)).collect();
+        refuse(&[(counts.len() < given.len(), "GenericResources: expected one DiscreteResourceSpec for each kind")])?;
+        Ok(counts)
+    }
+
+    fn translate(self) -> container::Resources {
         let Self { limits, reservations } = self;
-        let has_generic = !reservations.generic_resources.is_empty();
-        refuse(&[(
-            has_generic,
-            "GenericResources are not supported: reserve GPUs with \"shoal service update --gpus\"",
-        )])?;
         let mut resources = container::Resources {
             reservations: Amount {
                 cpu_nanos: reservations.nano_cpus,
@@ -310,7 +334,7 @@ impl Resources {
         resources.limits.cpu_nanos = limits.nano_cpus;
         resources.limits.memory_bytes = limits.memory_bytes;
         resources.limits.pids = limits.pids.max(0);
-        Ok(resources)
+        resources
     }
 }
 

@@ -39,6 +39,8 @@ pub(super) struct SavedSettings {
     #[serde(default)]
     pub(super) memory: Option<String>,
     #[serde(default)]
+    pub(super) generic_resource: Vec<String>,
+    #[serde(default)]
     pub(super) api: Option<String>,
     #[serde(default)]
     pub(super) api_name: Vec<String>,

@@ -78,6 +78,10 @@ pub(crate) struct Up {
     /// Amount of memory that services may reserve on this node
     #[arg(long, value_name = "SIZE")]
     memory: Option<String>,
+    /// Offer a resource that services may reserve: KIND=COUNT, or KIND=NAME for each unit (`none`
+    /// clears the saved resources)
+    #[arg(long, value_name = "RESOURCE")]
+    generic_resource: Vec<String>,
     /// Evict members that have been down for this long, such as 30d (0 disables this)
     #[arg(long, value_name = "TIME", value_parser = parse_duration_ms)]
     forget_after: Option<u64>,
@@ -192,6 +196,8 @@ fn resumed(global: &Global, mut up: Up) -> Result<Up, Error> {
     let has_new_api_names = up.api_name.iter().any(|name| name != CLEAR_SETTING);
     list(&mut up.api_name, kept.api_name);
     list(&mut up.label, kept.label);
+    list(&mut up.generic_resource, kept.generic_resource);
+    up.generic_resource.retain(|text| text != CLEAR_SETTING);
     up.name = up.name.or(kept.name);
     up.site = up.site.or(kept.site);
     up.cpus = up.cpus.or(kept.cpus);
@@ -246,6 +252,7 @@ fn settings_to_save(up: &Up) -> SavedSettings {
         label: up.label.clone(),
         cpus: up.cpus.clone(),
         memory: up.memory.clone(),
+        generic_resource: up.generic_resource.clone(),
         api: up.api.clone(),
         api_name: up.api_name.clone(),
         docker_api: up.docker_api.clone(),
@@ -324,6 +331,8 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
                 .collect(),
         }),
         capacity,
+        generic_resources: scheduler::generic_resource::declare(&up.generic_resource)
+            .map_err(|error| Error::from(error).code(2))?,
         acme: up.acme.settings()?,
     })
 }

@@ -99,6 +99,9 @@ pub(crate) struct Update {
     /// Disconnect the service from a network
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
+    /// Stop reserving a generic resource
+    #[arg(long, value_name = "KIND")]
+    generic_resource_rm: Vec<String>,
     #[command(flatten)]
     removals: Removals,
     #[command(flatten)]
@@ -261,6 +264,7 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
     for mount in &update.mount_add {
         put(&mut template.container.mounts, parse_mount(mount)?, |mount| mount.target.clone());
     }
+    template.generic_resources.retain(|kind, _| !update.generic_resource_rm.contains(kind));
     update.files.apply(&mut template.files)?;
     change_ports(update, &mut spec.ports)?;
     let constraint = |text: &String| text.parse::<Constraint>().map_or_else(|_| text.clone(), |read| read.to_string());

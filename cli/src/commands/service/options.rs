@@ -33,6 +33,9 @@ pub(crate) struct Shared {
     /// Amount of memory to reserve for each instance
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) reserve_memory: Option<u64>,
+    /// Reserve generic resources of a node for each instance
+    #[arg(long, visible_alias = "generic-resource-add", value_name = "KIND=COUNT", value_parser = generic_resource)]
+    generic_resource: Vec<(String, u64)>,
     /// Maximum number of CPUs per instance
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     pub(crate) limit_cpu: Option<u64>,
@@ -182,6 +185,7 @@ impl Shared {
         if let Some(entrypoint) = &self.entrypoint {
             template.container.entrypoint = Some(words("--entrypoint", entrypoint)?);
         }
+        template.generic_resources.extend(self.generic_resource.iter().cloned());
         let resources = &mut template.container.resources;
         set(&mut resources.reservations.cpu_nanos, self.reserve_cpu);
         set(&mut resources.reservations.memory_bytes, self.reserve_memory);
@@ -313,6 +317,11 @@ pub(super) fn set<T>(field: &mut T, value: Option<T>) {
     if let Some(value) = value {
         *field = value;
     }
+}
+
+fn generic_resource(text: &str) -> Result<(String, u64), &'static str> {
+    let (kind, count) = pair(text);
+    Ok((kind, count.parse().map_err(|_| "expected KIND=COUNT, such as gpu=2")?))
 }
 
 /// Splits the value of `flag` into arguments, with the quoting rules of a POSIX shell.
