@@ -93,6 +93,10 @@ pub struct ServiceSpec {
     /// never replaced before the node is declared down.
     #[serde(default = "lost_after_default")]
     pub lost_after_ms: u64,
+    /// The fields that a client of the Docker API spelled differently, by JSON pointer. Each value
+    /// is a hash of the stored field, a space and the client's JSON. Only that API reads them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub docker_spelling: BTreeMap<String, String>,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
@@ -342,6 +346,7 @@ impl ServiceSpec {
             rollback: UpdateConfig::default(),
             update_deadline_ms: None,
             lost_after_ms: lost_after_default(),
+            docker_spelling: BTreeMap::new(),
             extra: BTreeMap::new(),
         }
     }
@@ -500,6 +505,7 @@ impl ServiceSpec {
         let container = &self.template.container;
         let lists = [
             ("labels", self.labels.len()),
+            ("docker_spelling", self.docker_spelling.len()),
             ("ports", self.ports.len()),
             ("routes", self.routes.len()),
             ("aliases", self.aliases.len()),

@@ -9,6 +9,7 @@ pub mod network;
 pub mod node;
 pub mod secret;
 pub mod service;
+pub(crate) mod spelling;
 pub(crate) mod stats;
 pub mod task;
 pub mod volume;

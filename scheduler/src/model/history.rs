@@ -281,7 +281,7 @@ impl ServiceRow {
 
 impl ServiceSpec {
     fn equals_except_scale(&self, other: &Self) -> bool {
-        *self == Self { mode: self.mode, ..other.clone() }
+        *self == Self { mode: self.mode, docker_spelling: self.docker_spelling.clone(), ..other.clone() }
     }
 }
 
@@ -294,7 +294,11 @@ fn changed_fields(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
         let keys = [before, after].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys());
         names.extend(keys.filter(|key| before.get(key.as_str()) != after.get(key.as_str())));
     }
-    names.into_iter().filter(|name| !matches!(name.as_str(), "template" | "mode")).cloned().collect()
+    names
+        .into_iter()
+        .filter(|name| !matches!(name.as_str(), "template" | "mode" | "docker_spelling"))
+        .cloned()
+        .collect()
 }
 
 fn write_shared<S: Serializer>(past: &Arc<Vec<Revision>>, serializer: S) -> Result<S::Ok, S::Error> {

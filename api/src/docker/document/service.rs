@@ -114,7 +114,7 @@ pub fn spec(spec: &ServiceSpec, catalog: &Catalog) -> Value {
 }
 
 /// Returns docker's `TaskSpec`.
-pub(super) fn task_template(spec: &ServiceSpec, catalog: &Catalog) -> Value {
+fn task_template(spec: &ServiceSpec, catalog: &Catalog) -> Value {
     let Template { container: config, restart, force, generic_resources, files: _, ready: _, extra: _ } =
         &spec.template;
     let resources = &config.resources;

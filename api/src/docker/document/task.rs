@@ -1,7 +1,8 @@
 //! Converts the instances of services to docker's tasks.
 
 use super::catalog::Catalog;
-use super::service::{generic_resource, job_iteration, ports, task_template, time};
+use super::service::{generic_resource, job_iteration, ports, time};
+use super::spelling;
 use node::api::view::{InstanceView, ServiceView};
 use scheduler::generic_resource::reservation;
 use scheduler::model::{InstanceRow, Phase, Slot};
@@ -94,7 +95,7 @@ impl<'a> Task<'a> {
         };
         document["ID"] = json!(self.id());
         document["Labels"] = json!({});
-        document["Spec"] = task_template(&spec, catalog);
+        document["Spec"] = spelling::spec(&spec, catalog)["TaskTemplate"].take();
         document["DesiredState"] = json!(self.desired_state());
         if spec.mode.is_job() {
             document["JobIteration"] = job_iteration(&spec);

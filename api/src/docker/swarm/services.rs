@@ -1,25 +1,26 @@
 //! `/services`, except for logs.
 
 use super::filters::Filters;
-use super::spec::{DockerSpec, Translator};
+use super::spec::Translator;
 use super::{merge, secrets};
 use crate::docker::context::Context;
 use crate::docker::document::catalog::Catalog;
 use crate::docker::document::network::built_in_id;
 use crate::docker::document::service::service;
+use crate::docker::document::spelling;
 use crate::docker::error::ApiError;
 use crate::docker::mesh_node::{check_version, connect, find, out_of_sequence, path, send};
-use crate::docker::overlays;
 use crate::docker::request::Request;
 use crate::docker::response::Response;
 use crate::docker::version::Version;
+use crate::docker::{json, overlays};
 use crate::mesh::client::{Client, ClientError};
 use base64::Engine as _;
 use engine::host::random;
 use hyper::StatusCode;
 use node::api::view::ServiceView;
 use scheduler::model::ServiceRow;
-use scheduler::service::FileKind;
+use scheduler::service::{FileKind, PortMode, ServiceSpec};
 use serde_json::{Value, json};
 
 /// Fetches the ids of everything that a service can refer to.
@@ -37,6 +38,10 @@ pub(super) fn catalog(context: &Context, client: &Client) -> Result<Catalog, Api
 /// Returns a service's document without the members that docker would omit.
 fn document(view: &ServiceView, catalog: &Catalog, with_status: bool) -> Value {
     let mut document = service(view, catalog);
+    let ServiceRow { spec, previous, .. } = &view.service;
+    document["Spec"] = spelling::spec(spec, catalog);
+    document["PreviousSpec"] = previous.as_deref().map(|previous| spelling::spec(previous, catalog)).into();
+    document["Endpoint"]["Spec"] = document["Spec"].get("EndpointSpec").cloned().unwrap_or_else(|| json!({}));
     if let Value::Object(members) = &mut document {
         members.retain(|name, value| !value.is_null() && (with_status || name != "ServiceStatus"));
     }
@@ -59,43 +64,66 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
 
 pub(super) fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
-    let view = find(&client, "service", request.name())?;
-    Ok(Response::json(&document(&view, &catalog(context, &client)?, false)))
+    let view: ServiceView = find(&client, "service", request.name())?;
+    let catalog = catalog(context, &client)?;
+    let mut document = document(&view, &catalog, false);
+    if request.flag("insertDefaults") {
+        spelling::insert_defaults(&mut document["Spec"], &view.service.spec, &catalog);
+    }
+    Ok(Response::json(&document))
 }
 
 pub(super) fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
-    let given: DockerSpec = request.json()?;
+    let given: Value = request.json()?;
     let catalog = catalog(context, &client)?;
     let mut translator = Translator::new(&catalog);
-    let mut spec = translator.service(given)?;
+    let mut spec = translator.service(json::decode(given.clone())?)?;
     if spec.name.is_empty() {
         // The mesh would take the part before an underscore for the name of a stack.
         spec.name = engine::container::name::generate(random::bytes()).replace('_', "-");
     }
-    let view = send(&client, "POST", &format!("/v1/services?{}", resolve(request)), &spec)?;
+    let view = store(&client, "POST", &format!("/v1/services?{}", resolve(request)), spec, &given, &catalog)?;
     let warnings = warnings(request, translator.warnings, &view);
     Ok(Response::json(&json!({"ID": view.service.id, "Warnings": warnings})).status(StatusCode::CREATED))
 }
 
 pub(super) fn update(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
-    let given: DockerSpec = request.json()?;
+    let given: Value = request.json()?;
     let stored = find::<ServiceView>(&client, "service", request.name())?.service;
     check_version(request, "service", stored.generation)?;
     let warnings = match request.query("rollback") {
         None | Some("none") => {
             let catalog = catalog(context, &client)?;
             let mut translator = Translator::new(&catalog);
-            let spec = merge::updated(&stored.spec, translator.service(given)?, &catalog)?;
+            let spec = merge::updated(&stored.spec, translator.service(json::decode(given.clone())?)?, &catalog)?;
             let query = format!("generation={}&{}", stored.generation, resolve(request));
-            let answer = send(&client, "PUT", &format!("{}?{query}", path("service", &stored.id)), &spec);
+            let answer =
+                store(&client, "PUT", &format!("{}?{query}", path("service", &stored.id)), spec, &given, &catalog);
             warnings(request, translator.warnings, &answer.map_err(|error| update_error(&client, &stored, error))?)
         }
         Some("previous") => roll_back(&client, &stored)?.warnings,
         Some(other) => return Err(ApiError::bad_request(format!("unrecognized rollback option {other}"))),
     };
     Ok(Response::json(&json!({"Warnings": warnings})))
+}
+
+/// Sends `spec` to the node, with the spelling that it has in `given`. `path` has a query.
+fn store(
+    client: &Client,
+    method: &str,
+    path: &str,
+    mut spec: ServiceSpec,
+    given: &Value,
+    catalog: &Catalog,
+) -> Result<ServiceView, ClientError> {
+    // The spelling refers to stored values, so the node must choose the ports first.
+    if spec.ports.iter().any(|port| port.mode == PortMode::Ingress && port.published == 0) {
+        spec.ports = send::<ServiceView>(client, method, &format!("{path}&dry_run=1"), &spec)?.service.spec.ports;
+    }
+    spec.docker_spelling = spelling::record(&spec, given, catalog);
+    send(client, method, path, &spec)
 }
 
 /// Converts the error of an update. The node reports both a concurrent change and a taken port with

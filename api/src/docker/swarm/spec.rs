@@ -160,10 +160,13 @@ struct EndpointSpec {
     ports: Vec<PortConfig>,
 }
 
-/// A published port. Docker's `Name` only describes the port to a reader, and is not stored.
+/// A published port.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct PortConfig {
+    /// Only describes the port to a reader.
+    #[serde(rename = "Name")]
+    _name: String,
     protocol: String,
     target_port: u16,
     published_port: u16,
@@ -361,7 +364,7 @@ impl Platform {
 
 impl PortConfig {
     fn translate(self) -> Result<Port, ApiError> {
-        let Self { protocol, target_port, published_port, publish_mode } = self;
+        let Self { _name: _, protocol, target_port, published_port, publish_mode } = self;
         Ok(Port {
             target: target_port,
             published: published_port,

@@ -246,6 +246,7 @@ fn steps(client: &Client, stack: &str, specs: Vec<ServiceSpec>, prune: bool) -> 
             port.published = before.ports.iter().find(same).map_or(0, |old| old.published);
         }
         keep_order(&mut spec.template.container, &before.template.container);
+        spec.docker_spelling.clone_from(&before.docker_spelling);
         spec.extra.clone_from(&before.extra);
         spec.template.extra.clone_from(&before.template.extra);
         out.push(if spec == *before {
