@@ -24,8 +24,8 @@ const VERSION: u32 = 1;
 const ID_CHARS: usize = 25;
 
 /// The warning that the creation of an overlay network returns.
-pub(super) const WARNING: &str =
-    "overlay networks are names for the mesh's one network: all services can reach each other";
+pub(super) const WARNING: &str = "overlay networks are names for the mesh's one network: all services can reach each other, \
+     and driver options have no effect";
 
 /// Lists `mesh` and the networks that clients have created.
 pub(super) fn all(context: &Context, client: &Client) -> Result<Vec<Overlay>, ClientError> {
@@ -126,7 +126,6 @@ pub(super) fn create(context: &Context, wanted: Create) -> Result<String, ApiErr
         (internal, "an overlay network cannot be internal: the mesh always allows outbound traffic"),
         (no_ipv4, "an overlay network cannot disable IPv4: every instance has an IPv4 address"),
         (options.contains_key("encrypted"), "the mesh does not encrypt the traffic of containers between nodes"),
-        (!options.is_empty(), "an overlay network cannot have driver options: the mesh has only one network"),
     ])?;
     let name = name.as_str();
     if name == NETWORK || context.engine.networks().list()?.iter().any(|network| network.name == name) {
@@ -134,8 +133,16 @@ pub(super) fn create(context: &Context, wanted: Create) -> Result<String, ApiErr
     }
     check_name(name)?;
     let id = random::new_id()[..ID_CHARS].to_owned();
-    let overlay =
-        Overlay { v: VERSION, id, name: name.to_owned(), created_ms: clock::now() / MS, labels, attachable, ipv6 };
+    let overlay = Overlay {
+        v: VERSION,
+        id,
+        name: name.to_owned(),
+        created_ms: clock::now() / MS,
+        labels,
+        attachable,
+        ipv6,
+        options,
+    };
     match send::<KvView>(&client, "PUT", &(path(name) + "?over=none"), &overlay) {
         Ok(_) => Ok(overlay.id),
         Err(ClientError::Refused { status: 409, .. }) => Err(name_conflict(name)),

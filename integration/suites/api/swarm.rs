@@ -174,3 +174,21 @@ fn generic_resources_are_reserved_and_named_in_the_environment() {
     swarm.shoal("service update -d --generic-resource-rm ssd --generic-resource-add gpu=1 s_a");
     swarm.await_error("s_a", "short of gpu (need 1, free 0)");
 }
+
+/// The expected values are those of dockerd 28.5.2.
+#[test]
+fn the_options_of_networks_are_shown_and_set_sysctls() {
+    if is_dockerd() {
+        return;
+    }
+    let swarm = Swarm::start(Api::start());
+    swarm.docker("network create -d overlay -o foo=bar back");
+    assert_eq!(swarm.api.get("/networks/back").json()["Options"]["foo"], "bar");
+    let flags =
+        "--network name=back,driver-opt=com.docker.network.endpoint.sysctls=net.ipv4.conf.IFNAME.log_martians=1";
+    assert_eq!(swarm.output_of("n", flags, "cat /proc/sys/net/ipv4/conf/eth0/log_martians"), "1\n");
+    let is_shown = || swarm.api.get("/services/n").json()["Spec"].to_string().contains(".log_martians");
+    assert!(is_shown());
+    swarm.shoal("service update -d --sysctl-rm net.ipv4.conf.eth0.log_martians n");
+    assert!(!is_shown());
+}

@@ -44,6 +44,9 @@ pub struct Overlay {
     pub attachable: bool,
     /// True if the documents of services and tasks list their IPv6 addresses on this network.
     pub ipv6: bool,
+    /// The driver options, which only `inspect` uses.
+    #[serde(default)]
+    pub options: BTreeMap<String, String>,
 }
 
 impl Catalog {
@@ -110,7 +113,16 @@ impl Overlay {
     /// clients such as Prometheus take each address for a separate target.
     pub fn mesh(id: &str, created_ms: u64) -> Self {
         let (id, name) = (id.to_owned(), NETWORK.to_owned());
-        Self { v: 1, id, name, created_ms, labels: BTreeMap::new(), attachable: true, ipv6: false }
+        Self {
+            v: 1,
+            id,
+            name,
+            created_ms,
+            labels: BTreeMap::new(),
+            attachable: true,
+            ipv6: false,
+            options: BTreeMap::new(),
+        }
     }
 
     /// Formats those of `addresses` that this network lists as `ADDRESS/PREFIX`.
@@ -122,7 +134,7 @@ impl Overlay {
 
     /// Returns the network as `docker network inspect` shows it.
     pub fn document(&self) -> Value {
-        let Self { v: _, id, name, created_ms, labels, attachable, ipv6 } = self;
+        let Self { v: _, id, name, created_ms, labels, attachable, ipv6, options } = self;
         json!({
             "Name": name,
             "Id": id,
@@ -138,7 +150,7 @@ impl Overlay {
             "ConfigFrom": {"Network": ""},
             "ConfigOnly": false,
             "Containers": {},
-            "Options": {},
+            "Options": options,
             "Labels": labels,
         })
     }

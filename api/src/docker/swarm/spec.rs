@@ -13,6 +13,9 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The option of a network attachment that lists sysctls for its interface.
+const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
+
 /// Docker's `ServiceSpec`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -235,11 +238,20 @@ impl<'a> Translator<'a> {
 
     /// Sets the networks and aliases of `spec`. Overlay networks are only noted in a label, because
     /// every instance is on the mesh's network anyway.
-    fn attach(&self, attachments: Vec<Attachment>, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    fn attach(&mut self, attachments: Vec<Attachment>, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         let mut overlays = BTreeSet::new();
         for Attachment { target, aliases, driver_opts } in attachments {
-            refuse(&[(!driver_opts.is_empty(), "the DriverOpts of a network are not supported in services")])?;
-            match self.catalog.find_overlay(&target) {
+            let overlay = self.catalog.find_overlay(&target);
+            // An instance joins the mesh's network first, and then the local ones in their order.
+            let index = if overlay.is_some() { 0 } else { spec.template.container.networks.len() + 1 };
+            for (key, value) in driver_opts {
+                if key == SYSCTLS_OPTION {
+                    spec.template.container.sysctls.extend(interface_sysctls(&value, index)?);
+                } else {
+                    self.warnings.push(format!("the option {key} of network {target} has no effect"));
+                }
+            }
+            match overlay {
                 Some(overlay) => drop(overlays.insert(overlay.name.as_str())),
                 None => {
                     let local = self.catalog.local_networks.iter().find(|(_, id)| **id == target);
@@ -256,6 +268,19 @@ impl<'a> Translator<'a> {
         }
         Ok(())
     }
+}
+
+/// Converts the value of [`SYSCTLS_OPTION`] to the sysctls of the interface with this number.
+fn interface_sysctls(list: &str, index: usize) -> Result<Vec<(String, String)>, ApiError> {
+    let parse = |setting: &str| {
+        let (key, value) = setting.split_once('=')?;
+        let ["net", family, group, "IFNAME" | "ifname", name] = key.split('.').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        Some((format!("net.{family}.{group}.eth{index}.{name}"), value.to_owned()))
+    };
+    let sysctls: Option<Vec<_>> = list.split(',').map(parse).collect();
+    sysctls.ok_or_else(|| ApiError::bad_request(format!("{SYSCTLS_OPTION}: {list:?} is not net.X.Y.IFNAME.Z=VALUE")))
 }
 
 /// Parses the value of an enumeration that docker and the scheduler spell alike. An empty text
