@@ -192,3 +192,46 @@ fn the_options_of_networks_are_shown_and_set_sysctls() {
     swarm.shoal("service update -d --sysctl-rm net.ipv4.conf.eth0.log_martians n");
     assert!(!is_shown());
 }
+
+/// `services.json` holds requests, and the `Spec` that dockerd 28.5.2 showed for each.
+#[test]
+fn inspect_shows_a_service_as_it_was_sent_until_it_changes() {
+    if is_dockerd() {
+        return;
+    }
+    let swarm = Swarm::start(Api::start());
+    let api = &swarm.api;
+    let mut cases = include_str!("services.json").to_owned();
+    for name in ["front", "back"] {
+        cases = cases.replace(&format!("ID-of-{name}"), &swarm.docker(&format!("network create -d overlay {name}")));
+    }
+    let inspect = |name: &str| api.get(&format!("/services/{name}")).expect(200).json();
+    for case in serde_json::from_str::<Vec<Value>>(&cases).unwrap() {
+        let name = case["shown"]["Name"].as_str().unwrap();
+        api.post("/services/create", &case["sent"]).expect(201);
+        let mut shown = inspect(name)["Spec"].take();
+        // Only shoal has this field.
+        shown["TaskTemplate"]["ContainerSpec"].as_object_mut().unwrap().remove("SecurityOpt");
+        assert_eq!(shown.to_string(), case["shown"].to_string());
+        for unchanged in [&case["sent"], &case["shown"]] {
+            api.post(&format!("/services/{name}/update?version=1"), unchanged).expect(200);
+        }
+        assert_eq!(inspect(name)["Version"]["Index"], 1, "{name}");
+    }
+    assert_eq!(inspect("min?insertDefaults=true")["Spec"]["UpdateConfig"]["Monitor"], 5_000_000_000_u64);
+
+    let mut original = inspect("odd")["Spec"].take();
+    let mut changed = original.clone();
+    swarm.shoal("service update -d --env-add C=1 --restart-delay 3s --publish-rm 80 odd");
+    changed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["B=", "C=1"]);
+    changed["TaskTemplate"]["RestartPolicy"]["Delay"] = json!(3_000_000_000_u64);
+    changed["EndpointSpec"] = json!({"Mode": "vip"});
+    assert_eq!((&inspect("odd")["Spec"], &inspect("odd")["PreviousSpec"]), (&changed, &original));
+
+    changed["Mode"]["Replicated"]["Replicas"] = json!(1);
+    api.post("/services/odd/update?version=2", &changed).expect(200);
+    swarm.shoal("service scale -d odd=2");
+    swarm.shoal("service rollback -d odd");
+    original["Mode"]["Replicated"]["Replicas"] = json!(2);
+    assert_eq!(inspect("odd")["Spec"], original);
+}
