@@ -242,6 +242,25 @@ fn an_interrupt_stops_a_foreground_up_and_ends_logs_follow() {
     assert_eq!(app.states(), "interrupt-web-1:exited");
 }
 
+#[test]
+fn up_and_logs_follow_a_container_that_another_command_recreates() {
+    // docker compose 5.5.1 waits for the replacement's start, and prints its output.
+    let app = App::new("replaced", "services:\n  web: *idle\n");
+    let followers = ["up", "logs -f"].map(|line| {
+        let out = File::create(app.folder.join(line)).expect("the scratch folder is writable");
+        let child = app.cmd(line).command().stdout(out).stderr(Stdio::null()).spawn().expect("it starts");
+        eventually(line, PATIENCE, || app.read(line).contains("web-1  | ready\n").then_some(()));
+        (line, child)
+    });
+    app.write("compose.override.yaml", "services: {web: {command: echo second}}");
+    app.ok("create");
+    app.ok("start");
+    for (line, mut child) in followers {
+        assert!(eventually(line, PATIENCE, || child.try_wait().expect("a child")).success());
+        assert_eq!(app.read(line).matches("web-1  | second\n").count(), 1, "{line}: {}", app.read(line));
+    }
+}
+
 /// A service with a secret from a file, a secret from a variable and a config with inline content.
 const SECRETS: &str = r#"
 secrets: {file: {file: secret.txt}, variable: {environment: TOKEN}}

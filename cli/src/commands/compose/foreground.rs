@@ -1,6 +1,7 @@
 //! `compose up` without `--detach`: prints the containers' output, and stops them on Ctrl-C.
 
 use super::lifecycle::{Timeout, exit_code};
+use super::logs;
 use super::member::Member;
 use super::order;
 use super::parallel::{self, locked};
@@ -10,8 +11,9 @@ use super::watch::Watch;
 use crate::commands::engine::explain;
 use crate::error::Error;
 use compose::graph::Graph;
+use engine::container::record::Status;
 use engine::host::monitor::client::Received;
-use engine::log::Lines;
+use engine::log::{Lines, Query};
 use engine::monitor::protocol::{Kind, Reply};
 use engine::{Engine, EngineError, Launch, Streams};
 use std::collections::{BTreeSet, HashSet};
@@ -83,6 +85,8 @@ struct Foreground<'a> {
     printers: Mutex<Printers>,
     /// The ids of the containers that this command is attached to, or is about to start.
     watched: Mutex<HashSet<String>>,
+    /// The ids of the containers that this command began with or has followed since.
+    known: Mutex<HashSet<String>>,
     sender: SyncSender<Message>,
 }
 
@@ -101,9 +105,10 @@ pub(super) fn run(
     let (sender, messages) = mpsc::sync_channel(MESSAGES_MAX);
     forward_signals(sender.clone())?;
     let printers = Mutex::new(Printers::new(session, options.prefix, options.timestamps, &attached));
-    let foreground = Foreground { session, graph, options, printers, watched: Mutex::default(), sender };
+    let known = Mutex::new(members.iter().map(|member| member.id().to_owned()).collect());
+    let foreground = Foreground { session, graph, options, printers, watched: Mutex::default(), known, sender };
     let starts = Starts::from_now(session)?;
-    foreground.attach_to_running()?;
+    foreground.attach_to_running(false)?;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let launch = |member: &Member| foreground.launch(member);
@@ -128,8 +133,9 @@ impl Foreground<'_> {
         // `code` is set by the first Ctrl-C or container exit that stops the project. `chosen_code`
         // is the exit code of the `--exit-code-from` service, and takes precedence.
         let (mut code, mut chosen_code, mut interrupts) = (None, None, 0);
+        let mut awaits_start = false;
         loop {
-            let mut rescan = starts.any()?;
+            let mut rescan = starts.any()? | std::mem::take(&mut awaits_start);
             match messages.recv_timeout(RESCAN) {
                 Ok(Message::Interrupt) => {
                     interrupts += 1;
@@ -167,10 +173,11 @@ impl Foreground<'_> {
                         self.sender.send(Message::Finished(stopped)).ok();
                     });
                 }
-                Stage::Running if rescan => self.attach_to_running()?,
+                Stage::Running if rescan => awaits_start = self.attach_to_running(false)?,
+                Stage::Starting if rescan => _ = self.attach_to_running(true)?,
                 _ => {}
             }
-            if matches!(stage, Stage::Running | Stage::Stopped) && locked(&self.watched).is_empty() {
+            if matches!(stage, Stage::Running | Stage::Stopped) && !awaits_start && locked(&self.watched).is_empty() {
                 return Ok(exit_code(chosen_code.or(code).unwrap_or(0)));
             }
         }
@@ -183,6 +190,7 @@ impl Foreground<'_> {
         if !self.options.watches(&member.service) {
             return engine.start(member.id());
         }
+        locked(&self.known).insert(member.id().to_owned());
         match engine.start_attached(member.id(), self.streams(member)) {
             Ok(mut launch) => {
                 let warnings = std::mem::take(&mut launch.warnings);
@@ -196,17 +204,50 @@ impl Foreground<'_> {
         }
     }
 
-    /// Attaches to watched containers that other commands have started.
-    fn attach_to_running(&self) -> Result<(), Error> {
+    /// Attaches to watched containers that other commands have started. Returns true if another
+    /// command has created one, such as a replacement, and has yet to start it. While this command
+    /// `is_starting` containers itself, only those of other commands are followed.
+    fn attach_to_running(&self, is_starting: bool) -> Result<bool, Error> {
+        let mut awaits_start = false;
         for member in self.session.members_of(self.graph, OneOffs::Exclude)? {
-            if member.is_up() && self.options.watches(&member.service) && !locked(&self.watched).contains(member.id()) {
+            if !self.options.watches(&member.service) || locked(&self.watched).contains(member.id()) {
+                continue;
+            }
+            let is_new = !locked(&self.known).contains(member.id());
+            if is_new && member.status() == Status::Created {
+                awaits_start = true;
+            } else if is_new && self.options.attached.contains(&member.service) {
+                self.follow_log(member);
+            } else if member.is_up() && !is_starting {
                 // Attaching fails if the container has exited since it was listed.
                 if let Ok(launch) = self.session.engine.attach(member.id(), self.streams(&member)) {
                     self.watch(&member, launch, false);
                 }
             }
         }
-        Ok(())
+        Ok(awaits_start)
+    }
+
+    /// Starts a thread that prints the log of a container that another command has created, and
+    /// reports its exit. Attaching would miss the first output.
+    fn follow_log(&self, member: Member) {
+        locked(&self.known).insert(member.id().to_owned());
+        locked(&self.watched).insert(member.id().to_owned());
+        let printer = locked(&self.printers).printer(&member);
+        let (engine, sender) = (self.session.engine.clone(), self.sender.clone());
+        std::thread::spawn(move || {
+            let all = Query { tail: None, since: None, until: None };
+            if let Err(error) = logs::copy(&engine, &member, &all, true, &printer, &mut std::io::stdout()) {
+                error.report();
+            }
+            // If the container keeps no log and still runs, the next scan attaches to it.
+            if let Some(ended) = engine.find(member.id()).ok().filter(|now| !now.state.status.is_active()) {
+                let code = ended.state.exit_code;
+                println!("{} exited with code {code}", member.short_name());
+                sender.send(Message::Exited { service: member.service.clone(), code }).ok();
+            }
+            sender.send(Message::Disconnected(member.id().to_owned())).ok();
+        });
     }
 
     fn streams(&self, member: &Member) -> Streams {

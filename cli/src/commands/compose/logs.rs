@@ -8,10 +8,11 @@ use crate::commands::Global;
 use crate::commands::engine::logs::query;
 use crate::commands::engine::{explain, warn};
 use crate::error::Error;
+use engine::container::record::Status;
 use engine::log::{Query, QueryError};
 use engine::time::Nanos;
 use engine::{Engine, EngineError};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
 use std::sync::mpsc;
@@ -57,7 +58,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     let mut printers = Printers::new(&session, args.prefix, args.timestamps, &members);
     if args.follow {
-        return follow(&session, &query, printers, &select);
+        return follow(&session, &query, printers, &members, &select);
     }
     let mut out = BufWriter::new(io::stdout().lock());
     for member in &members {
@@ -73,14 +74,15 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 
 /// The reason why [`copy`] returned.
 #[derive(Debug, PartialEq, Eq)]
-enum End {
+pub(super) enum End {
     /// The log was read to its end. Holds the time of the last printed line, if there was one.
     Read(Option<Nanos>),
     /// The reader of stdout has closed the pipe, as `head` does.
     OutputClosed,
 }
 
-fn copy(
+/// Prints the log of one container.
+pub(super) fn copy(
     engine: &Engine,
     member: &Member,
     query: &Query,
@@ -120,17 +122,26 @@ fn follow(
     session: &Session<'_>,
     query: &Query,
     mut printers: Printers,
+    initial: &[Member],
     select: &dyn Fn() -> Result<Vec<Member>, Error>,
 ) -> Result<ExitCode, Error> {
     let mut starts = Starts::from_now(session)?;
     let mut readers: HashMap<String, Reader> = HashMap::new();
     let (sender, ends) = mpsc::sync_channel(0);
+    let initial: HashSet<&str> = initial.iter().map(Member::id).collect();
     let mut rescan = true;
     loop {
+        // Another command creates a replacement before it stops the old container.
+        let mut awaits_start = false;
         for member in if rescan { select()? } else { Vec::new() } {
             let started = member.container.state.started;
             let query = match readers.get(member.id()) {
-                None => query.clone(),
+                None if initial.contains(member.id()) => query.clone(),
+                None if member.status() == Status::Created => {
+                    awaits_start = true;
+                    continue;
+                }
+                None => Query { tail: None, ..query.clone() },
                 Some(&Reader::Finished { until }) if started > until => {
                     Query { tail: None, since: query.since.max(Some(until + 1)), until: query.until }
                 }
@@ -143,7 +154,7 @@ fn follow(
                 sender.send((member, end)).ok();
             });
         }
-        if !readers.values().any(|reader| matches!(reader, Reader::Reading)) {
+        if !awaits_start && !readers.values().any(|reader| matches!(reader, Reader::Reading)) {
             return Ok(ExitCode::SUCCESS);
         }
         rescan = match ends.recv_timeout(RESCAN) {
@@ -154,7 +165,7 @@ fn follow(
                 readers.insert(member.id().to_owned(), Reader::Finished { until });
                 true
             }
-            Err(_) => starts.any()?,
+            Err(_) => starts.any()? || awaits_start,
         };
     }
 }
