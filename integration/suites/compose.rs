@@ -261,6 +261,13 @@ fn up_and_logs_follow_a_container_that_another_command_recreates() {
     }
 }
 
+#[test]
+fn an_error_of_the_engine_names_the_key_and_its_line() {
+    let app = App::of_shoal("low", "services:\n  web:\n    <<: *idle\n    mem_limit: 1k\n");
+    let refused = app.refused("up -d", "mem_limit: the memory limit must be at least");
+    assert!(refused.stderr.contains("compose.yaml:8:5"), "{refused:?}");
+}
+
 /// A service with a secret from a file, a secret from a variable and a config with inline content.
 const SECRETS: &str = r#"
 secrets: {file: {file: secret.txt}, variable: {environment: TOKEN}}

@@ -50,7 +50,7 @@ impl<'a> Template<'a> {
         match session.engine.check_but_image(&config) {
             // The project's networks may not have been created yet.
             Ok(()) | Err(EngineError::Network(engine::network::Error::NotFound { .. })) => Ok(()),
-            Err(error) => Err(explain(error)),
+            Err(error) => Err(in_file_terms(explain(error), source.service(service)?)),
         }
     }
 
@@ -181,6 +181,43 @@ impl<'a> Template<'a> {
         let copy = || self.session.engine.copy_in_tar(id, bytes.as_slice(), Path::new("/"), UnpackOptions::default());
         self.session.limited(copy).map(drop).map_err(explain)
     }
+}
+
+/// Replaces the flags of `run` in an error of the engine with the keys of a compose file, and adds
+/// the position of the first key, or else that of the service.
+fn in_file_terms(error: Error, service: &compose::Service) -> Error {
+    let first = error.message().split([' ', ':']).find_map(key_of).unwrap_or_default();
+    let place = service.origin.of(first.split('.').next().unwrap_or_default());
+    let translate = |word: &str| {
+        let flag = word.trim_end_matches([' ', ':']);
+        key_of(flag).map_or_else(|| word.to_owned(), |key| word.replacen(flag, &key, 1))
+    };
+    error.map_texts(|text| text.split_inclusive(' ').map(translate).collect()).at(
+        Path::new(&*place.file),
+        place.line,
+        place.column,
+    )
+}
+
+/// Returns the key of a service that stands for a flag of `run`.
+fn key_of(flag: &str) -> Option<String> {
+    let key = match flag {
+        "-m" | "--memory" => "mem_limit",
+        "--memory-reservation" => "mem_reservation",
+        "--memory-swap" => "memswap_limit",
+        "--cpuset-cpus" => "cpuset",
+        "--cpu-period/--cpu-quota" => "cpu_period/cpu_quota",
+        "--ip" => "ipv4_address",
+        "--ip6" => "ipv6_address",
+        "--network" => "network_mode",
+        "-h" => "hostname",
+        "--add-host" => "extra_hosts",
+        "--link" => "links",
+        "--device-cgroup-rule" => "device_cgroup_rules",
+        "--blkio-weight-device" => "blkio_config.weight_device",
+        _ => return Some(flag.strip_prefix("--")?.replace("health-", "healthcheck.").replace('-', "_")),
+    };
+    Some(key.to_owned())
 }
 
 fn of_service(service: &str, error: Error) -> Error {
