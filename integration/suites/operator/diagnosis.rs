@@ -82,7 +82,10 @@ impl Report {
             Fault::PowerCut | Fault::KilledNode | Fault::Partition => {
                 here(&["node-down"]) || self.has_for_node(&["node-alone"], self.node)
             }
-            Fault::ClosedOverlayPort => here(&["path-broken"]),
+            // If only one path is in use, either end may be the subject. The cause names both.
+            Fault::ClosedOverlayPort => self.of_kinds(&["path-broken"]).any(|condition| {
+                condition["cause"].as_str().is_some_and(|cause| cause.contains(&format!("n{}", node + 1)))
+            }),
             Fault::FrozenProxy => client == Client { entry: Entry::Route, node } && here(&["proxy-failing"]),
         }
     }
