@@ -6,6 +6,8 @@
 
 #[path = "compose/app.rs"]
 mod app;
+#[path = "compose/outcomes.rs"]
+mod outcomes;
 #[path = "compose/sequences.rs"]
 mod sequences;
 

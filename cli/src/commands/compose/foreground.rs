@@ -1,6 +1,6 @@
 //! `compose up` without `--detach`: prints the containers' output, and stops them on Ctrl-C.
 
-use super::lifecycle::{Timeout, exit_code};
+use super::lifecycle::{KILLED, Timeout, exit_code};
 use super::logs;
 use super::member::Member;
 use super::order;
@@ -8,7 +8,7 @@ use super::parallel::{self, locked};
 use super::printer::{PrefixFlags, Printer, Printers, RESCAN, Starts};
 use super::session::{OneOffs, Session};
 use super::watch::Watch;
-use crate::commands::engine::explain;
+use crate::commands::engine::{explain, warn};
 use crate::error::Error;
 use compose::graph::Graph;
 use engine::container::record::Status;
@@ -52,6 +52,21 @@ impl Options {
     /// Returns true if the command waits for the containers of `service` to exit.
     fn watches(&self, service: &str) -> bool {
         self.attached.is_empty() || self.attached.contains(service) || self.exit_code_from.as_deref() == Some(service)
+    }
+
+    /// Returns the command's exit code. `cause` is the code of the event that stopped the project,
+    /// and `chosen` that of the `--exit-code-from` service. The success of one container hides
+    /// neither that another one could not be `started`, nor that the chosen one never ran.
+    fn outcome(&self, started: Result<(), Error>, cause: Option<i32>, chosen: Option<i32>) -> Result<i32, Error> {
+        if cause != Some(INTERRUPTED) {
+            started?;
+        }
+        let (Some(service), None) = (&self.exit_code_from, chosen) else { return Ok(chosen.or(cause).unwrap_or(0)) };
+        warn(&[format!(
+            "service {service:?} did not run; with `up --exit-code-from {service} {service}`, the exits of other \
+             services do not stop the project"
+        )]);
+        Ok(cause.filter(|code| *code != 0).unwrap_or(KILLED))
     }
 }
 
@@ -133,7 +148,7 @@ impl Foreground<'_> {
         // `code` is set by the first Ctrl-C or container exit that stops the project. `chosen_code`
         // is the exit code of the `--exit-code-from` service, and takes precedence.
         let (mut code, mut chosen_code, mut interrupts) = (None, None, 0);
-        let mut awaits_start = false;
+        let (mut awaits_start, mut started) = (false, Ok(()));
         loop {
             let mut rescan = starts.any()? | std::mem::take(&mut awaits_start);
             match messages.recv_timeout(RESCAN) {
@@ -159,7 +174,7 @@ impl Foreground<'_> {
                 Ok(Message::Disconnected(id)) => rescan |= locked(&self.watched).remove(&id),
                 Ok(Message::Finished(result)) if stage == Stage::Stopping => stage = result.map(|()| Stage::Stopped)?,
                 Ok(Message::Finished(Err(error))) if code.is_none() => return Err(error),
-                Ok(Message::Finished(_)) => (stage, rescan) = (Stage::Running, true),
+                Ok(Message::Finished(result)) => (stage, rescan, started) = (Stage::Running, true, result),
                 Err(_) => {}
             }
             if code.is_some() {
@@ -178,7 +193,7 @@ impl Foreground<'_> {
                 _ => {}
             }
             if matches!(stage, Stage::Running | Stage::Stopped) && !awaits_start && locked(&self.watched).is_empty() {
-                return Ok(exit_code(chosen_code.or(code).unwrap_or(0)));
+                return self.options.outcome(started, code, chosen_code).map(exit_code);
             }
         }
     }
@@ -262,8 +277,12 @@ impl Foreground<'_> {
         let printer = locked(&self.printers).printer(member);
         let (engine, member, sender): (Engine, _, _) =
             (self.session.engine.clone(), member.clone(), self.sender.clone());
+        let needs_code = self.options.abort != Abort::Never;
         std::thread::spawn(move || {
-            relay(&member, &mut launch, &printer, &sender);
+            if !relay(&member, &mut launch, &printer, &sender) && needs_code {
+                let code = engine.wait(member.id()).unwrap_or(KILLED);
+                sender.send(Message::Exited { service: member.service.clone(), code }).ok();
+            }
             if cleans_up && let Err(error) = engine.after_end(launch) {
                 explain(error).report();
             }
@@ -284,7 +303,8 @@ impl Foreground<'_> {
 }
 
 /// Prints a container's output and reports its exits, until it has exited for the last time.
-fn relay(member: &Member, launch: &mut Launch, printer: &Printer, sender: &SyncSender<Message>) {
+/// Returns false if the connection to its monitor ends before that.
+fn relay(member: &Member, launch: &mut Launch, printer: &Printer, sender: &SyncSender<Message>) -> bool {
     // Ignore write errors, such as a closed stdout, and keep reading. The container would block if
     // nobody read its output.
     let mut print = |text: &[u8]| crate::output::write(|out| printer.write(out, engine::host::clock::now(), text));
@@ -299,12 +319,13 @@ fn relay(member: &Member, launch: &mut Launch, printer: &Printer, sender: &SyncS
                 println!("{} exited with code {code}{}", member.short_name(), if last { "" } else { " (restarting)" });
                 sender.send(Message::Exited { service: member.service.clone(), code }).ok();
                 if last {
-                    return;
+                    return true;
                 }
             }
             Received::Reply(_) => {}
         }
     }
+    false
 }
 
 /// Sends [`Message::Interrupt`] for each SIGINT and SIGTERM. This uses handlers and not a blocked

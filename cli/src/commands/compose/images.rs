@@ -9,6 +9,7 @@ use crate::commands::Global;
 use crate::commands::engine::{explain, warn};
 use crate::error::Error;
 use compose::graph::Graph;
+use compose::labels;
 use container::ContainerConfig;
 use engine::{EngineError, FoundImage};
 use std::collections::btree_map::Entry;
@@ -254,11 +255,15 @@ fn transfer_all(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes the images of the services in `graph` (`down --rmi`). Unless `all` is set, this removes
-/// only images with the default name `PROJECT-SERVICE`. `removed` lists the containers that `down`
-/// has just removed.
-pub(super) fn remove(session: &Session<'_>, graph: &Graph, removed: &[Member], all: bool) -> Result<(), Error> {
-    let names: BTreeSet<String> = if session.source.is_some() {
+/// Returns the image names of the services in `graph`: `all`, or only default names of the form
+/// `PROJECT-SERVICE`. Without a compose file, they come from the containers that `down` `removed`.
+pub(super) fn names(
+    session: &Session<'_>,
+    graph: &Graph,
+    removed: &[Member],
+    all: bool,
+) -> Result<BTreeSet<String>, Error> {
+    Ok(if session.source.is_some() {
         of_services(session, graph, None)?
             .into_iter()
             .filter(|image| all || !image.is_named)
@@ -267,9 +272,29 @@ pub(super) fn remove(session: &Session<'_>, graph: &Graph, removed: &[Member], a
     } else {
         let is_local =
             |member: &Member| member.container.record.image == format!("{}-{}", member.project, member.service);
-        let members = removed.iter().filter(|member| graph.contains(&member.service) && (all || is_local(member)));
+        let members = removed.iter().filter(|member| !member.is_one_off() && (all || is_local(member)));
         members.map(|member| member.container.record.image.clone()).collect()
-    };
+    })
+}
+
+/// Returns the images that were built for the services that `selects` accepts, whatever the file
+/// says now: the default name of each, or its id if a later build has taken its name.
+pub(super) fn built(session: &Session<'_>, selects: impl Fn(&str) -> bool) -> Result<Vec<String>, Error> {
+    let store = session.engine.images().map_err(explain)?;
+    let built = store.images()?.into_iter().filter_map(|image| {
+        let own = store.config(&image).ok()?.config.labels;
+        let project = own.get(labels::PROJECT).filter(|project| **project == session.name)?;
+        let name = format!("{project}-{}", own.get(labels::SERVICE).filter(|service| selects(service))?);
+        if image.names.is_empty() && image.digests.is_empty() {
+            return Some(image.id.to_string());
+        }
+        store.find(&name).is_ok_and(|named| named.id == image.id).then_some(name)
+    });
+    Ok(built.collect())
+}
+
+/// Removes those of the images that exist and that no container uses (`down --rmi`).
+pub(super) fn remove(session: &Session<'_>, names: &BTreeSet<String>) -> Result<(), Error> {
     let store = session.engine.images().map_err(explain)?;
     for name in names.iter().filter(|name| store.find(name).is_ok()) {
         session.progress.report("Image", name, "Removing");

@@ -5,13 +5,15 @@ use super::session::{OneOffs, Session};
 use super::{down, order, parallel};
 use crate::commands::Global;
 use crate::commands::engine::container::confirmed;
-use crate::commands::engine::explain;
+use crate::commands::engine::{explain, warn};
 use crate::error::Error;
 use compose::graph::Direction;
 use engine::EngineError;
-use engine::container::record::Status;
 use std::process::ExitCode;
 use std::sync::mpsc;
+
+/// The exit code that stands for a container that never ran: 128 + SIGKILL.
+pub(super) const KILLED: i32 = 137;
 
 /// The services that a command acts on.
 #[derive(Debug, clap::Args)]
@@ -79,7 +81,7 @@ pub(crate) struct Rm {
     names: Services,
 }
 
-/// Wait for the containers of services to exit, and exit with the code of the last one
+/// Wait for the running containers of services to exit, and exit with the code of the last one
 #[derive(Debug, clap::Args)]
 pub(crate) struct Wait {
     /// Remove the project when the first container exits
@@ -94,13 +96,12 @@ pub(crate) fn start(global: &Global, args: &Services) -> Result<ExitCode, Error>
     let session = Session::open(global, &args.services)?;
     let graph = session.graph.with_dependencies(&args.services);
     let members = session.members_of(&graph, OneOffs::Exclude)?;
-    if members.is_empty() {
+    if members.is_empty() && session.members()?.iter().all(Member::is_one_off) {
         return Err(session.no_containers());
     }
     let is_missing = |service: &&str| of_service(&members, service).is_empty() && session.wants_containers(service);
-    if let Some(service) = graph.services().find(is_missing) {
-        return Err(Error::new(format!("service {service:?} has no container to start"))
-            .hint(format!("`shoal compose up -d {service}` creates and starts it")));
+    for service in graph.services().filter(is_missing) {
+        warn(&[format!("service {service:?} has no container to start; `shoal compose up -d {service}` creates it")]);
     }
     order::start(&session, &graph, &members, &|member| session.engine.start(member.id()))?;
     Ok(ExitCode::SUCCESS)
@@ -129,7 +130,7 @@ pub(crate) fn kill(global: &Global, args: &Kill) -> Result<ExitCode, Error> {
     engine::container::stop::signal(&args.signal).map_err(explain)?;
     let session = Session::open(global, &args.names.services)?;
     let mut members = session.select(&args.names.services, OneOffs::Include)?;
-    if session.removes_orphans(args.remove_orphans) {
+    if args.names.services.is_empty() && session.removes_orphans(args.remove_orphans) {
         members.extend(session.members()?.into_iter().filter(|member| !session.declares(&member.service)));
     }
     members.retain(Member::is_active);
@@ -147,24 +148,23 @@ pub(crate) fn kill(global: &Global, args: &Kill) -> Result<ExitCode, Error> {
 }
 
 pub(crate) fn pause(global: &Global, args: &Services) -> Result<ExitCode, Error> {
-    switch(global, args, Status::Running, ["Pausing", "Paused"], engine::Engine::pause)
+    switch(global, args, ["Pausing", "Paused"], engine::Engine::pause)
 }
 
 pub(crate) fn unpause(global: &Global, args: &Services) -> Result<ExitCode, Error> {
-    switch(global, args, Status::Paused, ["Unpausing", "Unpaused"], engine::Engine::unpause)
+    switch(global, args, ["Unpausing", "Unpaused"], engine::Engine::unpause)
 }
 
-/// Applies `action` to the selected containers whose status is `from`.
+/// Applies `action` to the selected containers that are running or paused.
 fn switch(
     global: &Global,
     args: &Services,
-    from: Status,
     words: [&str; 2],
     action: fn(&engine::Engine, &str) -> Result<(), EngineError>,
 ) -> Result<ExitCode, Error> {
     let session = Session::open(global, &args.services)?;
     let mut members = session.select(&args.services, OneOffs::Exclude)?;
-    members.retain(|member| member.status() == from);
+    members.retain(Member::is_active);
     parallel::each(&members, |member| session.change(member.name(), words, || action(&session.engine, member.id())))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -196,9 +196,11 @@ pub(crate) fn rm(global: &Global, args: &Rm) -> Result<ExitCode, Error> {
 pub(crate) fn wait(global: &Global, args: &Wait) -> Result<ExitCode, Error> {
     let session = Session::open(global, &args.services)?;
     let mut members = session.select(&args.services, OneOffs::Include)?;
-    members.retain(|member| member.is_active() || !member.is_one_off() && member.status() == Status::Exited);
+    members.retain(Member::is_active);
     if members.is_empty() {
-        return Err(session.no_containers());
+        // The code of an exited container may be that of a run long ago.
+        return Err(Error::new(format!("no containers for project {:?}", session.name))
+            .hint("the services do not run; `shoal compose ps -a` shows their exit codes"));
     }
     let (sender, exits) = mpsc::sync_channel(members.len());
     for member in members {

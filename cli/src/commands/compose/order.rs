@@ -1,6 +1,6 @@
 //! Starts and stops services in dependency order, and waits for the conditions of `depends_on`.
 
-use super::lifecycle::Timeout;
+use super::lifecycle::{KILLED, Timeout};
 use super::member::{Member, of_service};
 use super::parallel;
 use super::session::{OneOffs, Session};
@@ -64,7 +64,12 @@ pub(super) fn await_dependencies(
         .filter_map(|(name, dependency)| Some((name, Goal::of(dependency.condition)?, dependency.required)))
         .collect();
     parallel::each(&awaited, |(name, goal, required)| {
-        match (await_goal(session, &of_service(members, name), *goal), required) {
+        let replicas = of_service(members, name);
+        let reached = match replicas.is_empty() && session.wants_containers(name) {
+            true => Err(Error::new("it has no container").hint(format!("`shoal compose up -d {name}` creates it"))),
+            false => await_goal(session, &replicas, *goal),
+        };
+        match (reached, required) {
             (Ok(()), _) => Ok(()),
             (Err(error), true) => {
                 session.cancel();
@@ -128,6 +133,8 @@ fn observe(container: &Container) -> Observed {
             Phase::Running(Duration::from_nanos(engine::host::clock::now().saturating_sub(state.started)))
         }
         Status::Restarting => Phase::Restarting(state.restart_count),
+        // A container that is removed before its first start has not completed.
+        Status::Dead | Status::Removing if state.started == 0 => Phase::Exited(KILLED),
         Status::Exited | Status::Dead | Status::Removing => Phase::Exited(state.exit_code),
     };
     Observed { phase, health: state.health.as_ref().map(|health| health.status) }

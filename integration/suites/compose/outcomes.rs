@@ -1,0 +1,94 @@
+//! Exit codes that must not report a false success, and data that must survive a command.
+//!
+//! The tests that use [`App::new`] also pass with docker compose 5.5.1 on dockerd 28.5.2.
+
+use crate::app::App;
+
+#[test]
+fn a_service_that_never_ran_is_no_success() {
+    let app = App::new(
+        "never",
+        r#"
+services:
+  migrate: {image: localhost/bb:1, command: "true"}
+  db: {<<: *idle, stop_signal: KILL, healthcheck: {test: "true", interval: 1h}}
+  test:
+    image: localhost/bb:1
+    command: sh -c 'exit 7'
+    depends_on: {migrate: {condition: service_completed_successfully}}
+  late: {image: localhost/bb:1, command: "true", depends_on: {db: {condition: service_healthy}}}
+"#,
+    );
+    app.ok("create test");
+    app.refused("wait test", "no containers");
+    let _ = app.cmd("up --exit-code-from test test").run().expect_code(7);
+    app.refused("wait migrate", "no containers");
+    app.ok("rm -f migrate");
+    app.refused("start test", "migrate");
+    // The exit of `migrate` stops the project while `late` still waits.
+    let _ = app.cmd("up --exit-code-from late late migrate").run().expect_failure();
+}
+
+#[test]
+fn down_keeps_the_data_and_containers_of_services_that_are_not_selected() {
+    let app = App::new(
+        "inactive",
+        r#"
+services:
+  web: *idle
+  db: {<<: *idle, profiles: [x], volumes: ["data:/data"], networks: [back]}
+  tool: {<<: *idle, profiles: [x]}
+volumes: {data: }
+networks: {back: }
+"#,
+    );
+    app.ok("run --rm db touch /data/file");
+    app.ok("run -d --name inactive-tool tool");
+    app.write("unused.yaml", "services: {tool: {image: localhost/bb:1}}\nvolumes: {data: }\n");
+    for line in ["down -v --remove-orphans", "-f unused.yaml down -v"] {
+        let progress = app.cmd(line).run().expect_success().stderr;
+        assert!(!progress.contains("inactive_back"), "{progress}");
+    }
+    assert_eq!(app.states(), "inactive-tool:running");
+    assert_eq!(app.ok("run --rm db ls /data"), "file");
+    app.ok("--all-resources down -v");
+    assert_eq!(app.ok("run --rm db ls /data"), "");
+}
+
+/// docker compose 5.5.1 gives the new container an empty volume.
+#[test]
+fn run_keeps_the_anonymous_volume_of_a_dependency_whose_image_is_newer() {
+    let app = App::of_shoal(
+        "newer",
+        "services:\n  db: {<<: *idle, volumes: [/data]}\n  app: {<<: *idle, depends_on: [db]}\n",
+    );
+    app.ok("up -d db");
+    app.sh("db", "touch /data/file");
+    let before = app.ok("ps -q db");
+    let _ = app.host.shoal(["commit", &before, "localhost/bb:1"]).ok();
+    app.ok("run --rm app true");
+    assert_ne!(app.ok("ps -q db"), before);
+    assert_eq!(app.sh("db", "ls /data"), "file");
+}
+
+/// docker compose 5.5.1 connects the containers again without these settings.
+#[test]
+fn service_names_and_fixed_addresses_survive_an_edit_of_their_network() {
+    let app = App::of_shoal(
+        "edited",
+        r#"
+services:
+  db: {<<: *idle, networks: {default: {ipv4_address: 10.79.0.50, aliases: [sql]}}}
+  app: *idle
+networks: {default: {labels: {v: "${V:-1}"}, ipam: {config: [{subnet: 10.79.0.0/24}]}}}
+"#,
+    );
+    app.ok("up -d");
+    app.write(".env", "V=2\n");
+    let progress = app.cmd("up -d").run().expect_success().stderr;
+    assert!(progress.contains("Network edited_default  Removed"), "{progress}");
+    for name in ["db", "sql"] {
+        let answer = app.sh("app", &format!("ping -c1 -W5 {name}"));
+        assert!(answer.contains("10.79.0.50"), "{name}: {answer}");
+    }
+}
