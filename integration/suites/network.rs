@@ -3,6 +3,9 @@
 //! The tests act as servers and clients by opening sockets inside the network namespaces of
 //! containers and hosts.
 
+#[path = "network/holders.rs"]
+mod holders;
+
 use integration::host::Lan;
 use integration::image::Builder;
 use integration::{Cmd, Host, eventually};
@@ -197,7 +200,7 @@ fn port_conflict_names_the_owner_and_leaves_no_rules() {
         .shoal(["run", "-d", "--name", "late", "-p", "8079:80", "-p", "8080:80", "localhost/net:1", "sleep", "9"])
         .run()
         .expect_failure();
-    assert!(refused.stderr.contains("8080") && refused.stderr.contains("holder"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("8080") && refused.stderr.contains("by container holder"), "{}", refused.stderr);
     let rules = host.cmd("nft").args(["list", "table", "inet", "shoal"]).ok();
     assert!(rules.contains("8080") && !rules.contains("8079"), "{rules}");
     // Publishing a port must also fail if a program on the host is already listening on it.
@@ -678,7 +681,7 @@ fn killed_resolver_is_restarted() {
     eventually("a new resolver is running", PATIENCE, || process().filter(|pid| *pid != first));
     let address = one.ip(&host, "web").to_string();
     eventually("names are known", PATIENCE, || {
-        host.shoal(["exec", "two", "nslookup", "one"]).run().stdout.contains(&address).then_some(())
+        host.shoal(["exec", "two", "nslookup", "one", "127.0.0.11"]).run().stdout.contains(&address).then_some(())
     });
 }
 

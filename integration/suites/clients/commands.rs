@@ -97,3 +97,14 @@ fn the_dev_containers_cli_starts_a_workspace_and_runs_commands_in_it() {
     scenario.show_stdout("devcontainer exec --workspace-folder . sh -c 'echo $GREETING from $PWD; exit 3'; echo $?");
     scenario.compare();
 }
+
+/// The snapshot comes from dockerd 28.5.2. `docs/container-environment.md` lists what differs.
+#[test]
+fn containers_see_the_files_names_and_variables_that_dockerd_gives_them() {
+    let mut scenario = Scenario::start("inside");
+    scenario.add_file("inside.sh");
+    for part in ["files", "modes", "answers", "links", "create"] {
+        scenario.show(&format!("sh inside.sh {part}"));
+    }
+    scenario.compare();
+}

@@ -299,6 +299,9 @@ fn rootless_containers_resolve_each_other_on_user_defined_networks() {
     for name in ["db", "store", "10.91.7.77"] {
         eventually(name, PATIENCE, || fetch("web", name).status.success().then_some(()));
     }
+    // dockerd 28.5.2 answers at this address, and adds this file.
+    let script = "test -e /.dockerenv && nslookup -type=a db. 127.0.0.11";
+    assert!(place.ok(&["exec", "db", "sh", "-c", script]).contains("10.91.7.77"));
     // When the only container of a rootless network restarts, shoal recreates the rootless network
     // namespace and must replace the network's DNS resolver process. Freeze the old resolver with
     // SIGSTOP first, to check that it is replaced even if it does not respond.

@@ -2,9 +2,9 @@
 //! and interrupted commands.
 
 use crate::rig::{IMAGE, Mesh, PATIENCE, SERVE, addresses_in, ask_udp, at};
-use integration::{binaries, eventually};
+use integration::{Cmd, binaries, eventually};
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::process::{Child, Stdio};
 
 /// A child process that is killed on drop.
@@ -113,6 +113,45 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
         let mut said = [0; 4];
         inside.read_exact(&mut said).expect("the server's data arrives");
     }
+}
+
+/// dockerd 28.5.2 answers at 127.0.0.11 over both protocols.
+#[test]
+fn a_container_on_a_named_bridge_and_the_mesh_resolves_and_reaches_a_service_on_port_53() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let shoal = |line: &str| node.shoal(line.split(' ')).ok().trim().to_owned();
+    shoal(&format!("service create --name dns -p 53:8000 -p 53:8000/udp --wait {IMAGE} probe serve 8000"));
+    let replica = shoal("ps -q --no-trunc");
+    shoal("network create -o com.docker.network.bridge.name=named own");
+    let standalone = shoal(&format!("run -d --network own --network mesh {IMAGE} sleep 1000"));
+    for id in [replica, standalone] {
+        let netns = node.host.root().join("run/containers").join(id).join("netns");
+        let dig = |words: [&str; 2]| {
+            let command = Cmd::new("nsenter").arg(format!("--net={}", netns.display()));
+            command.args(["dig", "+short", "@127.0.0.11"]).args(words).run().stdout.trim().to_owned()
+        };
+        let address: IpAddr = eventually("the name resolves", PATIENCE, || dig(["+notcp", "dns"]).parse().ok());
+        assert_eq!(dig(["+tcp", "dns"]), address.to_string());
+        assert_eq!(dig(["-x", &address.to_string()]), "dns.mesh.");
+        eventually("the virtual address answers", PATIENCE, || crate::rig::ask(&netns, address, 8000));
+    }
+}
+
+#[test]
+fn a_service_keeps_its_port_from_a_later_host_program_when_the_node_restarts() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    mesh.serve("web", 8080, 1);
+    mesh.answers(node, 8080);
+    let _program = at(&node.host.netns_path(), || TcpListener::bind("0.0.0.0:8080").expect("no socket has the port"));
+    let _ = Cmd::new("kill").args(["-KILL", &node.agent().to_string()]).ok();
+    eventually("the node has ended", PATIENCE, || (!node.shoal(["node", "ls"]).run().status.success()).then_some(()));
+    node.up(None);
+    // Once the second service answers, the new process has written its firewall rules.
+    mesh.serve("other", 8081, 1);
+    mesh.answers(node, 8081);
+    assert!(mesh.ask(node, 8080).is_some());
 }
 
 #[test]
