@@ -10,13 +10,14 @@ use super::template::Template;
 use super::{files, order};
 use crate::commands::Global;
 use crate::commands::engine::attach::finish;
-use crate::commands::engine::run::{detached, failed};
+use crate::commands::engine::run::{detached, failed, unless_interrupted};
 use crate::commands::engine::{flags, warn};
 use crate::error::Error;
 use crate::remote::caller;
 use compose::labels;
 use container::{ContainerConfig, MountKind, RestartPolicy};
 use engine::AttachOptions;
+use kernel::process::DeferredSignals;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -107,15 +108,17 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let config = args.overrides.apply(&session, template.one_off(), &args.command)?;
     order::start(&session, &dependencies, &members, &|member| session.engine.start(member.id()))?;
     order::await_dependencies(&session, &needed, &members, &args.service)?;
+    let signals = config.remove.then(DeferredSignals::begin);
     let member = template.create(config, session.progress.dry_run.then_some(["Creating", "Created"]), None)?;
-    if session.progress.dry_run { Ok(ExitCode::SUCCESS) } else { start(&session, &member) }
+    if session.progress.dry_run { Ok(ExitCode::SUCCESS) } else { start(&session, &member, signals) }
 }
 
 /// Starts the container and, unless it is detached, relays its streams until it exits.
-fn start(session: &Session<'_>, member: &Member) -> Result<ExitCode, Error> {
+fn start(session: &Session<'_>, member: &Member, signals: Option<DeferredSignals>) -> Result<ExitCode, Error> {
     let (engine, config) = (&session.engine, &member.container.record.config);
     if config.detach {
         let code = detached(engine, member.id(), config.remove)?;
+        drop(signals);
         return session.run_hooks(member, Hook::PostStart).map(|()| code);
     }
     let options =
@@ -124,6 +127,7 @@ fn start(session: &Session<'_>, member: &Member) -> Result<ExitCode, Error> {
         Ok(launch) => launch,
         Err(error) => return failed(engine, member.id(), config.remove, error),
     };
+    let launch = unless_interrupted(engine, launch, signals)?;
     warn(&launch.warnings);
     // A short command may have exited before its hooks could run, so a failure is only a warning.
     if let Err(error) = session.run_hooks(member, Hook::PostStart) {
