@@ -37,7 +37,7 @@ cases! { "runc_compat":
     debug_logs_the_phases_of_exec ["crun": "1.8 does not log phases"],
     bind_options_replace_nosymfollow_and_the_atime_mode ["runc": "1.1 keeps more flags of the source", "crun": "1.8 hands nosymfollow to the file system"],
     an_idmapped_source_in_the_root_sees_earlier_mounts ["runc": "1.1 predates idmapped mounts", "crun": "1.8 uses a different syntax for the idmap option"],
-    a_destination_loses_the_host_path_of_the_root,
+    a_destination_loses_the_host_path_of_the_root ["runc": "1.1 does not remove the prefix"],
     refused_settings_are_explained ["runc": "1.1 predates memoryPolicy", "crun": "1.8 predates memoryPolicy"],
     forced_delete_does_not_wait_for_a_hung_command,
 }
