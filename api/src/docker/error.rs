@@ -78,6 +78,10 @@ impl From<EngineError> for ApiError {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::NoSuchContainer { name, .. } => Self::not_found(format!("No such container: {name}")),
+            // docker writes only this state in lower case.
+            EngineError::State { name, reason } if reason.starts_with("is not running") => {
+                Self::conflict(format!("container {name} {reason}"))
+            }
             EngineError::State { name, reason } => Self::conflict(format!("Container {name} {reason}")),
             EngineError::NameTaken { name, holder } => Self::conflict(format!(
                 "Conflict. The container name \"/{name}\" is already in use by container \"{holder}\". You have to \
@@ -117,7 +121,9 @@ impl From<FilterError> for ApiError {
 impl From<ReferenceError> for ApiError {
     fn from(error: ReferenceError) -> Self {
         let reason = match error {
-            ReferenceError::UpperCase { .. } => "repository name must be lowercase".to_owned(),
+            ReferenceError::UpperCase { ref repository, .. } => {
+                format!("repository name ({repository}) must be lowercase")
+            }
             _ => describe(&error),
         };
         Self::bad_request(format!("invalid reference format: {reason}"))

@@ -89,8 +89,8 @@ fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError
     }
     match context.engine.remove_network(&id) {
         Ok(_) => Ok(Response::no_content()),
-        Err(Error::InUse { .. }) => Err(ApiError::forbidden(format!(
-            "error while removing network: network {name} id {id} has active endpoints"
+        Err(Error::InUse { containers, .. }) => Err(ApiError::forbidden(format!(
+            "error while removing network: network {name} has active endpoints ({containers})"
         ))),
         Err(error) => Err(error.into()),
     }

@@ -20,12 +20,18 @@ const FILES_MAX: usize = 256;
 /// Reads all CDI files. Missing folders and invalid files are skipped.
 #[must_use]
 pub fn registry() -> Registry {
-    let folders = std::env::var_os(FOLDERS_VARIABLE).filter(|list| !list.is_empty()).unwrap_or_else(|| FOLDERS.into());
     let mut registry = Registry::default();
-    for folder in std::env::split_paths(&folders) {
+    for folder in folders() {
         registry.add_folder(files_in(&folder));
     }
     registry
+}
+
+/// Returns the folders in which CDI files are looked up.
+#[must_use]
+pub fn folders() -> Vec<std::path::PathBuf> {
+    let folders = std::env::var_os(FOLDERS_VARIABLE).filter(|list| !list.is_empty()).unwrap_or_else(|| FOLDERS.into());
+    std::env::split_paths(&folders).collect()
 }
 
 /// Checks that this host's CDI files can meet `requests`.

@@ -8,12 +8,6 @@ use std::net::Shutdown;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
-/// The status for a body that is not the expected JSON. dockerd 20.10 answers 500; docker's API
-/// reference specifies 400.
-fn bad_json() -> u16 {
-    if is_dockerd() { 500 } else { 400 }
-}
-
 /// Sends `request`, stops sending, and returns everything that the server answers.
 fn exchange(mut connection: UnixStream, request: &str) -> String {
     connection.write_all(request.as_bytes()).and_then(|()| connection.shutdown(Shutdown::Write)).expect("it is open");
@@ -64,7 +58,7 @@ fn half_sent_bodies_and_wrong_types_create_nothing() {
     stalled.write_all(half.as_bytes()).expect("the server reads");
 
     let answer = exchange(api.connect(), &half);
-    assert!(answer.starts_with(&format!("HTTP/1.1 {}", bad_json())) && answer.contains("unexpected EOF"), "{answer}");
+    assert!(answer.starts_with(&format!("HTTP/1.1 {}", 400)) && answer.contains("unexpected EOF"), "{answer}");
     let answer = exchange(api.connect(), &(head("text/plain", body.len()) + &body));
     assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("must be 'application/json'"), "{answer}");
     for (wrong, field) in [
@@ -73,7 +67,7 @@ fn half_sent_bodies_and_wrong_types_create_nothing() {
         (json!({"Image": IMAGE, "HostConfig": {"Memory": "1g"}}), "Memory"),
         (json!([]), ""),
     ] {
-        let answer = api.post("/containers/create", &wrong).expect(bad_json());
+        let answer = api.post("/containers/create", &wrong).expect(400);
         assert!(answer.json()["message"].as_str().is_some_and(|message| message.contains(field)), "{answer:?}");
     }
     let overflow = json!({"Image": IMAGE, "StopSignal": "RTMIN+2147483647"});

@@ -13,7 +13,7 @@ pub(super) fn name(text: &str) -> Result<&str, ApiError> {
 
 /// Validates a signal's name or number, and returns it unchanged.
 pub(super) fn signal(text: &str) -> Result<&str, ApiError> {
-    let invalid = |_| ApiError::bad_request(format!("Invalid signal: {text}"));
+    let invalid = |_| ApiError::bad_request(format!("invalid signal: {text}"));
     engine::container::stop::signal(text).map(|_| text).map_err(invalid)
 }
 
@@ -28,5 +28,5 @@ pub(super) fn filter(conditions: &[String]) -> Result<Filter, ApiError> {
 }
 
 pub(super) fn invalid_filter(text: &str) -> ApiError {
-    ApiError::bad_request(format!("Invalid filter '{text}'"))
+    ApiError::bad_request(format!("invalid filter '{text}'"))
 }

@@ -86,14 +86,11 @@ fn timeout(request: &Request) -> Result<Option<i64>, ApiError> {
 
 pub(super) fn kill(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let container = context.engine.find(request.name())?;
-    context.engine.kill(container.id(), signal(request)?.unwrap_or("KILL")).map_err(|error| {
-        let error = with_id(error, &container);
-        match error.status {
-            StatusCode::CONFLICT => {
-                ApiError::conflict(format!("Cannot kill container: {}: {}", request.name(), error.message))
-            }
-            _ => error,
-        }
+    let kill = |signal: Option<&str>| {
+        context.engine.kill(container.id(), signal.unwrap_or("KILL")).map_err(|error| with_id(error, &container))
+    };
+    signal(request).and_then(kill).map_err(|ApiError { status, message }| {
+        ApiError::new(status, format!("cannot kill container: {}: {message}", request.name()))
     })?;
     Ok(Response::no_content())
 }
@@ -158,13 +155,11 @@ pub(super) fn remove(context: &Context, request: &mut Request) -> Result<Respons
     let Some(container) = container.filter(|container| container.state.status.is_active()) else {
         return Err(error.into());
     };
-    let status = container.state.status;
-    Err(ApiError::conflict(format!(
-        "You cannot remove a {} container {}. {} the container before attempting removal or force remove",
-        status.as_str(),
-        container.id(),
-        if status == Status::Paused { "Unpause and then stop" } else { "Stop" },
-    )))
+    let reason = match container.state.status {
+        Status::Paused => "paused and must be unpaused first".to_owned(),
+        status => format!("{}: stop the container before removing or force remove", status.as_str()),
+    };
+    Err(ApiError::conflict(format!("cannot remove container {name:?}: container is {reason}")))
 }
 
 pub(super) fn prune(context: &Context, request: &mut Request) -> Result<Response, ApiError> {

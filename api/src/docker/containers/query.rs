@@ -94,7 +94,7 @@ pub(super) fn changes(context: &Context, request: &mut Request) -> Result<Respon
 pub(super) fn top(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let container = context.engine.find(request.name())?;
     if !container.state.status.is_active() {
-        return Err(ApiError::conflict(format!("Container {} is not running", container.id())));
+        return Err(ApiError::conflict(format!("container {} is not running", container.id())));
     }
     let options: Vec<_> = request.query("ps_args").unwrap_or_default().split_whitespace().map(str::to_owned).collect();
     let mut rows = context.engine.top(&container, &options)?.into_iter();

@@ -61,6 +61,8 @@ fn settings(engine: &Engine) -> Value {
         "GenericResources": null,
         "Isolation": "",
         "InitBinary": "shoal-monitor",
+        "CDISpecDirs": engine::host::cdi::folders().iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
+        "FirewallBackend": {"Driver": "nftables"},
         "ContainerdCommit": no_commit,
         "RuncCommit": no_commit,
         "InitCommit": no_commit,

@@ -120,5 +120,5 @@ fn side(length: u64) -> u16 {
 }
 
 pub(super) fn not_running(container: &Container) -> ApiError {
-    ApiError::conflict(format!("Container {} is not running", container.id()))
+    ApiError::conflict(format!("container {} is not running", container.id()))
 }
