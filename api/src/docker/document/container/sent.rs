@@ -55,9 +55,12 @@ impl Sent {
         };
         let mut host_config = select(json!(host), HOST_CONFIG);
         host_config["Mounts"].as_array_mut().into_iter().flatten().for_each(omit_zeros);
+        if matches!(host.network_mode.as_str(), "" | "default") {
+            host_config["NetworkMode"] = engine::network::DEFAULT.into();
+        }
         // These values ask for a default or name a container. `inspect` shows what they became.
         host_config.retain(|field, value| match field.as_str() {
-            "NetworkMode" => !matches!(host.network_mode.split(':').next(), Some("" | "default" | "container")),
+            "NetworkMode" => !host.network_mode.starts_with("container:"),
             "Runtime" => !host.runtime.is_empty(),
             "ConsoleSize" => host.console_size.len() == 2,
             "MaskedPaths" | "ReadonlyPaths" => !value.is_null(),
@@ -84,6 +87,11 @@ impl Sent {
         }
         if let Some(driver) = document.pointer_mut("/HostConfig/LogConfig/Type") {
             *driver = record.config.logging.driver().into();
+        }
+        // docker repeats the MAC address that was chosen for the main network.
+        let main = document["HostConfig"]["NetworkMode"].as_str().and_then(|name| record.config.endpoints.get(name));
+        if let Some(mac) = main.and_then(|endpoint| endpoint.mac.as_deref()) {
+            document["Config"]["MacAddress"] = mac.into();
         }
         add_image_defaults(record, &mut document["Config"]);
         if let Some(points) = document["Mounts"].as_array_mut() {
