@@ -70,7 +70,7 @@ impl Engine {
                     _ => hosts::LOOPBACK.to_owned(),
                 };
                 write(&container.data, "hosts", &hosts::text(base, config, links, attachments, &name))?;
-                write(&container.data, "resolv.conf", &self.resolver(container, mode, attachments)?)?;
+                write(&container.data, "resolv.conf", &self.resolver(container, mode, &nameservers(attachments))?)?;
                 container.data.clone()
             }
         };
@@ -108,19 +108,21 @@ impl Engine {
         let mode = Mode::Networks(Vec::new());
         let name = hostname(&container.record);
         let hosts = |attachments| hosts::text(String::new(), &container.record.config, &[], attachments, &name);
-        let resolver = |attachments| self.resolver(container, &mode, attachments);
+        let resolver = |servers: Vec<IpAddr>| self.resolver(container, &mode, &servers);
         // Skip the update if the container has made the file too large or written invalid UTF-8 to
         // it (`held` then returns `None`).
         if let Some(text) = held(&container.data.join("hosts")) {
             write(&container.data, "hosts", &edited(&text, &hosts(before), &hosts(after)))?;
         }
-        if held(&container.data.join("resolv.conf")) == Some(resolver(before)?) {
-            write(&container.data, "resolv.conf", &resolver(after)?)?;
+        // A container that an older version started has the gateways in its file.
+        let unedited = [resolver(nameservers(before))?, resolver(gateway_resolvers(before))?];
+        if held(&container.data.join("resolv.conf")).is_some_and(|text| unedited.contains(&text)) {
+            write(&container.data, "resolv.conf", &resolver(nameservers(after))?)?;
         }
         Ok(())
     }
 
-    fn resolver(&self, container: &Container, mode: &Mode, attachments: &[Attachment]) -> Result<String, EngineError> {
+    fn resolver(&self, container: &Container, mode: &Mode, resolvers: &[IpAddr]) -> Result<String, EngineError> {
         let config = &container.record.config;
         let server = |text: &String| {
             text.parse::<IpAddr>().map_err(|_| EngineError::Invalid(format!("--dns {text:?}: expected an IP address")))
@@ -130,12 +132,20 @@ impl Engine {
             search: config.dns_search.clone(),
             options: config.dns_options.clone(),
         };
-        let resolvers: Vec<IpAddr> = match resolv::Redirect::of(attachments) {
-            Some(_) => vec![resolv::EMBEDDED.into()],
-            None => attachments.iter().flat_map(|attachment| &attachment.nameservers).copied().collect(),
-        };
-        Ok(resolv::conf(&host_resolver(mode), &resolvers, &wanted, matches!(mode, Mode::Host)))
+        Ok(resolv::conf(&host_resolver(mode), resolvers, &wanted, matches!(mode, Mode::Host)))
     }
+}
+
+/// Returns the addresses at which a container reaches the resolvers of its networks.
+fn nameservers(attachments: &[Attachment]) -> Vec<IpAddr> {
+    match resolv::Redirect::of(attachments) {
+        Some(_) => vec![resolv::EMBEDDED.into()],
+        None => gateway_resolvers(attachments),
+    }
+}
+
+fn gateway_resolvers(attachments: &[Attachment]) -> Vec<IpAddr> {
+    attachments.iter().flat_map(|attachment| &attachment.nameservers).copied().collect()
 }
 
 /// Maximum number of bytes to read from a file that the container can modify, such as its
