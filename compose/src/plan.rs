@@ -101,18 +101,21 @@ pub fn refer_by_id(config: &mut ContainerConfig, name: &str, id: &str) {
     }
 }
 
-/// Passes the anonymous volumes among the mounts of an `old` container on to its replacement.
+/// Passes the volumes among the mounts of an `old` container on to its replacement.
 ///
 /// A volume is passed on if the replacement would get an anonymous volume at the same path, either
-/// from its `new` mounts or from `image_volumes`, the paths that its image declares.
+/// from its `new` mounts or from `image_volumes`, the paths that its image declares. As in docker
+/// compose, the replacement mounts the volume by name, so `down -v` and `rm -v` keep it.
 pub fn inherit_volumes(old: &[Mount], new: &mut Vec<Mount>, image_volumes: &[String]) {
-    for volume in old.iter().filter(|mount| mount.kind == MountKind::Volume && mount.anonymous) {
+    for volume in old.iter().filter(|mount| mount.kind == MountKind::Volume) {
         let is_same_path = |path: &str| path.trim_end_matches('/') == volume.target.trim_end_matches('/');
         match new.iter_mut().find(|mount| is_same_path(&mount.target)) {
             Some(mount) if mount.kind == MountKind::Volume && mount.source.is_empty() => {
-                (mount.source, mount.anonymous) = (volume.source.clone(), true);
+                (mount.source, mount.anonymous) = (volume.source.clone(), false);
             }
-            None if image_volumes.iter().any(|path| is_same_path(path)) => new.push(volume.clone()),
+            None if image_volumes.iter().any(|path| is_same_path(path)) => {
+                new.push(Mount { anonymous: false, ..volume.clone() })
+            }
             Some(_) | None => {}
         }
     }
@@ -196,6 +199,7 @@ mod tests {
         ];
         inherit_volumes(&old, &mut new, &["/image".to_owned()]);
         let sources: Vec<&str> = new.iter().map(|mount| mount.source.as_str()).collect();
-        assert_eq!(sources, ["a", "e", "", "b"]);
+        assert_eq!(sources, ["a", "e", "named", "b"]);
+        assert!(new.iter().all(|mount| !mount.anonymous));
     }
 }

@@ -87,7 +87,7 @@ pub(super) fn run(
         Template::check_all(session, needed)?;
     }
     handle_orphans(session, &existing, options)?;
-    let members = match resources.provide(session, options.yes)? {
+    let members = match resources.provide(session, graph, options.yes)? {
         resources::Effect::None if is_unchanged => {
             let kept = existing.iter().filter(|member| graph.contains(&member.service) && !member.is_one_off());
             kept.map(|member| converger.keep(member)).collect()
@@ -259,11 +259,14 @@ impl<'a> Converger<'a> {
         template.create(config, Some(["Recreate", "Recreated"]), Some(&remove_old))
     }
 
-    /// Stops the services that depend on `service` with `restart: true`. They start again with the
-    /// rest of the project.
+    /// Stops the services that depend directly on `service` with `restart: true`. They start again
+    /// with the rest of the project.
     fn stop_dependants(&self, service: &str) -> Result<(), Error> {
         let dependants = self.graph.with_restarted(&[service.to_owned()]).without(service);
         parallel::in_order(&dependants, Direction::DependantsFirst, |dependant| {
+            if !self.graph.dependencies(dependant).any(|(name, edge)| name == service && edge.restart) {
+                return Ok(());
+            }
             let mut running = of_service(self.existing, dependant);
             running.retain(|member| {
                 member.is_active() && !member.is_one_off() && locked(&self.stopped).insert(member.id().to_owned())

@@ -58,7 +58,7 @@ pub(super) fn remove_project(session: &Session<'_>, args: &Args) -> Result<(), E
         .filter(|member| removes_orphans || !member.is_one_off())
         .cloned()
         .partition(|member| graph.contains(&member.service));
-    orphans.retain(|member| removes_orphans && (session.is_orphan(member) || is_unknown(&member.service)));
+    orphans.retain(|member| removes_orphans && session.is_orphan(member));
     // `--volumes` covers only the selected services, so orphans leave their anonymous volumes.
     parallel::each(&orphans, |member| session.stop_and_remove(member, args.timeout, false))?;
     parallel::in_order(&graph, Direction::DependantsFirst, |service| {

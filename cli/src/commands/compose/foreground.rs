@@ -39,6 +39,8 @@ pub(super) enum Abort {
 /// The options of a foreground `up`.
 #[derive(Debug)]
 pub(super) struct Options {
+    /// The services on the command line, or none for the whole project.
+    pub(super) named: Vec<String>,
     /// The services whose output is printed.
     pub(super) attached: BTreeSet<String>,
     pub(super) abort: Abort,
@@ -184,7 +186,7 @@ impl Foreground<'_> {
                 Stage::Running if code.is_some() => {
                     stage = Stage::Stopping;
                     scope.spawn(|| {
-                        let stopped = order::stop(self.session, self.graph, self.options.timeout);
+                        let stopped = order::stop(self.session, &self.owned(), self.options.timeout);
                         self.sender.send(Message::Finished(stopped)).ok();
                     });
                 }
@@ -290,10 +292,18 @@ impl Foreground<'_> {
         });
     }
 
-    /// Kills all containers of the started services. This ignores the `--parallel` limit, because
+    /// Returns the services that stop with the command. Dependencies that it neither names nor
+    /// waits for keep running.
+    fn owned(&self) -> Graph {
+        let named = self.graph.only(&self.options.named);
+        let others = self.graph.services().filter(|service| !named.contains(service) && !self.options.watches(service));
+        others.fold(self.graph.clone(), Graph::without)
+    }
+
+    /// Kills all containers of the owned services. This ignores the `--parallel` limit, because
     /// slow graceful stops may already have used it up.
     fn kill(&self) -> Result<(), Error> {
-        let mut members = self.session.members_of(self.graph, OneOffs::Exclude)?;
+        let mut members = self.session.members_of(&self.owned(), OneOffs::Exclude)?;
         members.retain(Member::is_active);
         parallel::each(&members, |member| {
             let kill = || self.session.engine.stop(member.id(), Some("KILL"), Some(0));

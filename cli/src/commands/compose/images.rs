@@ -45,6 +45,11 @@ impl Pull {
         Self { pull: Some("missing".to_owned()), ..Self::default() }
     }
 
+    /// Returns the flags of `--no-build`.
+    pub(super) fn without_builds() -> Self {
+        Self { no_build: true, ..Self::default() }
+    }
+
     /// Returns these flags with `--build`. `quiet` adds `--quiet-build`.
     pub(super) fn building(self, quiet: bool) -> Self {
         Self { build: true, quiet_build: self.quiet_build || quiet, ..self }

@@ -55,7 +55,7 @@ pub(crate) struct Restart {
 /// Send a signal to the containers of services
 #[derive(Debug, clap::Args)]
 pub(crate) struct Kill {
-    /// Also signal containers of services that are not in the compose file
+    /// Also signal containers of services that are inactive or not in the compose file
     #[arg(long)]
     remove_orphans: bool,
     /// Signal to send
@@ -131,7 +131,7 @@ pub(crate) fn kill(global: &Global, args: &Kill) -> Result<ExitCode, Error> {
     let session = Session::open(global, &args.names.services)?;
     let mut members = session.select(&args.names.services, OneOffs::Include)?;
     if args.names.services.is_empty() && session.removes_orphans(args.remove_orphans) {
-        members.extend(session.members()?.into_iter().filter(|member| !session.declares(&member.service)));
+        members = session.members()?;
     }
     members.retain(Member::is_active);
     if members.is_empty() {

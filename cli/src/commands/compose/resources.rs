@@ -32,8 +32,9 @@ pub(super) enum Effect {
 }
 
 impl Needed {
-    /// Collects the networks and volumes of the services in `graph`.
+    /// Collects the networks and volumes of the services in `graph` and of their dependencies.
     pub(super) fn of(session: &Session<'_>, graph: &Graph) -> Result<Self, Error> {
+        let graph = &session.graph.with_dependencies(&graph.services().map(str::to_owned).collect::<Vec<_>>());
         let (source, only) = (session.files()?, Some(graph).filter(|_| !session.global.compose.project.all_resources));
         let networks = source.networks(only).map(source::network).collect::<Result<_, _>>()?;
         Ok(Self { networks, volumes: source.volumes(only).map(source::volume).collect::<Result<_, _>>()? })
@@ -59,13 +60,14 @@ impl Needed {
     }
 
     /// Creates the missing networks and volumes, and recreates those whose settings have changed.
+    /// A new network may stop only the services in `graph`, because nothing would start the others.
     /// `yes` allows recreating a volume without a prompt.
-    pub(super) fn provide(&self, session: &Session<'_>, yes: bool) -> Result<Effect, Error> {
+    pub(super) fn provide(&self, session: &Session<'_>, graph: &Graph, yes: bool) -> Result<Effect, Error> {
         let mut effect = Effect::None;
         for Resource { key, name, settings } in &self.networks {
             let Some(settings) = settings else { continue };
             let failed = |error: Error| error.context(format!("failed to create network {name}"));
-            effect = effect.max(provide_network(session, key, settings).map_err(failed)?);
+            effect = effect.max(provide_network(session, graph, key, settings).map_err(failed)?);
         }
         for Resource { key, name, settings } in &self.volumes {
             let Some(settings) = settings else { continue };
@@ -81,7 +83,12 @@ fn missing_external(kind: &str, name: &str) -> Error {
         .hint(format!("create it with `shoal {kind} create {name}`"))
 }
 
-fn provide_network(session: &Session<'_>, key: &str, settings: &network::Create) -> Result<Effect, Error> {
+fn provide_network(
+    session: &Session<'_>,
+    graph: &Graph,
+    key: &str,
+    settings: &network::Create,
+) -> Result<Effect, Error> {
     // `attachable` changes no behaviour, so a new value is no reason to recreate the network.
     let network::Create {
         name,
@@ -105,7 +112,8 @@ fn provide_network(session: &Session<'_>, key: &str, settings: &network::Create)
         {
             return Ok(effect);
         }
-        let attached = running_on(session, name)?;
+        let mut attached = running_on(session, name)?;
+        attached.retain(|member| graph.contains(&member.service) && !member.is_one_off());
         check_replaceable(session, &found, &attached)?;
         parallel::each(&attached, |member| session.stop(member, Timeout::default()))?;
         session.progress.step("Network", name, ["Removing", "Removed"], || remove_network(session, name))?;
@@ -137,7 +145,7 @@ fn check_replaceable(session: &Session<'_>, network: &network::Network, ours: &[
     match members.iter().find(|member| ours.iter().all(|own| own.id() != member.attachment.container)) {
         Some(other) => {
             Err(Error::new(format!("its settings have changed, but container {} is attached to it", other.name))
-                .hint("stop or disconnect that container first"))
+                .hint("stop or disconnect that container first, or include its service in `shoal compose up`"))
         }
         None => Ok(()),
     }

@@ -158,9 +158,9 @@ impl<'a> Session<'a> {
         !self.files().and_then(|source| source.service(service)).is_ok_and(|service| service.attach == Some(false))
     }
 
-    /// Returns true for a container of an unknown service, and for an exited one-off container.
+    /// Returns true for a replica of an unknown service, and for an exited one-off container.
     pub(super) fn is_orphan(&self, member: &Member) -> bool {
-        !self.declares(&member.service) || member.is_one_off() && member.status() == Status::Exited
+        if member.is_one_off() { member.status() == Status::Exited } else { !self.declares(&member.service) }
     }
 
     /// Returns true if `--remove-orphans` was given (`flag`) or `COMPOSE_REMOVE_ORPHANS` is set.

@@ -153,7 +153,8 @@ pub(crate) fn scale(global: &Global, args: &Scale) -> Result<ExitCode, Error> {
     let names: Vec<String> = args.scale.iter().map(|(service, _)| service.clone()).collect();
     let session = Session::load(global, &names)?.scaled(&args.scale)?;
     let graph = session.selection(&names, args.no_deps);
-    let members = converge::run(&session, &graph, &graph, &Options::standard())?.members;
+    let options = Options { pull: Pull::without_builds(), ..Options::standard() };
+    let members = converge::run(&session, &graph, &graph, &options)?.members;
     order::start(&session, &graph, &members, &|member| session.engine.start(member.id()))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -250,5 +251,6 @@ fn foreground_options(session: &Session<'_>, graph: &Graph, args: &Up) -> Result
     };
     let exit_code_from = exit_code_from.clone();
     let (timeout, prefix, timestamps) = (args.timeout, args.prefix, args.timestamps);
-    Ok(foreground::Options { attached, abort, exit_code_from, timeout, prefix, timestamps })
+    let named = args.create.names.services.clone();
+    Ok(foreground::Options { named, attached, abort, exit_code_from, timeout, prefix, timestamps })
 }
