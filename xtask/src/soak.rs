@@ -116,6 +116,7 @@ fn compose(count: u32, seed: Option<u32>, first: Option<u32>, args: &[String]) -
     let range = range.join(",");
     let mut command = Command::new(suite::binary("compose")?);
     command.args(["generated_sequences", "--ignored", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+    command.env("SHOAL_COMPOSE_PACKAGE", crate::clients::dockerd::COMPOSE);
     command.env("SHOAL_COMPOSE_SEED", seed.unwrap_or(1).to_string());
     command.env("SHOAL_COMPOSE_SEQUENCES", crate::bench::value(args, "--only").unwrap_or(&range));
     shell::status(command)

@@ -24,6 +24,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const WORKERS: usize = 6;
 
 #[test]
+fn recorded_sequences_end_as_under_docker_compose() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("suites/compose/sequences/recorded");
+    let engine = Engine::shoal();
+    for file in std::fs::read_dir(&folder).expect("the transcripts exist").flatten() {
+        let name = file.file_name().to_string_lossy().into_owned();
+        let numbers: Vec<usize> = name.split(['-', '.']).flat_map(str::parse).collect();
+        let sequence = Sequence::new(&folder, numbers[0], numbers[1]);
+        assert!(!sequence.compare(&engine.run(&sequence.steps)).differs, "{name} differs");
+    }
+}
+
+#[test]
 #[ignore = "needs dockerd; run it with `cargo xtask soak compose`"]
 fn generated_sequences_end_as_under_docker_compose() {
     let numbers = |name: &str| -> Vec<usize> {
@@ -34,7 +46,9 @@ fn generated_sequences_end_as_under_docker_compose() {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("compose-sequences");
     std::fs::create_dir_all(&folder).expect("the target folder is writable");
     let all: Vec<_> = numbers("SHOAL_COMPOSE_SEQUENCES").iter().map(|n| Sequence::new(&folder, seed, *n)).collect();
-    let peer = Engine::docker().version();
+    // The docker compose of conda-forge does not know its own version.
+    let package = std::env::var("SHOAL_COMPOSE_PACKAGE").expect("xtask names the package");
+    let peer = format!("{package} on dockerd {}", engine::text(&Engine::docker().get("/version")["Version"]));
     let is_missing = |sequence: &&Sequence| sequence.recorded().is_none_or(|(version, _)| version != peer);
     on_engines(&all.iter().filter(is_missing).collect::<Vec<_>>(), Engine::docker, |engine, sequence| {
         sequence.save("txt", &peer, &engine.run(&sequence.steps));

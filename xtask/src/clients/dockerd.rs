@@ -17,7 +17,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("usr/bin", "containerd-shim-runc-v2"),
     ("usr/libexec/docker/cli-plugins", "docker-buildx"),
 ];
-const COMPOSE: &str = "docker-compose=5.5.1";
+pub(crate) const COMPOSE: &str = "docker-compose=5.5.1";
 
 /// Unpacks packages into the folder `$0`. apt gets its own state, so the machine's is unchanged.
 const UNPACK: &str = r#"

@@ -46,12 +46,6 @@ impl Engine {
         self
     }
 
-    /// Returns the versions of docker compose and dockerd.
-    pub(super) fn version(&self) -> String {
-        let compose = self.cmd("compose version --short").ok();
-        format!("docker compose {} on dockerd {}", compose.trim(), text(&self.get("/version")["Version"]))
-    }
-
     /// Returns the facts after each step, and removes the project.
     pub(super) fn run(&self, steps: &[Step]) -> Vec<Facts> {
         let (folder, mut observer) = (self.host.root().join("p"), Observer::default());

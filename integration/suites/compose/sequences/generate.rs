@@ -220,6 +220,14 @@ impl Project {
         profile.to_owned() + &command.replace("SERVICE", &self.services[random.below(self.services.len())].name)
     }
 
+    pub(super) fn has_dependency(&self, name: &str) -> bool {
+        self.services.iter().skip(1).any(|service| service.name == name && service.dependency.is_some())
+    }
+
+    pub(super) fn has_profile(&self, name: &str) -> bool {
+        self.services.iter().any(|service| service.name == name && !service.profiles.is_empty())
+    }
+
     /// Returns the compose file, with one line for each service.
     pub(super) fn file(&self) -> String {
         let mut services = String::new();
