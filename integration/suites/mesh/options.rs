@@ -253,3 +253,18 @@ fn service_logs_fails_if_a_node_does_not_answer() {
     assert!(logs().run().expect_failure().stderr.contains("its node"));
     let _ = logs().args(["--grep", "a"]).run().expect_failure();
 }
+
+/// dockerd 28.5.2 starts the failed revision instead.
+#[test]
+fn a_replica_that_crashes_in_a_paused_update_keeps_its_revision() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let _ = create(node, "web", "--restart-delay 100ms").ok();
+    let old = container(node, "web");
+    let _ = node.shoal("service update -d --no-resolve-image --image localhost/absent web".split(' ')).ok();
+    eventually("the update is paused", PATIENCE, || {
+        (node.json(&["service", "ls"])[0]["rollout"]["state"] == "paused").then_some(())
+    });
+    let _ = node.shoal(["kill", &old]).ok();
+    eventually("the old image runs again", PATIENCE, || (container(node, "web") != old).then_some(()));
+}
