@@ -92,3 +92,22 @@ networks: {default: {labels: {v: "${V:-1}"}, ipam: {config: [{subnet: 10.79.0.0/
         assert!(answer.contains("10.79.0.50"), "{name}: {answer}");
     }
 }
+
+#[test]
+fn an_upgrade_keeps_the_configuration_hash_of_a_service() {
+    let app = App::of_shoal(
+        "upgrade",
+        r#"
+services:
+  web:
+    image: localhost/bb:1
+    volumes: ["/a:/a", {type: bind, source: /b, target: /b}, "data:/data", /anonymous]
+    networks: {default: {gw_priority: 5, aliases: [www]}}
+    ports: ["8080:80"]
+    healthcheck: {test: "true"}
+volumes: {data: }
+"#,
+    );
+    // Containers of earlier versions carry this hash. With another one, `up` would recreate them.
+    assert_eq!(app.ok("config --hash web"), "web d42f1ac7011e5d694b1da4c2efe9b3b128f23a5150cb94487c75327795133c18");
+}

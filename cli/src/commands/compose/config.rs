@@ -2,7 +2,7 @@
 
 use super::files;
 use super::source::Source;
-use super::template::hash;
+use super::template::service_hash;
 use crate::commands::Global;
 use crate::commands::image::open_store;
 use crate::commands::image::registry_args::{self, block_on};
@@ -134,8 +134,8 @@ fn hashes(global: &Global, services: &str) -> Result<String, Error> {
         names = source.project.services.keys().cloned().collect();
     }
     let line = |name: &String| {
-        let settings = (source.container(name, &BTreeMap::new())?, source.inline_files(name)?);
-        Ok(format!("{name} {}\n", hash(&settings)?))
+        let (config, files) = (source.container(name, &BTreeMap::new())?, source.inline_files(name)?);
+        Ok(format!("{name} {}\n", service_hash(source.service(name)?, config, &files)?))
     };
     names.iter().map(line).collect()
 }

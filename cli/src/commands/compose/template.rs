@@ -77,7 +77,7 @@ impl<'a> Template<'a> {
     ) -> Result<Self, Error> {
         let source = session.files()?;
         let (mut config, files) = (source.container(service, first_ids)?, source.inline_files(service)?);
-        let hash = hash(&(&config, &files))?;
+        let hash = service_hash(source.service(service)?, config.clone(), &files)?;
         Self::locate_api_socket(session, service, &mut config)?;
         let image = images.get(service).cloned().unwrap_or_default();
         config.labels.extend(source.project.labels(service));
@@ -222,6 +222,22 @@ fn key_of(flag: &str) -> Option<String> {
 
 fn of_service(service: &str, error: Error) -> Error {
     error.context(format!("failed to create service {service}"))
+}
+
+/// Returns the configuration hash of a service. It leaves out the settings that older versions did
+/// not derive from the same file, so that an upgrade recreates no container.
+pub(super) fn service_hash(
+    service: &compose::Service,
+    mut config: ContainerConfig,
+    files: &[InlineFile],
+) -> Result<String, Error> {
+    for mount in &mut config.mounts {
+        let own = service.volumes.iter().find(|volume| volume.target == mount.target);
+        mount.create_source &= own.and_then(|volume| volume.bind.as_ref()?.create_host_path).is_some();
+    }
+    // The order of the networks already reflects their priorities.
+    config.endpoints.values_mut().for_each(|endpoint| endpoint.gw_priority = None);
+    hash(&(config, files))
 }
 
 /// Returns the SHA-256 of the JSON form of `value`, in hexadecimal.
