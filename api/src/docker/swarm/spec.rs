@@ -7,14 +7,11 @@ use crate::docker::document::catalog::{Catalog, NETWORKS_LABEL};
 use crate::docker::document::service::{MS, PLATFORMS_CONSTRAINT};
 use crate::docker::error::ApiError;
 use crate::docker::mesh_node::refuse;
-use container::{Amount, LogConfig};
+use container::{Amount, Endpoint, InterfaceSettings, LogConfig};
 use scheduler::service::{Mode, Placement, Port, RestartPolicy, ServiceSpec, Template, UpdateConfig};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The option of a network attachment that lists sysctls for its interface.
-const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
 /// Docker's `ServiceSpec`.
 #[derive(Debug, Default, Deserialize)]
@@ -245,11 +242,11 @@ impl<'a> Translator<'a> {
             // An instance joins the mesh's network first, and then the local ones in their order.
             let index = if overlay.is_some() { 0 } else { spec.template.container.networks.len() + 1 };
             for (key, value) in driver_opts {
-                if key == SYSCTLS_OPTION {
-                    spec.template.container.sysctls.extend(interface_sysctls(&value, index)?);
-                } else {
+                let sysctls = interface_sysctls(&key, value, index)?;
+                if sysctls.is_empty() {
                     self.warnings.push(format!("the option {key} of network {target} has no effect"));
                 }
+                spec.template.container.sysctls.extend(sysctls);
             }
             match overlay {
                 Some(overlay) => drop(overlays.insert(overlay.name.as_str())),
@@ -270,17 +267,13 @@ impl<'a> Translator<'a> {
     }
 }
 
-/// Converts the value of [`SYSCTLS_OPTION`] to the sysctls of the interface with this number.
-fn interface_sysctls(list: &str, index: usize) -> Result<Vec<(String, String)>, ApiError> {
-    let parse = |setting: &str| {
-        let (key, value) = setting.split_once('=')?;
-        let ["net", family, group, "IFNAME" | "ifname", name] = key.split('.').collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        Some((format!("net.{family}.{group}.eth{index}.{name}"), value.to_owned()))
-    };
-    let sysctls: Option<Vec<_>> = list.split(',').map(parse).collect();
-    sysctls.ok_or_else(|| ApiError::bad_request(format!("{SYSCTLS_OPTION}: {list:?} is not net.X.Y.IFNAME.Z=VALUE")))
+/// Returns the sysctls that a driver option sets on the interface with this number.
+fn interface_sysctls(key: &str, value: String, index: usize) -> Result<Vec<(String, String)>, ApiError> {
+    let endpoint = Endpoint { driver_options: [(key.to_owned(), value)].into(), ..Endpoint::default() };
+    let settings = InterfaceSettings::of(&endpoint).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let interface = format!("eth{index}");
+    let name = |path: &str| path.trim_start_matches("/proc/sys/").replace('/', ".");
+    Ok(settings.sysctls(&interface).map(|(path, value)| (name(&path), value.to_owned())).collect())
 }
 
 /// Parses the value of an enumeration that docker and the scheduler spell alike. An empty text
