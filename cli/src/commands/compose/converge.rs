@@ -86,6 +86,7 @@ pub(super) fn run(
     if !is_unchanged || graph != needed {
         Template::check_all(session, needed)?;
     }
+    converger.check_paused()?;
     handle_orphans(session, &existing, options)?;
     let members = match resources.provide(session, graph, options.yes)? {
         resources::Effect::None if is_unchanged => {
@@ -167,6 +168,20 @@ impl<'a> Converger<'a> {
     fn is_unchanged(&self) -> bool {
         let keeps_all = |plan: ServicePlan<'_>| plan.actions.iter().all(|action| matches!(action, Action::Keep(_)));
         self.graph.services().all(|service| self.plan(service).is_ok_and(keeps_all))
+    }
+
+    /// Fails if a container that would be kept is paused, because it could not be started.
+    fn check_paused(&self) -> Result<(), Error> {
+        let paused = self.existing.iter().filter(|member| member.status() == Status::Paused);
+        for member in paused.filter(|member| self.graph.contains(&member.service)) {
+            let ServicePlan { members, actions, template: _ } = self.plan(&member.service)?;
+            if actions.iter().any(|action| matches!(action, Action::Keep(index) if members[*index].id() == member.id()))
+            {
+                return Err(Error::new(format!("container {} is paused", member.name()))
+                    .hint(format!("`shoal compose unpause {}` resumes it", member.service)));
+            }
+        }
+        Ok(())
     }
 
     /// Applies the plans of all services and returns their containers.

@@ -68,7 +68,7 @@ impl Difference<'_> {
         else {
             return false;
         };
-        (self.has("run") || self.has("scale"))
+        self.has("run")
             && is_new(self.theirs)
             && is_new(self.ours)
             && theirs.split(' ').all(|used| ours.contains(used) || used.contains('@'))
@@ -78,9 +78,10 @@ impl Difference<'_> {
     fn refuses_early(&self) -> bool {
         let lacks_image = says(self.ours, "is not stored locally")
             && (says(self.theirs, "No such image") || self.step.command.ends_with("=0"));
-        let is_in_use = says(self.ours, "is attached to it") && says(self.theirs, "has active endpoints");
+        let is_in_use = says(self.ours, "failed to create network") && says(self.theirs, "has active endpoints");
+        let is_paused = says(self.ours, "is paused") && says(self.theirs, "cannot start a paused container");
         let ours = self.ours.get(self.key);
-        (lacks_image || is_in_use)
+        (lacks_image || is_in_use || is_paused)
             && (self.key == "exit" || ours == self.before.get(self.key) || ours.is_some_and(|is| is == "kept"))
     }
 
