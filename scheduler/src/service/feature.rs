@@ -48,6 +48,8 @@ pub enum Feature {
     TemplatedFiles,
     /// Reservations of generic resources.
     GenericResources,
+    /// A route that passes on repeated slashes.
+    KeepSlashes,
 }
 
 impl Feature {
@@ -66,6 +68,7 @@ impl Feature {
         Self::ImageHealthCheck,
         Self::TemplatedFiles,
         Self::GenericResources,
+        Self::KeepSlashes,
     ];
 
     /// Returns the name under which the feature is stored and shown. It must never change.
@@ -85,6 +88,7 @@ impl Feature {
             Self::ImageHealthCheck => "image-health-check",
             Self::GenericResources => "generic-resources",
             Self::TemplatedFiles => "templated-files",
+            Self::KeepSlashes => "keep-slashes",
         }
     }
 
@@ -97,6 +101,7 @@ impl Feature {
             Self::Jobs => spec.mode.is_job(),
             Self::DeviceRequests => !container.device_requests.is_empty(),
             Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
+            Self::KeepSlashes => spec.routes.iter().any(|route| route.upstream.keep_slashes),
             Self::Standby => false,
             Self::GenericResources => !spec.template.generic_resources.is_empty(),
             Self::TemplatedFiles => spec.template.files.iter().any(|file| file.templated),
@@ -186,6 +191,15 @@ mod tests {
         });
         let placement = json!({"constraints": ["node.labels.Disk==SSD", "node.platform.arch==amd64"]});
         assert!(required(json!({"template": template, "placement": placement, "ports": [{"target": 80}]})).is_empty());
+    }
+
+    #[test]
+    fn a_route_that_keeps_slashes_needs_its_own_feature() {
+        let mut spec = ServiceSpec::new("web", "a");
+        spec.routes.push(ingress::Route::from_address("a.test").unwrap());
+        assert_eq!(spec.required_features(), BTreeSet::from([Feature::ServiceRoutes]));
+        spec.routes[0].upstream.keep_slashes = true;
+        assert!(spec.required_features().contains(&Feature::KeepSlashes));
     }
 
     #[test]
