@@ -399,6 +399,11 @@ fn data_kept_by_no_prune_stays_until_gc() {
     }
     let blobs = || std::fs::read_dir(scratch.join("root/data/images/blobs/sha256")).expect("a store").count();
     shoal(&scratch, &["rmi", "--no-prune", "kept"]).ok();
+    // Neither a refused removal nor that of a second name keeps anything.
+    shoal(&scratch, &["tag", "other", "second"]).ok();
+    let id = shoal(&scratch, &["image", "inspect", "-f", "{{.Id}}", "other"]).ok();
+    let _ = shoal(&scratch, &["rmi", "--no-prune", id.trim()]).run().expect_failure();
+    shoal(&scratch, &["rmi", "--no-prune", "second"]).ok();
     shoal(&scratch, &["rmi", "other"]).ok();
     assert_eq!(blobs(), 3);
     shoal(&scratch, &["image", "gc"]).ok();

@@ -36,10 +36,11 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 
 fn remove(images: &Images, text: &str, args: &Args) -> Result<(), ImageError> {
     let removal = images.removal(text)?;
-    if args.no_prune {
+    let effects = images.remove(&removal, args.force)?;
+    if args.no_prune && effects.iter().any(|effect| matches!(effect, Removed::Deleted(_))) {
         images.store.retain(&removal.image.target)?;
     }
-    for effect in images.remove(&removal, args.force)? {
+    for effect in effects {
         match effect {
             Removed::Untagged(name) => println!("Untagged: {name}"),
             Removed::Deleted(id) => println!("Deleted: {id}"),
