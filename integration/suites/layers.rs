@@ -392,6 +392,16 @@ fn import_names_the_damage_of_a_compressed_file() {
 }
 
 #[test]
+fn an_archive_that_is_cut_within_padding_is_refused() {
+    // dockerd 28.5 accepts it, although the later files are lost.
+    let scratch = Scratch::new("cutpadding");
+    let whole = archive(&scratch, "whole", "echo marker > f", "f");
+    let data = whole.windows(6).position(|bytes| bytes == b"marker").expect("the archive is not compressed");
+    let said = shoal(&scratch, &["import", "-"]).input(&whole[..data + 100]).run().expect_failure().stderr;
+    assert!(said.contains("within an entry"), "{said}");
+}
+
+#[test]
 fn data_kept_by_no_prune_stays_until_gc() {
     let scratch = Scratch::new("noprune");
     for name in ["kept", "other"] {

@@ -163,9 +163,11 @@ impl<R: Read> Reader<R> {
     pub fn next_entry(&mut self) -> Result<Option<Entry>, TarError> {
         self.skip(self.remaining)?;
         self.remaining = 0;
+        let data_end = self.position;
         match self.skip_padding() {
             // Some clients omit the last padding: see `findings/docker_build_unpadded_tar.sh`.
-            Err(TarError::Truncated { .. }) => self.ended = true,
+            // A part of the padding means that the archive was cut, and entries may be missing.
+            Err(TarError::Truncated { at }) if at == data_end => self.ended = true,
             skipped => skipped?,
         }
         let mut pax: Option<Pax> = None;
