@@ -464,6 +464,11 @@ fn macvlan_container_gets_an_address_on_the_hosts_lan() {
     assert_eq!(ask(&client.netns_path(), address, 80), Some(format!("box {other}")));
     let refused = host.shoal(["run", "--rm", "--network", "lost", "localhost/net:1", "true"]).run().expect_failure();
     assert!(refused.stderr.contains("interface eth7"), "{}", refused.stderr);
+    let _ = host.shoal(["network", "disconnect", "lan", "box"]).ok();
+    let unknown = "--driver-opt=com.docker.network.endpoint.sysctls=net.ipv4.conf.IFNAME.unknown=1";
+    let _ = host.shoal(["network", "connect", unknown, "lan", "box"]).run().expect_failure();
+    let interfaces = host.shoal(["exec", "box", "cat", "/proc/net/dev"]).ok();
+    assert!(!interfaces.contains("eth"), "a failed connect left its interface: {interfaces}");
     let _ = host.shoal(["rm", "-f", "box"]).ok();
     let _ = host.shoal(["network", "rm", "lan", "lost"]).ok();
     assert!(host.cmd("ip").args(["-o", "link"]).ok().contains("eth0"), "the parent interface must remain");

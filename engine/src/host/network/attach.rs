@@ -117,7 +117,11 @@ impl Networks {
             }
             Driver::Macvlan => link_macvlan(network, &mut host, &netns, mac, &out.interface)?,
         }
-        configure(network, request, &mut inside, out)?;
+        if let Err(error) = configure(network, request, &mut inside, out) {
+            // A macvlan interface has no end on the host by which `detach` could remove it.
+            let _ = link::remove(&mut inside, &out.interface);
+            return Err(error);
+        }
         // If the host's DNS servers listen only on loopback, containers cannot reach them. In that
         // case, point the container at shoal's resolver, which runs on the host and can forward the
         // queries.
