@@ -46,6 +46,7 @@ pub struct Template {
 enum Node {
     Text(String),
     Print(Pipeline),
+    Declare(String, Pipeline),
     Set(String, Pipeline),
     If(Pipeline, Vec<Self>, Vec<Self>),
     With(Pipeline, Vec<Self>, Vec<Self>),
@@ -94,14 +95,14 @@ impl Template {
 
     /// Renders the template with `root` as its data.
     pub fn render(&self, root: &Value) -> Result<String, TemplateError> {
-        let mut scope = Scope { root, variables: BTreeMap::new(), functions: &call, work: None };
+        let mut scope = Scope { root, variables: Vec::new(), functions: &call, work: None };
         let mut out = String::new();
         scope.run(&self.nodes, root, &mut out).map(|()| out)
     }
 
     /// Renders the template with limited time and memory. `functions` evaluates all calls.
     pub(crate) fn render_with(&self, root: &Value, functions: Functions<'_>) -> Result<String, TemplateError> {
-        let mut scope = Scope { root, variables: BTreeMap::new(), functions, work: Some(Cell::new(0)) };
+        let mut scope = Scope { root, variables: Vec::new(), functions, work: Some(Cell::new(0)) };
         let mut out = String::new();
         scope.run(&self.nodes, root, &mut out).map(|()| out)
     }
@@ -125,6 +126,7 @@ enum Token {
     Close(Vec<String>),
     Pipe,
     Comma,
+    Declare,
     Assign,
 }
 
@@ -213,7 +215,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, TemplateError> {
                 at += 1;
             }
             ':' if letters.get(at + 1) == Some(&'=') => {
-                tokens.push(Token::Assign);
+                tokens.push(Token::Declare);
                 at += 2;
             }
             '=' => {
@@ -343,6 +345,9 @@ fn block(parts: &mut Parts, depth: usize) -> Result<(Vec<Node>, Option<String>),
             Some(Token::Variable(name, fields)) if fields.is_empty() && tokens.get(1) == Some(&Token::Assign) => {
                 nodes.push(Node::Set(name.clone(), pipeline(&tokens[2..])?));
             }
+            Some(Token::Variable(name, fields)) if fields.is_empty() && tokens.get(1) == Some(&Token::Declare) => {
+                nodes.push(Node::Declare(name.clone(), pipeline(&tokens[2..])?));
+            }
             Some(_) => nodes.push(Node::Print(pipeline(&tokens)?)),
         }
     }
@@ -355,7 +360,7 @@ fn opened(tokens: &[Token], parts: &mut Parts, depth: usize) -> Result<Node, Tem
     let mut rest = &tokens[1..];
     let mut names = Vec::new();
     if word == "range"
-        && let Some(at) = rest.iter().position(|token| *token == Token::Assign)
+        && let Some(at) = rest.iter().position(|token| matches!(token, Token::Declare | Token::Assign))
     {
         for token in &rest[..at] {
             match token {
@@ -414,7 +419,7 @@ fn pipeline_at(tokens: &[Token], at: &mut usize, depth: usize) -> Result<Pipelin
                 command.push(Operand::Nested(inner, fields.clone()));
             }
             Token::Close(_) => break,
-            Token::Comma | Token::Assign => return error("unexpected , or ="),
+            Token::Comma | Token::Declare | Token::Assign => return error("unexpected , or ="),
         }
         *at += 1;
     }
@@ -434,7 +439,8 @@ const FORMAT_FUNCTIONS: [&str; 9] = ["json", "join", "upper", "lower", "title", 
 
 struct Scope<'a> {
     root: &'a Value,
-    variables: BTreeMap<String, Value>,
+    /// The variables of each open block, outermost first.
+    variables: Vec<BTreeMap<String, Value>>,
     functions: Functions<'a>,
     /// The work so far, if it is limited.
     work: Option<Cell<usize>>,
@@ -442,6 +448,8 @@ struct Scope<'a> {
 
 impl Scope<'_> {
     fn run(&mut self, nodes: &[Node], dot: &Value, out: &mut String) -> Result<(), TemplateError> {
+        let level = self.variables.len();
+        self.variables.push(BTreeMap::new());
         for node in nodes {
             if out.len() > OUTPUT_BYTES_MAX {
                 return error("the output is too long");
@@ -449,9 +457,14 @@ impl Scope<'_> {
             match node {
                 Node::Text(text) => out.push_str(text),
                 Node::Print(pipeline) => out.push_str(&shown(&self.value(pipeline, dot)?)),
+                Node::Declare(name, pipeline) => {
+                    let value = self.value(pipeline, dot)?;
+                    self.variables[level].insert(name.clone(), value);
+                }
                 Node::Set(name, pipeline) => {
                     let value = self.value(pipeline, dot)?;
-                    self.variables.insert(name.clone(), value);
+                    let owner = self.variables.iter().rposition(|block| block.contains_key(name)).unwrap_or(0);
+                    self.variables[owner].insert(name.clone(), value);
                 }
                 Node::If(condition, body, otherwise) => {
                     let chosen = if truth(&self.value(condition, dot)?) { body } else { otherwise };
@@ -475,19 +488,14 @@ impl Scope<'_> {
                         self.run(otherwise, dot, out)?;
                     }
                     for (key, item) in items {
-                        match &names[..] {
-                            [value] => drop(self.variables.insert(value.clone(), item.clone())),
-                            [at, value, ..] => {
-                                self.variables.insert(at.clone(), key);
-                                self.variables.insert(value.clone(), item.clone());
-                            }
-                            [] => {}
-                        }
+                        self.variables.push(names.iter().rev().cloned().zip([item.clone(), key]).collect());
                         self.run(body, &item, out)?;
+                        self.variables.pop();
                     }
                 }
             }
         }
+        self.variables.pop();
         Ok(())
     }
 
@@ -496,8 +504,15 @@ impl Scope<'_> {
         for command in &pipeline.0 {
             let (first, rest) = command.split_first().expect("commands are not empty");
             if let Operand::Function(name) = first {
-                let mut arguments =
-                    rest.iter().map(|operand| self.operand(operand, dot)).collect::<Result<Vec<_>, _>>()?;
+                let mut arguments = Vec::new();
+                for operand in rest {
+                    let value = self.operand(operand, dot)?;
+                    let decides = matches!((name.as_str(), truth(&value)), ("and", false) | ("or", true));
+                    arguments.push(value);
+                    if decides {
+                        break;
+                    }
+                }
                 arguments.extend(last.take());
                 last = Some(self.counted((self.functions)(name, arguments)?)?);
             } else if rest.is_empty() && last.is_none() {
@@ -522,7 +537,7 @@ impl Scope<'_> {
         let value = match operand {
             Operand::Fields(names) => walk(dot, names),
             Operand::Variable(name, names) if name.is_empty() => walk(self.root, names),
-            Operand::Variable(name, names) => match self.variables.get(name) {
+            Operand::Variable(name, names) => match self.variables.iter().rev().find_map(|block| block.get(name)) {
                 Some(value) => walk(value, names),
                 None => error(format!("undefined variable \"${name}\"")),
             },
@@ -682,8 +697,14 @@ pub(crate) fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateE
             let most = usize::try_from(arguments[1].as_u64().unwrap_or(0)).unwrap_or(0);
             text(0).chars().take(most).collect::<String>().into()
         }
-        "html" => text(0).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").into(),
-        "print" => arguments.iter().map(shown).collect::<String>().into(),
+        "html" => text(0)
+            .replace('&', "&amp;")
+            .replace('<', "&lt;")
+            .replace('>', "&gt;")
+            .replace('"', "&#34;")
+            .replace('\'', "&#39;")
+            .into(),
+        "print" => print(&arguments).into(),
         "println" => format!("{}\n", arguments.iter().map(shown).collect::<Vec<_>>().join(" ")).into(),
         "printf" => {
             need(1)?;
@@ -732,6 +753,18 @@ fn same(one: &Value, other: &Value) -> bool {
     }
 }
 
+/// Implements Go's `print`, which puts a space between two values if neither is a string.
+fn print(arguments: &[Value]) -> String {
+    let mut out = String::new();
+    for (at, value) in arguments.iter().enumerate() {
+        if at > 0 && !value.is_string() && !arguments[at - 1].is_string() {
+            out.push(' ');
+        }
+        out.push_str(&shown(value));
+    }
+    out
+}
+
 /// Implements Go's `printf` for `%s %v %d %q %t %x %f %%`, with width, precision and the `-` and
 /// `0` flags.
 fn printf(format: &str, arguments: &[Value]) -> String {
@@ -753,7 +786,7 @@ fn printf(format: &str, arguments: &[Value]) -> String {
         if letters.next_if_eq(&'.').is_some() {
             let mut digits = 0usize;
             while let Some(digit) = letters.next_if(char::is_ascii_digit) {
-                digits = (digits * 10 + digit.to_digit(10).unwrap_or(0) as usize).min(64);
+                digits = (digits * 10 + digit.to_digit(10).unwrap_or(0) as usize).min(OUTPUT_BYTES_MAX);
             }
             precision = Some(digits);
         }
@@ -768,8 +801,12 @@ fn printf(format: &str, arguments: &[Value]) -> String {
         };
         let text = match verb {
             Some('q') => format!("{:?}", shown(argument)),
+            Some('x') if argument.is_string() => {
+                let digits = shown(argument).into_bytes().into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+                digits.filter_map(|digit| char::from_digit(u32::from(digit), 16)).collect()
+            }
             Some('x') => argument.as_u64().map_or_else(|| shown(argument), |number| format!("{number:x}")),
-            Some('f') => format!("{:.*}", precision.unwrap_or(6), argument.as_f64().unwrap_or(0.0)),
+            Some('f') => format!("{:.*}", precision.unwrap_or(6).min(64), argument.as_f64().unwrap_or(0.0)),
             Some('s') if precision.is_some() => shown(argument).chars().take(precision.unwrap_or(0)).collect(),
             _ => shown(argument),
         };
@@ -827,6 +864,19 @@ mod tests {
         assert_eq!(render("{{title \"two words\"}} {{lower \"ÄB\"}} {{split \"a,b\" \",\" | len}}"), "Two Words äb 2");
         assert_eq!(render("{{if and (eq .Name \"web\") (gt (len .List) 1)}}both{{end}}"), "both");
         assert_eq!(render("{{$x := .Name}}{{$x}} {{and true .Name}} {{not false}}"), "web web true");
+    }
+
+    #[test]
+    fn scopes_and_functions_follow_go() {
+        // The results are those of `--format` in docker 28.5.
+        assert_eq!(render(r#"{{printf "%.80s" (printf "%090d" 1) | len}}"#), "80");
+        assert_eq!(render(r#"{{printf "%x" "ab"}}"#), "6162");
+        assert_eq!(render(r#"{{print 1 2 "a" 3}}"#), "1 2a3");
+        assert_eq!(render(r#"{{html "\"'"}}"#), "&#34;&#39;");
+        assert_eq!(render("{{$a := 1}}{{if true}}{{$a := 2}}{{end}}{{$a}}"), "1");
+        assert_eq!(render("{{$a := 1}}{{if true}}{{$a = 2}}{{end}}{{$a}}"), "2");
+        assert_eq!(render(r#"{{or "a" (len 3)}}"#), "a");
+        assert_eq!(render(r#"{{range $a := split "a" ","}}{{range $a := split "b" ","}}{{end}}{{$a}}{{end}}"#), "a");
     }
 
     #[test]
