@@ -110,19 +110,14 @@ fn a_running_container_can_be_copied_from_its_inspect_document() {
     assert_eq!(listed(&api, r#"filters={"label":["a=b"],"name":["old"]}"#), ["/old running"]);
 }
 
-/// The expectation comes from <https://github.com/moby/moby/pull/50874>. Debian's build of dockerd
-/// 28.5.2 publishes nothing.
+/// dockerd 28.5.2 passes this test.
 #[test]
-fn an_empty_list_of_bindings_publishes_on_a_free_port() {
-    if is_dockerd() {
-        return;
-    }
+fn an_empty_list_of_bindings_publishes_no_port() {
     let api = Api::start();
     let host = json!({"PortBindings": {"80/tcp": [], "81/tcp": null}});
     create(&api, "web", json!({"ExposedPorts": {"80/tcp": {}, "81/tcp": {}}, "HostConfig": host}));
     assert_eq!(act(&api, "web/start"), 204);
-    let ports = &inspect(&api, "web")["NetworkSettings"]["Ports"];
-    assert!(ports["80/tcp"][0]["HostPort"].is_string() && ports["81/tcp"][0]["HostPort"].is_string(), "{ports}");
+    assert_eq!(inspect(&api, "web")["NetworkSettings"]["Ports"], json!({"80/tcp": null, "81/tcp": null}));
 }
 
 #[test]

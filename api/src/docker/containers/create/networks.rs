@@ -112,12 +112,7 @@ fn link(text: &str) -> String {
 /// Converts `PortBindings` to the syntax of `-p`.
 pub(super) fn publish(bindings: BTreeMap<String, Vec<PortBinding>>) -> Result<Vec<String>, ApiError> {
     let mut publish = Vec::new();
-    for (port, mut hosts) in bindings {
-        if hosts.is_empty() {
-            // Docker's own builds publish such a port on a free port, although Debian's 28.5 does
-            // not (https://github.com/moby/moby/pull/50874).
-            hosts.push(PortBinding::default());
-        }
+    for (port, hosts) in bindings {
         for PortBinding { host_ip, host_port } in hosts {
             // Some clients repeat the protocol behind the host's port.
             let host_port = host_port.split('/').next().unwrap_or_default();
