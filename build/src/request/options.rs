@@ -130,7 +130,7 @@ impl Request {
                 self.run.entitlements.push(Entitlement::NetworkHost);
                 Network::Host
             }
-            // Options of pasta and slirp4netns could open the host's network without the entitlement.
+            // Options of pasta and slirp4netns could open the host's network without permission.
             _ if text.contains(':') && !text.starts_with("container:") => {
                 return Err(invalid("--network", text, "expected default, none, host, a network or container:NAME"));
             }
