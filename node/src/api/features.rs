@@ -1,8 +1,9 @@
-//! Checks a changed service against members that run an older release. See [`Feature`] for the
-//! rules.
+//! Checks a changed service or route against members that run an older release. See [`Feature`]
+//! for the rules.
 
 use super::Context;
 use super::reply::Problem;
+use ingress::Route;
 use scheduler::core::Core;
 use scheduler::model::{Node, NodeLiveness, ServiceRow};
 use scheduler::service::{Feature, Port};
@@ -28,10 +29,7 @@ fn compare<'a>(
     needed: &BTreeSet<Feature>,
     before: Option<&BTreeSet<Feature>>,
 ) -> Result<Option<String>, String> {
-    // Skip nodes that have left, and nodes whose feature list we have not received yet (`facts.v`
-    // is 0).
-    let members = nodes.filter(|node| node.facts.v != 0 && node.liveness != NodeLiveness::Left);
-    let older: Vec<(&Node, Feature)> = members.filter_map(|node| Some((node, node.missing_feature(needed)?))).collect();
+    let older = older_members(nodes, needed);
     let Some((_, feature)) = older.first() else { return Ok(None) };
     let names: BTreeSet<&str> = older.iter().map(|(node, _)| node.name()).collect();
     let names = Vec::from_iter(names).join(", ");
@@ -45,6 +43,25 @@ fn compare<'a>(
     Ok(Some(format!(
         "{problem}: until they are upgraded, these nodes do not run it, publish its ports or resolve its name"
     )))
+}
+
+/// Fails if a member cannot read `route`, and would therefore answer its requests with 503.
+pub(super) fn check_route<'a>(nodes: impl Iterator<Item = &'a Node>, route: &Route) -> Result<(), String> {
+    let needed = route.upstream.keep_slashes.then_some(Feature::KeepSlashes).into_iter().collect();
+    let Some((node, feature)) = older_members(nodes, &needed).into_iter().next() else { return Ok(()) };
+    Err(format!(
+        "route {} needs the feature {feature}, which shoal lacks on {}; upgrade that node",
+        route.name,
+        node.name()
+    ))
+}
+
+/// Returns the members that lack one of the features `needed`, each with such a feature.
+fn older_members<'a>(nodes: impl Iterator<Item = &'a Node>, needed: &BTreeSet<Feature>) -> Vec<(&'a Node, Feature)> {
+    // Skip nodes that have left, and nodes whose feature list we have not received yet (`facts.v`
+    // is 0).
+    let members = nodes.filter(|node| node.facts.v != 0 && node.liveness != NodeLiveness::Left);
+    members.filter_map(|node| Some((node, node.missing_feature(needed)?))).collect()
 }
 
 /// Returns a warning for each port that an update moves from one host address to all addresses. An
@@ -75,5 +92,10 @@ mod tests {
             assert!(compare(nodes.iter(), "db", &needed, before).unwrap().unwrap().starts_with(problem));
         }
         assert!(compare(nodes.iter(), "db", &needed, Some(&none)).unwrap_err().starts_with(problem));
+        let mut route = Route::from_address("a.test").unwrap();
+        assert_eq!(check_route(nodes.iter(), &route), Ok(()));
+        route.upstream.keep_slashes = true;
+        assert_eq!(check_route(nodes[..1].iter(), &route), Ok(()));
+        assert!(check_route(nodes.iter(), &route).unwrap_err().contains("lacks on dated"));
     }
 }

@@ -8,7 +8,7 @@ pub use view::{NodeLog, NodeStats, PortState, ProxyState, RouteChange, RouteDeta
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
 use super::view::Done;
-use super::{Call, Context, nodes};
+use super::{Call, Context, features, nodes};
 use crate::edge::peers::{self, Ask};
 use crate::edge::{State, proxy, rows};
 use hyper::Response;
@@ -138,6 +138,9 @@ async fn check(context: &Context, route: &Route, name: &str, is_new: bool) -> Re
     if let Err(error) = route.check() {
         return refused(error.to_string());
     }
+    let wanted = route.clone();
+    let support = context.handle.look(move |core: &Core, _| features::check_route(core.nodes(), &wanted));
+    support.await.ok_or_else(Problem::ending)?.or_else(refused)?;
     let settings = rows::read_settings(&context.mesh).await?.unwrap_or_default();
     let known: Vec<String> = settings.entry_points().into_iter().flat_map(|entry_point| entry_point.names).collect();
     if let Some(unknown) = route.entry_points.iter().find(|name| !known.contains(name)) {
