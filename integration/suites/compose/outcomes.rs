@@ -2,7 +2,8 @@
 //!
 //! The tests that use [`App::new`] also pass with docker compose 5.5.1 on dockerd 28.5.2.
 
-use crate::app::App;
+use crate::app::{App, PATIENCE};
+use integration::eventually;
 
 #[test]
 fn a_service_that_never_ran_is_no_success() {
@@ -110,4 +111,34 @@ volumes: {data: }
     );
     // Containers of earlier versions carry this hash. With another one, `up` would recreate them.
     assert_eq!(app.ok("config --hash web"), "web d42f1ac7011e5d694b1da4c2efe9b3b128f23a5150cb94487c75327795133c18");
+}
+
+#[test]
+fn up_waits_for_a_pending_stop_and_starts_the_container_again() {
+    let app = App::of_shoal(
+        "pending",
+        r#"
+services:
+  web:
+    image: localhost/bb:1
+    command: [sh, -c, 'trap "echo term >>/out/log" TERM; echo start >>/out/log; while :; do sleep 200 & wait; done']
+    volumes: [".:/out"]
+    stop_grace_period: 4s
+"#,
+    );
+    let logged = |text: &str| eventually(text, PATIENCE, || (app.read("log") == text).then_some(()));
+    app.ok("up -d");
+    logged("start\n");
+    let mut down = app.cmd("down").command().spawn().expect("it starts");
+    logged("start\nterm\n");
+    down.kill().expect("it runs");
+    down.wait().expect("it ends");
+    let progress = app.cmd("up -d").run().expect_success().stderr;
+    assert!(progress.contains("Started"), "{progress}");
+    logged("start\nterm\nstart\n");
+    // No SIGKILL follows this signal, so the wait must end by itself.
+    app.ok("kill -s TERM");
+    let progress = app.cmd("up -d").run().expect_success().stderr;
+    assert!(progress.contains("may still exit"), "{progress}");
+    assert_eq!(app.states(), "pending-web-1:running");
 }

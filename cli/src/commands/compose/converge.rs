@@ -6,7 +6,7 @@ use super::member::{Member, of_service};
 use super::parallel::{self, locked};
 use super::session::{OneOffs, Session, unless_gone};
 use super::template::Template;
-use super::{images, resources};
+use super::{images, order, resources};
 use crate::commands::engine::{explain, warn};
 use crate::error::Error;
 use compose::graph::{Direction, Graph};
@@ -78,7 +78,7 @@ pub(super) fn run(
     resources.check_external(session)?;
     let images = images::provide(session, needed, &options.pull)?;
     let _lock = session.lock()?;
-    let existing = session.members()?;
+    let existing = order::settled_members(session, graph)?;
     let converger = Converger::new(session, graph, options, &images, &existing);
     // Most runs change no container. In that case, skip checking whether the containers could be
     // created, unless `needed` has further services (as in `compose run`).

@@ -72,6 +72,11 @@ impl Member {
         self.container.monitored && matches!(self.status(), Status::Running | Status::Restarting)
     }
 
+    /// Returns true if the container still runs although `stop` or `kill` has told it to exit.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_up() && self.container.state.stopped_by_hand
+    }
+
     pub(super) fn is_one_off(&self) -> bool {
         self.number.is_none()
     }

@@ -9,6 +9,7 @@ use crate::error::Error;
 use compose::graph::{Direction, Graph};
 use compose::readiness::{Goal, Observed, Phase, Readiness};
 use engine::container::record::Status;
+use engine::container::stop::STOP_TIMEOUT_S;
 use engine::{Container, EngineError};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,8 @@ use std::time::{Duration, Instant};
 /// the time waited so far, so polling adds at most 5 % to a wait.
 const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(100);
+/// Time that a container may need to exit after its grace period has ended with SIGKILL.
+const KILL_TIME: Duration = Duration::from_secs(2);
 
 /// A function that starts a container and returns the engine's warnings.
 pub(super) type Launcher<'a> = &'a (dyn Fn(&Member) -> Result<Vec<String>, EngineError> + Sync);
@@ -49,6 +52,39 @@ pub(super) fn stop(session: &Session<'_>, graph: &Graph, timeout: Timeout) -> Re
     parallel::in_order(graph, Direction::DependantsFirst, |service| {
         parallel::each(&of_service(&members, service), |member| session.stop(member, timeout))
     })
+}
+
+/// Returns all containers of the project, once the pending stops in `graph` have finished. A stop
+/// continues even if the command that began it is interrupted.
+pub(super) fn settled_members(session: &Session<'_>, graph: &Graph) -> Result<Vec<Member>, Error> {
+    let members = session.members()?;
+    let replicas = members.iter().filter(|member| graph.contains(&member.service) && !member.is_one_off());
+    let stopping: Vec<&Member> = replicas.filter(|member| member.is_stopping()).collect();
+    if stopping.is_empty() || session.progress.dry_run {
+        return Ok(members);
+    }
+    let began = Instant::now();
+    for member in stopping {
+        await_stop(session, member, began);
+    }
+    session.members()
+}
+
+/// Waits for a container's exit, for at most its grace period since `began`. The limit is needed
+/// because a container that has survived `kill -s TERM` has the same state and may never exit.
+fn await_stop(session: &Session<'_>, member: &Member, began: Instant) {
+    let grace_ms = member.container.record.config.stop_grace_ms.filter(|grace| *grace != container::FOREVER);
+    let limit = grace_ms.map_or(Duration::from_secs(STOP_TIMEOUT_S), Duration::from_millis) + KILL_TIME;
+    let name = member.name();
+    session.progress.report("Container", name, "Stopping");
+    while session.engine.load(member.id()).ok().and_then(Member::of).is_some_and(|now| now.is_stopping()) {
+        if began.elapsed() >= limit {
+            warn(&[format!("container {name} was told to stop and may still exit; run `shoal restart {name}`")]);
+            return;
+        }
+        std::thread::sleep(POLL_MAX);
+    }
+    session.progress.report("Container", name, "Stopped");
 }
 
 /// Waits until the dependencies of `service` meet their conditions. An optional dependency that
