@@ -142,3 +142,10 @@ services:
     assert!(progress.contains("may still exit"), "{progress}");
     assert_eq!(app.states(), "pending-web-1:running");
 }
+
+#[test]
+fn up_names_the_inactive_profile_of_a_service_in_a_flag() {
+    let app = App::of_shoal("disabled", "services:\n  web: *idle\n  test: {<<: *idle, profiles: [ci]}\n");
+    app.refused("up --exit-code-from test", "profile ci");
+    app.refused("up --attach test", "profile ci");
+}

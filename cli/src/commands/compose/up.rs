@@ -236,7 +236,10 @@ fn foreground_options(session: &Session<'_>, graph: &Graph, args: &Up) -> Result
     let Attached { abort_on_container_exit, abort_on_container_failure, exit_code_from, attach, attach_dependencies } =
         &args.attached;
     if let Some(service) = attach.iter().chain(exit_code_from).find(|service| !graph.contains(service)) {
-        return Err(Error::new(format!("service {service:?} is not among the services that this command starts")));
+        let disabled = session.files()?.project.disabled.get(service);
+        let hint = disabled.map(|found| format!("enable its profile {} with --profile", found.profiles.join(" or ")));
+        let message = format!("service {service:?} is not among the services that this command starts");
+        return Err(Error::new(message).maybe_hint(hint));
     }
     let by_default = if *attach_dependencies { graph.clone() } else { graph.only(&args.create.names.services) };
     let mut attached: BTreeSet<String> = attach.iter().cloned().collect();
