@@ -294,7 +294,8 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     let news = state.report.copied > 0 || state.error != before.error || state.report.reasons != before.report.reasons;
     if state.report.copied > 0 {
         let Policy { from, to, .. } = policy;
-        let text = format!("{} tags, {} bytes from {from} to {to}", state.report.copied, state.report.bytes);
+        let tags = if state.report.copied == 1 { "tag" } else { "tags" };
+        let text = format!("{} {tags}, {} bytes from {from} to {to}", state.report.copied, state.report.bytes);
         journal::note("mirror", Subject::Mirror(&policy.name), &text);
     }
     for reason in state.report.reasons.iter().chain([&state.error]).filter(|reason| !reason.is_empty() && news) {

@@ -354,6 +354,7 @@ fn mirror_round_trips_through_directories() {
     let sides = [format!("oci:{}", hostile.display()), format!("dir:{}", out.display())];
     let refused = shoal(&scratch.join("client"), &["image", "mirror", "-q"]).args(&sides).run().expect_failure();
     assert!(refused.stdout.contains("not a valid tag") && !scratch.join("escaped").exists(), "{}", refused.stdout);
+    assert!(refused.stderr.contains("1 tag, 0 bytes"), "{}", refused.stderr);
     let tagged = [&format!("{whole}:v1"), "oci:x"];
     let refused = shoal(&scratch.join("client"), &["image", "mirror"]).args(tagged).run().expect_failure();
     assert!(refused.stderr.contains("--include v1"), "{}", refused.stderr);

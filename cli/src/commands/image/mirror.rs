@@ -98,10 +98,11 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             }
         }
     }
-    eprintln!("{} tags, {bytes} bytes{}", outcomes.len(), if args.dry_run { " to copy" } else { "" });
+    let tags = if outcomes.len() == 1 { "tag" } else { "tags" };
+    eprintln!("{} {tags}, {bytes} bytes{}", outcomes.len(), if args.dry_run { " to copy" } else { "" });
     if failed > 0 {
         let all = failed == outcomes.len();
-        return Err(Error::new(format!("{failed} of {} tags failed", outcomes.len())).code(if all { 1 } else { 3 }));
+        return Err(Error::new(format!("{failed} of {} {tags} failed", outcomes.len())).code(if all { 1 } else { 3 }));
     }
     Ok(ExitCode::SUCCESS)
 }
