@@ -5,29 +5,31 @@
 use crate::app::{App, PATIENCE};
 use integration::eventually;
 
-#[test]
-fn a_service_that_never_ran_is_no_success() {
-    let app = App::new(
-        "never",
-        r#"
+/// Tests that fail, and that run after a migration and once the database is healthy.
+const PIPELINE: &str = r#"
 services:
-  migrate: {image: localhost/bb:1, command: "true"}
-  db: {<<: *idle, stop_signal: KILL, healthcheck: {test: "true", interval: 1h}}
+  db: {<<: *idle, stop_signal: KILL, healthcheck: {test: "true", interval: 1s}}
+  migrate: {image: localhost/bb:1, command: "true", depends_on: [db]}
   test:
     image: localhost/bb:1
     command: sh -c 'exit 7'
-    depends_on: {migrate: {condition: service_completed_successfully}}
-  late: {image: localhost/bb:1, command: "true", depends_on: {db: {condition: service_healthy}}}
-"#,
-    );
-    app.ok("create test");
-    app.refused("wait test", "no containers");
+    depends_on: {migrate: {condition: service_completed_successfully}, db: {condition: service_healthy}}
+"#;
+
+#[test]
+fn a_service_that_never_ran_is_no_success() {
+    let app = App::new("never", PIPELINE);
+    // The exit of `migrate` stops the project while `test` still waits.
+    let _ = app.cmd("up --exit-code-from test").run().expect_failure();
+}
+
+#[test]
+fn an_earlier_run_or_a_missing_container_is_no_success() {
+    let app = App::new("earlier", PIPELINE);
     let _ = app.cmd("up --exit-code-from test test").run().expect_code(7);
     app.refused("wait migrate", "no containers");
     app.ok("rm -f migrate");
     app.refused("start test", "migrate");
-    // The exit of `migrate` stops the project while `late` still waits.
-    let _ = app.cmd("up --exit-code-from late late migrate").run().expect_failure();
 }
 
 #[test]

@@ -68,7 +68,7 @@ impl Difference<'_> {
         else {
             return false;
         };
-        self.has("run")
+        (self.has("run") || self.has("scale"))
             && is_new(self.theirs)
             && is_new(self.ours)
             && theirs.split(' ').all(|used| ours.contains(used) || used.contains('@'))
