@@ -55,7 +55,7 @@ fn replace(
         if start == text.len() {
             return out;
         }
-        let (length, character) = parse(&text[start..]).unwrap_or((1, Some(char::from(first))));
+        let (length, character) = parse(&text[start..]).unwrap_or_else(|| (1, Some(char::from(first))));
         if let Some(character) = character {
             out.extend(character.encode_utf8(&mut [0; 4]).bytes().inspect(|_| origin(start)));
         }

@@ -102,7 +102,7 @@ impl Engine {
         after: &[Attachment],
     ) -> Result<(), EngineError> {
         let redirect = resolv::Redirect::of(after);
-        if redirect.or(resolv::Redirect::of(before)).is_some() {
+        if redirect.or_else(|| resolv::Redirect::of(before)).is_some() {
             embedded::set(&container.run.join("netns"), redirect)?;
         }
         let mode = Mode::Networks(Vec::new());
