@@ -24,7 +24,12 @@ impl Core {
             .instances_of(&known.row.id)
             .filter(|row| row.revision == known.service.revision && self.is_allowed(&known.service, row))
             .collect();
-        let stable: BTreeSet<&Slot> = rows.iter().filter(|row| self.is_stable(row)).map(|row| &row.slot).collect();
+        // A node that has just started has not watched any instance for long, so the instance's own
+        // start time counts too.
+        let is_proven = |row: &InstanceRow| {
+            self.is_stable(row) || (row.works() && row.changed_ms.saturating_add(FORGET_AFTER_MS) <= self.now)
+        };
+        let stable: BTreeSet<&Slot> = rows.iter().filter(|row| is_proven(row)).map(|row| &row.slot).collect();
         let slots = wanted(&known.service, self.placeable());
         let all_serve = !slots.is_empty() && slots.iter().all(|slot| stable.contains(slot));
         let was_ready = |row: &&InstanceRow| {
@@ -32,10 +37,10 @@ impl Core {
             match row.phase {
                 Phase::Reserved | Phase::Preparing | Phase::Starting => false,
                 // A rollout only completes with ready instances, even if they are not ready now.
-                Phase::Running => self.is_stable(row) || (state.is_some() && row.attempt == 0),
+                Phase::Running => is_proven(row) || (state.is_some() && row.attempt == 0),
                 Phase::Stopping | Phase::Shutdown => passed,
                 Phase::Complete => self.finished(name).contains(&row.slot),
-                Phase::Failed => passed && row.ran_ms >= LONG_RUN_MS,
+                Phase::Failed => passed && (row.ran_ms >= LONG_RUN_MS || (row.has_vanished() && row.attempt == 0)),
             }
         };
         match state {

@@ -287,3 +287,24 @@ fn a_paused_update_restarts_old_replicas_with_the_old_revision() {
         }
     }
 }
+
+#[test]
+fn a_node_that_has_just_started_knows_that_a_restarted_replica_is_healthy() {
+    let mut sim = serving(spec("a:1", 1));
+    let row = observer(&sim).instances().find(|row| row.works()).unwrap().clone();
+    sim.at(sim.now, Due::Ended(index(&row.node), row.id, Some(1)));
+    sim.run(30_000);
+    let core = sim.cores[0].as_mut().unwrap();
+    core.handle(sim.now, Event::Tick);
+    core.works_since.values_mut().for_each(|since| *since = sim.now);
+    assert_eq!(core.outcome("web"), RevisionOutcome::Healthy);
+}
+
+#[test]
+fn a_reboot_does_not_count_against_a_revision() {
+    let mut sim = serving(spec("a:1", 1));
+    let row = observer(&sim).instances().find(|row| row.works()).unwrap().clone();
+    sim.at(sim.now, Due::Ended(index(&row.node), row.id, None));
+    sim.run(3_000);
+    assert_eq!(observer(&sim).outcome("web"), RevisionOutcome::Healthy);
+}
