@@ -44,6 +44,11 @@ fn tar_streams_go_in_and_out() {
     let tar = std::fs::read(place.host.root().join("in.tar")).expect("the path was created");
     let _ = place.cmd("cp - box:/tmp").input(tar.clone()).run().expect_success();
     assert_eq!(place.ok("exec box cat /tmp/tree/sub/file /tmp/tree/.wh.name"), "insideno whiteout");
+    // dockerd 28.5.2 also unpacks a compressed archive.
+    let _ = Cmd::new("gzip").arg("-k").arg(place.host.root().join("in.tar")).ok();
+    let compressed = std::fs::read(place.host.root().join("in.tar.gz")).expect("gzip wrote it");
+    let _ = place.cmd("cp - box:/etc").input(compressed).run().expect_success();
+    assert_eq!(place.ok("exec box cat /etc/tree/sub/file"), "inside");
     let refused = place.cmd("cp - box:/etc/passwd").input(tar).run().expect_code(1);
     assert!(refused.stderr.contains("/etc/passwd"), "{}", refused.stderr);
     let _ = place

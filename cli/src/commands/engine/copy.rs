@@ -182,7 +182,8 @@ pub(crate) fn transfer(
             return Ok(None);
         }
         (End::Stream, End::Container(name, path)) => {
-            engine.copy_in_tar(name, std::io::stdin(), path, UnpackOptions::default())
+            let (archive, _) = image::layer::compression::plain(std::io::stdin())?;
+            engine.copy_in_tar(name, archive, path, UnpackOptions::default())
         }
         (End::Container(..), End::Container(..)) => {
             return Err(
