@@ -116,7 +116,7 @@ volumes: {data: }
 }
 
 #[test]
-fn up_waits_for_a_pending_stop_and_starts_the_container_again() {
+fn up_and_start_wait_for_a_pending_stop_and_start_the_container_again() {
     let app = App::of_shoal(
         "pending",
         r#"
@@ -138,6 +138,12 @@ services:
     let progress = app.cmd("up -d").run().expect_success().stderr;
     assert!(progress.contains("Started"), "{progress}");
     logged("start\nterm\nstart\n");
+    let mut stop = app.cmd("stop").command().spawn().expect("it starts");
+    logged("start\nterm\nstart\nterm\n");
+    stop.kill().expect("it runs");
+    stop.wait().expect("it ends");
+    app.ok("start");
+    logged("start\nterm\nstart\nterm\nstart\n");
     // No SIGKILL follows this signal, so the wait must end by itself.
     app.ok("kill -s TERM");
     let progress = app.cmd("up -d").run().expect_success().stderr;

@@ -95,6 +95,7 @@ pub(crate) struct Wait {
 pub(crate) fn start(global: &Global, args: &Services) -> Result<ExitCode, Error> {
     let session = Session::open(global, &args.services)?;
     let graph = session.graph.with_dependencies(&args.services);
+    order::settled_members(&session, &graph)?;
     let members = session.members_of(&graph, OneOffs::Exclude)?;
     if members.is_empty() && session.members()?.iter().all(Member::is_one_off) {
         return Err(session.no_containers());
