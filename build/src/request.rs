@@ -2,7 +2,8 @@
 
 mod options;
 
-pub use options::{attestation, boolean};
+pub use container::boolean;
+pub use options::attestation;
 
 use crate::error::BuildError;
 use crate::graph::Network;

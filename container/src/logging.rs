@@ -1,5 +1,6 @@
 //! Log driver configuration and its validation.
 
+use crate::boolean;
 use oci::quantity::parse_bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -150,14 +151,6 @@ impl LogConfig {
     pub fn max_file(&self) -> u32 {
         let default = if self.driver() == "local" { LOCAL_FILES } else { 1 };
         self.options.get("max-file").and_then(|text| text.parse().ok()).unwrap_or(default)
-    }
-}
-
-fn boolean(text: &str) -> Option<bool> {
-    match text.to_ascii_lowercase().as_str() {
-        "1" | "t" | "true" => Some(true),
-        "0" | "f" | "false" => Some(false),
-        _ => None,
     }
 }
 

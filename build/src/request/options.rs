@@ -6,6 +6,7 @@
 use super::{CacheExport, CacheLocation, Detail, Entitlement, Output, Request, SecretSource, Source};
 use crate::error::BuildError;
 use crate::graph::Network;
+use container::boolean;
 use image::layer::compression::Compression;
 use oci::Reference;
 use oci::quantity::{parse_bytes, parse_limit};
@@ -349,16 +350,6 @@ pub fn attestation(kind: &str, text: &str) -> Option<String> {
     match boolean(text) {
         Some(is_on) => Some(format!("type={kind},disabled={}", !is_on)),
         None => (!text.is_empty()).then(|| format!("type={kind},{text}")),
-    }
-}
-
-/// Parses a boolean as Go's `strconv.ParseBool` does.
-#[must_use]
-pub fn boolean(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
     }
 }
 
