@@ -31,10 +31,20 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
         second.shoal(args.concat()).run().expect_success().stderr
     };
 
+    let _ = second.shoal(["service", "create", "-d", "--name=old", "--replicas=0", "-p", "8086:8000", IMAGE]).ok();
+    let _ = second.shoal(["service", "update", "-d", "--publish-rm", "8000", "old"]).ok();
+
     // dockerd 28.5.2 accepts a service on the port of a container. shoal refuses both orders.
-    let _ = first.shoal(["run", "-d", "--name", "plain", "-p", "8086:8000", IMAGE]).args(SERVE).ok();
+    eventually("a container gets the port that the service gave up", PATIENCE, || {
+        let _ = first.shoal(["rm", "-f", "plain"]).run();
+        let run = first.shoal(["run", "-d", "--name", "plain", "-p", "8086:8000", IMAGE]).args(SERVE).run();
+        run.status.success().then_some(())
+    });
     let said = second.shoal(["service", "create", "-d", "-p", "8086:8000", IMAGE]).run().expect_failure().stderr;
     assert!(said.contains("port 8086/tcp is held by container plain on n1"), "{said}");
+    let warning = second.shoal(["service", "rollback", "-d", "old"]).run().expect_success().stderr;
+    assert!(warning.contains("port 8086/tcp is held by container plain on n1"), "{warning}");
+    let _ = second.shoal(["service", "rm", "old"]).ok();
     let _ = first.shoal(["rm", "-f", "plain"]).ok();
 
     let file = format!("services: {{a: {{image: '{IMAGE}', ports: ['8087:1'], deploy: {{replicas: 0}}}}}}");

@@ -19,7 +19,7 @@ pub(crate) struct Problem {
     kind: &'static str,
     title: &'static str,
     status: u16,
-    detail: String,
+    pub(super) detail: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     instance: Option<String>,
 }

@@ -314,9 +314,13 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
     if row.spec.ports != before.spec.ports {
         settle_ports(context, &mut row.spec).await?;
     }
+    // A port that a container has taken meanwhile must not block the way back to a healthy release.
+    let held = held_ports(context, &row.spec, &before.spec.ports).await;
+    let mut warnings = held.unwrap_or_else(|problem| vec![problem.detail]);
+    warnings.extend(unproven);
     let service = row.spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     let change = Change { before: &before, row: &row, service: &service };
-    let view = commit(context, call, change, Some(RolloutState::RollbackStarted), Vec::from_iter(unproven)).await?;
+    let view = commit(context, call, change, Some(RolloutState::RollbackStarted), warnings).await?;
     Ok(json(200, &view))
 }
 
