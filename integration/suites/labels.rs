@@ -93,7 +93,7 @@ mod apparmor {
             ("xtask/dist/node.env", "from/etc/node.env"),
             ("xtask/dist/shoal-boot.service", "from/systemd/shoal-boot.service"),
             ("xtask/dist/install.sh", "from/bin/shoal"),
-            ("engine/apparmor/shoal-default", "from/share/shoal/apparmor/shoal-default"),
+            ("engine/engine/apparmor/shoal-default", "from/share/shoal/apparmor/shoal-default"),
         ] {
             let to = folder.join(to);
             fs::create_dir_all(to.parent().expect("the value is present")).expect("writable");

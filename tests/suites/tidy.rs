@@ -59,7 +59,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 
 /// Directories that may contain `unsafe` code: the `kernel` crate, the runtime's code between fork
 /// and exec, test programs and build tooling.
-const UNSAFE_FOLDERS: &[&str] = &["kernel/src/", "runtime/src/host/sys/", "integration/", "xtask/"];
+const UNSAFE_FOLDERS: &[&str] = &["base/kernel/src/", "runtime/src/host/sys/", "integration/", "xtask/"];
 
 fn top() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace")
@@ -238,9 +238,9 @@ fn every_public_item_is_used() {
 /// Directories whose code must not use files, sockets, processes, clocks, threads or the
 /// environment.
 const PURE: &[&str] =
-    &["oci/src/", "yaml/src/", "container/src/", "ingress/src/", "compose/src/", "scheduler/src/", "engine/src/"];
+    &["base/oci/src/", "base/yaml/src/", "model/container/src/", "model/routes/src/", "model/compose/src/", "scheduler/src/", "engine/engine/src/"];
 /// Path prefix of the only engine module that may call the operating system.
-const ENGINE_HOST: &str = "engine/src/host";
+const ENGINE_HOST: &str = "engine/engine/src/host";
 
 /// Code fragments that indicate a call to the operating system.
 const SYSTEM: &[&str] = &[
@@ -308,7 +308,7 @@ fn pure_sources_do_not_call_the_operating_system() {
 fn the_simulator_runs_the_production_code() {
     let sources = sources();
     let simulated = |path: &str| {
-        ["p2p/src/", "scheduler/src/", "node/src/", "engine/src/monitor/core"].iter().any(|dir| path.starts_with(dir))
+        ["p2p/src/", "scheduler/src/", "node/node/src/", "engine/engine/src/monitor/core"].iter().any(|dir| path.starts_with(dir))
     };
     let special =
         |line: &str| line.contains("cfg") && ["sim", "turmoil", "loom"].iter().any(|word| line.contains(word));

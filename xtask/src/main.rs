@@ -56,7 +56,7 @@ const HELP: &str = "cargo xtask COMMAND
   hot                   record the functions that `shoal run` calls, for the linker: xtask/hot-functions.txt
   measure               sizes of files and functions, documentation, unsafe blocks
   docs                  docs/cli.md from the definitions of the commands
-  ui                    renew the libraries of the web page in web/page/vendor
+  ui                    renew the libraries of the web page in api/web/page/vendor
   dist [--fast]         build a tarball and a Debian package in dist/ (--fast: minimal compression)
   table runtime [CASE]  the runtime suite for runc, crun and ours on cgroup v1, hybrid and v2: docs/runtime-table.md
 ";

@@ -1,5 +1,5 @@
 //! `cargo xtask ui`: copies the libraries of the web page from their npm packages to
-//! `web/page/vendor`. [`PAGE_PACKAGES`] pins their versions.
+//! `api/web/page/vendor`. [`PAGE_PACKAGES`] pins their versions.
 
 use crate::clients::{self, PAGE_PACKAGES};
 use crate::shell::{self, Result};
@@ -24,7 +24,7 @@ const HEADING: &str = "Written by `cargo xtask ui`. Do not edit the files in thi
 /// Writes the copies, and `NOTICE.txt` with their versions, checksums and licences.
 pub(crate) fn run() -> Result<()> {
     let modules = clients::page_packages()?;
-    let vendor = shell::top().join("web/page/vendor");
+    let vendor = shell::top().join("api/web/page/vendor");
     let mut notice = vec![HEADING.to_owned()];
     for (package, source, name) in FILES {
         let (folder, copy) = (modules.join(package), vendor.join(name));

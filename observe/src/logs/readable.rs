@@ -63,7 +63,7 @@ fn replace(
     }
 }
 
-/// Parses a control sequence of ECMA-48. `web/page/parts/log.js` removes the same ones.
+/// Parses a control sequence of ECMA-48. `api/web/page/parts/log.js` removes the same ones.
 fn sequence(text: &[u8]) -> Option<Replacement> {
     let rest = text.get(2..)?;
     let until_final = |lowest: u8| {

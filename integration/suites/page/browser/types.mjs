@@ -40,7 +40,7 @@ function type(schema) {
 export async function checkTypes(openapi) {
   const copy = `${env.SCRATCH}/types`;
   rmSync(copy, { recursive: true, force: true });
-  cpSync(new URL("../../../../web/page", import.meta.url), copy, { recursive: true });
+  cpSync(new URL("../../../../api/web/page", import.meta.url), copy, { recursive: true });
   symlinkSync(env.PACKAGES, `${copy}/node_modules`);
   for (const [name, text] of Object.entries(VENDOR)) writeFileSync(`${copy}/vendor/${name}.d.ts`, text);
   const types = Object.entries(openapi.components.schemas).map(([name, schema]) => `type ${name} = ${type(schema)};`);

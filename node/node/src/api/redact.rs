@@ -1,0 +1,182 @@
+//! Reduces the responses to readers to the parts that their types mark as public; see
+//! [`crate::public`]. All successful responses pass through here, so a new endpoint or field stays
+//! hidden until it is marked.
+
+use super::reply::Body;
+use super::route::{Op, ROUTES};
+use super::{Role, describe};
+use crate::public::{MARK, Types};
+use http_body_util::{BodyExt, Full};
+use hyper::Response;
+use hyper::body::{Bytes, Frame};
+use hyper::header::CONTENT_TYPE;
+use scheduler::model::{InstanceRow, NodeFacts, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
+use schemars::SchemaGenerator;
+use serde_json::{Value, json};
+use std::sync::LazyLock;
+
+const JSON: &str = "application/json";
+const EVENTS: &str = "text/event-stream";
+
+static SCHEMAS: LazyLock<Schemas> = LazyLock::new(Schemas::generate);
+
+struct Schemas {
+    types: Types,
+    /// The OpenAPI `content` of the response of each operation that readers may call.
+    contents: Vec<(Op, Value)>,
+}
+
+impl Schemas {
+    fn generate() -> Self {
+        let mut generator = SchemaGenerator::default();
+        let routes = ROUTES.iter().filter(|route| route.role == Role::Reader);
+        let contents = routes.map(|route| (route.op, content(route.op, &mut generator))).collect();
+        let rows = json!({
+            "service": generator.subschema_for::<ServiceRow>(),
+            "rollout": generator.subschema_for::<RolloutRow>(),
+            "instance": generator.subschema_for::<InstanceRow>(),
+            "node-facts": generator.subschema_for::<NodeFacts>(),
+            "node-policy": generator.subschema_for::<NodePolicy>(),
+            "volume-home": generator.subschema_for::<VolumeHome>(),
+            "audit": public_fields(&["at_ms", "who", "from", "what"]),
+            "kv": {MARK: "all"},
+        });
+        Self { types: Types { definitions: generator.take_definitions(true), rows }, contents }
+    }
+}
+
+/// Describes the responses of an operation, including the data of its events.
+fn content(op: Op, generator: &mut SchemaGenerator) -> Value {
+    let mut content = describe::answer(op, generator);
+    let document = &content[JSON]["schema"];
+    let (kind, schema) = match op {
+        Op::Rows | Op::KvList => {
+            (EVENTS, json!({"anyOf": [document["items"], public_fields(&["key", "id", "deleted", "rows"])]}))
+        }
+        Op::ObserveLogs => (EVENTS, json!({"anyOf": [document, generator.subschema_for::<observe::logs::Batch>()]})),
+        Op::Events => (EVENTS, public_fields(&["time_ms", "kind", "subject", "message"])),
+        Op::OpenApi => (JSON, json!({MARK: "all"})),
+        _ => return content,
+    };
+    content[kind]["schema"] = schema;
+    content
+}
+
+/// Returns the schema of an object that has no Rust type.
+fn public_fields(names: &[&str]) -> Value {
+    let properties: Value = names.iter().map(|name| (*name, json!({MARK: "all"}))).collect();
+    json!({"type": "object", "properties": properties})
+}
+
+/// Returns the part of the response to `op` that a caller with `role` may see.
+pub(super) async fn answer(op: Op, role: Role, response: Response<Body>) -> Response<Body> {
+    if role == Role::Operator {
+        return response;
+    }
+    let header = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+    let kind = header.unwrap_or_default();
+    let content = SCHEMAS.contents.iter().find(|(known, _)| *known == op).map_or(&Value::Null, |(_, content)| content);
+    let schema = &content[kind]["schema"];
+    match kind {
+        EVENTS => {
+            let frame = move |frame: Frame<Bytes>| frame.map_data(|bytes| event(&bytes, schema));
+            response.map(|body| body.map_frame(frame).boxed_unsync())
+        }
+        _ if matches!(op, Op::Metrics | Op::NodeMetrics | Op::ClusterMetrics | Op::KvGet) => response,
+        _ => {
+            let (parts, body) = response.into_parts();
+            let bytes = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+            // A graph or a search can have megabytes, which would occupy a thread of the runtime.
+            let redacted = crate::spawn_blocking(move || document(&bytes, schema)).await.unwrap_or_default();
+            Response::from_parts(parts, Full::new(Bytes::from(redacted)).boxed_unsync())
+        }
+    }
+}
+
+/// Redacts a JSON document. Any other content becomes `null`.
+fn document(bytes: &[u8], schema: &Value) -> String {
+    let mut value: Value = serde_json::from_slice(bytes).unwrap_or_default();
+    SCHEMAS.types.reduce(&mut value, schema);
+    value.to_string()
+}
+
+/// Redacts one server-sent event. Lines that begin with `data: ` contain JSON.
+fn event(bytes: &[u8], schema: &Value) -> Bytes {
+    let text = String::from_utf8_lossy(bytes);
+    let lines = text.split('\n').map(|line| match line.strip_prefix("data: ") {
+        Some(data) => format!("data: {}", document(data.as_bytes(), schema)),
+        None => line.to_owned(),
+    });
+    lines.collect::<Vec<_>>().join("\n").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::reply;
+
+    async fn text(op: Op, response: Response<Body>) -> String {
+        let bytes = answer(op, Role::Reader, response).await.into_body().collect().await.unwrap().to_bytes();
+        let text = String::from_utf8(bytes.to_vec()).unwrap();
+        assert!(!text.contains("hunter2"), "{text}");
+        text
+    }
+
+    #[tokio::test]
+    async fn readers_see_no_credentials_of_routes() {
+        let middlewares = json!([
+            {"basic_auth": {"users": ["ann:hunter2"]}},
+            {"forward_auth": {"address": "http://auth/?key=hunter2"}},
+            {"headers": {"request": [["Authorization", "hunter2"]], "response": [["Server", "shop"]]}},
+        ]);
+        let text = text(Op::HttpRouteGet, reply::json(200, &json!({"route": {"middlewares": middlewares}}))).await;
+        assert!(text.contains(r#"["ann"]"#) && text.contains("shop") && text.contains("Authorization"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn readers_see_no_values_or_arguments_of_services_in_documents_rows_and_events() {
+        let template = json!({
+            "env": ["PASSWORD=hunter2", "EMPTY="], "args": ["hunter2"], "entrypoint": ["hunter2"], "new": "hunter2",
+            "healthcheck": {"test": ["CMD", "hunter2"]}, "logging": {"options": {"token": "hunter2"}},
+            "mounts": [{"driver_options": ["o=password=hunter2"]}],
+        });
+        let spec = json!({"template": template, "labels": {"key": "hunter2", "com.docker.stack.namespace": "shop"}});
+        let service = json!({"spec": spec, "previous": spec});
+        let row = json!({"table": "service", "body": service});
+        let rows = json!([row, {"table": "conflict", "body": "hunter2"}, {"table": "service", "body": "hunter2"}]);
+        let events = futures::stream::iter([format!("id: 7-1\nevent: row\ndata: {row}\n\n")]);
+        for (op, response) in [
+            (Op::ServiceGet, reply::json(200, &json!({"service": service}))),
+            (Op::Rows, reply::json(200, &rows)),
+            (Op::Rows, reply::events(events)),
+        ] {
+            let text = text(op, response).await;
+            assert!(text.contains(r#"["PASSWORD","EMPTY"]"#) && text.contains("shop"), "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn readers_see_programs_without_arguments() {
+        let details = json!({"command": ["db", "-p", "hunter2"], "processes": [{"command": "db -p hunter2"}]});
+        let text = text(Op::ContainerGet, reply::json(200, &details)).await;
+        assert_eq!(text, r#"{"command":["db"],"processes":[{"command":"db"}]}"#);
+    }
+
+    #[test]
+    fn every_type_with_text_states_whether_it_is_public() {
+        fn has_unmarked_text(schema: &Value) -> bool {
+            match schema {
+                Value::Object(fields) if [MARK, "const", "enum"].iter().any(|key| fields.contains_key(*key)) => false,
+                Value::Object(fields) => {
+                    fields.get("additionalProperties").is_some_and(Value::is_object)
+                        || fields.values().any(has_unmarked_text)
+                }
+                Value::Array(items) => items.iter().any(has_unmarked_text),
+                other => other == "string",
+            }
+        }
+        let unmarked = SCHEMAS.types.definitions.iter().filter(|(_, schema)| has_unmarked_text(schema));
+        let names: Vec<&String> = unmarked.map(|(name, _)| name).collect();
+        assert!(names.is_empty(), "mark these types as node/node/src/public.rs describes: {names:?}");
+    }
+}

@@ -1,9 +1,0 @@
-//! The files of the web page, and the checks that a request from a browser must pass.
-//!
-//! The crate opens no socket and reads no clock. `node/src/api/browser.rs` applies it to requests.
-
-pub mod files;
-pub mod origin;
-pub mod policy;
-pub mod secret;
-pub mod session;
