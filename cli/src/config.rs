@@ -5,7 +5,7 @@
 //! environment variable. Unknown keys anywhere in the file are reported with their line and column.
 
 use crate::error::Error;
-use build::budget;
+use builder::budget;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use engine::observe::{SETTINGS_TABLE, Settings};

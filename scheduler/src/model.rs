@@ -9,7 +9,7 @@ use crate::disk::{DiskFault, TableRepair};
 use crate::service::{Mode, ServiceSpec};
 use container::{Amount, DeviceCatalog, HealthStatus};
 use history::History;
-use ingress::declared::Readiness;
+use routes::declared::Readiness;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -735,7 +735,7 @@ pub struct ProxyFacts {
     /// The service ports that the routes of these containers use. Other nodes let the proxy reach
     /// them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub endpoints: BTreeSet<ingress::upstream::Endpoint>,
+    pub endpoints: BTreeSet<routes::upstream::Endpoint>,
 }
 
 /// The size and modification time of a node's copy of a volume. They are measured only when several

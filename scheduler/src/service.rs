@@ -21,9 +21,9 @@ pub use placeholder::PlaceholderError;
 pub(crate) use placeholder::{Placeholder, walk};
 pub use port::{GIVEN_PORTS, Port, PortMode};
 
+use ::routes::Route;
+use ::routes::declared::Readiness;
 use container::{ContainerConfig, Mount, MountKind};
-use ingress::Route;
-use ingress::declared::Readiness;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

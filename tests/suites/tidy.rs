@@ -237,8 +237,15 @@ fn every_public_item_is_used() {
 
 /// Directories whose code must not use files, sockets, processes, clocks, threads or the
 /// environment.
-const PURE: &[&str] =
-    &["base/oci/src/", "base/yaml/src/", "model/container/src/", "model/routes/src/", "model/compose/src/", "scheduler/src/", "engine/engine/src/"];
+const PURE: &[&str] = &[
+    "base/oci/src/",
+    "base/yaml/src/",
+    "model/container/src/",
+    "model/routes/src/",
+    "model/compose/src/",
+    "scheduler/src/",
+    "engine/engine/src/",
+];
 /// Path prefix of the only engine module that may call the operating system.
 const ENGINE_HOST: &str = "engine/engine/src/host";
 
@@ -308,7 +315,9 @@ fn pure_sources_do_not_call_the_operating_system() {
 fn the_simulator_runs_the_production_code() {
     let sources = sources();
     let simulated = |path: &str| {
-        ["p2p/src/", "scheduler/src/", "node/node/src/", "engine/engine/src/monitor/core"].iter().any(|dir| path.starts_with(dir))
+        ["p2p/src/", "scheduler/src/", "node/node/src/", "engine/engine/src/monitor/core"]
+            .iter()
+            .any(|dir| path.starts_with(dir))
     };
     let special =
         |line: &str| line.contains("cfg") && ["sim", "turmoil", "loom"].iter().any(|word| line.contains(word));

@@ -17,8 +17,8 @@ pub(crate) use explain::explain;
 
 use crate::commands::Global;
 use crate::error::Error;
-use build::host::Built;
-use build::request::Output;
+use builder::host::Built;
+use builder::request::Output;
 use progress::Mode;
 use session::{Job, Session};
 use std::path::PathBuf;

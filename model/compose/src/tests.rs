@@ -227,7 +227,7 @@ fn a_container_carries_its_routes_in_a_label_and_printing_keeps_them() {
     let loaded = project(&options, &[("compose.yaml", text)]);
     assert_eq!(project(&options, &[("compose.yaml", &loaded.to_yaml().unwrap())]), loaded);
     let config = loaded.container("web", &loaded.services["web"], 1, &mut Report::default());
-    let declared = ingress::declared::Declared::from_labels(&config.labels).unwrap().unwrap();
+    let declared = routes::declared::Declared::from_labels(&config.labels).unwrap().unwrap();
     assert_eq!(declared.routes[0].targets[0].endpoint.to_string(), "shop_web:81");
     assert_eq!(declared.ready.unwrap().to_string(), "GET /up on port 81, every 2000 ms");
 }

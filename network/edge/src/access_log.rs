@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn lines_that_cannot_be_written_are_counted() {
         let dir = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("/dev/full", dir.path().join(ingress::control::ACCESS_LOG)).unwrap();
+        std::os::unix::fs::symlink("/dev/full", dir.path().join(routes::control::ACCESS_LOG)).unwrap();
         let log = AccessLog::open(dir.path());
         let buffer = log.buffer();
         (0..3).for_each(|_| buffer.append(|out| out.extend(b"line\n")));

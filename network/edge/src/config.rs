@@ -5,8 +5,8 @@ use crate::middleware::Chain;
 use crate::stats::RouteStats;
 use crate::tls::Tls;
 use http::HeaderValue;
-use ingress::table::Table;
-use ingress::{Route, Snapshot};
+use routes::table::Table;
+use routes::{Route, Snapshot};
 use std::collections::HashMap;
 use std::sync::Arc;
 

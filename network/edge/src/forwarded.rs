@@ -139,7 +139,7 @@ pub(crate) fn lines(client: &Client, host: &[u8]) -> (Vec<u8>, Range<usize>) {
 }
 
 /// Returns true if `rule` may test one of the headers that this module adds.
-pub(crate) fn is_tested_by(rule: &ingress::rule::Rule) -> bool {
+pub(crate) fn is_tested_by(rule: &routes::rule::Rule) -> bool {
     let text = rule.to_string().to_ascii_lowercase();
     ["forwarded", X_REAL_IP.as_str(), X_REQUEST_ID.as_str()].iter().any(|name| text.contains(name))
 }

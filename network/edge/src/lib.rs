@@ -1,6 +1,6 @@
 //! The HTTP proxy of a node. It runs as the process `shoal-edge` and outlives the node process.
 //!
-//! The proxy serves an [`ingress::Snapshot`], which it reads from a file. Each worker thread has a
+//! The proxy serves an [`routes::Snapshot`], which it reads from a file. Each worker thread has a
 //! single-threaded runtime. The servers in `http1`, `http2` and `http3` turn connections into
 //! `message::Request`s. `proxy` finds the route and applies its middlewares, and `upstream` sends
 //! the request to the backend that `balance` chooses.

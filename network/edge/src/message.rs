@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use http_body::{Frame, SizeHint};
-use ingress::snapshot::Settings;
+use routes::snapshot::Settings;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;

@@ -23,8 +23,8 @@ use crate::message::{Client, Request, Response};
 use context::{Invalid, Refusal};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method};
-use ingress::middleware::{Buffering, Encoding, ErrorPage, ForwardAuth, IpList, Middleware, Page};
-use ingress::{Route, Snapshot};
+use routes::middleware::{Buffering, Encoding, ErrorPage, ForwardAuth, IpList, Middleware, Page};
+use routes::{Route, Snapshot};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -125,7 +125,7 @@ impl Chain {
             let mut head = head.clone();
             head.uri = uri.clone();
             let answering = self.preview(&mut head, origin).map(|(name, _)| name);
-            (answering, ingress::path::normalize(&head.uri).map(|normal| normal.unwrap_or(head.uri)))
+            (answering, routes::path::normalize(&head.uri).map(|normal| normal.unwrap_or(head.uri)))
         };
         outcome(unmerged) == outcome(&head.uri)
     }

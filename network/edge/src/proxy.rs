@@ -13,7 +13,7 @@ use crate::stats::Totals;
 use crate::upstream::Connections;
 use http::StatusCode;
 use http::header::HOST;
-use ingress::upstream::Protocol;
+use routes::upstream::Protocol;
 use routing::Verdict;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

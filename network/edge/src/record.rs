@@ -12,7 +12,7 @@ use crate::stats::{RouteStats, Sample, Totals};
 use crate::upstream::Attempts;
 use http::header::{HOST, REFERER, USER_AGENT};
 use http::{HeaderValue, StatusCode};
-use ingress::snapshot::AccessLog as Format;
+use routes::snapshot::AccessLog as Format;
 use std::cell::RefCell;
 use std::net::IpAddr;
 use std::rc::Rc;

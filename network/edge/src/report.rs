@@ -8,7 +8,7 @@ use crate::access_log::AccessLog;
 use crate::balance::View;
 use crate::config::{ActiveRoute, Config};
 use crate::stats::{BackendStats, Totals};
-use ingress::stats::{BackendCounts, Counts, RouteCounts, Stats};
+use routes::stats::{BackendCounts, Counts, RouteCounts, Stats};
 use std::sync::atomic::Ordering::Relaxed;
 
 /// Reads all counters.
@@ -27,7 +27,7 @@ pub(crate) fn stats(config: &Config, totals: &Totals, log: &AccessLog) -> Stats 
 
 /// Returns the counters in Prometheus's text format.
 pub(crate) fn metrics(config: &Config, totals: &Totals, log: &AccessLog) -> String {
-    ingress::stats::prometheus(&[stats(config, totals, log)])
+    routes::stats::prometheus(&[stats(config, totals, log)])
 }
 
 fn route_counts(active: &ActiveRoute) -> RouteCounts {

@@ -2,9 +2,9 @@
 
 use crate::access_log::line::Names;
 use crate::message::Transfer;
-use ingress::snapshot::Backend;
-use ingress::stats::{Counts, LATENCY_BOUNDS_US};
-use ingress::{Route, Snapshot};
+use routes::snapshot::Backend;
+use routes::stats::{Counts, LATENCY_BOUNDS_US};
+use routes::{Route, Snapshot};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -1,8 +1,8 @@
 //! TLS towards clients: selects the certificate by server name, and verifies client certificates.
 
 use crate::message::{ClientTls, Identity};
-use ingress::Snapshot;
-use ingress::snapshot::Certificate;
+use routes::Snapshot;
+use routes::snapshot::Certificate;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -92,8 +92,7 @@ fn wildcard(name: &str) -> Option<String> {
 impl Tls {
     /// Compiles the settings. Keys that `previous` has parsed already are not parsed again.
     pub(crate) fn new(snapshot: &Snapshot, previous: Option<&Self>) -> Self {
-        let authority =
-            |route: &ingress::Route| Some(Authority::new(route.tls.client_ca.as_ref()?, route.rule.hosts()));
+        let authority = |route: &routes::Route| Some(Authority::new(route.tls.client_ca.as_ref()?, route.rule.hosts()));
         let previous = previous.map(|tls| &*tls.certificates);
         Self {
             certificates: Arc::new(Certificates::new(&snapshot.certificates, previous)),

@@ -11,12 +11,12 @@ use crate::Handle;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use ingress::Route;
-use ingress::declared::Readiness;
-use ingress::middleware::Middleware;
-use ingress::route::{Source, TlsMode};
-use ingress::upstream::{Check, Protocol};
 use probe::Plan;
+use routes::Route;
+use routes::declared::Readiness;
+use routes::middleware::Middleware;
+use routes::route::{Source, TlsMode};
+use routes::upstream::{Check, Protocol};
 use scheduler::core::{Core, Event, NOT_CHECKED};
 use scheduler::model::{NodeId, Phase};
 use std::collections::{BTreeMap, BTreeSet};
@@ -333,7 +333,7 @@ fn running(core: &Core, me: &NodeId) -> Vec<(Subject, Option<String>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ingress::upstream::Probe;
+    use routes::upstream::Probe;
 
     fn subject(id: &str) -> Subject {
         let check = Check { probe: Probe::Tcp, port: Some(80), interval_ms: 9, timeout_ms: 9, success: 2, failure: 3 };

@@ -61,7 +61,7 @@ impl Proxy for Idle {
     fn requested_ports(&self, _: &BTreeSet<u16>) -> BTreeSet<u16> {
         BTreeSet::new()
     }
-    fn set_routed(&self, _: &BTreeSet<ingress::upstream::Endpoint>) {}
+    fn set_routed(&self, _: &BTreeSet<routes::upstream::Endpoint>) {}
 }
 
 impl Images for Idle {

@@ -7,9 +7,9 @@
 use crate::error::{HostError, StartError};
 use container::{ContainerConfig, HostPort, Mount};
 use futures::future::BoxFuture;
-use ingress::upstream::Endpoint;
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
+use routes::upstream::Endpoint;
 use scheduler::exec::Ask;
 use scheduler::mirror::{Policy, Report};
 use scheduler::model::VolumeFacts;

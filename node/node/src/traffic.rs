@@ -174,7 +174,7 @@ fn published<'a>(
 /// connect. As in [`published`], instances that are stopping are included.
 fn routed<'a>(
     core: &'a Core,
-    endpoints: &'a BTreeSet<ingress::upstream::Endpoint>,
+    endpoints: &'a BTreeSet<routes::upstream::Endpoint>,
     node: &'a str,
 ) -> impl Iterator<Item = (IpAddr, Protocol, u16)> + 'a {
     endpoints.iter().flat_map(move |endpoint| {

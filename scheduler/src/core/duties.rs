@@ -14,7 +14,7 @@ use crate::reconcile::NodeEffect;
 use crate::rollout;
 use crate::service::{PortMode, STOP_GRACE_MS};
 use container::HealthStatus;
-use ingress::declared::Readiness;
+use routes::declared::Readiness;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// If a replica is running twice, the instance that will be kept must be healthy for this long

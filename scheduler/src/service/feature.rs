@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn a_route_that_keeps_slashes_needs_its_own_feature() {
         let mut spec = ServiceSpec::new("web", "a");
-        spec.routes.push(ingress::Route::from_address("a.test").unwrap());
+        spec.routes.push(routes::Route::from_address("a.test").unwrap());
         assert_eq!(spec.required_features(), BTreeSet::from([Feature::ServiceRoutes]));
         spec.routes[0].upstream.keep_slashes = true;
         assert!(spec.required_features().contains(&Feature::KeepSlashes));

@@ -1,8 +1,8 @@
 //! The HTTP routes and the readiness check in a service's spec.
 
 use super::ServiceSpec;
-use ingress::Route;
-use ingress::declared::{self, Readiness};
+use routes::Route;
+use routes::declared::{self, Readiness};
 
 impl ServiceSpec {
     /// Returns the routes of `x-mesh.routes` as a node serves them.

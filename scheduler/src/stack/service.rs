@@ -5,7 +5,7 @@ use crate::route::names::EXTERNAL_NETWORKS_LABEL;
 use crate::service::{RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, ServiceSpec};
 use compose::model::{Project, Service, VolumeOptions};
 use container::{ContainerConfig, HealthCheck};
-use ingress::declared::Declared;
+use routes::declared::Declared;
 
 /// Docker's default timing and retries for a health check. They are written into the service spec
 /// if the compose file gives none.

@@ -217,7 +217,7 @@ fn routes_get_the_only_port_and_the_defaults_of_lb_and_keep_the_revision() {
     ));
     assert_eq!(warnings, [""; 0]);
     let web = stack.services[1].clone().accept_new().unwrap();
-    let describe = |route: ingress::Route| {
+    let describe = |route: routes::Route| {
         let targets: Vec<String> = route.targets.iter().map(|target| target.endpoint.to_string()).collect();
         let balancing = route.upstream.balancing;
         format!("{} {} {:?} {}", route.name, targets.join(","), balancing.algorithm, balancing.slow_start_ms)
@@ -241,5 +241,5 @@ fn a_ready_command_becomes_the_health_check() {
     let template = &stack.services[0].template;
     let check = template.container.healthcheck.as_ref().unwrap();
     assert_eq!((check.test.join(" "), check.retries), ("CMD /ready".to_owned(), 5));
-    assert_eq!(template.ready, Some(ingress::declared::Readiness::Healthcheck));
+    assert_eq!(template.ready, Some(routes::declared::Readiness::Healthcheck));
 }

@@ -106,7 +106,7 @@ fn volume_usage(context: &Context) -> Result<Value, ApiError> {
         document["UsageData"] = json!({"Size": volumes.size(volume), "RefCount": volumes.users(&volume.name)?.len()});
         Ok(document)
     };
-    volumes.list()?.iter().filter(|volume| !build::host::cache::is_mount(volume)).map(usage).collect()
+    volumes.list()?.iter().filter(|volume| !builder::host::cache::is_mount(volume)).map(usage).collect()
 }
 
 /// shoal has no plugins, but dashboards ask for their list.

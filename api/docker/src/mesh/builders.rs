@@ -1,8 +1,8 @@
 //! Gives builds on this host access to the other members of the mesh, through the local node.
 
 use super::client::{Client, encode};
-use build::Builder;
-use build::host::mesh::{Member, Members};
+use builder::Builder;
+use builder::host::mesh::{Member, Members};
 use node::api::view::NodeView;
 use scheduler::model::{Availability, NodeLiveness};
 use std::io;

@@ -7,7 +7,7 @@ use crate::commands::engine::container::confirmed;
 use crate::commands::engine::{open, warn};
 use crate::error::Error;
 use crate::output::{Column, Format};
-use build::host::cache::{self, Item, Kind, Prune};
+use builder::host::cache::{self, Item, Kind, Prune};
 use engine::Engine;
 use oci::quantity::{parse_bytes, show_ago, show_total};
 use serde_json::{Value, json};

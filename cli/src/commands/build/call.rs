@@ -5,8 +5,8 @@ use super::progress::Mode;
 use super::session::{Job, Session};
 use crate::error::Error;
 use crate::output::table::aligned;
-use build::Builder;
-use build::plan::{Credential, Outline, Target};
+use builder::Builder;
+use builder::plan::{Credential, Outline, Target};
 use serde_json::json;
 use std::process::ExitCode;
 

@@ -2,9 +2,9 @@
 
 use crate::error::Error;
 use crate::remote::caller;
-use build::Request;
-use build::graph::Network;
-use build::request::Source;
+use builder::Request;
+use builder::graph::Network;
+use builder::request::Source;
 use serde_json::Value;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};

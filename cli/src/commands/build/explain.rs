@@ -1,8 +1,8 @@
 //! Formats the errors and warnings of a build with an excerpt of the Dockerfile.
 
 use crate::error::Error;
-use build::error::{Diagnostic, Location};
-use build::{BuildError, Request};
+use builder::error::{Diagnostic, Location};
+use builder::{BuildError, Request};
 use std::fmt::Write as _;
 
 /// The number of lines of one instruction that an excerpt shows.

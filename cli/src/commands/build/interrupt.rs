@@ -1,6 +1,6 @@
 //! Cancels builds when the process receives SIGINT or SIGTERM, or when docker asks its plugin to.
 
-use build::progress::Cancel;
+use builder::progress::Cancel;
 use kernel::process::Interrupts;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::{self, PipeReader, PipeWriter};

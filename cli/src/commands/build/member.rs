@@ -13,6 +13,6 @@ pub(crate) struct Args;
 pub(crate) fn serve(global: &Global, _: &Args) -> Result<ExitCode, Error> {
     let engine = crate::commands::engine::open(global)?;
     let platforms = || api::mesh::builders::own_platforms(engine.roots());
-    build::host::mesh::serve(&engine, &platforms, io::stdin(), io::stdout()).map_err(|error| explain(&error, ""))?;
+    builder::host::mesh::serve(&engine, &platforms, io::stdin(), io::stdout()).map_err(|error| explain(&error, ""))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -9,7 +9,7 @@ mod terminal;
 
 use super::environment::variable;
 use super::explain::{printable, warning};
-use build::progress::{Event, Outcome, Progress, TaskId};
+use builder::progress::{Event, Outcome, Progress, TaskId};
 use rustix::fs::FileType;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};

@@ -12,8 +12,8 @@ use crate::commands::engine::warn;
 use crate::commands::image::registry_args::default_pull_options;
 use crate::error::Error;
 use crate::remote::caller;
-use build::request::{SecretSource, attestation};
-use build::{BuildError, Request};
+use builder::request::{SecretSource, attestation};
+use builder::{BuildError, Request};
 use compose::model::Build;
 use compose::{Project, Service, labels};
 use std::collections::BTreeMap;
@@ -131,7 +131,7 @@ fn build(session: &Session<'_>, services: &[&str], overrides: &Overrides, mode: 
 fn check(builder: &session::Session, jobs: &[Job]) -> Result<ExitCode, Error> {
     let mut count = 0;
     for job in jobs {
-        count += builder.ask(job, build::Builder::check)?.0.len();
+        count += builder.ask(job, builder::Builder::check)?.0.len();
     }
     println!("Check complete, {count} warnings found.");
     Ok(if count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })

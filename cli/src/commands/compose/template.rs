@@ -107,7 +107,7 @@ impl<'a> Template<'a> {
         config.name = format!("{}-{}-run-{}", self.session.name, self.service, &slug[..12]);
         config.labels.insert(labels::SLUG.to_owned(), slug);
         config.labels.insert(labels::ONE_OFF.to_owned(), "True".to_owned());
-        config.labels.remove(ingress::declared::LABEL);
+        config.labels.remove(routes::declared::LABEL);
         config
     }
 

@@ -86,7 +86,7 @@ pub(crate) fn commit(global: &Global, args: &CommitArgs) -> Result<ExitCode, Err
         author: args.author.clone(),
         message: args.message.clone(),
         config: oci::config::ExecutionConfig::default(),
-        changes: Some(std::sync::Arc::new(build::plan::Instructions(args.change.clone()))),
+        changes: Some(std::sync::Arc::new(builder::plan::Instructions(args.change.clone()))),
         no_pause: !args.pause,
     };
     println!("{}", open(global)?.commit(&args.container, &options).map_err(explain)?);

@@ -116,7 +116,7 @@ fn volumes(engine: &engine::Engine) -> Result<Vec<Item>, Error> {
         let row = json!({"Name": volume.name, "Links": links, "Size": show_total(bytes)});
         Ok(Item { bytes, used: links > 0, row })
     };
-    volumes.list()?.into_iter().filter(|volume| !build::host::cache::is_mount(volume)).map(item).collect()
+    volumes.list()?.into_iter().filter(|volume| !builder::host::cache::is_mount(volume)).map(item).collect()
 }
 
 fn image_rows(image: &image::ImageRecord, containers: usize) -> Vec<Value> {

@@ -31,7 +31,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let images = super::open(global)?;
-    let config = build::plan::Instructions(args.change.clone()).apply_to(oci::config::ExecutionConfig::default())?;
+    let config = builder::plan::Instructions(args.change.clone()).apply_to(oci::config::ExecutionConfig::default())?;
     let message = args.message.clone().unwrap_or_else(|| format!("Imported from {}", args.file));
     let archive: Box<dyn Read + Send> = match args.file.as_str() {
         "-" => Box::new(std::io::stdin()),

@@ -7,9 +7,9 @@ use crate::commands::mesh::client::{Client, HostFlag};
 use crate::commands::service::each;
 use crate::error::Error;
 use clap::Args;
-use ingress::route::Source;
 use node::api::routes::{RouteChange, RouteDetails};
 use node::api::view::Done;
+use routes::route::Source;
 use std::process::ExitCode;
 
 /// Arguments of `route add`.

@@ -3,9 +3,9 @@
 use crate::error::Error;
 use crate::remote::caller;
 use clap::Args;
-use ingress::Route;
-use ingress::options::{OptionError, RouteOptions};
-use ingress::route::Source;
+use routes::Route;
+use routes::options::{OptionError, RouteOptions};
+use routes::route::Source;
 use std::path::{Path, PathBuf};
 
 /// The largest file that a flag may name. Its content becomes part of the replicated route.

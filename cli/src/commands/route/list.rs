@@ -6,10 +6,10 @@ use crate::commands::mesh::client::{Client, HostFlag};
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::Args;
-use ingress::Route;
-use ingress::route::Source;
-use ingress::upstream::Target;
 use node::api::routes::{RouteDetails, RouteList};
+use routes::Route;
+use routes::route::Source;
+use routes::upstream::Target;
 use std::process::ExitCode;
 
 const HEADINGS: [&str; 6] = ["NAME", "RULE", "TARGET", "TLS", "SOURCE", "STATUS"];

@@ -53,7 +53,7 @@ impl Document {
 
 /// Returns the API's path for a route, given by its name or by its address.
 pub(super) fn path(name: &str) -> String {
-    let of_address = ingress::Route::from_address(name).ok().filter(|_| name.contains(['/', '*']));
+    let of_address = routes::Route::from_address(name).ok().filter(|_| name.contains(['/', '*']));
     format!("/v1/http-routes/{}", encode(of_address.as_ref().map_or(name, |route| &route.name)).replace('/', "%2F"))
 }
 

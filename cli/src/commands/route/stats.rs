@@ -6,8 +6,8 @@ use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag};
 use crate::error::Error;
 use clap::Args;
-use ingress::stats::{Stats, prometheus};
 use node::api::routes::NodeStats;
+use routes::stats::{Stats, prometheus};
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -52,7 +52,7 @@ pub(crate) fn show(global: &Global, show: &Show) -> Result<ExitCode, Error> {
         let (mut sum, now) = (Stats::sum(&proxies), Instant::now());
         if !names.is_empty() {
             sum.routes.retain(|route| names.contains(&route.name));
-            sum.unrouted = ingress::stats::Counts::default();
+            sum.unrouted = routes::stats::Counts::default();
         }
         let nodes: Vec<String> = proxies.into_iter().map(|stats| stats.node).collect();
         if show.document.is_asked() {

@@ -1,8 +1,8 @@
 //! The table of `shoal route stats`: a row for each route, followed by a row for each backend.
 
 use crate::output::table::aligned_to;
-use ingress::stats::{BackendCounts, Counts, LATENCY_BOUNDS_US, RouteCounts, Stats};
 use oci::quantity::show_size;
+use routes::stats::{BackendCounts, Counts, LATENCY_BOUNDS_US, RouteCounts, Stats};
 use std::time::Duration;
 
 const HEADINGS: [&str; 18] = [

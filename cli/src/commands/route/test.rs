@@ -5,7 +5,7 @@ use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag};
 use crate::error::Error;
 use clap::Args;
-use ingress::explain::{Explanation, Match, Question};
+use routes::explain::{Explanation, Match, Question};
 use std::net::IpAddr;
 use std::process::ExitCode;
 

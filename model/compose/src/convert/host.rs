@@ -24,7 +24,7 @@ impl Project {
     pub fn container(&self, name: &str, service: &Service, number: u32, report: &mut Report) -> ContainerConfig {
         let mut config = self.template(name, service, report);
         let label = self.declared(name, service, report).to_label();
-        config.labels.extend(label.map(|value| (ingress::declared::LABEL.to_owned(), value)));
+        config.labels.extend(label.map(|value| (routes::declared::LABEL.to_owned(), value)));
         let keys = &mut Keys { name, service, report };
         config.name = self.container_name(name, number);
         config.detach = true;

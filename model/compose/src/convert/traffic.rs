@@ -3,12 +3,12 @@
 use crate::Report;
 use crate::model::{Balancing, GrpcProbe, HttpProbe, MeshOptions, Nanos, Project, Ready, RouteEntry, Service};
 use container::HealthCheck;
-use ingress::Route;
-use ingress::declared::{Declared, Readiness};
-use ingress::middleware::{ErrorPage, Middleware, Page};
-use ingress::options::{OptionError, RouteOptions, parse_statuses};
-use ingress::route::Source;
-use ingress::upstream::{Check, Probe};
+use routes::Route;
+use routes::declared::{Declared, Readiness};
+use routes::middleware::{ErrorPage, Middleware, Page};
+use routes::options::{OptionError, RouteOptions, parse_statuses};
+use routes::route::Source;
+use routes::upstream::{Check, Probe};
 use std::collections::BTreeSet;
 use yaml::Place;
 

@@ -3,7 +3,7 @@
 use super::Nanos;
 use crate::read::{Entry, Item, Merge, Reader, forms, keywords, merge_keys, sections};
 use crate::report::suggestion;
-use ingress::options::RouteOptions;
+use routes::options::RouteOptions;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use yaml::{Node, Place, Value};

@@ -1,6 +1,6 @@
 //! Appends to the log file and rotates it. During an upgrade, two processes do so at once.
 
-use ingress::control::{ACCESS_LOG, OLD_ACCESS_LOG};
+use routes::control::{ACCESS_LOG, OLD_ACCESS_LOG};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;

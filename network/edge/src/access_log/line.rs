@@ -5,7 +5,7 @@
 use crate::forwarded::put_address;
 use crate::message::Transfer;
 use http::Version;
-use ingress::snapshot::{AccessLog as Format, Backend};
+use routes::snapshot::{AccessLog as Format, Backend};
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -1,6 +1,6 @@
 //! The circuit breaker of a route.
 
-use ingress::upstream::CircuitBreaker;
+use routes::upstream::CircuitBreaker;
 use std::time::{Duration, Instant};
 
 /// The breaker judges the requests of the current and the previous period of this length.

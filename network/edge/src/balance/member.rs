@@ -2,7 +2,7 @@
 
 use super::hash;
 use http::HeaderValue;
-use ingress::snapshot::Backend;
+use routes::snapshot::Backend;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

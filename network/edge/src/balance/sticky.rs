@@ -5,7 +5,7 @@
 
 use super::hash;
 use http::{HeaderMap, HeaderValue};
-use ingress::upstream::Sticky;
+use routes::upstream::Sticky;
 
 const VERSION: &str = "1";
 

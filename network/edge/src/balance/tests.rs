@@ -4,7 +4,7 @@ use super::state::{Choice, Demand, State};
 use super::*;
 use futures::FutureExt;
 use http::StatusCode;
-use ingress::snapshot::Pool;
+use routes::snapshot::Pool;
 use serde_json::{Value, json};
 
 const OK: Outcome = Outcome::Answered(StatusCode::OK);

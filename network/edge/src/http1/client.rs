@@ -10,7 +10,7 @@ use crate::message::{Body, BodyError, Interim, Response};
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode, Version, header};
 use http_body::{Frame, SizeHint};
-use ingress::route::Limits;
+use routes::route::Limits;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::Pin;

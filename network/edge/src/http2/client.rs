@@ -15,7 +15,7 @@ use http::header::{CONTENT_LENGTH, HOST, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY
 use http::uri::{Authority, Scheme};
 use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body::Body as _;
-use ingress::route::Limits;
+use routes::route::Limits;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;

@@ -3,8 +3,8 @@
 use super::context::Refusal;
 use crate::forwarded::Origin;
 use http::StatusCode;
-use ingress::middleware::{IpList, IpStrategy};
 use ipnet::{IpNet, Ipv6Net};
+use routes::middleware::{IpList, IpStrategy};
 use std::net::IpAddr;
 
 /// Checks the client against an allow list or a deny list. Both refuse an unknown address.

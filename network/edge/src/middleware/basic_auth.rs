@@ -6,8 +6,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use ingress::middleware;
 use ring::hmac;
+use routes::middleware;
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::Semaphore;
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::header::{self, ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
-use ingress::middleware::{self, Encoding};
+use routes::middleware::{self, Encoding};
 use std::io::{self, Write};
 use std::pin::Pin;
 use std::task::{Context, Poll};

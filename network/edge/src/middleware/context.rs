@@ -5,8 +5,8 @@ use crate::message::{Body, Client, Request, Response};
 use crate::upstream::{Connections, Trust};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
-use ingress::route::Limits;
 use regex_lite::Regex;
+use routes::route::Limits;
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -80,7 +80,7 @@ impl Invalid {
 }
 
 pub(super) fn regex(text: &str) -> Result<Regex, Invalid> {
-    ingress::rule::compile_regex(text).map_err(|_| Invalid::new("regular expression", text))
+    routes::rule::compile_regex(text).map_err(|_| Invalid::new("regular expression", text))
 }
 
 pub(super) fn header_name(text: &str) -> Result<HeaderName, Invalid> {

@@ -5,7 +5,7 @@ use crate::message::{Body, Response};
 use bytes::Bytes;
 use http::header::{self, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode, Uri};
-use ingress::middleware::{ErrorPage, Page};
+use routes::middleware::{ErrorPage, Page};
 use std::net::SocketAddr;
 
 /// The request headers that the service with the pages sees. Credentials are not among them.

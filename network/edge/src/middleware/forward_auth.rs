@@ -8,8 +8,8 @@ use crate::upstream::Trust;
 use http::header::{EXPECT, HOST, LOCATION, SET_COOKIE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
-use ingress::middleware;
 use regex_lite::Regex;
+use routes::middleware;
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -147,7 +147,7 @@ impl ForwardAuth {
         let host = context::text(&head.headers, HOST);
         let port = host[forwarded::without_port(host).len()..].strip_prefix(':');
         // The server's rules must see merged slashes, also on a route that keeps them.
-        let merged = ingress::path::normalize(&head.uri).ok().flatten();
+        let merged = routes::path::normalize(&head.uri).ok().flatten();
         for (name, own) in [
             (X_FORWARDED_FOR, origin.address.to_string().as_str()),
             (X_FORWARDED_METHOD, head.method.as_str()),

@@ -5,8 +5,8 @@ use crate::message::{Body, Response};
 use http::header::{self, HOST, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use ingress::middleware;
 use regex_lite::Regex;
+use routes::middleware;
 
 /// Headers to set. `None` removes the header.
 type Changes = Vec<(HeaderName, Option<HeaderValue>)>;

@@ -7,7 +7,7 @@ use super::context::{self, Refusal};
 use crate::forwarded::{self, Origin};
 use http::header::{HOST, RETRY_AFTER};
 use http::{HeaderMap, StatusCode};
-use ingress::middleware::{self, RateKey};
+use routes::middleware::{self, RateKey};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, PoisonError};

@@ -60,5 +60,5 @@ fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
     target.extend(utf8_percent_encode(path.trim_start_matches('/'), FORBIDDEN));
     target.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
     let uri = Uri::try_from(target).ok()?;
-    (!path.split('/').any(|segment| segment == "..") && ingress::path::normalize(&uri).is_ok()).then_some(uri)
+    (!path.split('/').any(|segment| segment == "..") && routes::path::normalize(&uri).is_ok()).then_some(uri)
 }

@@ -1,7 +1,7 @@
 //! Drops the privileges of the process before it reads anything from the network.
 
-use ingress::{control, snapshot};
 use kernel::seccomp::FileAccess;
+use routes::{control, snapshot};
 use rustix::fs::Mode;
 use std::fs::{self, Permissions};
 use std::io;

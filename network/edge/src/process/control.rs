@@ -1,7 +1,7 @@
 //! The control socket, and the transfer of listening sockets to a new process.
 
 use super::listeners::Address;
-use ingress::control::{Message, Request, SOCKET, VERSION};
+use routes::control::{Message, Request, SOCKET, VERSION};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
 };

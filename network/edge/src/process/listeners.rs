@@ -1,8 +1,8 @@
 //! The listening sockets of the entry points.
 
 use super::workers::Workers;
-use ingress::control;
-use ingress::snapshot::EntryPoint;
+use routes::control;
+use routes::snapshot::EntryPoint;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};

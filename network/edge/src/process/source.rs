@@ -2,7 +2,7 @@
 
 use super::Error;
 use crate::config::Config;
-use ingress::{Snapshot, snapshot};
+use routes::{Snapshot, snapshot};
 use rustix::fs::inotify;
 use std::fs::File;
 use std::io::{self, Read};

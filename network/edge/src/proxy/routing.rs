@@ -7,9 +7,9 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, LOCATION};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
-use ingress::route::TlsMode;
-use ingress::snapshot::EntryPoint;
-use ingress::table::Facts;
+use routes::route::TlsMode;
+use routes::snapshot::EntryPoint;
+use routes::table::Facts;
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -34,9 +34,9 @@ impl Verdict {
 /// Normalises the request's path and decides who answers it.
 pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) -> Verdict {
     let authority = request.head.headers.get(HOST).map_or(&[][..], HeaderValue::as_bytes);
-    let unmerged = match ingress::path::normalize(&request.head.uri) {
+    let unmerged = match routes::path::normalize(&request.head.uri) {
         Ok(None) if is_host(authority) => None,
-        Ok(Some(uri)) if is_host(authority) => ingress::path::unmerged(&std::mem::replace(&mut request.head.uri, uri)),
+        Ok(Some(uri)) if is_host(authority) => routes::path::unmerged(&std::mem::replace(&mut request.head.uri, uri)),
         Ok(_) | Err(_) => return Verdict::refuse(None, StatusCode::BAD_REQUEST),
     };
     let (head, client) = (&request.head, &*request.client);

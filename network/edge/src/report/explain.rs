@@ -8,9 +8,9 @@ use crate::proxy::routing::{self, Verdict};
 use http::header::{HOST, LOCATION};
 use http::request::Parts;
 use http::{StatusCode, Uri};
-use ingress::Route;
-use ingress::explain::{Explanation, Match, Question};
-use ingress::table::{self, Facts};
+use routes::Route;
+use routes::explain::{Explanation, Match, Question};
+use routes::table::{self, Facts};
 use std::net::SocketAddr;
 use std::rc::Rc;
 

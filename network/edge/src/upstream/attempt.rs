@@ -10,7 +10,7 @@ use crate::message::{Body, BodyError, CLIENT_CLOSED, Request, Response};
 use bytes::Bytes;
 use http::StatusCode;
 use http_body::{Frame, SizeHint};
-use ingress::route::Limits;
+use routes::route::Limits;
 use std::pin::Pin;
 use std::rc::Weak;
 use std::task::{Context, Poll};

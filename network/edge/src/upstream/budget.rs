@@ -1,7 +1,7 @@
 //! Limits the share of requests that are sent again, so that retries cannot multiply the load on
 //! a service that is already failing.
 
-use ingress::Route;
+use routes::Route;
 use std::cell::RefCell;
 use std::collections::HashMap;
 

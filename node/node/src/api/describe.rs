@@ -18,7 +18,7 @@ use crate::fleet::view::{
 };
 use crate::sites::SiteView;
 use crate::volumes::CopyState;
-use ingress::explain::{Explanation, Question};
+use routes::explain::{Explanation, Question};
 use scheduler::core::moves::Move;
 use scheduler::mirror::Policy;
 use scheduler::model::history::RevisionSummary;
@@ -320,7 +320,7 @@ fn ask(op: Op, shapes: &mut SchemaGenerator) -> Option<Value> {
         Op::CertificateAdd => json_of::<CertificateAdd>(shapes),
         Op::BackupWithKeys => json_of::<BackupAsk>(shapes),
         Op::MirrorAdd => json_of::<Policy>(shapes),
-        Op::HttpRoutePut => json_of::<ingress::Route>(shapes),
+        Op::HttpRoutePut => json_of::<routes::Route>(shapes),
         Op::ProxyExplain => json_of::<Question>(shapes),
         Op::ProxySettingsPut => json_of::<ProxySettings>(shapes),
         _ => return None,
@@ -384,7 +384,7 @@ mod tests {
         assert!(reads::<FileUpdate>(Op::SecretUpdate));
         assert!(reads::<BackupAsk>(Op::BackupWithKeys));
         assert!(reads::<Policy>(Op::MirrorAdd));
-        assert!(reads::<ingress::Route>(Op::HttpRoutePut));
+        assert!(reads::<routes::Route>(Op::HttpRoutePut));
         assert!(reads::<Question>(Op::ProxyExplain));
         assert!(reads::<ProxySettings>(Op::ProxySettingsPut));
     }

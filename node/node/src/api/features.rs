@@ -3,7 +3,7 @@
 
 use super::Context;
 use super::reply::Problem;
-use ingress::Route;
+use routes::Route;
 use scheduler::core::Core;
 use scheduler::model::{Node, NodeLiveness, ServiceRow};
 use scheduler::service::{Feature, Port};

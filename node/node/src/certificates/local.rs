@@ -6,7 +6,7 @@ use super::names;
 use super::settings::Acme;
 use super::view::{CertificateState, CertificateView};
 use super::x509::{self, Info};
-use ingress::snapshot::Certificate;
+use routes::snapshot::Certificate;
 use scheduler::model::Ms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

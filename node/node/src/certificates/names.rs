@@ -1,7 +1,7 @@
 //! Decides which names need a certificate, and which authority can issue it. The module is pure.
 
 use super::settings::{Acme, ChallengeKind};
-use ingress::route::{Route, Source, Tls, TlsMode};
+use routes::route::{Route, Source, Tls, TlsMode};
 use std::collections::BTreeSet;
 
 /// The domains of the internal authority.

@@ -3,11 +3,11 @@
 use super::error::CertificateError;
 use super::names;
 use base64::Engine as _;
-use ingress::snapshot::Certificate;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, CustomExtension, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
 };
+use routes::snapshot::Certificate;
 use scheduler::model::Ms;
 use sha2::{Digest as _, Sha256};
 use std::time::Duration;

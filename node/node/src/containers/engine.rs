@@ -50,7 +50,7 @@ pub struct Host {
     cleanups: Cleanups,
     files: Files,
     /// The service ports that HTTP routes use.
-    pub(super) routed: Mutex<BTreeSet<ingress::upstream::Endpoint>>,
+    pub(super) routed: Mutex<BTreeSet<routes::upstream::Endpoint>>,
 }
 
 /// Returns the failure kind if a start failed permanently because the command cannot be executed

@@ -10,7 +10,7 @@ use ::engine::host::network::ProxyPorts;
 use ::engine::network::{Attachment, Driver, Mode};
 use ::engine::{Container, Engine, Filter};
 use container::{HealthStatus, HostPort, Protocol};
-use ingress::upstream::Endpoint;
+use routes::upstream::Endpoint;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ impl port::Proxy for Host {
         let listed = self.engine.list(false, None, &Filter::default()).map_err(HostError::of)?;
         let mut running: Vec<_> = listed.containers.iter().map(|container| self.local(container)).collect();
         let may_name_server =
-            |key: &String| key == ingress::declared::LABEL || key.to_ascii_lowercase().contains(".middlewares");
+            |key: &String| key == routes::declared::LABEL || key.to_ascii_lowercase().contains(".middlewares");
         if running.iter().any(|own| own.labels.keys().any(may_name_server)) {
             self.add_stopped_siblings(&mut running)?;
         }

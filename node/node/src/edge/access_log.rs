@@ -23,7 +23,7 @@ pub(super) fn read(folder: &Path, tail: usize, after: Option<&str>) -> io::Resul
         let (inode, offset) = after.split_once('.')?;
         Some((inode.parse::<u64>().ok()?, offset.parse::<u64>().ok()?))
     });
-    let path = folder.join(ingress::control::ACCESS_LOG);
+    let path = folder.join(routes::control::ACCESS_LOG);
     let current = match File::open(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Ok(Part { lines: Vec::new(), next: after.unwrap_or("0.0").to_owned() });
@@ -41,7 +41,7 @@ pub(super) fn read(folder: &Path, tail: usize, after: Option<&str>) -> io::Resul
     if is_same(&current) {
         return from(current, offset);
     }
-    let rotated = File::open(folder.join(ingress::control::OLD_ACCESS_LOG)).ok().filter(is_same);
+    let rotated = File::open(folder.join(routes::control::OLD_ACCESS_LOG)).ok().filter(is_same);
     match rotated.map(|file| from(file, offset)).transpose()? {
         Some(rest) if !rest.lines.is_empty() => Ok(rest),
         _ => from(current, 0),

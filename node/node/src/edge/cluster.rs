@@ -1,9 +1,9 @@
 //! The part of the scheduler's state from which routes and backends are derived.
 
 use container::HostPort;
-use ingress::Route;
-use ingress::traefik::{Workload, is_traefik};
-use ingress::upstream::Endpoint;
+use routes::Route;
+use routes::traefik::{Workload, is_traefik};
+use routes::upstream::Endpoint;
 use scheduler::core::Core;
 use scheduler::model::{InstanceRow, Node, NodeId, NodeLiveness};
 use scheduler::route::table;
@@ -109,7 +109,7 @@ impl Service {
             aliases: inner.map(str::to_owned).into_iter().chain(spec.aliases.iter().cloned()).collect(),
             networks: scheduler::route::names::external_networks(spec).map(str::to_owned).collect(),
             workload: Workload { name: spec.name.clone(), labels, ports },
-            routes: ingress::declared::owned(&spec.name, &spec.routes).collect(),
+            routes: routes::declared::owned(&spec.name, &spec.routes).collect(),
             instances,
         }
     }

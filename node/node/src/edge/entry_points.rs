@@ -5,9 +5,9 @@
 
 use super::settings::is_standard;
 use container::{HostPort, Protocol};
-use ingress::Route;
-use ingress::route::Source;
-use ingress::snapshot::EntryPoint;
+use routes::Route;
+use routes::route::Source;
+use routes::snapshot::EntryPoint;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! The state that the task of HTTP routes shares with the node's other tasks.
 
 use super::plan::Plan;
-use ingress::Snapshot;
+use routes::Snapshot;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

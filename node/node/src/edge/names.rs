@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, Service};
 use crate::port::{LocalContainer, compose_service};
-use ingress::route::Source;
+use routes::route::Source;
 use scheduler::service::DOMAIN;
 
 /// Marks the name of local containers if a service of the mesh has the same name.

@@ -71,7 +71,7 @@ async fn answer(edge: &Edge, ask: Ask) -> Result<Value, String> {
     let folder = edge.folder().ok_or("this node cannot run a proxy")?.to_owned();
     match ask {
         Ask::Stats if edge.state().is_some_and(|state| state.plan.routes.is_empty()) => Ok(Value::Null),
-        Ask::Stats => proxy::ask(&folder, ingress::control::Request::Stats).await.map_err(|error| error.to_string()),
+        Ask::Stats => proxy::ask(&folder, routes::control::Request::Stats).await.map_err(|error| error.to_string()),
         Ask::KeptPorts => {
             Ok(edge.state().map(|state| entry_points::kept(&state.snapshot.entry_points, &state.plan.routes)).into())
         }

@@ -1,8 +1,8 @@
 //! Starts, watches, upgrades and stops the process `shoal-edge`.
 
-use ingress::Snapshot;
-use ingress::control::{self, Message, Request, Status};
 use kernel::file::{Draft, Durable};
+use routes::Snapshot;
+use routes::control::{self, Message, Request, Status};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
 use std::io;
@@ -67,7 +67,7 @@ pub async fn stop(folder: &Path) -> bool {
         Err(ProxyError::Frozen { pid }) => kill(pid),
         answer => answer.is_ok(),
     };
-    let _ = std::fs::remove_file(folder.join(ingress::snapshot::FILE));
+    let _ = std::fs::remove_file(folder.join(routes::snapshot::FILE));
     stopped
 }
 
@@ -119,12 +119,12 @@ fn kill(pid: i32) -> bool {
 
 /// Returns the snapshot that an earlier node process left in `folder`.
 pub(super) fn read_snapshot(folder: &Path) -> Option<Snapshot> {
-    serde_json::from_slice(&std::fs::read(folder.join(ingress::snapshot::FILE)).ok()?).ok()
+    serde_json::from_slice(&std::fs::read(folder.join(routes::snapshot::FILE)).ok()?).ok()
 }
 
 /// Replaces the snapshot in `folder`.
 pub(super) fn write_snapshot(folder: &Path, snapshot: &Snapshot) -> Result<(), ProxyError> {
-    let path = folder.join(ingress::snapshot::FILE);
+    let path = folder.join(routes::snapshot::FILE);
     let bytes = serde_json::to_vec(snapshot).expect("the value serializes to JSON");
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
     let written = made.and_then(|()| {

@@ -5,10 +5,10 @@
 //! broader route, which may lack its authentication.
 
 use super::settings::ProxySettings;
-use ingress::Route;
-use ingress::route::Source;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Row, Table};
+use routes::Route;
+use routes::route::Source;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

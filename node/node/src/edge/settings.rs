@@ -1,7 +1,7 @@
 //! The settings that all proxies of a mesh share.
 
-use ingress::snapshot::{AccessLog, EntryPoint, Settings};
 use ipnet::IpNet;
+use routes::snapshot::{AccessLog, EntryPoint, Settings};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,11 +14,11 @@ use crate::journal::{self, Subject};
 use crate::port::{LocalContainer, Proxy};
 use crate::{Clock, Handle, blocking, cluster};
 use container::{HostPort, Protocol};
-use ingress::Snapshot;
-use ingress::control::{Request, Status};
-use ingress::snapshot::{EntryPoint, Pool};
 use p2p::Mesh;
 use p2p::table::Table;
+use routes::Snapshot;
+use routes::control::{Request, Status};
+use routes::snapshot::{EntryPoint, Pool};
 use scheduler::model::ProxyFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -217,7 +217,7 @@ impl Task {
         let before = self.written.clone().unwrap_or_default();
         let (certificates, challenges) = self.context.certificates.for_routes(&plan.routes);
         let next = Snapshot {
-            version: ingress::snapshot::VERSION,
+            version: routes::snapshot::VERSION,
             generation: before.generation,
             node: plan.node.clone(),
             entry_points,

@@ -8,9 +8,9 @@ use super::settings::{Listen, ProxySettings, SettingsError};
 use super::{access_log, rows};
 use crate::port::LocalContainer;
 use container::{HostPort, Protocol};
-use ingress::Route;
-use ingress::route::Source;
 use p2p::table::Body;
+use routes::Route;
+use routes::route::Source;
 use scheduler::service::{STACK_LABEL, ServiceSpec};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -42,7 +42,7 @@ fn cluster(stack: &str, service: &str) -> Cluster {
 fn derive(cluster: &Cluster, containers: &[LocalContainer]) -> (Plan, Vec<String>) {
     let names = Names::new(cluster, containers);
     let plan = plan::derive(&[], &names, &ProxySettings::default().entry_points());
-    let show = |pool: ingress::snapshot::Pool| {
+    let show = |pool: routes::snapshot::Pool| {
         pool.backends.iter().fold(pool.endpoint.to_string(), |text, backend| format!("{text} {}", backend.name))
     };
     let pools = plan::pools(&plan, &names, &BTreeSet::new()).into_iter().map(show).collect();
@@ -193,7 +193,7 @@ fn settings_move_and_add_entry_points() {
 fn a_reader_of_the_access_log_follows_a_rotation() {
     let folder = tempfile::tempdir().unwrap();
     let [log, old] =
-        [ingress::control::ACCESS_LOG, ingress::control::OLD_ACCESS_LOG].map(|name| folder.path().join(name));
+        [routes::control::ACCESS_LOG, routes::control::OLD_ACCESS_LOG].map(|name| folder.path().join(name));
     std::fs::write(&log, "a\nb\nc").unwrap();
     let mut part = access_log::read(folder.path(), 1, None).unwrap();
     assert_eq!(part.lines, ["b"]);

@@ -101,7 +101,7 @@ pub(crate) async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetEr
     process.mesh.members().await?.iter().for_each(|member| add_member(member, &mut page));
     let own = process.mesh.id().to_string();
     if let Ok(Some(stats)) = peers::ask(&process.mesh, &process.edge, &own, Ask::Stats).await {
-        page.merge(&ingress::stats::prometheus(&[stats]), &[]).map_err(FleetError::failed)?;
+        page.merge(&routes::stats::prometheus(&[stats]), &[]).map_err(FleetError::failed)?;
     }
     Ok(page)
 }

@@ -2,9 +2,9 @@
 
 use super::brief;
 use crate::edge::{Edge, State, proxy};
-use ingress::Route;
-use ingress::control::Request;
-use ingress::stats::Stats;
+use routes::Route;
+use routes::control::Request;
+use routes::stats::Stats;
 use scheduler::condition::report::Symptom;
 use scheduler::model::Ms;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

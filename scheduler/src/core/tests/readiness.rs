@@ -2,8 +2,8 @@
 
 use super::*;
 use container::HealthStatus;
-use ingress::declared::Readiness;
-use ingress::upstream::{Check, Probe};
+use routes::declared::Readiness;
+use routes::upstream::{Check, Probe};
 
 fn checked(image: &str) -> ServiceSpec {
     let check = Check { probe: Probe::Tcp, port: Some(80), interval_ms: 500, timeout_ms: 500, success: 1, failure: 1 };

@@ -5,7 +5,7 @@ use crate::docker::context::Context;
 use crate::docker::error::ApiError;
 use crate::docker::request::Request;
 use crate::docker::response::{JSON, Response};
-use build::plan::Instructions;
+use builder::plan::Instructions;
 use engine::host::images::Images;
 use image::archive::{self, Format};
 use image::change::Changes as _;

@@ -9,10 +9,10 @@ use crate::docker::context::Context;
 use crate::docker::error::{ApiError, describe};
 use crate::docker::request::{Hangup, Request};
 use crate::docker::response::{JSON, Output, Response};
-use build::host::Built;
-use build::progress::Cancel;
-use build::request::Source;
-use build::{BuildError, Builder};
+use builder::host::Built;
+use builder::progress::Cancel;
+use builder::request::Source;
+use builder::{BuildError, Builder};
 use image::pull::PullOptions;
 use messages::Messages;
 use serde_json::{Value, json};
@@ -69,7 +69,7 @@ fn discard_body(request: &mut Request) {
 /// leaves.
 fn run(
     builder: &Builder,
-    wanted: &build::Request,
+    wanted: &builder::Request,
     is_quiet: bool,
     hangup: &Hangup,
     output: &mut Output,

@@ -4,7 +4,7 @@ use crate::docker::context::Context;
 use crate::docker::error::{ApiError, describe};
 use crate::docker::request::Request;
 use crate::docker::response::Response;
-use build::host::cache::{self, Item, Kind, Prune};
+use builder::host::cache::{self, Item, Kind, Prune};
 use serde_json::{Value, json};
 use std::time::{SystemTime, UNIX_EPOCH};
 

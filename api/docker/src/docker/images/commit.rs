@@ -7,7 +7,7 @@ use crate::docker::error::ApiError;
 use crate::docker::json;
 use crate::docker::request::Request;
 use crate::docker::response::Response;
-use build::plan::Instructions;
+use builder::plan::Instructions;
 use engine::CommitOptions;
 use hyper::StatusCode;
 use oci::config::{ExecutionConfig, Healthcheck};

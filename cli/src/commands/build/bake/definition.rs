@@ -2,7 +2,7 @@
 
 use crate::commands::build::explain::printable;
 use crate::error::Error;
-use build::request::boolean;
+use builder::request::boolean;
 use oci::wildcard;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};

@@ -3,9 +3,9 @@
 use crate::commands::build::environment::variable;
 use crate::commands::build::explain::{explain, printable};
 use crate::error::Error;
-use build::Request;
-use build::address::GitAddress;
-use build::request::{CacheLocation, DockerfileSource, Entitlement, Output, SecretSource, Source, boolean};
+use builder::Request;
+use builder::address::GitAddress;
+use builder::request::{CacheLocation, DockerfileSource, Entitlement, Output, SecretSource, Source, boolean};
 use std::path::{Path, PathBuf};
 
 /// The privileges that the user gives to the targets.

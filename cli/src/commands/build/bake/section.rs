@@ -5,7 +5,7 @@ use super::target::{Target, field};
 use crate::commands::build::explain;
 use crate::commands::build::session::Job;
 use crate::error::Error;
-use build::request::attestation;
+use builder::request::attestation;
 use compose::Project;
 use compose::model::{Build, FileReference};
 use serde_json::json;

@@ -3,8 +3,8 @@
 use super::task::{Status, Style, Task, warning_line};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use build::error::Diagnostic;
-use build::progress::Outcome;
+use builder::error::Diagnostic;
+use builder::progress::Outcome;
 use engine::host::clock::now;
 use engine::time::rfc3339;
 use serde_json::{Value, json};

@@ -2,8 +2,8 @@
 
 use super::task::{Status, Style, Task, warning_line};
 use crate::commands::build::explain::{harmless, printable};
-use build::error::Diagnostic;
-use build::progress::Outcome;
+use builder::error::Diagnostic;
+use builder::progress::Outcome;
 use std::collections::BTreeMap;
 
 /// The length at which output without a line break is printed anyway.

@@ -1,8 +1,8 @@
 //! The state of a running task, and the interface of the styles that show it.
 
 use crate::commands::build::explain::printable;
-use build::error::Diagnostic;
-use build::progress::Outcome;
+use builder::error::Diagnostic;
+use builder::progress::Outcome;
 use oci::quantity::{show_memory, show_size};
 use std::borrow::Cow;
 use std::time::{Duration, Instant};

@@ -3,8 +3,8 @@
 
 use super::task::{Status, Style, Task, warning_line};
 use crate::commands::build::environment::variable;
-use build::error::Diagnostic;
-use build::progress::Outcome;
+use builder::error::Diagnostic;
+use builder::progress::Outcome;
 use std::fmt::Write as _;
 use std::os::fd::AsFd;
 use std::time::Instant;

@@ -2,7 +2,7 @@
 
 use crate::commands::engine::warn;
 use crate::error::Error;
-use build::ignore::Ignore;
+use builder::ignore::Ignore;
 use compose::Service;
 use compose::model::{Hook, MountType, WatchAction, WatchRule};
 use std::os::unix::ffi::OsStrExt;

@@ -1,9 +1,9 @@
 //! The responses of the endpoints for HTTP routes.
 
 use crate::edge::State;
-use ingress::Route;
-use ingress::snapshot::Pool;
-use ingress::stats::Stats;
+use routes::Route;
+use routes::snapshot::Pool;
+use routes::stats::Stats;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! Turns the events of a build into the messages of docker's classic builder.
 
-use build::host::Built;
-use build::progress::{Event, Outcome, Progress, TaskId};
+use builder::host::Built;
+use builder::progress::{Event, Outcome, Progress, TaskId};
 use oci::Reference;
 use serde_json::{Value, json};
 use std::collections::HashMap;

@@ -2,9 +2,9 @@
 
 use crate::docker::error::{ApiError, describe};
 use crate::docker::request::Request;
-use build::BuildError;
-use build::address::GitAddress;
-use build::request::{DockerfileSource, Source};
+use builder::BuildError;
+use builder::address::GitAddress;
+use builder::request::{DockerfileSource, Source};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -40,14 +40,14 @@ struct Ulimit {
 
 /// Returns the build that the parameters describe. `rm` and `forcerm` have nothing to act on,
 /// because a build leaves no containers.
-pub(super) fn parse(request: &Request) -> Result<build::Request, ApiError> {
+pub(super) fn parse(request: &Request) -> Result<builder::Request, ApiError> {
     for (key, neutral) in REFUSED {
         if let Some(value) = request.query(key).filter(|value| !neutral.contains(value)) {
             return Err(ApiError::not_implemented(format!("the build parameter {key}={value} is not supported")));
         }
     }
     let args: BTreeMap<String, Option<String>> = json(request, "buildargs")?;
-    let mut wanted = build::Request {
+    let mut wanted = builder::Request {
         context: request.query("remote").map_or(Ok(Source::Stdin), remote)?,
         // Clients send the default name although the context may have `dockerfile`.
         dockerfile: match request.query("dockerfile") {
@@ -59,7 +59,7 @@ pub(super) fn parse(request: &Request) -> Result<build::Request, ApiError> {
         target: request.query("target").map(str::to_owned),
         no_cache: request.flag("nocache"),
         pull: request.flag("pull"),
-        ..build::Request::default()
+        ..builder::Request::default()
     };
     wanted.run.has_writable_hosts = request.query("version") != Some("2");
     wanted.run.shm_size = request.number("shmsize")?.filter(|bytes| *bytes > 0);
@@ -76,7 +76,7 @@ pub(super) fn parse(request: &Request) -> Result<build::Request, ApiError> {
     Ok(wanted)
 }
 
-fn add_texts(wanted: &mut build::Request, request: &Request, caches: &[String]) -> Result<(), BuildError> {
+fn add_texts(wanted: &mut builder::Request, request: &Request, caches: &[String]) -> Result<(), BuildError> {
     let all = |key| request.queries(key).into_iter().filter(|text| !text.is_empty());
     all("t").try_for_each(|tag| wanted.add_tag(&tag))?;
     all("extrahosts").try_for_each(|host| wanted.add_host(&host))?;
