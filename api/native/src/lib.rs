@@ -1,0 +1,1 @@
+//! Serves shoal's own HTTP API and the web page.

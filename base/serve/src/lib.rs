@@ -1,0 +1,1 @@
+//! The accept loop, TLS helpers and HTTP client that all APIs share.

@@ -1,0 +1,1 @@
+//! Parses and prints quantities, times, globs, words and error chains.

@@ -1,0 +1,1 @@
+//! Runs compose projects on one host, and migrates from Docker.

@@ -1,0 +1,1 @@
+//! An OCI registry that serves the image store.

@@ -1,0 +1,1 @@
+//! Roles, principals, tokens and password hashes.

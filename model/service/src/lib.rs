@@ -1,0 +1,1 @@
+//! Service specs, the rows of the replicated table, and the address plan.

@@ -1,0 +1,1 @@
+//! Bridges, overlays, addresses, the firewall and DNS for containers.

@@ -1,0 +1,1 @@
+//! The endpoints of a node's API, their types, and a typed client.
