@@ -49,9 +49,7 @@ const HELP: &str = "cargo xtask COMMAND
   soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results
-  fuzz [NAME --seconds N --seed S]  config | mount_options | seccomp | layer | unpack | reference | challenge | request |
-                        manifest | frame | message | peer | reader | row | certificate | admission | token | body | ask | want |
-                        rows: mutates the seeds of each crate's fuzz/corpus
+  fuzz [NAME --seconds N --seed S]  mutate the seeds in tests/fuzz/corpus/NAME
   vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module)
   hot                   record the functions that `shoal run` calls, for the linker: xtask/hot-functions.txt
   measure               sizes of files and functions, documentation, unsafe blocks

@@ -1,9 +1,4 @@
 //! Fuzz targets for the code that parses an untrusted bundle without touching the host.
-//!
-//! Each target takes arbitrary bytes and returns a short summary of the outcome, such as the error
-//! message with numbers and names removed. The fuzz driver for stable Rust has no coverage data, so
-//! it treats a new summary as a sign of new behaviour. A target panics only if an invariant is
-//! violated.
 
 use std::path::Path;
 
@@ -13,11 +8,7 @@ use runtime::facts::HostFacts;
 use runtime::plan::seccomp::{Arch, compile};
 use runtime::plan::{Options, Step, mount_options, plan};
 
-/// A fuzz target.
-pub(crate) type Target = fn(&[u8]) -> String;
-
-/// All targets by name. The name is also that of the target's corpus directory.
-pub(crate) const TARGETS: [(&str, Target); 3] = [("config", config), ("mount_options", options), ("seccomp", seccomp)];
+use crate::class;
 
 /// Parses `bytes` as a `config.json` and computes the container's setup plan. If that succeeds,
 /// asserts that the plan can be serialized and that no mount destination contains `..`.
@@ -121,19 +112,4 @@ fn check_program(program: &[libc::sock_filter]) {
         }
     }
     assert_eq!(program.last().map(|last| last.code & CLASS), Some(RETURN), "the last instruction is not a return");
-}
-
-/// Strips digits and quoted text from a message, so that the fuzzer counts similar messages as the
-/// same outcome.
-fn class(stage: &str, words: &str) -> String {
-    let mut class = format!("{stage}: ");
-    let mut quoted = false;
-    for letter in words.chars().take(300) {
-        match letter {
-            '"' | '`' => quoted = !quoted,
-            _ if quoted || letter.is_ascii_digit() => {}
-            _ => class.push(letter),
-        }
-    }
-    class
 }

@@ -1,8 +1,4 @@
 //! Fuzz targets for the requests and replicated table rows that a hostile peer can send.
-//!
-//! Each target takes arbitrary bytes and returns a short string that classifies the outcome. The
-//! fuzz driver has no coverage data, so it uses these strings to recognize new behaviour. A target
-//! panics only if an invariant is broken.
 
 use container::Amount;
 use node::blobs::Want;
@@ -15,11 +11,7 @@ use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Action, Config, Core, Event};
 use scheduler::model::{Answer, NodeFacts};
 
-/// A fuzz target.
-pub(crate) type Target = fn(&[u8]) -> String;
-
-/// All targets by name. Each name is also the name of the target's corpus directory.
-pub(crate) const TARGETS: [(&str, Target); 3] = [("ask", ask), ("want", want), ("rows", rows)];
+use crate::class;
 
 const MEMORY: u64 = 1 << 30;
 
@@ -139,19 +131,4 @@ pub(crate) fn rows(bytes: &[u8]) -> String {
         }
     }
     outcome
-}
-
-/// Removes quoted text and digits from a message, so that the fuzzer counts messages that differ
-/// only in their values as the same outcome.
-fn class(stage: &str, words: &str) -> String {
-    let mut class = format!("{stage}: ");
-    let mut quoted = false;
-    for letter in words.chars().take(200) {
-        match letter {
-            '"' | '`' => quoted = !quoted,
-            _ if quoted || letter.is_ascii_digit() => {}
-            _ => class.push(letter),
-        }
-    }
-    class
 }

@@ -1,9 +1,4 @@
 //! Fuzz targets for the parsers of untrusted input from layers, registries and clients.
-//!
-//! Each target takes arbitrary bytes and returns an outcome class: a short string that summarizes
-//! the result, such as the error message without numbers and names. The fuzz driver has no coverage
-//! data, so it treats a class it has not seen before as new behaviour. A target panics only when an
-//! invariant is violated.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -17,18 +12,7 @@ use image::remote::challenge::{self, Challenge};
 use oci::manifest::Manifest;
 use oci::{Platform, Reference};
 
-/// A fuzz target.
-pub(crate) type Target = fn(&[u8]) -> String;
-
-/// All targets by name. The corpus directory of a target has the same name.
-pub(crate) const TARGETS: [(&str, Target); 6] = [
-    ("layer", layer),
-    ("unpack", unpack),
-    ("reference", reference),
-    ("challenge", challenges),
-    ("request", request),
-    ("manifest", manifest),
-];
+use crate::class;
 
 /// Maximum decompressed size of a fuzzed layer, in bytes.
 const PLAIN_MAX: u64 = 4 << 20;
@@ -298,16 +282,4 @@ pub(crate) fn manifest(bytes: &[u8]) -> String {
             format!("{} {children} {}", manifest.image().is_some(), manifest.subject().is_some())
         }
     }
-}
-
-/// Removes quoted text and digits from an error message, so that the fuzzer counts errors of the
-/// same kind as one outcome.
-fn class(stage: &str, words: &str) -> String {
-    let quote = |letter: char| matches!(letter, '"' | '`' | '\'');
-    let words = match (words.find(quote), words.rfind(quote)) {
-        (Some(first), Some(last)) => [&words[..first], &words[last..]].concat(),
-        _ => words.to_owned(),
-    };
-    let words: String = words.chars().filter(|letter| !letter.is_ascii_digit()).take(60).collect();
-    format!("{stage}: {words}")
 }

@@ -1,8 +1,4 @@
 //! Fuzz targets for the code that parses and handles input from untrusted peers.
-//!
-//! Each target takes arbitrary bytes and returns a string that classifies the outcome. The driver
-//! has no coverage data and uses this string to recognise new behaviour. A target panics only when
-//! an invariant is broken.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -16,21 +12,7 @@ use p2p::table::row::Version;
 use p2p::table::{Replica, codec, tombstone};
 use p2p::wire::{self, Admission, FRAME_MAX, Hello, Message};
 
-/// A fuzz target.
-pub(crate) type Target = fn(&[u8]) -> String;
-
-/// All targets by name. Each has a corpus directory of the same name.
-pub(crate) const TARGETS: [(&str, Target); 9] = [
-    ("frame", frame),
-    ("message", message),
-    ("peer", peer),
-    ("reader", reader),
-    ("row", row),
-    ("certificate", certificate),
-    ("admission", admission),
-    ("token", token),
-    ("body", body),
-];
+use crate::class;
 
 const ROOT: [u8; 32] = [9; 32];
 const UNIX_MS: u64 = 1_800_000_000_000;
@@ -265,19 +247,4 @@ pub(crate) fn body(bytes: &[u8]) -> String {
     assert_eq!(tombstone::published(&tombstone::publish(&days).0), days);
     let _ = tombstone::day_of(bytes);
     format!("{outcome}{} days", days.len().min(9))
-}
-
-/// Reduces an error message to a category by removing its quoted text and digits, so that errors of
-/// the same kind give the same string.
-fn class(stage: &str, words: &str) -> String {
-    let mut class = format!("{stage}: ");
-    let mut quoted = false;
-    for letter in words.chars().take(200) {
-        match letter {
-            '"' | '`' => quoted = !quoted,
-            _ if quoted || letter.is_ascii_digit() => {}
-            _ => class.push(letter),
-        }
-    }
-    class
 }

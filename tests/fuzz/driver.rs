@@ -1,17 +1,17 @@
-//! A small fuzzer for stable Rust, shared by all crates with fuzz targets.
+//! A small fuzzer for stable Rust: `cargo xtask fuzz [NAME] [--seconds N] [--seed S]`.
 //!
 //! It mutates inputs from a seed corpus. Instead of measuring coverage, it keeps each input that
 //! produces a new class of outcome. A failing input is saved to the temporary directory. Without
 //! arguments (as a test), every target runs a bounded number of rounds.
 
+mod random;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::random::Random;
-
-/// A fuzz target. It returns a string that classifies the outcome for the given input.
-type Target = fn(&[u8]) -> String;
+use fuzz::{TARGETS, Target};
+use random::Random;
 
 /// Number of mutated inputs tried per fuzz target under `cargo test`. A target stops earlier if it
 /// reaches the time limit [`TEST_MAX`].
@@ -29,20 +29,23 @@ const SLOW: Duration = Duration::from_secs(2);
 const LEN_MAX: usize = 16 * 1024;
 
 /// Runs the targets selected on the command line, with seeds from `corpus/TARGET`.
-pub(crate) fn main(targets: &[(&'static str, Target)], corpus: &Path) {
+fn main() {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
     let words: Vec<String> = std::env::args().skip(1).collect();
     let number = |flag: &str| {
         let at = words.iter().position(|word| word == flag)?;
         words.get(at + 1)?.parse::<u64>().ok()
     };
     if words.iter().any(|word| word == "--list") {
-        targets.iter().for_each(|(name, _)| println!("{name}: test"));
+        if !words.iter().any(|word| word == "--ignored") {
+            TARGETS.iter().for_each(|(name, _)| println!("{name}: test"));
+        }
         return;
     }
     let seed = number("--seed").unwrap_or(1);
     let seconds = number("--seconds");
     let chosen = words.first().filter(|word| !word.starts_with("--"));
-    for (name, target) in targets.iter().filter(|(name, _)| chosen.is_none_or(|chosen| chosen == name)) {
+    for (name, target) in TARGETS.iter().filter(|(name, _)| chosen.is_none_or(|chosen| chosen == name)) {
         let mut session = Session::new(name, *target, seed);
         session.read(&corpus.join(name));
         let begun = Instant::now();

@@ -1,0 +1,44 @@
+//! Fuzz targets for the code that reads untrusted input.
+//!
+//! To add a target, write its function, list it in [`TARGETS`] and put seeds into `corpus/NAME`.
+
+mod bundles;
+mod images;
+mod nodes;
+mod peers;
+
+/// Takes arbitrary bytes, and panics only if an invariant is broken. The result is a short summary
+/// of the outcome: the driver has no coverage data, and takes a new summary for new behaviour.
+pub type Target = fn(&[u8]) -> String;
+
+/// All targets by name.
+pub const TARGETS: &[(&str, Target)] = &[
+    ("config", bundles::config),
+    ("mount_options", bundles::options),
+    ("seccomp", bundles::seccomp),
+    ("layer", images::layer),
+    ("unpack", images::unpack),
+    ("reference", images::reference),
+    ("challenge", images::challenges),
+    ("request", images::request),
+    ("manifest", images::manifest),
+    ("frame", peers::frame),
+    ("message", peers::message),
+    ("peer", peers::peer),
+    ("reader", peers::reader),
+    ("row", peers::row),
+    ("certificate", peers::certificate),
+    ("admission", peers::admission),
+    ("token", peers::token),
+    ("body", peers::body),
+    ("ask", nodes::ask),
+    ("want", nodes::want),
+    ("rows", nodes::rows),
+];
+
+/// Removes quoted text and digits from a message, so that errors of one kind are one outcome.
+fn class(stage: &str, message: &str) -> String {
+    let unquoted = message.split(['"', '`', '\'']).step_by(2).flat_map(str::chars);
+    let text: String = unquoted.filter(|letter| !letter.is_ascii_digit()).take(100).collect();
+    format!("{stage}: {text}")
+}
