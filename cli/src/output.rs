@@ -30,7 +30,7 @@ pub(crate) mod graph;
 pub(crate) mod table;
 
 pub(crate) use format::{Column, Format};
-pub(crate) use scheduler::template::{self, Template};
+pub(crate) use text::template::{self, Template};
 
 /// Set once a write to stdout has failed.
 static CLOSED: AtomicBool = AtomicBool::new(false);

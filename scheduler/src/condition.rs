@@ -5,9 +5,9 @@
 
 pub mod report;
 
-use crate::model::Ms;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::Ms;
 use std::collections::BTreeSet;
 use std::fmt;
 

@@ -5,7 +5,7 @@
 //! overrides that choice: the version from the node that saw more live mesh members wins, so the
 //! larger side of a partition prevails. The module does no I/O.
 
-use crate::model::{Edit, Ms, NodeId, ServiceRow};
+use service::{Edit, Ms, NodeId, ServiceRow};
 
 /// Maximum number of entries in `ServiceRow::settled`, which lists the conflicting edits of a
 /// service that have already been resolved. At the limit, the oldest entries are dropped.
@@ -134,7 +134,7 @@ pub fn settled<'a>(lost: impl Iterator<Item = &'a LostVersion>) -> std::collecti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::ServiceSpec;
+    use service::ServiceSpec;
     use std::collections::{BTreeMap, BTreeSet};
 
     /// Number of nodes in the mesh.

@@ -35,16 +35,15 @@ pub use readiness::NOT_CHECKED;
 
 use crate::condition::report::{Observation, Report};
 use crate::conflict::{LostVersion, Settlement};
-use crate::model::{
-    Answer, InstanceRow, Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path, Release, Reserve, RolloutRow,
-    ServiceRow, Slot, VolumeHome,
-};
 use crate::place::Used;
-use crate::port::Observed;
-use crate::random::Rng;
 use crate::reconcile::{NodeEffect, standing};
-use crate::service::{Mode, Service};
+use crate::workload::Observed;
 use container::{Amount, HealthStatus};
+use service::random::Rng;
+use service::{
+    Answer, InstanceRow, Mode, Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path, Release, Reserve,
+    RolloutRow, Service, ServiceRow, Slot, VolumeHome,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// How long to wait for the membership protocol to report a node that this scheduler does not know

@@ -1,11 +1,11 @@
 //! Generic resources: things that an operator declares on a node and that instances reserve.
 //!
 //! A node declares `KIND=COUNT`, or `KIND=NAME` for each unit. An instance's reservations are among
-//! its [devices](crate::model::InstanceRow::devices), so placement accounts for both alike. They
+//! its [devices](service::InstanceRow::devices), so placement accounts for both alike. They
 //! have the form `generic:KIND=NAME` or `generic:KIND=COUNT#N`, where `N` keeps equal counts apart.
 
-use crate::service::check_name;
 use container::DeviceShortage;
+use service::check_name;
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 

@@ -1,8 +1,7 @@
 //! Applies the restart policy: decides whether an ended instance is replaced, and after what
 //! backoff.
 
-use crate::model::{FailureKind, InstanceRow, Ms, Phase};
-use crate::service::{RestartCondition, RestartPolicy};
+use service::{FailureKind, InstanceRow, Ms, Phase, RestartCondition, RestartPolicy};
 
 /// Maximum restart backoff of a crash-looping replica.
 pub const BACKOFF_MS_MAX: u64 = 60_000;
@@ -67,8 +66,8 @@ pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::model::Slot;
     use container::HealthStatus;
+    use service::Slot;
 
     /// Returns an instance record for the first replica of a service `web`, for use in this crate's
     /// tests.
@@ -138,5 +137,15 @@ pub(crate) mod tests {
         last.attempt = 1;
         assert_eq!(after_end(&policy, &last), Next::Never);
         assert_eq!(after_end(&policy, &row("1", "a", Phase::Shutdown)), Next::After { wait_ms: 0, attempt: 0 });
+    }
+
+    #[test]
+    fn a_long_run_does_not_reset_the_attempts_of_a_task() {
+        use service::{Mode, ServiceSpec};
+        let mut spec = ServiceSpec { mode: Mode::GlobalJob, ..ServiceSpec::new("job", "a") };
+        spec.template.restart.max_attempts = 1;
+        let mut last = row("1", "a", Phase::Failed);
+        (last.attempt, last.ran_ms) = (1, 3_600_000);
+        assert_eq!(after_end(&spec.restart_policy(), &last), Next::Never);
     }
 }

@@ -4,10 +4,9 @@
 //! This module selects the mounts that tie a replica to one node, and decides whether a node may
 //! become a volume's home. `core/homes.rs` uses the records for scheduling.
 
-use crate::model::{Ms, NodeId, ServiceChange, Slot, VolumeHome};
 use crate::placeholder::fill_for_slot;
-use crate::service::ServiceSpec;
 use container::{Mount, MountKind};
+use service::{Ms, NodeId, ServiceChange, ServiceSpec, Slot, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

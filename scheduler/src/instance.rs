@@ -4,12 +4,12 @@ mod files;
 
 pub use files::RenderError;
 
+use crate::discovery::names::domain;
 use crate::generic_resource;
 use crate::placeholder::Values;
-use crate::port::InstanceConfig;
-use crate::route::names::domain;
-use crate::service::{PlaceholderError, Port, PortMode};
+use crate::workload::InstanceConfig;
 use container::{ContainerConfig, DeviceRequest, Mount};
+use service::{PlaceholderError, Port, PortMode};
 use thiserror::Error;
 
 /// An error from building an instance's container configuration.

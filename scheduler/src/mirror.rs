@@ -4,12 +4,11 @@
 //! runs and on which nodes are alive. It is safe if two nodes run a policy at once, because
 //! existing blobs are skipped and a tag is written only after its content.
 
-use crate::model::{Ms, Node, NodeId, NodeLiveness};
-use crate::random::mix;
-use crate::service::NameError;
 use oci::reference::ReferenceError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::random::mix;
+use service::{Ms, NameError, Node, NodeId, NodeLiveness};
 use std::collections::BTreeMap;
 use thiserror::Error;
 
@@ -179,7 +178,7 @@ impl Policy {
     /// # Errors
     /// [`PolicyError`] names the field.
     pub fn check(&self) -> Result<(), PolicyError> {
-        crate::service::check_name(&self.name)?;
+        service::check_name(&self.name)?;
         if let Some(field) = self.extra.keys().next() {
             return Err(PolicyError::Unknown { field: field.clone() });
         }

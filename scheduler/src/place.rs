@@ -9,11 +9,10 @@ pub mod filter;
 pub mod score;
 
 use crate::generic_resource;
-use crate::model::{Availability, InstanceRow, Ms, Node, NodeId, NodeLiveness, image_key};
-use crate::random::mix;
-use crate::service::{Port, PortMode, Service};
 use container::{Amount, HostPort};
 use filter::{NoFit, Obstacle};
+use service::random::mix;
+use service::{Availability, InstanceRow, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, image_key};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of equally suitable nodes that are all compared. Of more, a service compares only
@@ -98,7 +97,7 @@ pub struct Placer<'a> {
     /// Nodes that recently failed to pull the image or lacked a host path. They are chosen only if
     /// no other node fits.
     failing: BTreeSet<NodeId>,
-    /// The image's entry in [`crate::model::NodeFacts::images`].
+    /// The image's entry in [`service::NodeFacts::images`].
     image: String,
 }
 
@@ -392,8 +391,7 @@ pub fn admit(service: &Service, service_id: &str, node: &Node, used: &Used) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::NodeFacts;
-    use crate::service::ServiceSpec;
+    use service::{NodeFacts, ServiceSpec};
 
     fn nodes(count: usize) -> Vec<Node> {
         (0..count)

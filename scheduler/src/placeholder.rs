@@ -1,8 +1,7 @@
 //! Expands docker's template variables, such as `{{.Node.Hostname}}`, in a service's environment,
 //! host name and mounts. An unknown variable is an error.
 
-use crate::model::{InstanceRow, NodeFacts, Slot};
-use crate::service::{Placeholder, PlaceholderError, ServiceSpec, walk};
+use service::{InstanceRow, NodeFacts, Placeholder, PlaceholderError, ServiceSpec, Slot, walk_placeholders};
 
 /// The values of the template variables for one instance.
 #[derive(Debug, Clone, Copy)]
@@ -22,7 +21,7 @@ impl Values<'_> {
     /// [`PlaceholderError`] names the placeholder that is not known.
     pub fn fill(&self, text: &str) -> Result<String, PlaceholderError> {
         let mut out = String::with_capacity(text.len());
-        walk(text, |literal, placeholder| {
+        walk_placeholders(text, |literal, placeholder| {
             out.push_str(literal);
             if let Some(placeholder) = placeholder {
                 out.push_str(&self.value(placeholder));
@@ -58,7 +57,7 @@ impl Values<'_> {
 pub fn fill_for_slot(text: &str, spec: &ServiceSpec, service_id: &str, slot: &Slot) -> Option<String> {
     let mut out = String::with_capacity(text.len());
     let mut of_instance = false;
-    walk(text, |literal, placeholder| {
+    walk_placeholders(text, |literal, placeholder| {
         out.push_str(literal);
         match placeholder {
             None => {}
@@ -83,7 +82,7 @@ pub fn fill_for_slot(text: &str, spec: &ServiceSpec, service_id: &str, slot: &Sl
 mod tests {
     use super::*;
     use crate::health::tests::row;
-    use crate::model::Phase;
+    use service::Phase;
 
     fn filled(text: &str) -> Result<String, PlaceholderError> {
         let mut spec = ServiceSpec::new("web", "a");

@@ -3,7 +3,7 @@
 //! An instance may replace an older one only if it receives traffic. Using one decision for both
 //! ensures that the old instance is never stopped before its replacement is serving.
 
-use crate::model::{Node, NodeLiveness};
+use service::{Node, NodeLiveness};
 
 /// Specifies whether a node's healthy instances receive traffic, and whether they count as
 /// replacements for other instances of the same replica.

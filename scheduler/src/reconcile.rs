@@ -1,9 +1,8 @@
 //! Compares the desired and actual state of each replica of a service, and classifies its instances
 //! as current, outdated or due to move to another node. The module keeps no state of its own.
 
-use crate::model::{AbsenceKind, Availability, InstanceRow, Ms, Node, NodeLiveness, Phase, ServiceRow, Slot};
 use crate::place::{allowed, filter::Obstacle};
-use crate::service::Service;
+use service::{AbsenceKind, Availability, InstanceRow, Ms, Node, NodeLiveness, Phase, Service, ServiceRow, Slot};
 use std::collections::BTreeMap;
 
 /// The effect of a node's state on the instances that it runs.
@@ -143,7 +142,7 @@ pub fn slots<'a>(
 mod tests {
     use super::*;
     use crate::health::tests::row;
-    use crate::service::ServiceSpec;
+    use service::ServiceSpec;
 
     fn service_row(spec: ServiceSpec) -> ServiceRow {
         ServiceRow {

@@ -1,9 +1,8 @@
 //! Chooses target nodes for the volumes of a drained node.
 
-use crate::model::{Node, NodeId};
 use crate::place::filter::NoFit;
 use crate::place::{Used, admit};
-use crate::service::Service;
+use service::{Node, NodeId, Service};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 
@@ -115,9 +114,8 @@ fn take(used: &mut Used, slot: &SlotWithData<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Availability, NodeFacts};
-    use crate::service::ServiceSpec;
     use container::Amount;
+    use service::{Availability, NodeFacts, ServiceSpec};
 
     fn node(id: &str, memory: u64) -> Node {
         let capacity = Amount { cpu_nanos: 4_000_000_000, memory_bytes: memory, pids: 0 };

@@ -1,9 +1,8 @@
 //! Computes the next step of a rolling update. The module keeps no state of its own, so any node
 //! can continue an update if the coordinating node dies.
 
-use crate::model::{Ms, RolloutRow, RolloutState, Slot};
 use crate::reconcile::SlotView;
-use crate::service::{FailureAction, Service, UpdateConfig, UpdateOrder};
+use service::{FailureAction, Ms, RolloutRow, RolloutState, Service, Slot, UpdateConfig, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time that a new instance without a health check must run before a rolling update moves on to the
@@ -202,8 +201,7 @@ fn is_busy(facts: &Facts<'_>, slot: &Slot) -> bool {
 mod tests {
     use super::*;
     use crate::health::tests::row;
-    use crate::model::{InstanceRow, Phase};
-    use crate::service::ServiceSpec;
+    use service::{InstanceRow, Phase, ServiceSpec};
 
     struct Case {
         service: Service,

@@ -4,8 +4,8 @@
 //! The ranking only avoids duplicate work and is not a leader election. Nodes may safely disagree
 //! about it, because a node that is asked to run an instance checks the request itself.
 
-use crate::model::NodeId;
-use crate::random::mix;
+use service::NodeId;
+use service::random::mix;
 
 /// Time that each node in a service's failover order gives the previous node to schedule a missing
 /// instance, before it does so itself. It is long enough for the previous node's request to be made

@@ -1,8 +1,8 @@
 //! The reasons why a replica waits for a volume, each with its remedy.
 
-use crate::model::{Ms, NodeId, Slot, VolumeFacts};
 use crate::place::filter::Obstacle;
 use oci::quantity::show_memory;
+use service::{Ms, NodeId, Slot, VolumeFacts};
 use std::fmt;
 
 /// A replica that cannot start because of one of its volumes.

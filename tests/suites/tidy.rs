@@ -244,6 +244,7 @@ const PURE: &[&str] = &[
     "model/routes/src/",
     "model/compose/src/",
     "scheduler/src/",
+    "model/service/src/",
     "engine/engine/src/",
 ];
 /// Path prefix of the only engine module that may call the operating system.

@@ -1,1 +1,3 @@
 //! Parses and prints quantities, times, globs, words and error chains.
+
+pub mod template;

@@ -26,6 +26,7 @@ mod read;
 pub mod readiness;
 mod report;
 mod select;
+pub mod stack;
 mod variable;
 
 pub use convert::API_SOCKET;

@@ -15,6 +15,7 @@ mod interface;
 mod logging;
 mod mount;
 mod network;
+pub mod overlay;
 pub mod port;
 mod protocol;
 mod restart;

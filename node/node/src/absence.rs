@@ -7,7 +7,7 @@
 
 use super::{Clock, Handle, cluster};
 use p2p::Mesh;
-use scheduler::model::{Absence, AbsenceKind, NodeId};
+use service::{Absence, AbsenceKind, NodeId};
 use std::time::Duration;
 
 /// Maximum time to wait for two peers to confirm that they have stored this node's shutdown

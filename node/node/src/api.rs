@@ -59,9 +59,9 @@ use p2p::Mesh;
 use p2p::mesh::Actor;
 use reply::{Body, Problem};
 use route::Op;
-use scheduler::service::FileKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::FileKind;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -259,7 +259,7 @@ impl Call {
     ///
     /// The container config is parsed a second time on its own, because [`Self::json`] cannot
     /// detect unknown fields inside a `#[serde(flatten)]` struct.
-    pub(super) fn service(&self) -> Result<scheduler::service::ServiceSpec, Problem> {
+    pub(super) fn service(&self) -> Result<service::ServiceSpec, Problem> {
         #[derive(serde::Deserialize)]
         struct Containers {
             #[serde(rename = "template")]

@@ -18,7 +18,7 @@ use routes::middleware::Middleware;
 use routes::route::{Source, TlsMode};
 use routes::upstream::{Check, Protocol};
 use scheduler::core::{Core, Event, NOT_CHECKED};
-use scheduler::model::{NodeId, Phase};
+use service::{NodeId, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -18,14 +18,13 @@ use p2p::supervisor::{Spawner, Supervisor};
 use p2p::table::{Body, Key, Row, Table, Version, codec};
 use scheduler::conflict::{LostVersion, Settlement};
 use scheduler::core::{Event, RESERVE_MS_MAX};
-use scheduler::model::{
-    Answer, InstanceRow, NodeFacts, NodeId, NodeLiveness, NodePolicy, Release, Reserve, RolloutRow, ServiceRow,
-    VolumeHome,
-};
-use scheduler::port::{LABEL_INSTANCE, LogPart, LogQuery};
-use scheduler::service::LIST_MAX;
+use scheduler::workload::{LABEL_INSTANCE, LogPart, LogQuery};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use service::{
+    Answer, InstanceRow, LIST_MAX, NodeFacts, NodeId, NodeLiveness, NodePolicy, Release, Reserve, RolloutRow,
+    ServiceRow, VolumeHome,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -836,7 +835,7 @@ mod tests {
     #[test]
     fn automatic_rollback_overwrites_only_the_preceding_generation() {
         let service = |generation: u64| {
-            let spec = scheduler::service::ServiceSpec::new("web", "a");
+            let spec = service::ServiceSpec::new("web", "a");
             let body = serde_json::json!({
                 "v": 1, "id": "sid", "generation": generation, "spec": spec, "created_ms": 0, "updated_ms": 0
             });

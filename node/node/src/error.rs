@@ -3,8 +3,7 @@
 
 use p2p::mesh;
 use scheduler::instance::InstanceError;
-use scheduler::model::FailureKind;
-use scheduler::service::PlaceholderError;
+use service::{FailureKind, PlaceholderError};
 use std::error::Error;
 use std::path::PathBuf;
 use thiserror::Error;

@@ -13,7 +13,7 @@ use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::supervisor::Supervisor;
 use scheduler::exec::{Ask, Frame, Frames, PROTOCOL};
-use scheduler::model::NodeId;
+use service::NodeId;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

@@ -356,7 +356,7 @@ impl Node {
     /// which is by rendezvous hashing.
     fn keepers(&self, nodes: &[Self], count: usize) -> Vec<Self> {
         let mut others: Vec<&Self> = nodes.iter().filter(|node| node.id != self.id).collect();
-        others.sort_by_key(|node| std::cmp::Reverse(scheduler::random::mix(&self.id, &node.id)));
+        others.sort_by_key(|node| std::cmp::Reverse(service::random::mix(&self.id, &node.id)));
         others.into_iter().take(count).cloned().collect()
     }
 

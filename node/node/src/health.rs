@@ -16,7 +16,7 @@ use scheduler::condition::one_line;
 use scheduler::condition::report::{Observation, Onsets, Report, Symptom};
 use scheduler::core::{Core, Event};
 use scheduler::mirror::{Policy, State};
-use scheduler::model::{Ms, NodeId, NodeLiveness, Path};
+use service::{Ms, NodeId, NodeLiveness, Path};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -3,8 +3,7 @@
 use super::Options;
 use container::Amount;
 use oci::quantity::CPU_NANOS;
-use scheduler::model::NodeFacts;
-use scheduler::service::Feature;
+use service::{Feature, NodeFacts};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The percentage of the host's memory that services may reserve.
@@ -38,7 +37,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         disk_fault: None,
         table_repair: None,
         host_addresses: BTreeSet::new(),
-        proxy: Some(scheduler::model::ProxyFacts::default()),
+        proxy: Some(service::ProxyFacts::default()),
         extra: BTreeMap::new(),
     }
 }

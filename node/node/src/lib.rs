@@ -45,7 +45,6 @@ pub mod sites;
 pub mod socket;
 pub mod spool;
 mod streams;
-pub mod subnets;
 mod traffic;
 mod tunnels;
 pub mod volumes;
@@ -58,8 +57,8 @@ use journal::Subject;
 use p2p::Mesh;
 use p2p::supervisor::Spawner;
 use scheduler::core::{Action, Core, Event, Note};
-use scheduler::model::{Answer, InstanceRow, Ms, NodeFacts, NodeId, Release, Reserve};
-use scheduler::port::Observed;
+use scheduler::workload::Observed;
+use service::{Answer, InstanceRow, Ms, NodeFacts, NodeId, Release, Reserve};
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -434,7 +433,7 @@ pub(crate) async fn blocking<T: Send + 'static, E: From<HostError> + Send + 'sta
 
 /// Returns a node's own labels with the operators' additions and removals applied.
 #[must_use]
-pub fn merged_labels(facts: &NodeFacts, policy: &scheduler::model::NodePolicy) -> BTreeMap<String, String> {
+pub fn merged_labels(facts: &NodeFacts, policy: &service::NodePolicy) -> BTreeMap<String, String> {
     let mut labels = facts.labels.clone();
     labels.retain(|key, _| !policy.hidden_labels.contains(key));
     labels.extend(policy.labels.clone());

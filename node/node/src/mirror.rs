@@ -10,7 +10,7 @@ use p2p::Mesh;
 use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
 use scheduler::mirror::{Policy, Seen, State, TELL_MS, looks_now, pause, turn};
-use scheduler::model::{Ms, Node, NodeId};
+use service::{Ms, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -336,7 +336,7 @@ mod tests {
     use crate::idle::Idle;
     use p2p::supervisor::Spawner;
     use scheduler::core::{Config, Event};
-    use scheduler::model::{NodeFacts, NodeLiveness};
+    use service::{NodeFacts, NodeLiveness};
 
     async fn eventually(what: impl Fn() -> bool) {
         let wait = async {

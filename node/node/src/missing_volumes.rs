@@ -5,7 +5,7 @@ use crate::journal::{self, Subject};
 use crate::volumes::homes::{gone_to, is_data_missing};
 use crate::volumes::moves::Context;
 use scheduler::core::Core;
-use scheduler::model::Ms;
+use service::Ms;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -14,9 +14,9 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, ipproto, recv, sendto, socket_with,
 };
 use scheduler::core::{Core, Event};
-use scheduler::model::{Ms, NodeId, NodeLiveness, Path};
-use scheduler::port::PeerRoute;
-use scheduler::route::probe::{Probe, Prober, Target, Watch};
+use scheduler::discovery::probe::{Probe, Prober, Target, Watch};
+use scheduler::workload::PeerRoute;
+use service::{Ms, NodeId, NodeLiveness, Path};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};

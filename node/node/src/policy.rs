@@ -7,7 +7,7 @@
 
 use p2p::Mesh;
 use p2p::table::{Key, Row, Table};
-use scheduler::model::{NodeId, NodePolicy};
+use service::{NodeId, NodePolicy};
 
 /// Suffix appended to a node id to form the table key under which the node's labels are stored.
 const LABELS: &str = "/labels";
@@ -62,7 +62,7 @@ fn parse(row: &Row) -> Result<NodePolicy, (Key, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use scheduler::model::Availability;
+    use service::Availability;
 
     #[test]
     fn labels_row_overrides_labels_from_an_older_build() {

@@ -12,10 +12,9 @@ use oci::Digest;
 use routes::upstream::Endpoint;
 use scheduler::exec::Ask;
 use scheduler::mirror::{Policy, Report};
-use scheduler::model::VolumeFacts;
-use scheduler::port::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
-use scheduler::service::FileRef;
+use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
 use serde::{Deserialize, Serialize};
+use service::{FileRef, VolumeFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -76,7 +75,7 @@ pub trait Containers: Send + Sync + 'static {
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError>;
     /// Removes a stopped container and its log. Also succeeds if the container does not exist.
     fn remove(&self, container: &str) -> Result<(), HostError>;
-    /// Lists the service containers whose [`LABEL_NODE`](scheduler::port::LABEL_NODE) label equals
+    /// Lists the service containers whose [`LABEL_NODE`](scheduler::workload::LABEL_NODE) label equals
     /// `node`, as (instance id, container id, state).
     fn list(&self, node: &str) -> Result<Vec<(String, String, Observed)>, HostError>;
     /// Returns a section of a container's log.

@@ -18,7 +18,7 @@ use crate::{capacity, disk, edge, health, host, mirror, paths, sites, socket, tr
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
 use scheduler::core::{Config, Core};
-use scheduler::model::{AbsenceKind, NodeId};
+use service::{AbsenceKind, NodeId};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -136,7 +136,7 @@ impl Process {
         let disk = disk::Monitor::new(&mesh, &handle, clock, &options.mesh.dir, port.roots()).await?;
         tasks.spawn("table watcher", cluster::follow(mesh.clone(), handle.clone()));
         tasks.spawn("container watcher", worker.clone().watch());
-        let seed = scheduler::random::mix(&me, &clock.now().to_string());
+        let seed = service::random::mix(&me, &clock.now().to_string());
         let writer = cluster::Writer::start(mesh.clone(), &mut tasks);
         let driver = Driver {
             core: Core::new(Config { me: me.clone(), seed }, clock.now()),
@@ -382,8 +382,8 @@ mod tests {
     use super::*;
     use crate::idle::Idle;
     use p2p::table::{Key, Table};
-    use scheduler::model::NodeFacts;
-    use scheduler::port::Inventory;
+    use scheduler::workload::Inventory;
+    use service::NodeFacts;
 
     fn options(folder: &std::path::Path) -> Options {
         let mesh = p2p::mesh::Config {

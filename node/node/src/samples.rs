@@ -1,7 +1,7 @@
 //! Sample service and instance records for this crate's unit tests.
 
-use scheduler::model::{InstanceRow, Phase, ServiceRow, Slot};
 use serde_json::json;
+use service::{InstanceRow, Phase, ServiceRow, Slot};
 
 /// Returns an instance record for the first replica of the service `web`.
 pub(crate) fn row(id: &str, node: &str, phase: Phase) -> InstanceRow {

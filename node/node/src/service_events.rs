@@ -1,7 +1,7 @@
 //! Describes the creation, change and removal of a service for the event journal.
 
 use scheduler::core::{Core, Event, Note};
-use scheduler::model::Ms;
+use service::Ms;
 
 /// While a node catches up with its peers, older changes than this are not recorded as events.
 const RECENT_MS: Ms = 10_000;

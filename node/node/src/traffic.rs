@@ -11,7 +11,6 @@ use super::health::brief;
 use super::journal::{self, Subject};
 use super::paths::{self, Targets};
 use super::port::Engine;
-use super::subnets::{candidates, is_of_mesh, is_ours, mesh6, subnet6};
 use super::tunnels::{self, Tunnels, is_local, toward};
 use super::{Clock, Handle, Options, blocking, cluster};
 use container::{HostPort, Protocol};
@@ -20,13 +19,14 @@ use p2p::Mesh;
 use p2p::table::Table;
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
-use scheduler::model::{
-    InstanceRow, Node, NodeFacts, NodeId, NodeLiveness, OverlayFacts, ServiceRow, image_key, short_digest,
+use scheduler::discovery::endpoint::{self, Endpoint};
+use scheduler::discovery::{names, table};
+use scheduler::workload::{Inventory, PeerRoute, Traffic};
+use service::subnets::{VIRTUAL_RANGE, candidates, is_of_mesh, is_ours, mesh6, subnet6};
+use service::{
+    InstanceRow, Node, NodeFacts, NodeId, NodeLiveness, OverlayFacts, Port, PortMode, ServiceRow, image_key,
+    short_digest,
 };
-use scheduler::port::{Inventory, PeerRoute, Traffic};
-use scheduler::route::endpoint::{self, Endpoint};
-use scheduler::route::{names, table};
-use scheduler::service::{Port, PortMode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -67,7 +67,7 @@ fn holders<'a>(
 /// Computes this host's desired routes, published ports and DNS names from the scheduler's state.
 /// Nodes that this host has no route to are left out, together with their containers.
 fn wanted(core: &Core, me: &NodeId, own: &OverlayFacts, cluster: &str, tunnels: &Tunnels) -> Traffic {
-    let vni = u32::try_from(scheduler::random::mix("vni", cluster) & 0xff_fffe).unwrap_or(0) | 1;
+    let vni = u32::try_from(service::random::mix("vni", cluster) & 0xff_fffe).unwrap_or(0) | 1;
     let is_reached = |node: &&Node| node.id == *me || node.facts.overlay.is_none() || tunnels.contains_key(&node.id);
     let nodes: BTreeMap<NodeId, &Node> = core.nodes().filter(is_reached).map(|node| (node.id.clone(), node)).collect();
     let routes = table::build(core.services().map(|(row, _)| row), core.instances(), &nodes);
@@ -104,7 +104,7 @@ fn wanted(core: &Core, me: &NodeId, own: &OverlayFacts, cluster: &str, tunnels: 
     let published = published(core.services().map(|(row, _)| row), core.instances(), me);
     let endpoints = endpoints(core, &routes, cluster);
     let names = names::all(&routes, &endpoints, core.services().map(|(row, _)| &row.spec));
-    let virtual_subnets = (endpoint::NETWORK, endpoint::network6(mesh6));
+    let virtual_subnets = (VIRTUAL_RANGE, endpoint::network6(mesh6));
     let virtual_addresses = endpoints.into_values().flatten().collect();
     Traffic {
         underlay: own.underlay,
@@ -586,7 +586,7 @@ fn publish_facts(context: &Context) {
 mod tests {
     use super::*;
     use crate::samples::{row, service};
-    use scheduler::model::Phase;
+    use service::Phase;
 
     #[test]
     fn clients_reach_published_ports_of_this_nodes_containers_until_they_end() {

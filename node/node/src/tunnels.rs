@@ -5,7 +5,7 @@
 //! to gets no [`Tunnel`].
 
 use scheduler::core::Core;
-use scheduler::model::{Ms, NodeId, NodeLiveness, Path};
+use service::{Ms, NodeId, NodeLiveness, Path};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
@@ -58,7 +58,7 @@ pub(super) fn seen(core: &Core, me: &NodeId) -> BTreeMap<NodeId, Seen> {
 
 fn dotted(address: &IpAddr) -> Option<Ipv4Addr> {
     match address {
-        IpAddr::V4(address) if !address.is_loopback() && !super::subnets::is_ours(*address) => Some(*address),
+        IpAddr::V4(address) if !address.is_loopback() && !service::subnets::is_ours(*address) => Some(*address),
         _ => None,
     }
 }

@@ -3,8 +3,8 @@
 //! Each node publishes its findings as a [`Report`], version 1 of the table `node-report`. Every
 //! node can therefore compute the conditions of the whole mesh without asking another.
 
-use crate::model::{Ms, NodeId, Path};
 use serde::{Deserialize, Serialize};
+use service::{Ms, NodeId, Path};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of findings of one node. It keeps the row small while a whole site fails.

@@ -1,13 +1,13 @@
 //! Tracks nodes that are "away": they announced that their shoal process would stop, but their
 //! containers keep running.
 //!
-//! This module computes [`Node::away`](crate::model::Node::away) from a node's announcement, its
+//! This module computes [`Node::away`](service::Node::away) from a node's announcement, its
 //! liveness and network probes. Instances on such a node are not replaced and still receive
 //! traffic.
 
 use super::{Core, Known};
-use crate::model::{AbsenceKind, Ms, NodeId, NodeLiveness, Path};
 use crate::place::eligible;
+use service::{AbsenceKind, Ms, NodeId, NodeLiveness, Path};
 use std::collections::BTreeMap;
 
 /// Time for which the containers of a node are assumed to keep running after the node's shoal

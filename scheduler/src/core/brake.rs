@@ -1,7 +1,7 @@
 //! The mass-failure brake: rate-limits the replacement of lost instances when many nodes go down at
 //! once. Creating, scaling and updating services is never delayed.
 
-use crate::model::Ms;
+use service::Ms;
 use std::collections::VecDeque;
 
 /// Mass failures are detected only in meshes with at least this many nodes. In a smaller mesh, a

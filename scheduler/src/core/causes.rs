@@ -6,12 +6,11 @@
 use super::{Core, Known};
 use crate::condition::one_line;
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
-use crate::model::{FailureKind, InstanceRow, Ms, Node, NodeLiveness, Phase, ServiceRow, Slot};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
 use crate::reconcile::wanted;
-use crate::service::{Port, PortMode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::{FailureKind, InstanceRow, Ms, Node, NodeLiveness, Phase, Port, PortMode, ServiceRow, Slot};
 use std::collections::BTreeMap;
 use std::fmt;
 

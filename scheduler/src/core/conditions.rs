@@ -13,7 +13,7 @@ mod services;
 use super::Core;
 use crate::condition::report::{FINDINGS_MAX, Finding, Observation, Report};
 use crate::condition::{Condition, Key, Kind, SubjectType};
-use crate::model::{Ms, Node, NodeId, NodeLiveness};
+use service::{Ms, Node, NodeId, NodeLiveness};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

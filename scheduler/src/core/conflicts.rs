@@ -6,8 +6,8 @@
 
 use super::{Action, Core, Known};
 use crate::conflict::{LostVersion, settle, settled};
-use crate::model::{Ms, NodeLiveness, ServiceRow};
 use crate::steward::PATIENCE_MS;
+use service::{Ms, NodeLiveness, ServiceRow};
 use std::collections::BTreeMap;
 
 /// Maximum number of discarded service versions that the scheduler keeps in memory. The limit does

@@ -6,15 +6,16 @@
 use super::homes::Affinity;
 use super::readiness::{self, NOT_CHECKED};
 use super::{Action, Core, HISTORY_MAX, Known, LocalInstance, standby};
-use crate::model::{Answer, FailureKind, InstanceRow, Ms, OomKills, Phase, Release, Reserve, Slot, Standby};
 use crate::place::{Used, admit, choose_devices};
-use crate::port::{Observed, RunDetails};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
 use crate::rollout;
-use crate::service::{PortMode, STOP_GRACE_MS};
+use crate::workload::{Observed, RunDetails};
 use container::HealthStatus;
 use routes::declared::Readiness;
+use service::{
+    Answer, FailureKind, InstanceRow, Ms, OomKills, Phase, PortMode, Release, Reserve, STOP_GRACE_MS, Slot, Standby,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// If a replica is running twice, the instance that will be kept must be healthy for this long

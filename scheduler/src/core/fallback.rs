@@ -4,9 +4,8 @@
 
 use super::leaving::MUST_LEAVE;
 use super::{Core, Known};
-use crate::model::{InstanceRow, Phase, RolloutState, ServiceRow, Slot};
 use crate::reconcile::SlotView;
-use crate::service::{ServiceSpec, UpdateOrder};
+use service::{InstanceRow, Phase, RolloutState, ServiceRow, ServiceSpec, Slot, UpdateOrder};
 
 impl Core {
     /// Returns the service with its last healthy spec, if its update is paused.

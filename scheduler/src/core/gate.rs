@@ -6,8 +6,8 @@
 //! nodes ([`Core::settled`]).
 
 use super::{Core, Event};
-use crate::model::{InstanceRow, Ms, Node, NodeLiveness, Phase};
-use crate::port::Observed;
+use crate::workload::Observed;
+use service::{InstanceRow, Ms, Node, NodeLiveness, Phase};
 
 /// Maximum time that a starting node waits to receive the state of the other live nodes. After
 /// that, it schedules instances and routes traffic anyway.

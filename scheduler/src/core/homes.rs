@@ -7,14 +7,13 @@
 
 use super::{Action, Core, Known};
 use crate::home::{self, PersistentMount};
-use crate::model::{
-    AbsenceKind, InstanceRow, Node, NodeId, NodeLiveness, Phase, ServiceChange, ServiceRow, Slot, VolumeFacts,
-    VolumeHome,
-};
 use crate::place::{Used, allowed, eligible, filter::Obstacle};
-use crate::service::Service;
 use crate::volume_wait::{NamedNode, VolumeCause, VolumeCopy, VolumeWait};
 use container::MountKind;
+use service::{
+    AbsenceKind, InstanceRow, Node, NodeId, NodeLiveness, Phase, Service, ServiceChange, ServiceRow, Slot, VolumeFacts,
+    VolumeHome,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The nodes on which a replica can run, given where its volumes are stored.

@@ -2,9 +2,9 @@
 //! without a registry.
 
 use super::Core;
-use crate::model::{Node, NodeLiveness, image_key};
 use crate::place::eligible;
-use crate::random::mix;
+use service::random::mix;
+use service::{Node, NodeLiveness, image_key};
 use std::collections::BTreeMap;
 
 impl Core {

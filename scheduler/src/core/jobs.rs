@@ -10,11 +10,11 @@
 use super::stewardship::Wake;
 use super::{Action, Core, Known};
 use crate::health::{Next, after_end};
-use crate::model::{Availability, InstanceRow, Ms, Node, Phase, RolloutRow, RolloutState, Slot};
 use crate::reconcile::{SlotView, wanted};
 use crate::steward::PATIENCE_MS;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::{Availability, InstanceRow, Ms, Node, Phase, RolloutRow, RolloutState, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a node waits before it schedules tasks of a job that it learned of late. Its tables may

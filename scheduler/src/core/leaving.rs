@@ -6,13 +6,12 @@
 use super::causes::reason;
 use super::homes::Affinity;
 use super::{Core, Known, NOT_CHECKED};
-use crate::model::{AbsenceKind, Availability, InstanceRow, Ms, Phase, Slot};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
 use crate::rollout;
-use crate::service::Mode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::{AbsenceKind, Availability, InstanceRow, Mode, Ms, Phase, Slot};
 use std::collections::BTreeSet;
 use thiserror::Error;
 

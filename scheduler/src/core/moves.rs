@@ -4,11 +4,11 @@ use super::homes::Affinity;
 use super::leaving::DrainWait;
 use super::{Core, Known};
 use crate::home;
-use crate::model::{Availability, InstanceRow, Node, NodeId, NodeLiveness, Phase, Slot};
 use crate::place::Placer;
 use crate::relocate::SlotWithData;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::{Availability, InstanceRow, Node, NodeId, NodeLiveness, Phase, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The predicted effect of a drain on one instance.

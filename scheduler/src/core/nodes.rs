@@ -5,7 +5,7 @@
 //! time, because it has usually left the mesh.
 
 use super::{Core, LISTEN_FIRST_MS, UNHEARD_MS_MAX};
-use crate::model::{Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path};
+use service::{Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path};
 use std::collections::BTreeMap;
 
 /// Maximum number of non-member nodes whose published descriptions (`NodeFacts`) are cached. A

@@ -5,10 +5,10 @@
 use super::causes::reason;
 use super::stewardship::Wake;
 use super::{Core, Known};
-use crate::model::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, Slot, Standby};
 use crate::reconcile::SlotView;
 use crate::rollout;
 use oci::quantity::show_duration;
+use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

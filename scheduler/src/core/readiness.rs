@@ -4,8 +4,8 @@
 //! rolling updates all wait for such an instance, and nothing restarts it.
 
 use super::Core;
-use crate::model::{InstanceRow, Phase};
 use container::HealthStatus;
+use service::{InstanceRow, Phase};
 
 /// The reason why a new instance is not ready before its checks have a result.
 pub const NOT_CHECKED: &str = "the check has no result yet";

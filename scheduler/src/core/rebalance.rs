@@ -6,8 +6,8 @@
 
 use super::homes::Affinity;
 use super::{Core, Known};
-use crate::model::{InstanceRow, Ms, NodeId, Slot};
 use crate::place::{Placer, Used};
+use service::{InstanceRow, Ms, NodeId, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time after this node's start in which it hands replicas over. A later restart of a healthy

@@ -4,7 +4,7 @@
 //! it means nothing.
 
 use super::Core;
-use crate::model::{Availability, InstanceRow, Ms, Node};
+use service::{Availability, InstanceRow, Ms, Node};
 use std::collections::BTreeSet;
 
 /// Time that a node waits for a repair before it works with the rows that it has.

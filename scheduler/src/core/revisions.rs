@@ -3,12 +3,13 @@
 use super::homes::Affinity;
 use super::{Core, Known};
 use crate::health::FORGET_AFTER_MS;
-use crate::model::history::{Revision, RevisionOutcome, RollbackError};
-use crate::model::{InstanceRow, Ms, Phase, RolloutRow, RolloutState, ServiceRow, Slot};
 use crate::place::allowed;
 use crate::reconcile::{NodeEffect, wanted};
-use crate::service::{FailureAction, Mode, Service, UpdateOrder};
 use container::HealthStatus;
+use service::history::{Revision, RevisionOutcome, RollbackError};
+use service::{
+    FailureAction, InstanceRow, Mode, Ms, Phase, RolloutRow, RolloutState, Service, ServiceRow, Slot, UpdateOrder,
+};
 use std::collections::BTreeSet;
 
 /// An instance that fails after running this long does not count against its revision.

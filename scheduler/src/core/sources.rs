@@ -6,7 +6,7 @@
 
 use super::homes::Affinity;
 use super::{Core, Known};
-use crate::model::{FailureKind, InstanceRow, Node, NodeId, Slot};
+use service::{FailureKind, InstanceRow, Node, NodeId, Slot};
 use std::collections::BTreeSet;
 
 /// How long placement avoids a node that lacked a host path. This is long enough to try a few dozen

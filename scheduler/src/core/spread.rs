@@ -6,11 +6,10 @@
 use super::homes::Affinity;
 use super::{Core, Known};
 use crate::health::{Next, after_end};
-use crate::model::{InstanceRow, Ms, NodeId, Phase, Slot};
 use crate::place::{Placer, Used};
 use crate::reconcile::NodeEffect;
 use crate::rollout;
-use crate::service::UpdateOrder;
+use service::{InstanceRow, Ms, NodeId, Phase, Slot, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of nodes that one prediction examines, summed over the replicas. It keeps a burst

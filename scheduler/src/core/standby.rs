@@ -8,12 +8,11 @@
 
 use super::stewardship::Wake;
 use super::{Action, Core, Known};
-use crate::model::{InstanceRow, Ms, NodeId, Phase, Release, Slot, Standby};
 use crate::place::{Used, eligible};
-use crate::port::Observed;
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, SlotView};
-use crate::service::Feature;
+use crate::workload::Observed;
+use service::{Feature, InstanceRow, Ms, NodeId, Phase, Release, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval at which a request to stop a predecessor is repeated, and its end is checked.

@@ -7,18 +7,18 @@
 use super::homes::Affinity;
 use super::{AVOID_MS, Action, Core, Known, PENDING_MAX, Pending, RESERVE_MS_MAX};
 use crate::health::{Next, after_end};
-use crate::model::history::RevisionOutcome;
-use crate::model::{
-    Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Reserve, RolloutFailure, RolloutRow, RolloutState, Slot,
-};
 use crate::place::{
     Placer, Used, check_resources, eligible,
     filter::{NoFit, Obstacle},
 };
 use crate::reconcile::{NodeEffect, SlotView, slots, wanted};
 use crate::rollout;
-use crate::service::UpdateOrder;
 use crate::steward::{PATIENCE_MS, rank};
+use service::history::RevisionOutcome;
+use service::{
+    Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Reserve, RolloutFailure, RolloutRow, RolloutState,
+    Slot, UpdateOrder,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a rollout must be stalled before the next node in the service's failover order takes it

@@ -1,8 +1,7 @@
 //! Simulation tests: several schedulers with a fake table, fake containers and virtual time.
 
 use super::*;
-use crate::model::{Availability, Phase, RolloutState};
-use crate::service::{FailureAction, Mode, ServiceSpec, UpdateOrder};
+use service::{Availability, FailureAction, Mode, Phase, RolloutState, ServiceSpec, UpdateOrder};
 use std::collections::BTreeSet;
 
 mod conditions;
@@ -75,7 +74,7 @@ impl Sim {
                 site: format!("dc{}", n % 2),
                 capacity: Amount { cpu_nanos: 4_000_000_000, memory_bytes: 4 << 30, pids: 0 },
                 volumes: Some(BTreeMap::new()),
-                features: crate::service::Feature::names(),
+                features: service::Feature::names(),
                 ..NodeFacts::default()
             };
             sim.broadcast(|_| Event::Member { node: id(n), liveness: NodeLiveness::Alive });

@@ -1,9 +1,9 @@
 //! Renders the secrets and configs that have the template driver `golang`.
 
-use crate::port::InstanceConfig;
-use crate::service::{FileKind, FileRef};
-use crate::template::{self, Template, TemplateError};
+use crate::workload::InstanceConfig;
 use serde_json::{Value, json};
+use service::{FileKind, FileRef};
+use text::template::{self, Template, TemplateError};
 use thiserror::Error;
 
 /// Maximum size of a rendered file, which is kept in memory. It allows for several included files.
@@ -91,8 +91,7 @@ fn check_size(bytes: usize) -> Result<(), TemplateError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{NodeFacts, Phase};
-    use crate::service::ServiceSpec;
+    use service::{NodeFacts, Phase, ServiceSpec};
 
     fn failure(kind: FileKind, text: &str) -> String {
         let row = crate::health::tests::row("1", "n", Phase::Reserved);

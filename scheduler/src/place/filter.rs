@@ -1,75 +1,11 @@
-//! Evaluates placement constraints for a node, and describes why a node cannot run a service.
+//! Describes why a node cannot run a service.
 
-use crate::disk::DiskFaultKind;
-use crate::model::Node;
-use crate::service::{Constraint, Feature, Field, Preference, Test};
 use container::DeviceShortage;
 use oci::quantity::{show_cpus, show_memory};
+use service::{DiskFaultKind, Feature};
 use std::collections::BTreeMap;
 use std::fmt;
 use thiserror::Error;
-
-impl Field {
-    /// Returns the value of this field for a node, if it is set.
-    #[must_use]
-    pub fn of<'a>(&self, node: &'a Node) -> Option<&'a str> {
-        match self {
-            Self::Id => Some(&node.id),
-            Self::Name => Some(node.name()),
-            Self::Site => Some(&node.facts.site).filter(|site| !site.is_empty()).map(String::as_str),
-            Self::Role => Some("manager"),
-            Self::Os => Some(&node.facts.os),
-            Self::Arch => Some(&node.facts.arch),
-            Self::Label(key) => node.label(key),
-        }
-    }
-}
-
-impl Constraint {
-    /// Returns true if the node meets the constraint. A missing value satisfies only `!=` and `!~`.
-    #[must_use]
-    pub fn holds(&self, node: &Node) -> bool {
-        if self.field == Field::Role {
-            return true;
-        }
-        let value = self.field.of(node);
-        match (&self.test, value) {
-            (Test::IsSet, value) => value.is_some(),
-            (Test::Differ(_) | Test::NoMatch(_), None) => true,
-            (_, None) => false,
-            (Test::Equal(wanted), Some(value)) => value == wanted,
-            (Test::Differ(wanted), Some(value)) => value != wanted,
-            (Test::Match(regex), Some(value)) => regex.is_match(value),
-            (Test::NoMatch(regex), Some(value)) => !regex.is_match(value),
-            (Test::In(list), Some(value)) => list.iter().any(|entry| entry == value),
-            (Test::Order(operator, wanted), Some(value)) => in_order(operator, value, wanted),
-        }
-    }
-}
-
-impl Preference {
-    /// Returns the node's value for the attribute that replicas are spread over, such as its site.
-    /// Returns an empty string if it is unset, so all such nodes form one group.
-    #[must_use]
-    pub fn value<'a>(&self, node: &'a Node) -> &'a str {
-        self.0.of(node).unwrap_or("")
-    }
-}
-
-/// Compares as numbers when both are numbers, else as text.
-fn in_order(operator: &str, value: &str, wanted: &str) -> bool {
-    let order = match (value.parse::<f64>(), wanted.parse::<f64>()) {
-        (Ok(value), Ok(wanted)) => value.partial_cmp(&wanted),
-        _ => Some(value.cmp(wanted)),
-    };
-    let Some(order) = order else { return false };
-    match operator {
-        "<" => order.is_lt(),
-        "<=" => order.is_le(),
-        ">" => order.is_gt(),
-        _ => order.is_ge(),
-    }
-}
 
 /// The reason why a node cannot run an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -205,50 +141,5 @@ impl fmt::Display for NoFit {
             write!(f, "{}{count} {obstacle}", if index == 0 { ": " } else { ", " })?;
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn node() -> Node {
-        let mut node = Node { id: "id1".to_owned(), ..Node::default() };
-        node.facts.name = "alpha".to_owned();
-        node.facts.site = "dc1".to_owned();
-        node.facts.arch = "amd64".to_owned();
-        node.facts.labels.insert("disk".to_owned(), "ssd".to_owned());
-        node.facts.labels.insert("cores".to_owned(), "16".to_owned());
-        node
-    }
-
-    fn holds(text: &str) -> bool {
-        text.parse::<Constraint>().unwrap().holds(&node())
-    }
-
-    #[test]
-    fn every_operator_is_evaluated() {
-        for text in [
-            "node.labels.disk == ssd",
-            "node.labels.disk==ssd",
-            "node.site != dc3",
-            "node.labels.cores > 9",
-            "node.labels.cores <= 16",
-            "node.name =~ ^al",
-            "node.name !~ beta",
-            "node.site in (dc1, dc2)",
-            "node.labels.disk is_set",
-            "node.labels.none != x",
-            "node.hostname == 'alpha'",
-            "node.role == manager",
-            "node.Labels.disk==ssd",
-            "Node.Hostname==alpha",
-            "node.platform.arch==x86_64",
-        ] {
-            assert!(holds(text), "{text}");
-        }
-        for text in ["node.labels.cores < 9", "node.labels.none == x", "node.labels.none is_set", "node.site in (a)"] {
-            assert!(!holds(text), "{text}");
-        }
     }
 }

@@ -9,7 +9,7 @@ use p2p::id::NodeId;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Action, Config, Core, Event};
-use scheduler::model::{Answer, NodeFacts};
+use service::{Answer, NodeFacts};
 
 use crate::class;
 

@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use container::Amount;
 use p2p::node::Rng;
-use scheduler::model::{Node, NodeFacts, NodeId};
 use scheduler::place::{Placer, Used, check_resources};
-use scheduler::service::{Service, ServiceSpec};
+use service::{Node, NodeFacts, NodeId, Service, ServiceSpec};
 
 use super::figures::{cpu_seconds, figure};
 

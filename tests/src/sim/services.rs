@@ -13,9 +13,8 @@ use p2p::node::Rng;
 use p2p::table::{Body, Key, Table, earlier_first};
 use scheduler::core::{Action, Config, Core, Event};
 use scheduler::home::{self, Claim};
-use scheduler::model::{Answer, InstanceRow, NodeFacts, Reserve, ServiceRow, Slot, VolumeHome};
-use scheduler::port::Observed;
-use scheduler::service::{Mode, Service, ServiceSpec};
+use scheduler::workload::Observed;
+use service::{Answer, InstanceRow, Mode, NodeFacts, Reserve, Service, ServiceRow, ServiceSpec, Slot, VolumeHome};
 
 use super::net::Profile;
 use super::world::{Bug, Fault, NodeChange, World};
@@ -100,7 +99,7 @@ fn facts(at: usize, site: &str) -> NodeFacts {
         site: site.to_owned(),
         capacity: Amount { cpu_nanos: 4_000_000_000, memory_bytes: MEMORY, pids: 0 },
         volumes: Some(BTreeMap::new()),
-        features: scheduler::service::Feature::names(),
+        features: service::Feature::names(),
         ..NodeFacts::default()
     }
 }

@@ -6,9 +6,9 @@ use super::request::Request;
 use crate::mesh::client::{Client, ClientError, encode};
 use hyper::StatusCode;
 use node::api::view::NodeView;
-use scheduler::model::NodeLiveness;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use service::NodeLiveness;
 use std::time::Duration;
 
 /// The longest wait for the node in endpoints that also work without it, such as `/info`.

@@ -61,7 +61,7 @@ fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiErro
     };
     let mut document = overlay.document();
     // Every container on the mesh's bridge is on every overlay network.
-    if let Ok(mut bridge) = local(node::subnets::NETWORK) {
+    if let Ok(mut bridge) = local(container::overlay::NETWORK) {
         document["Containers"] = bridge["Containers"].take();
     }
     Ok(Response::json(&document))

@@ -10,11 +10,11 @@ use super::error::ApiError;
 use super::mesh_node::{OPTIONAL_TIMEOUT, client, connect, refuse, send};
 use crate::mesh::client::{Client, ClientError, encode};
 use container::ContainerConfig;
+use container::overlay::NETWORK;
 use engine::filter::{ListFilter, PruneFilter, Subject};
 use engine::host::{clock, random};
 use engine::network::Create;
 use node::api::view::{KvView, ServiceView};
-use node::subnets::NETWORK;
 
 /// The prefix of the keys that hold overlay networks. The network's name follows.
 const KEY_PREFIX: &str = "docker/networks/";
@@ -189,5 +189,5 @@ fn check_name(name: &str) -> Result<(), ApiError> {
     if [NETWORK, "bridge", "default", "host", "none"].contains(&name) {
         return Err(ApiError::forbidden(format!("{name} is a pre-defined network and cannot be created")));
     }
-    scheduler::service::check_name(name).map_err(|error| ApiError::bad_request(error.to_string()))
+    service::check_name(name).map_err(|error| ApiError::bad_request(error.to_string()))
 }

@@ -14,7 +14,7 @@ mod tasks;
 pub(super) use cluster::{info, ping_header};
 
 use super::router::Route;
-use scheduler::service::FileKind::{Config, Secret};
+use service::FileKind::{Config, Secret};
 
 pub(super) const ROUTES: &[Route] = &[
     Route::get("/swarm", cluster::inspect),

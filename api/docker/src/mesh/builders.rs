@@ -4,7 +4,7 @@ use super::client::{Client, encode};
 use builder::Builder;
 use builder::host::mesh::{Member, Members};
 use node::api::view::NodeView;
-use scheduler::model::{Availability, NodeLiveness};
+use service::{Availability, NodeLiveness};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use super::client::{Client, encode};
 use crate::error::Error;
 use node::api::view::{MemberView, NodeView, VolumesView};
 use p2p::membership::Role;
-use scheduler::service::FileKind;
+use service::FileKind;
 use std::collections::BTreeSet;
 
 /// Returns the service volumes stored only on `node`, according to the mesh's records and, if it is

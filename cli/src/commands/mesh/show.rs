@@ -8,9 +8,9 @@ use crate::output::template::Template;
 use clap::{Args, ValueEnum};
 use oci::quantity::show_ago;
 use scheduler::condition::Condition;
-use scheduler::model::{Absence, AbsenceKind};
 use serde::Serialize;
 use serde_json::Value;
+use service::{Absence, AbsenceKind};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

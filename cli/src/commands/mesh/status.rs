@@ -11,7 +11,7 @@ use node::capacity::HostCapacity;
 use node::sites::{SiteView, Summary};
 use oci::quantity::{show_ago, show_memory};
 use p2p::membership::{Liveness, Member};
-use scheduler::model::Path;
+use service::Path;
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;

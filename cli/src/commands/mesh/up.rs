@@ -279,17 +279,17 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
     for label in &up.label {
         let (key, value) =
             label.split_once('=').ok_or_else(|| Error::new(format!("--label {label:?} is not KEY=VALUE")).code(2))?;
-        scheduler::service::check_name(key).map_err(|reason| Error::new(format!("--label: {reason}")).code(2))?;
+        ::service::check_name(key).map_err(|reason| Error::new(format!("--label: {reason}")).code(2))?;
         labels.insert(key.to_owned(), value.to_owned());
     }
     if let Some(site) = &up.site {
-        scheduler::service::check_name(site).map_err(|reason| Error::new(format!("--site: {reason}")).code(2))?;
+        ::service::check_name(site).map_err(|reason| Error::new(format!("--site: {reason}")).code(2))?;
     }
     let name = match &up.name {
         Some(name) => name.clone(),
         None => std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned(),
     };
-    scheduler::service::check_name(&name).map_err(|reason| Error::new(format!("--name: {reason}")).code(2))?;
+    ::service::check_name(&name).map_err(|reason| Error::new(format!("--name: {reason}")).code(2))?;
     let intent = match up.join.as_deref() {
         Some(FROM_STDIN) => Intent::Join(token_from(std::io::stdin().lock())?),
         Some(text) => Intent::Join(token_in(text).to_owned()),

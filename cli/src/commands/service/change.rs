@@ -14,7 +14,7 @@ use crate::commands::mesh::show::{Form, print_document};
 use crate::error::Error;
 use clap::Args;
 use node::api::view::{Done, ServiceView};
-use scheduler::service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};
+use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};
 use std::process::ExitCode;
 use std::time::Duration;
 

@@ -8,7 +8,7 @@ use clap::Args;
 use container::{ContainerConfig, DeviceOption, DeviceRequest, DeviceSelection, Mount};
 use engine::container::security::seccomp_file;
 use oci::quantity::{parse_bytes, parse_limit};
-use scheduler::service::ServiceSpec;
+use service::ServiceSpec;
 use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;

@@ -11,7 +11,7 @@ use crate::commands::mesh::show::{Form, print_document};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
 use node::api::view::ServiceView;
-use scheduler::service::{Mode, ServiceSpec};
+use service::{Mode, ServiceSpec};
 use std::path::PathBuf;
 use std::process::ExitCode;
 

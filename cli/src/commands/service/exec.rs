@@ -8,7 +8,7 @@ use clap::Args;
 use engine::host::terminal::{self, Raw};
 use node::api::view::{InstanceView, ServiceView};
 use scheduler::exec::{Ask, Frame, Frames, UPGRADE};
-use scheduler::model::Phase;
+use service::Phase;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;

@@ -10,7 +10,7 @@ use crate::error::Error;
 use clap::Args;
 use node::api::view::ServiceView;
 use oci::quantity::show_ago;
-use scheduler::model::history::RevisionSummary;
+use service::history::RevisionSummary;
 use std::process::ExitCode;
 use std::time::Duration;
 

@@ -13,9 +13,8 @@ use container::MountKind;
 use engine::filter::has_label;
 use node::api::view::{InstanceView, ServiceView};
 use oci::quantity::show_ago;
-use scheduler::model::Phase;
-use scheduler::random::is_id;
-use scheduler::service::{Port, PortMode, ServiceSpec};
+use service::random::is_id;
+use service::{Phase, Port, PortMode, ServiceSpec};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -150,7 +149,7 @@ fn replicas(view: &ServiceView) -> String {
 /// Shortens an ID to its last 12 characters. The first characters encode a timestamp, so they are
 /// too similar to tell IDs apart.
 fn tail_of(id: &str, no_trunc: bool) -> String {
-    String::from(if no_trunc { id } else { scheduler::random::short_id(id) })
+    String::from(if no_trunc { id } else { service::random::short_id(id) })
 }
 
 fn ports(ports: &[Port]) -> String {
@@ -250,7 +249,7 @@ fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> R
             };
             let node_word = match view.node_liveness {
                 _ if view.node_away && !row.phase.ended() => " (node away)",
-                scheduler::model::NodeLiveness::Down if !row.phase.ended() => " (node down)",
+                service::NodeLiveness::Down if !row.phase.ended() => " (node down)",
                 _ => "",
             };
             let error = match (row.phase, row.exit_code) {
@@ -380,8 +379,8 @@ impl Filters {
 mod tests {
     use super::*;
     use crate::output::template::Template;
-    use scheduler::service::Mode;
     use serde_json::json;
+    use service::Mode;
 
     #[test]
     fn common_docker_templates_work() {
@@ -446,9 +445,9 @@ mod tests {
             }))
             .expect("a view")
         };
-        let mut web = scheduler::service::ServiceSpec::new("web", "docker.io/library/nginx:1.27@sha256:ab");
+        let mut web = service::ServiceSpec::new("web", "docker.io/library/nginx:1.27@sha256:ab");
         web.mode = Mode::Replicated { replicas: 3 };
-        let mut agent = scheduler::service::ServiceSpec::new("agent", "quay.io/agent:2");
+        let mut agent = service::ServiceSpec::new("agent", "quay.io/agent:2");
         agent.mode = Mode::Global;
         let services = [
             view("4f5c1a2b3c4d5e6f7a8b", serde_json::to_value(web).expect("JSON"), 2, 3),

@@ -15,7 +15,7 @@ use clap::{Args, ValueEnum};
 use node::api::view::{Done, InstanceView, NodePatch, NodeView};
 use node::capacity::HostCapacity;
 use oci::quantity::{show_cpus, show_memory};
-use scheduler::model::{Availability, NodeLiveness};
+use service::{Availability, NodeLiveness};
 use std::process::ExitCode;
 
 /// List nodes

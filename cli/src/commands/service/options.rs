@@ -9,9 +9,7 @@ use clap::{Args, ValueEnum};
 use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol};
 use engine::network::{PortMapping, publish};
 use oci::quantity::{parse_bytes, parse_cpus, parse_duration_ms, parse_duration_nanos};
-use scheduler::service::{
-    EndpointMode, FailureAction, Port, PortMode, RestartCondition, ServiceSpec, UpdateConfig, UpdateOrder,
-};
+use service::{EndpointMode, FailureAction, Port, PortMode, RestartCondition, ServiceSpec, UpdateConfig, UpdateOrder};
 use std::path::Path;
 
 /// Flags shared by `create` and `update`. Unset flags leave the spec unchanged.

@@ -17,7 +17,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
 use node::api::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
-use scheduler::service::FileKind;
+use service::FileKind;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -12,12 +12,11 @@ use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
+use compose::stack::Stack;
 use container::{ContainerConfig, HostPort};
 use file::File;
 use node::api::view::{Done, PinView, ServiceView};
-use scheduler::service::STACK_LABEL;
-use scheduler::service::{Port, PortMode, ServiceSpec};
-use scheduler::stack::Stack;
+use service::{Port, PortMode, STACK_LABEL, ServiceSpec};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 

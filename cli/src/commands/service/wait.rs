@@ -12,7 +12,7 @@ use node::api::view::ServiceView;
 use oci::quantity::{parse_duration_ms, show_duration};
 use scheduler::condition::{Condition, Kind, SubjectType};
 use scheduler::core::jobs::JobStatus;
-use scheduler::model::RolloutState;
+use service::RolloutState;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

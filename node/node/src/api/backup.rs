@@ -12,8 +12,8 @@ use hyper::Response;
 use p2p::table::{Body as RowBody, Row, Table};
 use scheduler::conflict::{LostVersion, settled};
 use scheduler::core::Core;
-use scheduler::model::ServiceRow;
 use serde::Deserialize;
+use service::ServiceRow;
 use std::collections::BTreeSet;
 
 type Answer = Result<Response<Body>, Problem>;

@@ -21,12 +21,12 @@ use crate::volumes::CopyState;
 use routes::explain::{Explanation, Question};
 use scheduler::core::moves::Move;
 use scheduler::mirror::Policy;
-use scheduler::model::history::RevisionSummary;
-use scheduler::service::ServiceSpec;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
+use service::ServiceSpec;
+use service::history::RevisionSummary;
 
 /// The JSON pointer to the schema definitions in the document.
 const SHAPES: &str = "/components/schemas";

@@ -13,9 +13,9 @@ use oci::quantity::show_total;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
-use scheduler::model::{Node, NodeId, NodeLiveness, Slot, VolumeHome};
 use scheduler::place::Used;
 use scheduler::relocate::{self, RelocateError};
+use service::{Node, NodeId, NodeLiveness, Slot, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -55,7 +55,7 @@ pub(super) fn kept(core: &Core) -> BTreeMap<NodeId, LocalData> {
 /// One replica of a service that has mounts, with the records of which node stores each of the
 /// replica's volumes.
 struct Holder<'a> {
-    service: &'a scheduler::service::Service,
+    service: &'a service::Service,
     slot: Slot,
     homes: Vec<&'a VolumeHome>,
 }

@@ -5,8 +5,7 @@ use super::Context;
 use super::reply::Problem;
 use routes::Route;
 use scheduler::core::Core;
-use scheduler::model::{Node, NodeLiveness, ServiceRow};
-use scheduler::service::{Feature, Port};
+use service::{Feature, Node, NodeLiveness, Port, ServiceRow};
 use std::collections::BTreeSet;
 
 /// Returns a warning that names the members that lack a feature of `row` and will ignore it. Fails

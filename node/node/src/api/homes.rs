@@ -12,8 +12,7 @@ use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
-use scheduler::model::{Node, NodeId, NodeLiveness, ServiceChange, VolumeHome};
-use scheduler::service::Service;
+use service::{Node, NodeId, NodeLiveness, Service, ServiceChange, VolumeHome};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 

@@ -10,7 +10,7 @@ use p2p::admission::{REVOKED_SUFFIX, Token};
 use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenOptions};
 use p2p::table::{Key, Row, Table};
 use scheduler::core::{Core, Event};
-use scheduler::model::{Absence, Path};
+use service::{Absence, Path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -13,8 +13,8 @@ use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::mirror::Policy;
-use scheduler::model::{NodeId, NodeLiveness};
-use scheduler::random::{Rng, mix};
+use service::random::{Rng, mix};
+use service::{NodeId, NodeLiveness};
 use std::collections::BTreeMap;
 
 type Answer = Result<Response<Body>, Problem>;

@@ -13,7 +13,7 @@ use container::Amount;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row};
 use scheduler::core::Core;
-use scheduler::model::{Availability, Node, NodePolicy};
+use service::{Availability, Node, NodePolicy};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -43,7 +43,7 @@ pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
     let request: NodePatch = call.json()?;
     let node = find(context, call.part("node")).await?;
     for key in request.label_add.keys().chain(&request.label_rm) {
-        scheduler::service::check_name(key).map_err(|reason| Problem::bad_request(format!("label: {reason}")))?;
+        service::check_name(key).map_err(|reason| Problem::bad_request(format!("label: {reason}")))?;
     }
     let id = node.id.clone();
     let look = move |core: &Core, _| core.nodes().find(|known| known.id == id).map(|known| known.facts.labels.clone());

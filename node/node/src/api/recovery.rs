@@ -12,7 +12,7 @@ use p2p::admission::{Certificate, REVOKED_SUFFIX, TokenRow};
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::Actor;
 use p2p::table::{Row, Table};
-use scheduler::service::FileKind;
+use service::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,9 +10,9 @@ use http_body_util::{BodyExt, Full};
 use hyper::Response;
 use hyper::body::{Bytes, Frame};
 use hyper::header::CONTENT_TYPE;
-use scheduler::model::{InstanceRow, NodeFacts, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
+use service::{InstanceRow, NodeFacts, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
 use std::sync::LazyLock;
 
 const JSON: &str = "application/json";

@@ -18,7 +18,7 @@ use routes::control::Request;
 use routes::explain::{Explanation, Question};
 use routes::route::Source;
 use scheduler::core::Core;
-use scheduler::model::{NodeId, NodeLiveness};
+use service::{NodeId, NodeLiveness};
 use std::sync::Arc;
 
 type Answer = Result<Response<Body>, Problem>;

@@ -8,9 +8,7 @@ use crate::secrets::{Edit, Record, SecretError, Secrets};
 use base64::Engine as _;
 use hyper::Response;
 use scheduler::core::Core;
-use scheduler::model::{RolloutState, ServiceRow};
-use scheduler::service::STACK_LABEL;
-use scheduler::service::{FileKind, FileRef, ServiceSpec};
+use service::{FileKind, FileRef, RolloutState, STACK_LABEL, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Answer = Result<Response<Body>, Problem>;

@@ -17,15 +17,17 @@ use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::conflict::LostVersion;
 use scheduler::core::Core;
-use scheduler::model::history::{History, RevisionOutcome, RollbackError};
-use scheduler::model::{InstanceRow, Ms, Node, NodeLiveness, Phase, RolloutRow, RolloutState, ServiceRow};
+use scheduler::discovery::endpoint;
+use scheduler::discovery::table::{self, RouteTable};
 use scheduler::place::lacks_network;
-use scheduler::port::{LogPart, LogQuery};
-use scheduler::random::{Rng, is_id, mix};
 use scheduler::reconcile::{NodeEffect, wanted};
-use scheduler::route::endpoint;
-use scheduler::route::table::{self, RouteTable};
-use scheduler::service::{GIVEN_PORTS, Port, PortMode, Service, ServiceSpec};
+use scheduler::workload::{LogPart, LogQuery};
+use service::history::{History, RevisionOutcome, RollbackError};
+use service::random::{Rng, is_id, mix};
+use service::{
+    GIVEN_PORTS, InstanceRow, Ms, Node, NodeLiveness, Phase, Port, PortMode, RolloutRow, RolloutState, Service,
+    ServiceRow, ServiceSpec,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

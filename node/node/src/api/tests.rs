@@ -8,8 +8,7 @@ use crate::{Driver, Input, cluster};
 use p2p::supervisor::Supervisor;
 use p2p::table::{Body as RowBody, Key, Table};
 use scheduler::core::{Config, Core};
-use scheduler::model::{NodeFacts, ServiceRow};
-use scheduler::service::{Mode, Port, ServiceSpec};
+use service::{Mode, NodeFacts, Port, ServiceRow, ServiceSpec};
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -146,7 +145,7 @@ async fn api_writes_reach_the_scheduler_only_through_the_table() {
     bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
     nodes::patch(&bench.context, &patch).await.unwrap();
     let node = nodes::find(&bench.context, "n1").await.unwrap();
-    assert_eq!(node.availability, scheduler::model::Availability::Drain);
+    assert_eq!(node.availability, service::Availability::Drain);
     services::remove(&bench.context, &bench.call(&[("name", "web")], &())).await.unwrap();
     assert_eq!(bench.shown("web").await, None);
     assert_eq!(bench.pushed.load(Ordering::Relaxed), 0, "a row pushed in late would undo a newer one");
@@ -320,10 +319,7 @@ async fn labels_and_availability_use_separate_rows() {
     patch(serde_json::json!({"label_add": {"rack": "2"}, "label_rm": ["disk"]})).await;
     patch(serde_json::json!({"availability": "drain"})).await;
     let node = nodes::find(&bench.context, "n1").await.unwrap();
-    assert_eq!(
-        (node.availability, node.labels),
-        (scheduler::model::Availability::Drain, [("rack".into(), "2".into())].into())
-    );
+    assert_eq!((node.availability, node.labels), (service::Availability::Drain, [("rack".into(), "2".into())].into()));
     let rows = bench.context.mesh.rows(Table::NODE_POLICY).await.unwrap();
     assert_eq!(rows.len(), 2);
     assert!(bench.context.mesh.conflicts().await.unwrap().is_empty());
@@ -341,7 +337,7 @@ async fn a_process_in_an_instance_is_reached_over_tls_too() {
     let made: serde_json::Value = serde_json::from_slice(&made).unwrap();
     // Put the instance on a node outside the mesh. The exec stream then returns an error message,
     // and receiving that message proves that the HTTP upgrade worked.
-    let row = crate::samples::row("i1", "00000000000000ab", scheduler::model::Phase::Running);
+    let row = crate::samples::row("i1", "00000000000000ab", service::Phase::Running);
     bench.context.handle.event(scheduler::core::Event::Instance(Box::new(row))).await;
 
     let listener = tls::open("127.0.0.1:0", bench.folder.path(), "n1", &[]).unwrap();

@@ -15,14 +15,14 @@ use p2p::table::{Scope, Version};
 use scheduler::condition::Condition;
 use scheduler::core::causes::Cause;
 use scheduler::core::jobs::JobStatus;
+use scheduler::discovery::table::Backend;
 use scheduler::mirror::{Policy, State};
-use scheduler::model::history::RevisionSummary;
-use scheduler::model::{Absence, InstanceRow, NodeLiveness, Path, RolloutRow, ServiceRow};
-use scheduler::port::VolumeSeen;
-use scheduler::route::table::Backend;
+use scheduler::workload::VolumeSeen;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use service::history::RevisionSummary;
+use service::{Absence, InstanceRow, NodeLiveness, Path, RolloutRow, ServiceRow};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -184,7 +184,7 @@ pub struct NodeView {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub conditions: Option<Vec<Condition>>,
     /// `active`, `pause` or `drain`.
-    pub availability: scheduler::model::Availability,
+    pub availability: service::Availability,
     /// The node's labels, including changes by operators.
     pub labels: BTreeMap<String, String>,
     /// True if the node is a read-only member.
@@ -423,7 +423,7 @@ pub enum VolumesAtDrain {
 pub struct NodePatch {
     /// The new availability.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub availability: Option<scheduler::model::Availability>,
+    pub availability: Option<service::Availability>,
     /// Specifies what a drain does with service volumes that are stored only on this node. By
     /// default they stay on the node.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -541,5 +541,5 @@ pub struct RouteView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<std::net::IpAddr>,
     #[serde(flatten)]
-    pub ingress: scheduler::route::table::Ingress,
+    pub ingress: scheduler::discovery::table::Ingress,
 }

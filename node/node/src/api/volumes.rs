@@ -10,8 +10,8 @@ use crate::volumes::protocol::UPGRADE;
 use container::MountKind;
 use hyper::{Request, Response};
 use p2p::table::Table;
-use scheduler::model::{NodeId, ServiceRow, VolumeHome};
-use scheduler::port::VolumeSeen;
+use scheduler::workload::VolumeSeen;
+use service::{NodeId, ServiceRow, VolumeHome};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -9,7 +9,7 @@ use p2p::Mesh;
 use p2p::membership::Liveness;
 use p2p::mesh;
 use routes::snapshot::{Certificate, Challenges};
-use scheduler::model::Ms;
+use service::Ms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use super::settings::Acme;
 use super::view::{CertificateState, CertificateView};
 use super::x509::{self, Info};
 use routes::snapshot::Certificate;
-use scheduler::model::Ms;
+use service::Ms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tracing::warn;

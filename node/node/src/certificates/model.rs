@@ -3,9 +3,9 @@
 use super::names;
 use super::settings::ChallengeKind;
 use super::x509::{HOUR_MS, Info, LEAF_MS};
-use scheduler::model::{Ms, NodeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::{Ms, NodeId};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 

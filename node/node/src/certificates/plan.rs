@@ -9,7 +9,7 @@ use super::model::{self, Held, Index, Order, OrderState, Origin};
 use super::names;
 use super::settings::Acme;
 use super::x509::{DAY_MS, HOUR_MS};
-use scheduler::model::{Ms, NodeId};
+use service::{Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time that a node gives each node before it to start an order.

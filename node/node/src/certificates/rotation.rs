@@ -8,7 +8,7 @@ use crate::error::Cause;
 use crate::secrets::Record;
 use futures::FutureExt as _;
 use p2p::mesh::Actor;
-use scheduler::service::FileKind;
+use service::FileKind;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 

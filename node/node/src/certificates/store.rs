@@ -13,7 +13,7 @@ use crate::secrets::{Edit, Record, Secrets};
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability};
 use p2p::table::{Body, Key, Row, Table};
-use scheduler::service::FileKind;
+use service::FileKind;
 use std::collections::BTreeMap;
 
 /// The table of all rows. It is the only one that the task has to watch.

@@ -9,7 +9,7 @@ use crate::Handle;
 use crate::journal::{self, Subject};
 use oci::quantity::show_age;
 use p2p::membership::{Liveness, Role};
-use scheduler::model::Ms;
+use service::Ms;
 use std::time::Duration;
 use tokio::task::AbortHandle;
 use tracing::warn;

@@ -7,7 +7,7 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Bytes;
 use hyper::{Request, Response};
 use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, HttpClient};
-use scheduler::model::Ms;
+use service::Ms;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -8,7 +8,7 @@ use rcgen::{
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
 };
 use routes::snapshot::Certificate;
-use scheduler::model::Ms;
+use service::Ms;
 use sha2::{Digest as _, Sha256};
 use std::time::Duration;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;

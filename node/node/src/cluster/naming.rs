@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(name_owner(&gone), None, "a member that is down causes no rename");
         assert_eq!(name_owner(&[member(1, "db", 5, false), member(2, "web", 9, true)]), None);
         let long = member(0x1234_0000_0000_0000, &"n".repeat(63), 1, true);
-        assert!(scheduler::service::check_name(&other_name(&long)).is_ok());
+        assert!(service::check_name(&other_name(&long)).is_ok());
         assert!(other_name(&long).ends_with("n-1234"));
     }
 

@@ -10,21 +10,20 @@ use super::network::NetworkState;
 use super::{exec, listening, volumes};
 use crate::error::{HostError, StartError};
 use crate::port::{self, Containers, FileContent, Running};
-use crate::subnets::NETWORK;
 use ::engine::container::record::{State, Status};
 use ::engine::host::network::host_addresses;
 use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
+use container::overlay::NETWORK;
 use container::{ContainerConfig, HealthStatus, Mount};
 use image::pull::PullOptions;
 use image::remote::Settings;
 use scheduler::exec::Ask;
-use scheduler::model::FailureKind;
-use scheduler::port::{
+use scheduler::workload::{
     InstanceConfig, Inventory, LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, LABEL_SERVICE, LogPart, LogQuery, Observed,
     RunDetails,
 };
-use scheduler::service::{PortMode, ServiceSpec};
+use service::{FailureKind, PortMode, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;

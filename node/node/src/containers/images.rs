@@ -12,7 +12,7 @@ use image::pull::{PullError, PullOptions};
 use image::remote::transport::Limits;
 use oci::{Descriptor, Digest};
 use scheduler::mirror::{FAILED_MAX, Policy, Report};
-use scheduler::model::FailureKind;
+use service::FailureKind;
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;

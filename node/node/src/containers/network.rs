@@ -3,13 +3,13 @@
 use super::engine::Host;
 use crate::error::HostError;
 use crate::port;
-use crate::subnets::NETWORK;
 use ::engine::host::network::Overlay;
 use ::engine::network::overlay::{Backend, Local, Peer, Services, Wanted};
 use ::engine::network::{Network, ServicePorts};
+use container::overlay::NETWORK;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use scheduler::port::Traffic;
-use scheduler::route::names::Names;
+use scheduler::discovery::names::Names;
+use scheduler::workload::Traffic;
 use std::net::Ipv4Addr;
 
 /// The directory of IPv6 sysctls. It does not exist if the kernel lacks IPv6.
@@ -57,7 +57,7 @@ fn services(traffic: &Traffic, six: bool) -> Services {
 /// mesh's range.
 fn subnet_of(network: &Network) -> Result<(Ipv4Net, u64), HostError> {
     let subnet = network.subnets.iter().find_map(|subnet| match subnet.subnet {
-        IpNet::V4(net) if crate::subnets::is_ours(net.network()) => Some(net),
+        IpNet::V4(net) if service::subnets::is_ours(net.network()) => Some(net),
         _ => None,
     });
     let subnet = subnet.ok_or_else(|| HostError::ForeignNetwork { name: NETWORK.to_owned() })?;

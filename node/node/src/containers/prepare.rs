@@ -4,9 +4,8 @@ use super::Worker;
 use crate::volumes::VolumeError;
 use scheduler::core::{Core, Event};
 use scheduler::home;
-use scheduler::model::{InstanceRow, NodeFacts, Slot};
-use scheduler::port::{InstanceConfig, Observed};
-use scheduler::service::Service;
+use scheduler::workload::{InstanceConfig, Observed};
+use service::{InstanceRow, NodeFacts, Service, Slot};
 use std::sync::Arc;
 use tracing::{Instrument as _, info};
 

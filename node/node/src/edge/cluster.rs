@@ -5,9 +5,8 @@ use routes::Route;
 use routes::traefik::{Workload, is_traefik};
 use routes::upstream::Endpoint;
 use scheduler::core::Core;
-use scheduler::model::{InstanceRow, Node, NodeId, NodeLiveness};
-use scheduler::route::table;
-use scheduler::service::{LIST_MAX, ServiceSpec};
+use scheduler::discovery::table;
+use service::{InstanceRow, LIST_MAX, Node, NodeId, NodeLiveness, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -107,7 +106,7 @@ impl Service {
         Self {
             stack: stack.map(str::to_owned),
             aliases: inner.map(str::to_owned).into_iter().chain(spec.aliases.iter().cloned()).collect(),
-            networks: scheduler::route::names::external_networks(spec).map(str::to_owned).collect(),
+            networks: scheduler::discovery::names::external_networks(spec).map(str::to_owned).collect(),
             workload: Workload { name: spec.name.clone(), labels, ports },
             routes: routes::declared::owned(&spec.name, &spec.routes).collect(),
             instances,
@@ -126,7 +125,7 @@ fn instance(spec: &ServiceSpec, row: &InstanceRow, node: &Node, me: &NodeId) -> 
         // A release without HTTP routes does not open its firewall for the proxies of other nodes.
         let subnet = node.facts.overlay.filter(|_| node.facts.proxy.is_some())?.subnet;
         let is_on_overlay = |address: &IpAddr| match address {
-            IpAddr::V4(address) => subnet.contains(address) && crate::subnets::is_ours(*address),
+            IpAddr::V4(address) => subnet.contains(address) && service::subnets::is_ours(*address),
             IpAddr::V6(_) => false,
         };
         row.addresses.iter().copied().find(is_on_overlay)?

@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, Service};
 use crate::port::{LocalContainer, compose_service};
 use routes::route::Source;
-use scheduler::service::DOMAIN;
+use service::DOMAIN;
 
 /// Marks the name of local containers if a service of the mesh has the same name.
 const LOCAL: &str = ".local";
@@ -18,7 +18,7 @@ pub(super) struct Names<'a> {
 
 impl<'a> Names<'a> {
     pub(super) fn new(cluster: &'a Cluster, containers: &'a [LocalContainer]) -> Self {
-        let is_standalone = |own: &&LocalContainer| !own.labels.contains_key(scheduler::port::LABEL_INSTANCE);
+        let is_standalone = |own: &&LocalContainer| !own.labels.contains_key(scheduler::workload::LABEL_INSTANCE);
         Self { cluster, containers: containers.iter().filter(is_standalone).collect() }
     }
 

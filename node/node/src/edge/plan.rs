@@ -13,7 +13,7 @@ use routes::route::Source;
 use routes::snapshot::{Backend, EntryPoint, Pool};
 use routes::traefik::{self, Translation, Workload};
 use routes::upstream::Endpoint;
-use scheduler::model::ProxyFacts;
+use service::ProxyFacts;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The routes of one node, and their consequences for the rest of the node.

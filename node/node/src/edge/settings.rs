@@ -88,7 +88,7 @@ impl ProxySettings {
             return Err(SettingsError::Workers);
         }
         for (name, listen) in &self.entry_points {
-            scheduler::service::check_name(name).map_err(|_| SettingsError::Name(name.clone()))?;
+            service::check_name(name).map_err(|_| SettingsError::Name(name.clone()))?;
             if STANDARD.iter().any(|([_, synonym], _)| synonym == name) {
                 return Err(SettingsError::Synonym(name.clone()));
             }

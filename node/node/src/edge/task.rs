@@ -19,7 +19,7 @@ use p2p::table::Table;
 use routes::Snapshot;
 use routes::control::{Request, Status};
 use routes::snapshot::{EntryPoint, Pool};
-use scheduler::model::ProxyFacts;
+use service::ProxyFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;

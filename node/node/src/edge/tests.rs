@@ -11,8 +11,8 @@ use container::{HostPort, Protocol};
 use p2p::table::Body;
 use routes::Route;
 use routes::route::Source;
-use scheduler::service::{STACK_LABEL, ServiceSpec};
 use serde_json::{Value, json};
+use service::{STACK_LABEL, ServiceSpec};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

@@ -10,7 +10,7 @@ use engine::{Container, Engine};
 use observe::Host;
 use observe::metrics::names::container_labels;
 use observe::series::Millis;
-use scheduler::port::{LABEL_INSTANCE, LABEL_SERVICE};
+use scheduler::workload::{LABEL_INSTANCE, LABEL_SERVICE};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 

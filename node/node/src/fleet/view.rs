@@ -4,9 +4,9 @@
 
 use container::{HealthStatus, Limits, Mount};
 use observe::series::Millis;
-use scheduler::model::{Availability, NodeLiveness, Phase};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::{Availability, NodeLiveness, Phase};
 use std::collections::BTreeMap;
 
 /// The series of a graph.

@@ -6,7 +6,7 @@ use routes::Route;
 use routes::control::Request;
 use routes::stats::Stats;
 use scheduler::condition::report::Symptom;
-use scheduler::model::Ms;
+use service::Ms;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 

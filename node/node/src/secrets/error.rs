@@ -1,6 +1,6 @@
 //! Errors from storing and reading secrets and configs. No message contains a value or a key.
 
-use scheduler::service::{FileError, FileKind};
+use service::{FileError, FileKind};
 use std::path::PathBuf;
 use thiserror::Error;
 

@@ -7,7 +7,7 @@ use super::error::SecretError;
 use super::rows::{self, Record};
 use super::{Edit, Secrets};
 use p2p::mesh::{Actor, Durability};
-use scheduler::service::FileKind;
+use service::FileKind;
 use std::collections::BTreeSet;
 
 /// Returns true if `name` is the name of an internal secret.

@@ -5,8 +5,8 @@
 //! read without the record, so a version stays usable if its record loses a write conflict.
 
 use p2p::table::{Key, Row, Table};
-use scheduler::service::FileKind;
 use serde::{Deserialize, Serialize};
+use service::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Format version of records and parts.

@@ -8,7 +8,7 @@ use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::home::{self, Claim};
-use scheduler::model::{Ms, NodeId, VolumeHome};
+use service::{Ms, NodeId, VolumeHome};
 use std::sync::Arc;
 
 /// Registers this node as the owner of `volume` for replica number `slot`, unless the volume

@@ -4,7 +4,7 @@ use super::nodes::{about, free_space};
 use super::{Diagnosis, listed};
 use crate::condition::report::Symptom;
 use crate::condition::{Condition, Kind, Severity, SubjectType, TEXT_CHARS_MAX, one_line};
-use crate::model::Node;
+use service::Node;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Diagnosis<'_> {
@@ -107,7 +107,7 @@ impl Diagnosis<'_> {
     }
 
     fn no_backend(&self, route: &str, target: &String) -> Option<Condition> {
-        let is_stopped = |(_, service): (_, &crate::service::Service)| service.spec.replicas() == Some(0);
+        let is_stopped = |(_, service): (_, &service::Service)| service.spec.replicas() == Some(0);
         if self.core.service(target).is_some_and(is_stopped) {
             return None;
         }

@@ -2,8 +2,7 @@
 
 use super::{Diagnosis, listed};
 use crate::condition::{Condition, Kind, Severity, SubjectType};
-use crate::disk::DiskFaultKind;
-use crate::model::{AbsenceKind, Node, NodeLiveness};
+use service::{AbsenceKind, DiskFaultKind, Node, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Diagnosis<'_> {

@@ -6,7 +6,7 @@
 use super::{Diagnosis, listed};
 use crate::condition::report::Symptom;
 use crate::condition::{Condition, Kind, Severity, SubjectType};
-use crate::model::{Ms, Node, NodeId, NodeLiveness, Path};
+use service::{Ms, Node, NodeId, NodeLiveness, Path};
 use std::collections::BTreeMap;
 
 /// A path on which pings fail or have no result.

@@ -9,13 +9,13 @@ use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::core::Known;
 use crate::core::causes::{Cause, reason};
 use crate::core::leaving::DrainWait;
-use crate::model::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, Slot, Standby};
 use crate::place::allowed;
 use crate::place::filter::Obstacle;
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, wanted};
 use crate::volume_wait::{VolumeCause, VolumeWait};
 use container::HealthStatus;
+use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A replica that has been starting for longer counts as not ready.

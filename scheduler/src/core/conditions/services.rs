@@ -4,9 +4,8 @@ use super::Diagnosis;
 use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::conflict::LostVersion;
 use crate::core::Known;
-use crate::model::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState};
-use crate::service::check_new_name;
 use oci::quantity::{show_duration, show_memory};
+use service::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState, check_new_name};
 use std::time::Duration;
 
 /// Restarts and kills for lack of memory are shown for this long.

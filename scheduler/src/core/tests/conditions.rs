@@ -4,8 +4,8 @@ use super::homes::with_volume;
 use super::*;
 use crate::condition::report::{Finding, Symptom};
 use crate::condition::{Condition, Kind};
-use crate::disk::{DiskFault, DiskFaultKind};
-use crate::port::RunDetails;
+use crate::workload::RunDetails;
+use service::{DiskFault, DiskFaultKind};
 
 impl Sim {
     /// Starts three nodes with one service.

@@ -1,7 +1,7 @@
 //! Tests of nodes whose disk takes no writes or has lost rows.
 
 use super::*;
-use crate::disk::{DiskFault, DiskFaultKind};
+use service::{DiskFault, DiskFaultKind};
 
 fn set_fault(sim: &mut Sim, n: usize, kind: Option<DiskFaultKind>) {
     let mut facts = sim.cores[n].as_ref().unwrap().nodes[&id(n)].facts.clone();

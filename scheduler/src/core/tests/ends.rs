@@ -1,8 +1,7 @@
 //! Tests of one-off tasks, removed nodes and failure causes.
 
 use super::*;
-use crate::model::FailureKind;
-use crate::service::RestartCondition;
+use service::{FailureKind, RestartCondition};
 
 /// A service whose tasks run once each.
 fn once(image: &str, replicas: u32) -> ServiceSpec {

@@ -1,9 +1,9 @@
 //! Tests that a replica with a volume only ever runs on the node that stores the volume's data.
 
 use super::*;
-use crate::model::{Absence, AbsenceKind, ServiceChange, VolumeFacts};
 use crate::volume_wait::VolumeCause;
 use container::{Mount, MountKind};
+use service::{Absence, AbsenceKind, ServiceChange, VolumeFacts};
 
 pub(super) fn with_volume(image: &str, replicas: u32) -> ServiceSpec {
     let mut spec = spec(image, replicas);
@@ -149,14 +149,14 @@ fn a_volume_is_not_given_up_while_the_kernel_of_its_node_answers() {
     let mut sim = Sim::new(3, 7);
     let home = settled(&mut sim);
     sim.cores[home] = None;
-    sim.broadcast(|_| Event::Path(id(home), crate::model::Path::Good));
+    sim.broadcast(|_| Event::Path(id(home), service::Path::Good));
     sim.broadcast(|_| Event::Member { node: id(home), liveness: NodeLiveness::Down });
     sim.run(30_000);
     let text = no_fit(&sim);
     assert!(text.contains("shoal mesh up") && !text.contains("force-new-volume"), "{text}");
     let away = |sim: &Sim| sim.cores.iter().flatten().next().unwrap().homes_away("web").count();
     assert_eq!(away(&sim), 0);
-    sim.broadcast(|_| Event::Path(id(home), crate::model::Path::Silent));
+    sim.broadcast(|_| Event::Path(id(home), service::Path::Silent));
     sim.run(1_000);
     assert_eq!(away(&sim), 1);
 }
@@ -260,7 +260,7 @@ fn volume_is_not_abandoned_when_only_the_node_process_is_stopped() {
     facts.absence = Some(Absence { kind: AbsenceKind::Process, since_ms: 0 });
     sim.cores[home] = None;
     sim.broadcast(|_| Event::Facts(id(home), facts.clone()));
-    sim.broadcast(|_| Event::Path(id(home), crate::model::Path::Good));
+    sim.broadcast(|_| Event::Path(id(home), service::Path::Good));
     sim.broadcast(|_| Event::Member { node: id(home), liveness: NodeLiveness::Down });
     sim.run(10_000);
     // Update the service. The shoal process on the volume's node is stopped, so the old replica

@@ -3,8 +3,8 @@
 use super::ends::evict;
 use super::*;
 use crate::core::jobs::JobStatus;
-use crate::service::RestartCondition;
 use container::{DeviceCatalog, DeviceNames};
+use service::RestartCondition;
 
 fn job(image: &str, completions: u32, max_concurrent: u32) -> ServiceSpec {
     ServiceSpec { mode: Mode::ReplicatedJob { completions, max_concurrent }, ..spec(image, 0) }

@@ -45,7 +45,7 @@ fn replicas_move_to_the_node_that_has_the_host_path_even_without_restarts() {
     for seed in 0..10 {
         let mut sim = Sim::new(4, seed);
         let mut spec = spec("needs-2", 2);
-        spec.template.restart.condition = crate::service::RestartCondition::None;
+        spec.template.restart.condition = service::RestartCondition::None;
         sim.put_service(spec, 1, None);
         for _ in 0..150 {
             sim.run(100);

@@ -1,8 +1,8 @@
 //! Tests that every replica stays reachable through network partitions and planned node stops.
 
 use super::*;
-use crate::model::AbsenceKind;
-use crate::route::table;
+use crate::discovery::table;
+use service::AbsenceKind;
 
 /// Delay between successive nodes learning that a partition has healed.
 const NEWS_MS: Ms = 250;
@@ -75,7 +75,7 @@ fn after_a_heal_every_slot_has_a_routed_replica_on_every_node_all_the_time() {
 /// and its host still answers probes.
 fn stop_process(sim: &mut Sim, n: usize, kind: AbsenceKind) -> Core {
     let facts = sim.cores[n].as_ref().unwrap().nodes().find(|node| node.id == id(n)).unwrap().facts.clone();
-    let absence = Some(crate::model::Absence { kind, since_ms: sim.now });
+    let absence = Some(service::Absence { kind, since_ms: sim.now });
     sim.broadcast(|_| Event::Facts(id(n), NodeFacts { absence, ..facts.clone() }));
     sim.run(500);
     let core = sim.cores[n].take().unwrap();
@@ -175,7 +175,7 @@ fn before_a_reboot_replicas_move_without_a_gap() {
     sim.put_service(spec("a:1", 6), 1, None);
     sim.run(10_000);
     let facts = sim.cores[2].as_ref().unwrap().nodes().find(|node| node.id == id(2)).unwrap().facts.clone();
-    let absence = Some(crate::model::Absence { kind: AbsenceKind::Reboot, since_ms: sim.now });
+    let absence = Some(service::Absence { kind: AbsenceKind::Reboot, since_ms: sim.now });
     sim.broadcast(|_| Event::Facts(id(2), NodeFacts { absence, ..facts.clone() }));
     for _ in 0..200 {
         sim.run(50);

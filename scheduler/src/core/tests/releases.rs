@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::core::leaving::DrainWait;
-use crate::model::RolloutFailure;
-use crate::model::history::{RevisionOutcome, RollbackError};
 use container::{Mount, MountKind};
+use service::RolloutFailure;
+use service::history::{RevisionOutcome, RollbackError};
 
 fn observer(sim: &Sim) -> &Core {
     sim.cores[0].as_ref().unwrap()

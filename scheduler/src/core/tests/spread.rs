@@ -1,7 +1,7 @@
 //! Tests the spread of different services, the handover after a power cut, and copies of images.
 
 use super::*;
-use crate::model::image_key;
+use service::image_key;
 
 fn deploy(sim: &mut Sim, name: &str, replicas: u32, memory_bytes: u64) {
     let mut spec = ServiceSpec { name: name.to_owned(), ..spec("a:1", replicas) };

@@ -1,7 +1,7 @@
 //! Checks that every node keeps routing to running containers while a network partition heals.
 
 use p2p::node::Rng;
-use scheduler::route::table;
+use scheduler::discovery::table;
 
 use super::{Fault, Profile, STEP_MS, Services};
 

@@ -6,16 +6,16 @@
 //! service has the same addresses on all of them.
 
 use super::service::time;
-use node::subnets::{NETWORK, PREFIX6, RANGE};
-use scheduler::service::{FileKind, ServiceSpec};
+use container::overlay::{NETWORK, PREFIX6, RANGE};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use service::{FileKind, ServiceSpec};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The label of a service that lists the names of its overlay networks, separated by commas.
 /// Docker's documents do not show it. As a label, it can change without replacing any instance.
-pub const NETWORKS_LABEL: &str = scheduler::route::names::OVERLAY_NETWORKS_LABEL;
+pub const NETWORKS_LABEL: &str = scheduler::discovery::names::OVERLAY_NETWORKS_LABEL;
 
 /// The shortest prefix of an id that selects an overlay network.
 const ID_PREFIX_MIN: usize = 4;

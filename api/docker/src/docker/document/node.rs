@@ -2,8 +2,8 @@
 
 use super::service::{amount, generic_resource};
 use node::api::view::NodeView;
-use scheduler::model::NodeLiveness;
 use serde_json::{Value, json};
+use service::NodeLiveness;
 
 /// Returns a node as `docker node inspect` shows it. All nodes except read-only ones are reported
 /// as managers.
@@ -49,7 +49,7 @@ pub fn state(view: &NodeView) -> &'static str {
 /// a node, so this is a hash of the settings that an update can change. It has 32 bits, which every
 /// JSON parser reads exactly.
 pub fn version(view: &NodeView) -> u64 {
-    scheduler::random::mix(view.availability.word(), &json!(view.labels).to_string()) >> 32
+    service::random::mix(view.availability.word(), &json!(view.labels).to_string()) >> 32
 }
 
 /// Returns the host and port at which other nodes reach the node, or two empty strings.

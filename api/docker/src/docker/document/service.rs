@@ -11,9 +11,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use container::{Amount, ContainerConfig, Device, Limits, Mount};
 use node::api::view::ServiceView;
-use scheduler::model::{RolloutState, ServiceRow};
-use scheduler::service::{FileKind, Mode, Placement, Port, PortMode, ServiceSpec, Template, UpdateConfig};
 use serde_json::{Value, json};
+use service::{
+    FileKind, Mode, Placement, Port, PortMode, RolloutState, ServiceRow, ServiceSpec, Template, UpdateConfig,
+};
 
 /// Nanoseconds in a millisecond.
 pub const MS: u64 = 1_000_000;
@@ -155,7 +156,7 @@ fn placement(placement: &Placement) -> Value {
 fn networks(spec: &ServiceSpec, catalog: &Catalog) -> Vec<Value> {
     let overlays = Catalog::named_overlays(spec).into_iter();
     let overlays = overlays.map(|name| json!({"Target": catalog.network_id(name), "Aliases": spec.aliases}));
-    let local = spec.template.container.networks.iter().filter(|name| *name != node::subnets::NETWORK);
+    let local = spec.template.container.networks.iter().filter(|name| *name != container::overlay::NETWORK);
     overlays.chain(local.map(|name| json!({"Target": catalog.network_id(name)}))).collect()
 }
 

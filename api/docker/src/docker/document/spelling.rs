@@ -7,7 +7,7 @@
 
 use super::catalog::Catalog;
 use super::service;
-use scheduler::service::ServiceSpec;
+use ::service::ServiceSpec;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -126,7 +126,7 @@ fn hash(stored: &Value, path: &str) -> String {
     } else {
         at(stored, path).to_string()
     };
-    format!("{:016x}", scheduler::random::mix(path, &text))
+    format!("{:016x}", ::service::random::mix(path, &text))
 }
 
 fn at<'a>(document: &'a Value, path: &str) -> &'a Value {

@@ -5,9 +5,8 @@ use super::service::{generic_resource, job_iteration, ports, time};
 use super::spelling;
 use node::api::view::{InstanceView, ServiceView};
 use scheduler::generic_resource::reservation;
-use scheduler::model::{InstanceRow, Phase, Slot};
-use scheduler::service::ServiceSpec;
 use serde_json::{Value, json};
+use service::{InstanceRow, Phase, ServiceSpec, Slot};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -39,7 +38,7 @@ impl<'a> Task<'a> {
         match self {
             Self::Placed(view, _) => view.instance.id.clone(),
             Self::Pending(service, number) => {
-                format!("{:016x}{number:09x}", scheduler::random::mix(&service.service.id, &number.to_string()))
+                format!("{:016x}{number:09x}", service::random::mix(&service.service.id, &number.to_string()))
             }
         }
     }

@@ -72,7 +72,7 @@ fn cluster(status: &StatusView) -> Value {
         "Spec": spec,
         "TLSInfo": {},
         "RootRotationInProgress": false,
-        "DefaultAddrPool": [node::subnets::RANGE.to_string()],
+        "DefaultAddrPool": [container::overlay::RANGE.to_string()],
         "SubnetSize": 24,
     })
 }

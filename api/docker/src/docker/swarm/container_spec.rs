@@ -9,8 +9,8 @@ use crate::docker::mesh_node::refuse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use container::{ContainerConfig, HealthCheck, Mount};
-use scheduler::service::{FileKind, FileRef, STACK_LABEL, STOP_GRACE_MS};
 use serde::Deserialize;
+use service::{FileKind, FileRef, STACK_LABEL, STOP_GRACE_MS};
 use std::collections::BTreeMap;
 
 /// Docker's `ContainerSpec`.

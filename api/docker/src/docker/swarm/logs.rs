@@ -12,7 +12,7 @@ use crate::mesh::client::{Client, ClientError, encode};
 use crate::mesh::logs::{Batch, Line, POLL_INTERVAL, Reader, Selection, instance_id};
 use engine::log::Stream;
 use node::api::view::{InstanceView, ServiceView};
-use scheduler::model::ServiceRow;
+use service::ServiceRow;
 use std::collections::BTreeMap;
 use std::io::Write;
 

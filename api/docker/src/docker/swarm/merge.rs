@@ -16,7 +16,7 @@ use crate::docker::document::catalog::Catalog;
 use crate::docker::document::service;
 use crate::docker::error::ApiError;
 use crate::docker::json;
-use scheduler::service::{GIVEN_PORTS, Port, PortMode, ServiceSpec};
+use ::service::{GIVEN_PORTS, Port, PortMode, ServiceSpec};
 use serde_json::{Map, Value};
 
 /// The lists whose order means nothing. Docker's client sorts some of them in every update.
@@ -149,7 +149,7 @@ mod tests {
             container["Env"] = json!(["B=2"]);
         });
         let mut wanted = stored();
-        wanted.mode = scheduler::service::Mode::Global;
+        wanted.mode = ::service::Mode::Global;
         wanted.ports.push(Port::new(0, 81));
         let container = &mut wanted.template.container;
         container.resources.limits.memory_bytes = 0;

@@ -9,8 +9,8 @@ use crate::docker::request::Request;
 use crate::docker::response::Response;
 use hyper::StatusCode;
 use node::api::view::{Done, NodePatch, NodeView};
-use scheduler::model::{Availability, NodeLiveness};
 use serde::Deserialize;
+use service::{Availability, NodeLiveness};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default, Deserialize)]

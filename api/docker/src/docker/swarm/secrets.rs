@@ -10,9 +10,9 @@ use crate::docker::response::Response;
 use crate::mesh::client::{Client, ClientError};
 use hyper::StatusCode;
 use node::api::view::{FileChange, FileCreate, FileUpdate, FileView};
-use scheduler::service::{FileKind, is_templated};
 use serde::Deserialize;
 use serde_json::json;
+use service::{FileKind, is_templated};
 use std::collections::BTreeMap;
 
 /// Docker's `SecretSpec` or `ConfigSpec`. It lacks `Debug`, so that the value cannot be logged.

@@ -19,9 +19,8 @@ use base64::Engine as _;
 use engine::host::random;
 use hyper::StatusCode;
 use node::api::view::ServiceView;
-use scheduler::model::ServiceRow;
-use scheduler::service::{FileKind, PortMode, ServiceSpec};
 use serde_json::{Value, json};
+use service::{FileKind, PortMode, ServiceRow, ServiceSpec};
 
 /// Fetches the ids of everything that a service can refer to.
 pub(super) fn catalog(context: &Context, client: &Client) -> Result<Catalog, ApiError> {

@@ -8,9 +8,9 @@ use crate::docker::document::service::{MS, PLATFORMS_CONSTRAINT};
 use crate::docker::error::ApiError;
 use crate::docker::mesh_node::refuse;
 use container::{Amount, Endpoint, InterfaceSettings, LogConfig};
-use scheduler::service::{Mode, Placement, Port, RestartPolicy, ServiceSpec, Template, UpdateConfig};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use service::{Mode, Placement, Port, RestartPolicy, ServiceSpec, Template, UpdateConfig};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Docker's `ServiceSpec`.
@@ -376,7 +376,7 @@ impl DockerPlacement {
 
 impl Platform {
     fn oci_architecture(&self) -> &str {
-        scheduler::service::oci_architecture(&self.architecture).unwrap_or(&self.architecture)
+        service::oci_architecture(&self.architecture).unwrap_or(&self.architecture)
     }
 }
 

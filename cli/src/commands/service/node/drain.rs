@@ -11,7 +11,7 @@ use node::api::view::{Done, InstanceView, NodePatch, NodeView, RowView, STILL_PR
 use node::volumes::CopyState;
 use oci::quantity::{parse_duration_ms, show_duration, show_total};
 use scheduler::core::moves::Move;
-use scheduler::model::{Availability, MoveFailure, VolumeHome};
+use service::{Availability, MoveFailure, VolumeHome};
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;

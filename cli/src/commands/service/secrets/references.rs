@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use clap::Args;
-use scheduler::service::{FileKind, FileRef};
+use service::{FileKind, FileRef};
 
 /// The flags of `service create`.
 #[derive(Debug, Args)]

@@ -12,9 +12,9 @@ use base64::Engine as _;
 use engine::filter::has_label;
 use node::api::view::FileView;
 use oci::quantity::show_ago;
-use scheduler::service::FileKind;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
+use service::FileKind;
 use std::time::Duration;
 
 /// The columns of `secret ls`, as template field and heading. `config ls` has no `Driver`.

@@ -7,10 +7,9 @@ use super::{BASE64, check_size, list, send_create, send_remove, send_update};
 use crate::commands::mesh::client::{Client, encode};
 use crate::error::Error;
 use base64::Engine as _;
+use compose::stack::StackFile;
 use node::api::view::{FileCreate, FileUpdate, FileView};
-use scheduler::service::STACK_LABEL;
-use scheduler::service::{FileKind, ServiceSpec};
-use scheduler::stack::StackFile;
+use service::{FileKind, STACK_LABEL, ServiceSpec};
 use std::fmt;
 
 /// A secret or config that a deploy has prepared. `Display` prints its line of the plan.

@@ -7,9 +7,9 @@ use crate::commands::service::secrets::stack::{Prepared, ensure, require, set_ve
 use crate::error::Error;
 use crate::remote::caller;
 use compose::Options;
+use compose::stack::{Stack, StackFile, StackFileSource, Unencrypted};
 use engine::Engine;
 use engine::container::security::seccomp_file;
-use scheduler::stack::{Stack, StackFile, StackFileSource, Unencrypted};
 use std::path::PathBuf;
 
 /// The flags that select the compose files of a stack.

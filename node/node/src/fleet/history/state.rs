@@ -2,8 +2,8 @@
 
 use crate::fleet::view::{Deployment, NodeState, Task};
 use scheduler::core::Core;
-use scheduler::model::{InstanceRow, Node, NodeLiveness};
 use serde::{Deserialize, Serialize};
+use service::{InstanceRow, Node, NodeLiveness};
 use std::collections::BTreeMap;
 
 /// Maximum length of a task's message. The history needs only its beginning.

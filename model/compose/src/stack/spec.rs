@@ -1,0 +1,166 @@
+//! Translates one service of a compose project.
+
+use super::{Keys, deploy, files, network};
+use crate::model::{Project, Service, VolumeOptions};
+use container::{ContainerConfig, HealthCheck};
+use routes::declared::Declared;
+use service::{EXTERNAL_NETWORKS_LABEL, RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, ServiceSpec};
+
+/// Docker's default timing and retries for a health check. They are written into the service spec
+/// if the compose file gives none.
+const CHECK_NANOS: u64 = 30_000_000_000;
+const CHECK_RETRIES: u32 = 3;
+
+pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut Keys<'_>) -> ServiceSpec {
+    let mut spec = ServiceSpec::new(&format!("{}_{name}", project.name), "");
+    spec.template.container = container(project, name, service, keys);
+    spec.template.files = files::references(project, service, keys);
+    spec.template.restart = restart(&service.restart, keys);
+    spec.ports = network::ports(service, keys);
+    spec.aliases = network::aliases(project, name, service);
+    let Declared { service: _, routes, ready } = project.declared(name, service, keys.report);
+    (spec.routes, spec.template.ready) = (routes, ready);
+    deploy::apply(service, &mut spec, keys);
+    spec.update_deadline_ms = service.mesh.as_ref().and_then(|mesh| Some(mesh.update_deadline?.millis()));
+    if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
+        spec.lost_after_ms = lost_after.millis();
+    }
+    // Turn `platform` into placement constraints. Each node pulls the image for its own platform,
+    // so the only way to honour the key is to choose matching nodes.
+    let platform = std::mem::take(&mut spec.template.container.platform);
+    if let Some(platform) = Some(platform).filter(|text| !text.is_empty())
+        && let Some(platform) = keys.check("platform", platform.parse::<oci::Platform>())
+    {
+        if platform.variant.is_some() {
+            keys.warn("platform", "the variant has no effect: nodes are only told apart by their architecture");
+        }
+        spec.placement.constraints.push(format!("node.platform.os == {}", platform.os));
+        spec.placement.constraints.push(format!("node.platform.arch == {}", platform.architecture));
+    }
+    spec.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
+    let external = network::external(project, service);
+    if !external.is_empty() {
+        spec.labels.insert(EXTERNAL_NETWORKS_LABEL.to_owned(), external.join(","));
+    }
+    report_keys_of_one_host(service, keys);
+    spec
+}
+
+/// Runs the checks that a node would run on the finished spec.
+pub(super) fn validate(spec: &ServiceSpec, keys: &mut Keys<'_>) {
+    for field in spec.template.container.unsupported_in_services() {
+        keys.fail(key_of(field), "not supported in services");
+    }
+    if let Err(error) = spec.check_placeholders().and_then(|()| spec.clone().accept()) {
+        keys.fail(key_of(&error.field), error.reason);
+    }
+    if let Some(warning) = spec.order_warning() {
+        keys.report.warn(keys.origin.of("deploy"), warning);
+    }
+}
+
+/// Returns the compose key that sets a field of the spec.
+fn key_of(field: &str) -> &str {
+    match field.split('.').next().unwrap_or(field) {
+        "userns" => "userns_mode",
+        "mounts" => "volumes",
+        "env" => "environment",
+        "args" => "command",
+        "routes" | "ready" => "x-mesh",
+        "aliases" => "networks",
+        "replicas" | "placement" | "resources" | "generic_resources" | "update" | "rollback" => "deploy",
+        key => key,
+    }
+}
+
+fn container(project: &Project, name: &str, service: &Service, keys: &mut Keys<'_>) -> ContainerConfig {
+    let mut config = project.template(name, service, keys.report);
+    config.interactive = service.stdin_open;
+    config.networks = network::networks(project, service, keys);
+    config.stop_grace_ms.get_or_insert(STOP_GRACE_MS);
+    config.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
+    if let Some(HealthCheck { interval, timeout, retries, .. }) =
+        config.healthcheck.as_mut().filter(|check| !check.test.is_empty())
+    {
+        for nanos in [interval, timeout].into_iter().filter(|nanos| **nanos == 0) {
+            *nanos = CHECK_NANOS;
+        }
+        *retries = if *retries == 0 { CHECK_RETRIES } else { *retries };
+    }
+    for volume in &service.volumes {
+        // Create a missing bind source only if the file sets `create_host_path` explicitly. The
+        // short form `SOURCE:TARGET` implies that option, but on a mesh it would silently give the
+        // service an empty folder on every node that lacks the source.
+        let is_explicit = volume.bind.as_ref().is_some_and(|bind| bind.origin.has("create_host_path"));
+        let target = volume.target.trim_start_matches('/');
+        for mount in config.mounts.iter_mut().filter(|mount| mount.target.trim_start_matches('/') == target) {
+            mount.create_source &= is_explicit;
+        }
+        if volume.origin.has("volume") && volume.volume == Some(VolumeOptions::default()) {
+            keys.below("volumes", &volume.origin).warn("volume", "has no effect, because it is empty");
+        }
+    }
+    config
+}
+
+/// Translates `restart`, the short form of `deploy.restart_policy`. Without it, a service always
+/// restarts.
+fn restart(text: &str, keys: &mut Keys<'_>) -> RestartPolicy {
+    let policy = if text.is_empty() { None } else { keys.check("restart", text.parse()) };
+    let (condition, max_attempts) = match policy {
+        Some(container::RestartPolicy::No) => (RestartCondition::None, 0),
+        Some(container::RestartPolicy::OnFailure { max }) => (RestartCondition::OnFailure, max),
+        Some(container::RestartPolicy::Always | container::RestartPolicy::UnlessStopped) | None => {
+            (RestartCondition::Any, 0)
+        }
+    };
+    RestartPolicy { condition, max_attempts, ..RestartPolicy::default() }
+}
+
+/// Reports the keys that only have a meaning on one host.
+fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
+    let has_image = !service.image.is_empty();
+    let has_policy = service.deploy.as_ref().is_some_and(|deploy| deploy.restart_policy.is_some());
+    // `expose` gives routes and checks their default port.
+    let has_traffic_keys = service.mesh.as_ref().is_some_and(|mesh| !mesh.routes.is_empty() || mesh.ready.is_some());
+    let pulls = !["never", "build"].contains(&service.pull_policy.as_str());
+    let harmless = [
+        ("attach", service.attach.is_some(), "`stack deploy` prints no logs"),
+        ("build", service.build.is_some() && has_image, "the nodes pull the image"),
+        ("container_name", !service.container_name.is_empty(), "instances are named STACK_SERVICE.SLOT"),
+        ("develop", service.develop.is_some(), "`stack deploy` watches no files"),
+        ("expose", !service.expose.is_empty() && !has_traffic_keys, "services reach all of each other's ports"),
+        ("links", !service.links.is_empty(), "services find each other by name and by the link's alias"),
+        ("restart", !service.restart.is_empty() && has_policy, "deploy.restart_policy overrides it"),
+        ("pull_policy", !service.pull_policy.is_empty() && pulls, "--resolve-image decides when tags are looked up"),
+        (
+            "pull_refresh_after",
+            !service.pull_refresh_after.is_empty(),
+            "--resolve-image decides when tags are looked up",
+        ),
+    ];
+    for (key, _, reason) in harmless.into_iter().filter(|(_, is_set, _)| *is_set) {
+        keys.warn(key, format!("not needed in a stack: {reason}"));
+    }
+    if keys.origin.has("depends_on") {
+        let effect = "all services start at once, so this one may get traffic before its dependencies are ready";
+        keys.warn("depends_on", format!("ignored in a stack: {effect}; give it a health check that waits for them"));
+    }
+    let other_node = "the other service may run on another node";
+    let is_shared = |mode: &str| mode.starts_with("service:");
+    let refused = [
+        ("build", service.build.is_some() && !has_image, "build and push the image, and name it with `image`"),
+        ("external_links", !service.external_links.is_empty(), "use the other service's name"),
+        ("ipc", is_shared(&service.ipc), other_node),
+        ("mac_address", !service.mac_address.is_empty(), "the mesh assigns addresses"),
+        ("pid", is_shared(&service.pid), other_node),
+        ("post_start", !service.post_start.is_empty(), "run the command from the entrypoint"),
+        ("pre_stop", !service.pre_stop.is_empty(), "run the command when the stop signal arrives"),
+        ("pull_policy", !pulls, "a node pulls an image that it lacks"),
+        ("uts", is_shared(&service.uts), other_node),
+        ("volumes_from", !service.volumes_from.is_empty(), other_node),
+    ];
+    for (key, _, reason) in refused.into_iter().filter(|(_, is_set, _)| *is_set) {
+        keys.fail(key, format!("not supported in services: {reason}"));
+    }
+}

@@ -1,0 +1,245 @@
+//! Tests of the translation from compose files to stacks.
+
+use super::*;
+use crate::{Diagnostic, Options};
+use container::{DeviceSelection, MountKind};
+use service::RestartCondition::{self, OnFailure};
+use service::{EndpointMode, FileKind, Mode, PortMode, STACK_LABEL, UpdateOrder};
+use std::collections::BTreeSet;
+use std::path::Path;
+
+/// Translates the file `text` to the stack `shop`, and returns it with its errors and warnings.
+fn translate(text: &str, unencrypted: Unencrypted) -> (Stack, Vec<String>, Vec<String>) {
+    let options = Options {
+        current_dir: "/srv".into(),
+        environment: [("TOKEN".to_owned(), "hunter2".to_owned())].into(),
+        files: vec!["f".into()],
+        name: Some("shop".to_owned()),
+        any_name: true,
+        ..Options::default()
+    };
+    let read =
+        |path: &Path| if path.ends_with("f") { Ok(text.to_owned()) } else { Err(std::io::ErrorKind::NotFound.into()) };
+    let mut report = Report::default();
+    let project = crate::load(&options, &read, &mut report).unwrap_or_else(|| panic!("{report:?}"));
+    let stack = Stack::new(project, unencrypted, &mut report);
+    let lines = |all: BTreeSet<Diagnostic>| all.iter().map(ToString::to_string).collect();
+    (stack, lines(report.errors), lines(report.warnings))
+}
+
+/// Returns the stack and the warnings for a file that has no errors.
+fn accepted(text: &str) -> (Stack, Vec<String>) {
+    let (stack, errors, warnings) = translate(text, Unencrypted::Refuse);
+    assert_eq!(errors, [""; 0]);
+    (stack, warnings)
+}
+
+/// Returns the position and the key of each message.
+fn subjects(messages: &[String]) -> Vec<String> {
+    messages.iter().map(|message| message.split(": ").take(2).collect::<Vec<_>>().join(" ")).collect()
+}
+
+#[test]
+fn a_swarm_file_becomes_specs() {
+    let (stack, warnings) = accepted(
+        r#"
+services:
+  web:
+    image: shop/web:1.4
+    environment: {DB: "db:5432", DEBUG: 0, UNSET: }
+    ports: ["8080:80", {target: 9000, published: "9000", mode: host, protocol: udp}]
+    volumes: ["data:/data", "./conf:/etc/web:ro", {type: tmpfs, target: /tmp, tmpfs: {size: 64m}}]
+    healthcheck: {test: [CMD, /hc], interval: 10s}
+    restart: on-failure:3
+    x-mesh: {lost_after: 2s, update_deadline: 1m, umask: 027}
+    deploy:
+      replicas: 5
+      endpoint_mode: dnsrr
+      resources: {reservations: {cpus: "0.25", memory: 128M}, limits: {cpus: 1, memory: 512M, pids: 200}}
+      placement: {constraints: ["node.labels.disk == ssd"], preferences: [{spread: node.site}]}
+      update_config: {parallelism: 2, order: start-first, monitor: 10s, failure_action: rollback}
+  agent: {image: a, networks: [node], deploy: {mode: global, restart_policy: {condition: none}}}
+  migrate: {image: m, platform: linux/arm64, deploy: {mode: replicated-job, replicas: 2}}
+volumes: {data: {}}
+networks: {node: {external: true, name: host}}
+"#,
+    );
+    let [agent, migrate, web] = stack.services.as_slice() else { panic!("three services") };
+    assert_eq!((agent.mode, agent.template.restart.condition), (Mode::Global, RestartCondition::None));
+    assert_eq!(agent.template.container.networks, ["host"]);
+    assert_eq!(migrate.mode, Mode::ReplicatedJob { completions: 2, max_concurrent: 0 });
+    assert_eq!(migrate.placement.constraints, ["node.platform.os == linux", "node.platform.arch == arm64"]);
+    assert_eq!((web.name.as_str(), web.replicas(), web.endpoint_mode), ("shop_web", Some(5), EndpointMode::Dnsrr));
+    assert_eq!((web.template.restart.condition, web.template.restart.max_attempts), (OnFailure, 3));
+    assert_eq!(web.update_deadline_ms, Some(60_000));
+    assert_eq!((web.update.order, web.update.parallelism, web.lost_after_ms), (UpdateOrder::StartFirst, 2, 2000));
+    assert_eq!((web.ports[1].published, web.ports[1].mode), (9000, PortMode::Host));
+    let container = &web.template.container;
+    assert_eq!(container.env, ["DB=db:5432", "DEBUG=0"]);
+    assert_eq!((container.umask, container.resources.limits.pids), (Some(0o27), 200));
+    let mounts: Vec<_> = container.mounts.iter().map(|mount| (mount.kind, mount.source.as_str())).collect();
+    assert_eq!(mounts, [(MountKind::Volume, "shop_data"), (MountKind::Bind, "/srv/conf"), (MountKind::Tmpfs, "")]);
+    assert_eq!(web.labels[STACK_LABEL], "shop");
+    assert_eq!(web.required_features(), BTreeSet::new(), "nodes of release 0.2.0 can run the service");
+    let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
+    assert!(warning.starts_with("f:11:5: service shop_web uses stop-first"), "{warning}");
+}
+
+#[test]
+fn keys_without_which_a_service_works_the_same_only_warn() {
+    let (stack, warnings) = accepted(
+        "services:
+  db: {image: db, networks: {default: {aliases: [sql]}}}
+  web:
+    image: web
+    build: .
+    container_name: web
+    expose: [80]
+    links: ['db:database']
+    depends_on: [db]
+    ports: ['0.0.0.0:80:80']
+    volumes: [{type: volume, target: /a, volume: {}}]
+networks: {default: {attachable: true}}",
+    );
+    let expected = [
+        "f:5:5 services.web.build",
+        "f:6:5 services.web.container_name",
+        "f:7:5 services.web.expose",
+        "f:8:5 services.web.links",
+        "f:9:5 services.web.depends_on",
+        "f:10:13 services.web.ports",
+        "f:11:42 services.web.volumes.volume",
+        "f:12:22 networks.default.attachable",
+    ];
+    assert_eq!(subjects(&warnings), expected);
+    assert_eq!(stack.services[0].aliases, ["database", "sql"]);
+}
+
+#[test]
+fn every_key_that_a_service_cannot_honour_is_reported_at_once() {
+    let text = "services:
+  db: {build: ., deploy: {mode: global, replicas: 2}}
+  web:
+    image: web
+    volumes_from: [db]
+    cgroup_parent: x
+    ports: ['8000-8009:80']
+    networks: {back: {ipv4_address: 10.0.0.2}}
+    deploy: {placement: {constraints: [nonsense]}}
+networks: {back: {internal: true}}";
+    let expected = [
+        "f:2:8 services.db.build",
+        "f:2:41 services.db.deploy.replicas",
+        "f:5:5 services.web.volumes_from",
+        "f:6:5 services.web.cgroup_parent",
+        "f:7:13 services.web.ports.published",
+        "f:8:23 services.web.networks.back.ipv4_address",
+        "f:9:26 services.web.deploy.placement.constraints",
+        "f:10:19 networks.back.internal",
+    ];
+    assert_eq!(subjects(&translate(text, Unencrypted::Refuse).1), expected);
+}
+
+#[test]
+fn a_port_keeps_the_address_of_the_file() {
+    let (stack, _) =
+        accepted("services: {db: {image: db, ports: ['127.0.0.1:5432:5432', {target: 1, host_ip: 10.0.0.1}]}}");
+    let addresses: Vec<_> = stack.services[0].ports.iter().map(|port| port.host_ip.unwrap().to_string()).collect();
+    assert_eq!(addresses, ["127.0.0.1", "10.0.0.1"]);
+}
+
+#[test]
+fn a_network_named_none_isolates_the_service() {
+    let (stack, _) =
+        accepted("services: {a: {image: a, networks: [off]}}\nnetworks: {off: {external: true, name: none}}");
+    assert_eq!(stack.services[0].template.container.networks, ["none"]);
+}
+
+#[test]
+fn an_encrypted_network_needs_the_consent_of_the_user() {
+    let text = "services: {a: {image: a}}\nnetworks: {default: {driver_opts: {encrypted: ''}}}";
+    assert!(translate(text, Unencrypted::Refuse).1[0].contains("--allow-unencrypted"));
+    let (_, errors, warnings) = translate(text, Unencrypted::Allow);
+    assert_eq!((errors.len(), warnings.len()), (0, 1));
+}
+
+#[test]
+fn only_an_explicit_key_creates_a_missing_bind_folder() {
+    let explicit = "{type: bind, source: /a, target: /b, bind: {create_host_path: true}}";
+    let (stack, _) = accepted(&format!("services: {{a: {{image: a, volumes: ['/a:/a', {explicit}]}}}}"));
+    let creates: Vec<bool> =
+        stack.services[0].template.container.mounts.iter().map(|mount| mount.create_source).collect();
+    assert_eq!(creates, [false, true]);
+}
+
+#[test]
+fn secrets_configs_devices_and_volume_options_reach_the_spec() {
+    let (stack, _) = accepted(
+        "services:
+  a:
+    image: a
+    secrets: [token, {source: key, target: k, uid: '7', mode: 0400}]
+    configs: [site]
+    volumes: ['media:/media']
+    deploy: {resources: {reservations: {devices: [{capabilities: [gpu], count: 2}]}}}
+secrets: {token: {environment: TOKEN}, key: {external: true}, unused: {file: u}}
+configs: {site: {file: site.conf}}
+volumes: {media: {driver_opts: {type: nfs, o: addr=nas, device: ':/media'}}}",
+    );
+    let template = &stack.services[0].template;
+    let files: Vec<_> =
+        template.files.iter().map(|file| (&file.source[..], &file.target[..], file.uid, file.mode)).collect();
+    let expected = [
+        ("shop_token", "/run/secrets/token", 0, 0o444),
+        ("key", "/run/secrets/k", 7, 0o400),
+        ("shop_site", "/site", 0, 0o444),
+    ];
+    assert_eq!(files, expected);
+    let sources: Vec<_> = stack.files.iter().map(|file| (file.kind, file.source.clone())).collect();
+    let expected = [
+        (FileKind::Secret, StackFileSource::External),
+        (FileKind::Secret, StackFileSource::Value("hunter2".to_owned())),
+        (FileKind::Config, StackFileSource::Path("/srv/site.conf".into())),
+    ];
+    assert_eq!(sources, expected);
+    assert!(!format!("{stack:?}").contains("hunter2"));
+    assert_eq!(template.container.mounts[0].driver_options, ["device=:/media", "o=addr=nas", "type=nfs"]);
+    assert_eq!(template.container.device_requests[0].selection, DeviceSelection::Count(2));
+}
+
+#[test]
+fn routes_get_the_only_port_and_the_defaults_of_lb_and_keep_the_revision() {
+    let file =
+        |mesh: &str| format!("services:\n  web: {{image: a, expose: [80], x-mesh: {mesh}}}\n  new: {{image: b}}");
+    let (stack, warnings) = accepted(&file(
+        "{routes: [shop.test/api, {host: shop.test, path: /api, method: POST, balance: latency, service: [web=9, 'new:81']}],
+            lb: {algorithm: least_conn, local_first: true, client_ip: preserve, slow_start: 10s}}",
+    ));
+    assert_eq!(warnings, [""; 0]);
+    let web = stack.services[1].clone().accept_new().unwrap();
+    let describe = |route: routes::Route| {
+        let targets: Vec<String> = route.targets.iter().map(|target| target.endpoint.to_string()).collect();
+        let balancing = route.upstream.balancing;
+        format!("{} {} {:?} {}", route.name, targets.join(","), balancing.algorithm, balancing.slow_start_ms)
+    };
+    assert_eq!(
+        web.spec.declared_routes().map(describe).collect::<Vec<_>>(),
+        [
+            "shop_web-shop.test-api shop_web:80 LeastConn 10000",
+            "shop_web-shop.test-api-2 shop_web:80,shop_new:81 Latency 10000"
+        ]
+    );
+    assert_eq!(web.features, [service::Feature::ServiceRoutes].into());
+    let revision = |mesh| accepted(&file(mesh)).0.services[1].clone().accept_new().unwrap().revision;
+    assert_eq!(web.revision, revision("{}"));
+    assert_ne!(web.revision, revision("{ready: {tcp: {}}}"));
+}
+
+#[test]
+fn a_ready_command_becomes_the_health_check() {
+    let (stack, _) = accepted("services: {web: {image: a, x-mesh: {ready: {cmd: [/ready], failure: 5}}}}");
+    let template = &stack.services[0].template;
+    let check = template.container.healthcheck.as_ref().unwrap();
+    assert_eq!((check.test.join(" "), check.retries), ("CMD /ready".to_owned(), 5));
+    assert_eq!(template.ready, Some(routes::declared::Readiness::Healthcheck));
+}

@@ -1,0 +1,101 @@
+//! A row of the table `service`: the desired state of one service.
+
+pub mod history;
+mod version;
+
+use crate::spec::ServiceSpec;
+use crate::time::Ms;
+use history::History;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The desired state of one service.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct ServiceRow {
+    /// Format version: 2 if `features` is not empty, and otherwise 1.
+    pub v: u32,
+    /// The names of the features that a node must know to act on this row.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub features: BTreeSet<String>,
+    /// A random id, which changes if the service is removed and recreated.
+    pub id: String,
+    /// Incremented on every change of the spec.
+    pub generation: u64,
+    /// The current spec.
+    pub spec: ServiceSpec,
+    /// The spec before the last change. Older releases roll back to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Box<ServiceSpec>>,
+    /// The service's revisions. The API's service views omit the earlier ones.
+    #[serde(default, skip_serializing_if = "History::is_empty")]
+    pub history: History,
+    /// True if the last change was a rollback, so that its rollout is reported as one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rolled_back: bool,
+    /// Creation time, in ms since 1970 on the node that handled the request.
+    pub created_ms: Ms,
+    /// Time of the last change.
+    pub updated_ms: Ms,
+    /// Number of live mesh members, including itself, that the editing node saw when it changed the
+    /// service. Used to pick a winner among concurrent edits; see [`Self::alive`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub seen_alive: u32,
+    /// The edit for which `seen_alive` was recorded. Older shoal releases edit a service without
+    /// updating either field, so if this is not the current edit, `seen_alive` is stale.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed: Option<Edit>,
+    /// Concurrent edits of the service whose conflicts have already been resolved. They are
+    /// remembered so that no conflict is resolved twice.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub settled: BTreeSet<Edit>,
+    /// Unknown fields written by a newer version, preserved unchanged.
+    #[serde(flatten)]
+    pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+/// Predicate for serde's `skip_serializing_if`.
+fn is_zero(number: &u32) -> bool {
+    *number == 0
+}
+
+impl ServiceRow {
+    /// Returns how many mesh members the node that wrote this version saw alive, including itself.
+    /// Returns 0 if an older shoal release wrote it. When two edits conflict, the one with the
+    /// higher number wins.
+    #[must_use]
+    pub fn alive(&self) -> u32 {
+        if self.signed == Some(self.edit()) { self.seen_alive } else { 0 }
+    }
+
+    /// Returns the edit that produced this version.
+    #[must_use]
+    pub fn edit(&self) -> Edit {
+        Edit { generation: self.generation, at_ms: self.updated_ms }
+    }
+}
+
+/// Identifies one edit of a service. The timestamp distinguishes concurrent edits that have the
+/// same generation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct Edit {
+    /// The service's generation.
+    pub generation: u64,
+    /// Time of the edit in Unix milliseconds, by the editing node's clock.
+    pub at_ms: Ms,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::Port;
+
+    /// Returns the first row of a service that publishes one port.
+    pub(super) fn service(name: &str) -> ServiceRow {
+        let spec = ServiceSpec { ports: vec![Port::new(8080, 80)], ..ServiceSpec::new(name, "a") };
+        let row =
+            serde_json::json!({"v": 1, "id": "sid", "generation": 1, "spec": spec, "created_ms": 0, "updated_ms": 0});
+        serde_json::from_value(row).unwrap()
+    }
+}

@@ -1,0 +1,227 @@
+//! Parses placement constraints (`node.labels.disk == ssd`) and spread preferences (`node.site`).
+//! The module `placement` evaluates them.
+
+use regex_lite::Regex;
+use std::fmt;
+use std::str::FromStr;
+use thiserror::Error;
+
+/// Maximum length of a placement constraint. The limit bounds the cost of evaluating it for every
+/// node.
+const EXPRESSION_BYTES_MAX: usize = 1_024;
+
+/// Property of a node that an expression compares.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Field {
+    /// `node.id`
+    Id,
+    /// `node.name` or `node.hostname`
+    Name,
+    /// `node.site`
+    Site,
+    /// `node.role`. Every node is both manager and worker, so a role constraint always holds.
+    Role,
+    /// `node.platform.os`
+    Os,
+    /// `node.platform.arch`
+    Arch,
+    /// `node.labels.KEY` or `engine.labels.KEY`
+    Label(String),
+}
+
+impl FromStr for Field {
+    type Err = ExpressionError;
+    fn from_str(text: &str) -> Result<Self, ExpressionError> {
+        let label = text.strip_prefix("node.labels.").or_else(|| text.strip_prefix("engine.labels."));
+        match (text, label) {
+            (_, Some(key)) if !key.is_empty() => Ok(Self::Label(key.to_owned())),
+            ("node.id", _) => Ok(Self::Id),
+            ("node.name" | "node.hostname", _) => Ok(Self::Name),
+            ("node.site", _) => Ok(Self::Site),
+            ("node.role", _) => Ok(Self::Role),
+            ("node.platform.os", _) => Ok(Self::Os),
+            ("node.platform.arch", _) => Ok(Self::Arch),
+            _ => Err(ExpressionError { text: text.to_owned(), reason: FIELDS }),
+        }
+    }
+}
+
+impl fmt::Display for Field {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Id => f.write_str("node.id"),
+            Self::Name => f.write_str("node.name"),
+            Self::Site => f.write_str("node.site"),
+            Self::Role => f.write_str("node.role"),
+            Self::Os => f.write_str("node.platform.os"),
+            Self::Arch => f.write_str("node.platform.arch"),
+            Self::Label(key) => write!(f, "node.labels.{key}"),
+        }
+    }
+}
+
+const FIELDS: &str =
+    "expected node.id, node.name, node.site, node.role, node.platform.os, node.platform.arch or node.labels.KEY";
+const OPERATORS: &str = "expected FIELD OP VALUE with == != < <= > >= =~ !~ in, or FIELD is_set";
+
+/// An error from parsing a placement expression.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("{text:?}: {reason}")]
+pub struct ExpressionError {
+    pub text: String,
+    pub reason: &'static str,
+}
+
+/// The operator and operand of a constraint.
+#[derive(Debug, Clone)]
+pub(crate) enum Test {
+    Equal(String),
+    Differ(String),
+    Order(&'static str, String),
+    Match(Box<Regex>),
+    NoMatch(Box<Regex>),
+    In(Vec<String>),
+    IsSet,
+}
+
+/// A placement constraint: a node property and a condition on it.
+#[derive(Debug, Clone)]
+pub struct Constraint {
+    pub(crate) field: Field,
+    pub(crate) test: Test,
+    /// True if the text used one of docker's other spellings, which release 0.2.0 does not know.
+    pub(super) is_respelled: bool,
+    shown: String,
+}
+
+impl PartialEq for Constraint {
+    fn eq(&self, other: &Self) -> bool {
+        self.shown == other.shown
+    }
+}
+
+impl fmt::Display for Constraint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.shown)
+    }
+}
+
+impl FromStr for Constraint {
+    type Err = ExpressionError;
+
+    fn from_str(text: &str) -> Result<Self, ExpressionError> {
+        let fail = |reason| ExpressionError { text: text.to_owned(), reason };
+        if text.len() > EXPRESSION_BYTES_MAX {
+            return Err(ExpressionError { text: text.chars().take(40).collect(), reason: "longer than 1024 bytes" });
+        }
+        let trimmed = text.trim();
+        let end = trimmed.find(|c: char| c.is_whitespace() || "=!<>~".contains(c)).unwrap_or(trimmed.len());
+        let (field, rest) = trimmed.split_at(end);
+        let lower = lower_case(field);
+        let is_respelled = lower != field;
+        let field: Field = lower.parse().map_err(|_| fail(FIELDS))?;
+        let rest = rest.trim();
+        if rest == "is_set" {
+            let shown = format!("{field} is_set");
+            return Ok(Self { field, test: Test::IsSet, is_respelled, shown });
+        }
+        let operator = ["==", "!=", "<=", ">=", "=~", "!~", "<", ">"].into_iter().find(|op| rest.starts_with(op));
+        let list = rest.strip_prefix("in").filter(|after| after.starts_with([' ', '(']));
+        if let Some(list) = list {
+            let values = list_values(list.trim()).ok_or_else(|| fail("expected in (A, B, …)"))?;
+            let shown = format!("{field} in ({})", values.join(", "));
+            return Ok(Self { field, test: Test::In(values), is_respelled, shown });
+        }
+        let operator = operator.ok_or_else(|| fail(OPERATORS))?;
+        let value = unquoted(rest[operator.len()..].trim()).to_owned();
+        if value.is_empty() {
+            return Err(fail("expected a value after the operator"));
+        }
+        if field == Field::Role && !(matches!(operator, "==" | "!=") && matches!(value.as_str(), "manager" | "worker"))
+        {
+            return Err(fail("node.role is compared with manager or worker, by == or !=; every node is both"));
+        }
+        let arch = oci_architecture(&value).filter(|_| field == Field::Arch && matches!(operator, "==" | "!="));
+        let (is_respelled, value) = (is_respelled || arch.is_some(), arch.map_or(value, str::to_owned));
+        let shown = format!("{field} {operator} {value}");
+        let regex = |value: &str| Regex::new(value).map(Box::new).map_err(|_| fail("not a regular expression"));
+        let test = match operator {
+            "==" => Test::Equal(value),
+            "!=" => Test::Differ(value),
+            "=~" => Test::Match(regex(&value)?),
+            "!~" => Test::NoMatch(regex(&value)?),
+            other => Test::Order(other, value),
+        };
+        Ok(Self { field, test, is_respelled, shown })
+    }
+}
+
+/// Converts a field to lower case, except for the key of a label. Docker ignores the case too.
+fn lower_case(field: &str) -> String {
+    let lower = field.to_ascii_lowercase();
+    match ["node.labels.", "engine.labels."].into_iter().find(|prefix| lower.starts_with(prefix)) {
+        Some(prefix) => format!("{prefix}{}", &field[prefix.len()..]),
+        None => lower,
+    }
+}
+
+/// Translates an architecture from the notation of `uname -m`, which docker uses in constraints.
+#[must_use]
+pub fn oci_architecture(name: &str) -> Option<&'static str> {
+    match name {
+        "x86_64" => Some("amd64"),
+        "aarch64" => Some("arm64"),
+        _ => None,
+    }
+}
+
+fn list_values(text: &str) -> Option<Vec<String>> {
+    let inner = text.strip_prefix('(')?.strip_suffix(')')?;
+    let values: Vec<String> = inner.split(',').map(|value| unquoted(value.trim()).to_owned()).collect();
+    values.iter().all(|value| !value.is_empty()).then_some(values)
+}
+
+fn unquoted(text: &str) -> &str {
+    let inside = |quote: char| text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
+    inside('"').or_else(|| inside('\'')).unwrap_or(text)
+}
+
+/// A node attribute across whose values instances are spread evenly.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Preference(pub(crate) Field);
+
+impl FromStr for Preference {
+    type Err = ExpressionError;
+    /// Parses a preference written either as `node.site` or in docker's form, `spread=node.site`.
+    fn from_str(text: &str) -> Result<Self, ExpressionError> {
+        let field = text.trim().strip_prefix("spread=").unwrap_or_else(|| text.trim());
+        field.parse().map(Self)
+    }
+}
+
+impl fmt::Display for Preference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "spread={}", self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_constraints_are_rejected() {
+        for text in
+            ["", "node.color == x", "node.site", "node.site ==", "node.site ~~ x", "node.name =~ (", "node.site in dc1"]
+        {
+            assert!(text.parse::<Constraint>().is_err(), "{text}");
+        }
+        assert!("x".repeat(2000).parse::<Constraint>().is_err());
+    }
+
+    #[test]
+    fn both_spellings_are_read() {
+        assert_eq!("node.site".parse::<Preference>().unwrap(), "spread=node.site".parse().unwrap());
+        assert!("spread=site".parse::<Preference>().is_err());
+    }
+}

@@ -1,0 +1,226 @@
+//! Service options that not every release of shoal knows.
+//!
+//! A node that ignores such an option would start a container without it, or publish a port on too
+//! many addresses. Three rules prevent that:
+//!
+//! - Each node lists its features in [`NodeFacts`](crate::NodeFacts), and placement skips
+//!   nodes that lack one.
+//! - A service row that needs a feature has version 2 and lists the features. A node does not act
+//!   on a row with an unknown version or feature. Release 0.2.0 knows only version 1.
+//! - The API refuses to add a feature to a service while a member lacks it, because that member
+//!   would keep applying the last row that it understood.
+
+use super::{Constraint, ServiceSpec};
+use container::{ContainerConfig, Limits, Mount};
+use std::collections::BTreeSet;
+use std::fmt;
+
+/// A group of service options that was added after release 0.2.0.
+///
+/// To add one, extend this enum, [`Self::ALL`] and the two matches below. Never add options to a
+/// feature that is already released. Nodes of that release would announce the feature but ignore
+/// the new options.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Feature {
+    /// A port that is published on one address of the hosts.
+    PortAddress,
+    /// Additional DNS names of a service.
+    Aliases,
+    /// Mount settings other than source, target, read-only and tmpfs size.
+    MountOptions,
+    /// Devices, privileges, host namespaces, an open stdin and further cgroup limits.
+    ContainerOptions,
+    /// Docker's other spellings in constraints, such as `node.Labels.KEY` and `x86_64`.
+    ConstraintSpelling,
+    /// Secrets and configs.
+    Secrets,
+    /// The modes `replicated-job` and `global-job`.
+    Jobs,
+    /// Requests for GPUs and other CDI devices.
+    DeviceRequests,
+    /// HTTP routes and readiness checks in a service's spec.
+    ServiceRoutes,
+    /// Instances that are prepared before their predecessor stops. No spec requires this feature.
+    Standby,
+    /// Settings for the image's health check, without a command.
+    ImageHealthCheck,
+    /// Secrets and configs that are Go templates.
+    TemplatedFiles,
+    /// Reservations of generic resources.
+    GenericResources,
+    /// A route that passes on repeated slashes.
+    KeepSlashes,
+}
+
+impl Feature {
+    /// The features of this build.
+    pub const ALL: &[Self] = &[
+        Self::PortAddress,
+        Self::Aliases,
+        Self::MountOptions,
+        Self::ContainerOptions,
+        Self::ConstraintSpelling,
+        Self::Secrets,
+        Self::Jobs,
+        Self::DeviceRequests,
+        Self::ServiceRoutes,
+        Self::Standby,
+        Self::ImageHealthCheck,
+        Self::TemplatedFiles,
+        Self::GenericResources,
+        Self::KeepSlashes,
+    ];
+
+    /// Returns the name under which the feature is stored and shown. It must never change.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::PortAddress => "port-address",
+            Self::Aliases => "aliases",
+            Self::MountOptions => "mount-options",
+            Self::ContainerOptions => "container-options",
+            Self::ConstraintSpelling => "constraint-spelling",
+            Self::Secrets => "secrets",
+            Self::Jobs => "jobs",
+            Self::DeviceRequests => "device-requests",
+            Self::ServiceRoutes => "service-routes",
+            Self::Standby => "standby",
+            Self::ImageHealthCheck => "image-health-check",
+            Self::GenericResources => "generic-resources",
+            Self::TemplatedFiles => "templated-files",
+            Self::KeepSlashes => "keep-slashes",
+        }
+    }
+
+    fn is_used_by(self, spec: &ServiceSpec) -> bool {
+        let container = &spec.template.container;
+        match self {
+            Self::PortAddress => spec.ports.iter().any(|port| port.host_ip.is_some()),
+            Self::Aliases => !spec.aliases.is_empty(),
+            Self::Secrets => !spec.template.files.is_empty(),
+            Self::Jobs => spec.mode.is_job(),
+            Self::DeviceRequests => !container.device_requests.is_empty(),
+            Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
+            Self::KeepSlashes => spec.routes.iter().any(|route| route.upstream.keep_slashes),
+            Self::Standby => false,
+            Self::GenericResources => !spec.template.generic_resources.is_empty(),
+            Self::TemplatedFiles => spec.template.files.iter().any(|file| file.templated),
+            Self::ImageHealthCheck => container.healthcheck.as_ref().is_some_and(|check| check.test.is_empty()),
+            Self::MountOptions => container.mounts.iter().any(has_mount_options),
+            Self::ContainerOptions => has_container_options(container),
+            Self::ConstraintSpelling => {
+                let mut constraints = spec.placement.constraints.iter().flat_map(|text| text.parse::<Constraint>());
+                constraints.any(|constraint| constraint.is_respelled)
+            }
+        }
+    }
+
+    /// Returns the names of all features of this build, which a node announces to its peers.
+    #[must_use]
+    pub fn names() -> BTreeSet<String> {
+        Self::ALL.iter().map(ToString::to_string).collect()
+    }
+}
+
+impl fmt::Display for Feature {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl ServiceSpec {
+    /// Returns the features that a node must know to run this service or to route its traffic.
+    #[must_use]
+    pub fn required_features(&self) -> BTreeSet<Feature> {
+        Feature::ALL.iter().copied().filter(|feature| feature.is_used_by(self)).collect()
+    }
+}
+
+fn has_mount_options(mount: &Mount) -> bool {
+    let Mount {
+        kind: _,
+        source: _,
+        target: _,
+        read_only: _,
+        tmpfs_bytes: _,
+        anonymous: _,
+        options,
+        no_copy,
+        create_source,
+        subpath,
+        driver,
+        driver_options,
+    } = mount;
+    let has_driver = !driver.is_empty() || !driver_options.is_empty();
+    has_driver || *no_copy || *create_source || !options.is_empty() || !subpath.is_empty()
+}
+
+fn has_container_options(container: &ContainerConfig) -> bool {
+    let namespaces = [&container.pid, &container.ipc, &container.uts, &container.userns, &container.cgroupns];
+    let limits = &container.resources.limits;
+    let Limits { cpu_nanos, memory_bytes, pids, .. } = *limits;
+    container.privileged
+        || container.interactive
+        || !container.security_opt.is_empty()
+        || container.seccomp_profile.is_some()
+        || !container.devices.is_empty()
+        || !container.device_cgroup_rules.is_empty()
+        || container.oom_score_adj.is_some()
+        || namespaces.iter().any(|mode| !mode.is_empty())
+        || *limits != Limits { cpu_nanos, memory_bytes, pids: pids.max(0), ..Limits::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn required(mut spec: Value) -> Vec<&'static str> {
+        spec["name"] = json!("web");
+        spec["template"]["image"] = json!("a");
+        let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        spec.accept_new().unwrap().features.into_iter().map(Feature::name).collect()
+    }
+
+    #[test]
+    fn options_of_release_0_2_need_no_feature() {
+        let template = json!({
+            "dns": ["10.0.0.1"], "shm_size": 4096, "logging": {"driver": "local"},
+            "mounts": [{"kind": "tmpfs", "target": "/t", "tmpfs_bytes": 1}],
+            "resources": {"limits": {"cpu_nanos": 1, "memory_bytes": 2, "pids": 3}},
+        });
+        let placement = json!({"constraints": ["node.labels.Disk==SSD", "node.platform.arch==amd64"]});
+        assert!(required(json!({"template": template, "placement": placement, "ports": [{"target": 80}]})).is_empty());
+    }
+
+    #[test]
+    fn a_route_that_keeps_slashes_needs_its_own_feature() {
+        let mut spec = ServiceSpec::new("web", "a");
+        spec.routes.push(routes::Route::from_address("a.test").unwrap());
+        assert_eq!(spec.required_features(), BTreeSet::from([Feature::ServiceRoutes]));
+        spec.routes[0].upstream.keep_slashes = true;
+        assert!(spec.required_features().contains(&Feature::KeepSlashes));
+    }
+
+    #[test]
+    fn each_newer_option_needs_its_feature() {
+        assert_eq!(required(json!({"ports": [{"target": 80, "host_ip": "127.0.0.1"}]})), ["port-address"]);
+        assert_eq!(required(json!({"aliases": ["www"]})), ["aliases"]);
+        assert_eq!(required(json!({"template": {"files": [{"kind": "config", "source": "a"}]}})), ["secrets"]);
+        assert_eq!(required(json!({"mode": "global-job"})), ["jobs"]);
+        assert_eq!(required(json!({"template": {"device_requests": [{}]}})), ["device-requests"]);
+        let mount = json!({"kind": "volume", "source": "data", "target": "/d", "no_copy": true});
+        assert_eq!(required(json!({"template": {"mounts": [mount]}})), ["mount-options"]);
+        for template in [
+            json!({"privileged": true}),
+            json!({"pid": "host"}),
+            json!({"resources": {"limits": {"cpu_shares": 2}}}),
+            json!({"resources": {"limits": {"pids": -1}}}),
+        ] {
+            assert_eq!(required(json!({"template": template})), ["container-options"]);
+        }
+        for constraint in ["node.Labels.a==b", "node.platform.arch==x86_64"] {
+            assert_eq!(required(json!({"placement": {"constraints": [constraint]}})), ["constraint-spelling"]);
+        }
+    }
+}

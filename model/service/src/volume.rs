@@ -1,0 +1,84 @@
+//! The row that records which node stores a replica's volume.
+
+use crate::node::NodeId;
+use crate::time::Ms;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Records which node stores a replica's local volume. The record is kept after the service is
+/// removed, and services that mount the same volume name share it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct VolumeHome {
+    /// Format version, 1.
+    pub v: u32,
+    /// The volume's name, or the absolute path of a writable host folder.
+    pub volume: String,
+    /// The zero-based number of the replica that uses the volume.
+    pub slot: u32,
+    /// The node that stores the volume's data.
+    pub node: NodeId,
+    /// The node to which the volume is being moved. The replica does not run during the move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving_to: Option<NodeId>,
+    /// The failure of the latest move. The next change of the node's availability clears it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_failure: Option<MoveFailure>,
+    /// Nodes that hold a copy of the volume that an operator abandoned with `--force-new-volume`.
+    /// Only `volume adopt` puts such a copy to use again.
+    ///
+    /// If `node` is in this set, the volume has no owner, and the next node to start the replica
+    /// becomes the owner.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub left: BTreeSet<NodeId>,
+    /// The service update that was current when the volume's data was abandoned. A node does not
+    /// start the replica until it has seen this update, because the update may constrain where the
+    /// new volume goes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub given_up: Option<ServiceChange>,
+    /// Time at which `node` became the volume's owner, in Unix milliseconds by the writing node's
+    /// clock.
+    pub since_ms: Ms,
+    /// Unknown fields written by a newer version, preserved unchanged.
+    #[serde(flatten)]
+    pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+impl VolumeHome {
+    /// Returns the table key of a volume's ownership record, `VOLUME/SLOT`. Examples are `data/0`
+    /// for a named volume and `/srv/data/0` for a bind mount. The two kinds cannot collide, because
+    /// volume names contain no slash.
+    #[must_use]
+    pub fn key(volume: &str, slot: u32) -> String {
+        format!("{volume}/{slot}")
+    }
+
+    /// Returns the node that owns the volume, and on which the replica must therefore run. Returns
+    /// `None` if that node's copy was abandoned.
+    #[must_use]
+    pub fn home(&self) -> Option<&NodeId> {
+        Some(&self.node).filter(|node| !self.left.contains(*node))
+    }
+}
+
+/// A move of a volume that its home gave up. The data stayed at the home.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct MoveFailure {
+    /// The name of the target node.
+    pub to: String,
+    pub message: String,
+    /// Time of the failure in Unix milliseconds, by the home's clock.
+    pub at_ms: Ms,
+}
+
+/// Identifies one change of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct ServiceChange {
+    /// The service's random id.
+    pub service_id: String,
+    /// The service's generation after the change.
+    pub generation: u64,
+}

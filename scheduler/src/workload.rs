@@ -1,0 +1,222 @@
+//! Data types exchanged between the scheduler and the local container engine. The functions that
+//! use them are in the `node` crate.
+
+use crate::discovery::names::Names;
+use container::{HealthStatus, HostPort, Protocol};
+use ipnet::{Ipv4Net, Ipv6Net};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use service::{FailureKind, InstanceRow, NodeFacts, Service};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// The container label that holds the instance id. Every service container has it.
+pub const LABEL_INSTANCE: &str = "shoal.instance";
+/// The label with the service's name.
+pub const LABEL_SERVICE: &str = "shoal.service";
+/// The label with the id of the node that created the container. A node adopts only its own
+/// containers.
+pub const LABEL_NODE: &str = "shoal.node";
+/// The container label that lists the service's ports, such as `8000/tcp,53/udp`. An instance
+/// without a health check counts as ready only once it listens on them.
+pub const LABEL_LISTEN: &str = "shoal.listen";
+
+/// The state of a container as reported by the engine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Observed {
+    /// The image is being pulled.
+    Preparing,
+    /// The container is being created.
+    Starting,
+    /// The container is running.
+    Running {
+        /// The container's id.
+        container: String,
+        health: HealthStatus,
+        /// The container's IP addresses in the mesh.
+        addresses: Vec<IpAddr>,
+        details: RunDetails,
+    },
+    /// This node could not get the image.
+    NoImage {
+        /// The kind of failure, if a retry cannot fix it.
+        kind: Option<FailureKind>,
+        message: String,
+    },
+    /// This node lacks a host path that the container needs, so no container was created.
+    NoSource { path: String },
+    /// The container exited, failed to start or no longer exists.
+    Ended {
+        /// The exit code, when there is one.
+        code: Option<i32>,
+        /// Details beyond the exit code, or empty.
+        message: String,
+    },
+}
+
+/// The signs that a running container does not serve, apart from its health check.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RunDetails {
+    /// Number of the container's processes that the kernel has killed for lack of memory.
+    pub oom_kills: u64,
+    /// See [`InstanceRow::listening`].
+    pub listening: Option<BTreeSet<u16>>,
+    pub paused: bool,
+}
+
+/// The inputs for creating the container of a local instance.
+#[derive(Debug, Clone, PartialEq)]
+pub struct InstanceConfig {
+    /// The container's name, `web.1.ID`.
+    pub name: String,
+    /// The container's labels, including those that the scheduler adds.
+    pub labels: BTreeMap<String, String>,
+    pub instance: InstanceRow,
+    pub service: Service,
+    pub node: NodeFacts,
+}
+
+impl InstanceConfig {
+    /// Creates the configuration, deriving the container's name and labels.
+    #[must_use]
+    pub fn new(instance: InstanceRow, service: Service, node: NodeFacts) -> Self {
+        let mut labels = service.spec.template.container.labels.clone();
+        // The container's monitor reads these labels, and knows nothing of the service.
+        for (key, value) in service.spec.labels.iter().filter(|(key, _)| key.starts_with("prometheus.io/")) {
+            labels.entry(key.clone()).or_insert_with(|| value.clone());
+        }
+        labels.insert(LABEL_INSTANCE.to_owned(), instance.id.clone());
+        labels.insert(LABEL_SERVICE.to_owned(), instance.service.clone());
+        labels.insert(LABEL_NODE.to_owned(), instance.node.clone());
+        let ports: Vec<String> =
+            service.spec.ports.iter().map(|port| format!("{}/{}", port.target, port.protocol.name())).collect();
+        if !ports.is_empty() {
+            labels.insert(LABEL_LISTEN.to_owned(), ports.join(","));
+        }
+        let name = format!("{}.{}", instance.slot.task_name(&instance.service), instance.id);
+        Self { name, labels, instance, service, node }
+    }
+}
+
+/// The images, networks, volumes and addresses present on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inventory {
+    /// Digests of the named images in the host's store.
+    pub images: Vec<String>,
+    /// The names of those images.
+    pub image_names: Vec<String>,
+    pub networks: Vec<String>,
+    /// GPUs and other CDI devices.
+    pub devices: container::DeviceCatalog,
+    /// Named volumes whose data exists on this host alone.
+    pub volumes: Vec<String>,
+    /// Addresses of the host's interfaces, without link-local ones and those of container bridges.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+/// A volume of one host, as reported by the host's engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "HostVolume")]
+pub struct VolumeSeen {
+    /// The volume's name.
+    pub name: String,
+    /// Name of the service that last used the volume; empty if none did.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub service: String,
+    /// If the volume was moved to another node and this is the leftover copy, the node to which it
+    /// was moved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<String>,
+    /// True while a container runs with the volume.
+    #[serde(default)]
+    pub running: bool,
+    /// Number of containers that mount the volume, including stopped ones.
+    #[serde(default)]
+    pub containers: usize,
+    /// Bytes on disk.
+    #[serde(default)]
+    pub bytes: u64,
+    /// True if `bytes` is the full size. Otherwise `bytes` is a lower bound.
+    #[serde(default)]
+    pub whole: bool,
+    /// Time of the latest change to the content, in ms since 1970.
+    #[serde(default)]
+    pub changed_ms: u64,
+    /// Time when a container last ran with the volume or its content last changed, in ms since
+    /// 1970.
+    #[serde(default)]
+    pub used_ms: u64,
+}
+
+/// Selects the lines to read from a container's log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogQuery {
+    /// Maximum number of lines, counted from the end.
+    pub tail: usize,
+    /// Skip lines before this time, in nanoseconds since 1970.
+    pub since: Option<u64>,
+    /// Prefix each line with its timestamp and a space.
+    pub times: bool,
+    /// A cursor from [`LogPart::next`] of an earlier response. If set, the lines after the cursor
+    /// are returned, oldest first, and `tail` is ignored.
+    pub after: Option<String>,
+}
+
+/// A section of a container's log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogPart {
+    /// The lines, oldest first, without their line ends.
+    pub lines: Vec<String>,
+    /// The indexes of the lines that the container wrote to its standard error, in ascending order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stderr: Vec<usize>,
+    /// An opaque cursor to pass as [`LogQuery::after`] to read the following lines. It is valid
+    /// only on the node that returned it.
+    pub next: String,
+    /// True if some lines before these were skipped, either because there were too many or because
+    /// log rotation removed them since the last read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub gap: bool,
+}
+
+/// The route to another node's containers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerRoute {
+    /// IPv6 subnet of the other node's containers.
+    pub subnet6: Ipv6Net,
+    /// Address of the containers' host, where packets are sent.
+    pub remote: Ipv4Addr,
+    /// Address of this host that packets are sent from.
+    pub local: Ipv4Addr,
+}
+
+/// The complete desired state of the overlay network on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Traffic {
+    /// The host address at which peers reach this node.
+    pub underlay: Ipv4Addr,
+    /// The VXLAN network identifier.
+    pub vni: u32,
+    /// The route to each reachable node, keyed by that node's container subnet.
+    pub peers: BTreeMap<Ipv4Net, PeerRoute>,
+    /// Maps each host address of the other mesh members to that member's container subnet. Overlay
+    /// packets are accepted only from these addresses.
+    pub members: BTreeMap<IpAddr, Ipv4Net>,
+    /// Published port → address and port of the instances that take new connections.
+    pub ports: BTreeMap<HostPort, BTreeSet<(IpAddr, u16)>>,
+    /// Maps each published port to the name of the service that publishes it.
+    pub holders: BTreeMap<HostPort, String>,
+    /// Addresses of the instances whose existing connections are kept, including instances that are
+    /// shutting down. Connections to any other instance are closed.
+    pub standing: BTreeSet<IpAddr>,
+    /// The ports of local containers that clients may connect to, as (container address, protocol,
+    /// container port). A port is listed for as long as its container runs.
+    pub published: BTreeSet<(IpAddr, Protocol, u16)>,
+    /// The networks from which services get their virtual addresses.
+    pub virtual_subnets: (Ipv4Net, Ipv6Net),
+    /// Maps each service's virtual IP address to the addresses of the instances that accept new
+    /// connections for it.
+    pub virtual_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+    /// The DNS names of services that containers in the mesh can resolve.
+    pub names: Names,
+}
