@@ -6,22 +6,26 @@
 
 pub(crate) mod about;
 pub(crate) mod build;
-pub(crate) mod certificate;
 pub(crate) mod compose;
+pub(crate) mod container;
 pub(crate) mod context;
-pub(crate) mod engine;
 pub(crate) mod grep;
-mod history;
 pub(crate) mod image;
+mod kv;
 mod log_query;
 pub(crate) mod mesh;
 pub(crate) mod migrate;
 pub(crate) mod network;
-mod proxy_settings;
+mod node;
 pub(crate) mod remote;
 pub(crate) mod route;
+mod secret;
 pub(crate) mod service;
+pub(crate) mod stack;
+mod stats_history;
+mod system;
 mod ui;
+pub(crate) mod volume;
 
 use crate::error::Error;
 use crate::log::Log;
@@ -79,18 +83,18 @@ macro_rules! command {
 macro_rules! containers {
     ($($row:expr),* $(,)?) => {
         &[
-            command!("run", engine::run::run(engine::run::Args)).with_codes_of_the_container(),
-            command!("create", engine::create::run(engine::create::Args)).with_codes_of_the_container(),
-            command!("start", engine::attach::start(&engine::attach::StartArgs)),
-            command!("stop", engine::lifecycle::stop(&engine::lifecycle::StopArgs)),
-            command!("restart", engine::lifecycle::restart(&engine::lifecycle::RestartArgs)),
-            command!("kill", engine::lifecycle::kill(&engine::lifecycle::KillArgs)),
-            command!("pause", engine::lifecycle::pause(&engine::lifecycle::PauseArgs)),
-            command!("unpause", engine::lifecycle::unpause(&engine::lifecycle::UnpauseArgs)),
-            command!("rm", engine::lifecycle::rm(&engine::lifecycle::RmArgs)),
-            command!("wait", engine::lifecycle::wait(&engine::lifecycle::WaitArgs)),
-            command!("rename", engine::update::rename(&engine::update::RenameArgs)),
-            command!("update", engine::update::run(&engine::update::Args)),
+            command!("run", container::run::run(container::run::Args)).with_codes_of_the_container(),
+            command!("create", container::create::run(container::create::Args)).with_codes_of_the_container(),
+            command!("start", container::attach::start(&container::attach::StartArgs)),
+            command!("stop", container::lifecycle::stop(&container::lifecycle::StopArgs)),
+            command!("restart", container::lifecycle::restart(&container::lifecycle::RestartArgs)),
+            command!("kill", container::lifecycle::kill(&container::lifecycle::KillArgs)),
+            command!("pause", container::lifecycle::pause(&container::lifecycle::PauseArgs)),
+            command!("unpause", container::lifecycle::unpause(&container::lifecycle::UnpauseArgs)),
+            command!("rm", container::lifecycle::rm(&container::lifecycle::RmArgs)),
+            command!("wait", container::lifecycle::wait(&container::lifecycle::WaitArgs)),
+            command!("rename", container::update::rename(&container::update::RenameArgs)),
+            command!("update", container::update::run(&container::update::Args)),
             $($row),*
         ]
     };
@@ -103,25 +107,25 @@ pub(crate) const GROUPS: &[Group] = &[
         scope: Scope::Host,
         commands: containers![
             EXEC,
-            command!("attach", engine::attach::run(&engine::attach::Args)),
-            command!("logs", engine::logs::run(&engine::logs::Args)),
+            command!("attach", container::attach::run(&container::attach::Args)),
+            command!("logs", container::logs::run(&container::logs::Args)),
             command!("grep", grep::run(&grep::Args)),
             PS,
-            command!("inspect", engine::inspect::run(&engine::inspect::Args))
+            command!("inspect", container::inspect::run(&container::inspect::Args))
                 .about("Show details of containers, images, networks and volumes"),
-            command!("top", engine::top::run(&engine::top::Args)),
-            command!("stats", engine::stats::run(&engine::stats::Args)),
-            command!("port", engine::top::port(&engine::top::PortArgs)),
-            command!("diff", engine::copy::diff(&engine::copy::DiffArgs)),
-            command!("cp", engine::copy::cp(&engine::copy::CpArgs)),
-            command!("export", engine::copy::export(&engine::copy::ExportArgs)),
-            command!("commit", engine::copy::commit(&engine::copy::CommitArgs)),
-            command!("events", engine::events::run(&engine::events::Args)),
+            command!("top", container::top::run(&container::top::Args)),
+            command!("stats", container::stats::run(&container::stats::Args)),
+            command!("port", container::top::port(&container::top::PortArgs)),
+            command!("diff", container::copy::diff(&container::copy::DiffArgs)),
+            command!("cp", container::copy::cp(&container::copy::CpArgs)),
+            command!("export", container::copy::export(&container::copy::ExportArgs)),
+            command!("commit", container::copy::commit(&container::copy::CommitArgs)),
+            command!("events", system::events::run(&system::events::Args)),
             Command::group("compose", "Run the services of a compose file on this host", COMPOSE).with_compose_flags(),
             Command::group("container", "Manage containers", CONTAINER),
             Command::group("healthcheck", "Run container health checks", HEALTHCHECK),
             Command::group("generate", "Generate systemd units, compose files and AppArmor profiles", GENERATE),
-            command!("boot", engine::system::boot(&engine::system::BootArgs)),
+            command!("boot", system::boot(&system::BootArgs)),
         ],
     },
     Group {
@@ -154,8 +158,8 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("system", "Show system information and disk usage, or remove unused data", SYSTEM),
             Command::group("migrate", "Copy images, volumes and compose projects from another engine", MIGRATE),
             command!("ui", ui::run(&ui::Args)).with_log_of_its_own(),
-            command!("info", engine::info::info(&engine::info::InfoArgs)),
-            command!("version", engine::info::version(&engine::info::VersionArgs)),
+            command!("info", system::info::info(&system::info::InfoArgs)),
+            command!("version", system::info::version(&system::info::VersionArgs)),
         ],
     },
     Group {
@@ -194,28 +198,28 @@ pub(crate) const IN_LAUNCHER: Group = Group {
     commands: containers![EXEC, PS, Command::group("container", "Manage containers", containers![EXEC, CLEANUP])],
 };
 
-const EXEC: Command = command!("exec", engine::exec::run(engine::exec::Args)).with_codes_of_the_container();
-const PS: Command = command!("ps", engine::ps::run(&engine::ps::Args));
-const CLEANUP: Command = command!("cleanup", engine::container::cleanup(&engine::container::CleanupArgs)).hidden();
+const EXEC: Command = command!("exec", container::exec::run(container::exec::Args)).with_codes_of_the_container();
+const PS: Command = command!("ps", container::ps::run(&container::ps::Args));
+const CLEANUP: Command = command!("cleanup", container::prune::cleanup(&container::prune::CleanupArgs)).hidden();
 
 const CONTAINER: &[Command] = containers![
-    command!("logs", engine::logs::run(&engine::logs::Args)),
+    command!("logs", container::logs::run(&container::logs::Args)),
     EXEC,
-    command!("attach", engine::attach::run(&engine::attach::Args)),
-    command!("stats", engine::stats::run(&engine::stats::Args)),
-    command!("top", engine::top::run(&engine::top::Args)),
-    command!("port", engine::top::port(&engine::top::PortArgs)),
-    command!("cp", engine::copy::cp(&engine::copy::CpArgs)),
-    command!("diff", engine::copy::diff(&engine::copy::DiffArgs)),
-    command!("export", engine::copy::export(&engine::copy::ExportArgs)),
-    command!("commit", engine::copy::commit(&engine::copy::CommitArgs)),
-    command!("ls" | "list" | "ps", engine::ps::run(&engine::ps::Args)),
-    command!("inspect", engine::inspect::containers(&engine::inspect::ContainerArgs)),
-    command!("prune", engine::container::run(&engine::container::PruneArgs)),
+    command!("attach", container::attach::run(&container::attach::Args)),
+    command!("stats", container::stats::run(&container::stats::Args)),
+    command!("top", container::top::run(&container::top::Args)),
+    command!("port", container::top::port(&container::top::PortArgs)),
+    command!("cp", container::copy::cp(&container::copy::CpArgs)),
+    command!("diff", container::copy::diff(&container::copy::DiffArgs)),
+    command!("export", container::copy::export(&container::copy::ExportArgs)),
+    command!("commit", container::copy::commit(&container::copy::CommitArgs)),
+    command!("ls" | "list" | "ps", container::ps::run(&container::ps::Args)),
+    command!("inspect", container::inspect::containers(&container::inspect::ContainerArgs)),
+    command!("prune", container::prune::run(&container::prune::PruneArgs)),
     CLEANUP,
-    command!("terminal", engine::terminal::run(engine::terminal::Args)).hidden(),
-    command!("scrape", engine::container::scrape(&engine::container::ScrapeArgs)).hidden(),
-    command!("supervise-exec", engine::exec::supervise(&engine::exec::SuperviseArgs)).hidden(),
+    command!("terminal", container::terminal::run(container::terminal::Args)).hidden(),
+    command!("scrape", container::prune::scrape(&container::prune::ScrapeArgs)).hidden(),
+    command!("supervise-exec", container::exec::supervise(&container::exec::SuperviseArgs)).hidden(),
 ];
 
 const COMPOSE: &[Command] = &[
@@ -253,12 +257,12 @@ const COMPOSE: &[Command] = &[
     command!("watch", compose::watch::run(&compose::watch::Args)),
 ];
 
-const HEALTHCHECK: &[Command] = &[command!("run", engine::healthcheck::run(&engine::healthcheck::Args))];
+const HEALTHCHECK: &[Command] = &[command!("run", container::healthcheck::run(&container::healthcheck::Args))];
 
 const GENERATE: &[Command] = &[
-    command!("apparmor", engine::system::apparmor(&engine::system::ApparmorArgs)),
-    command!("compose", engine::system::compose(&engine::system::ComposeArgs)),
-    command!("systemd", engine::system::systemd(&engine::system::SystemdArgs)),
+    command!("apparmor", system::apparmor(&system::ApparmorArgs)),
+    command!("compose", system::compose(&system::ComposeArgs)),
+    command!("systemd", system::systemd(&system::SystemdArgs)),
 ];
 
 const BUILDER: &[Command] = &[
@@ -324,25 +328,25 @@ const NETWORK: &[Command] = &[
 ];
 
 const VOLUME: &[Command] = &[
-    command!("create", network::volume::create(network::volume::Create)),
-    command!("ls" | "list", network::volume::ls(&network::volume::Ls)),
-    command!("inspect", network::volume::inspect(&network::volume::Inspect)),
-    command!("rm" | "remove", network::volume::rm(&network::volume::Rm)),
-    command!("prune", network::volume::prune(&network::volume::Prune)),
-    command!("export", network::volume::mesh::export(&network::volume::Export)),
-    command!("import", network::volume::mesh::import(&network::volume::Import)),
-    command!("copy", network::volume::mesh::copy(&network::volume::Copy)),
-    command!("adopt", network::volume::mesh::adopt(&network::volume::Adopt)),
+    command!("create", volume::create(volume::Create)),
+    command!("ls" | "list", volume::ls(&volume::Ls)),
+    command!("inspect", volume::inspect(&volume::Inspect)),
+    command!("rm" | "remove", volume::rm(&volume::Rm)),
+    command!("prune", volume::prune(&volume::Prune)),
+    command!("export", volume::mesh::export(&volume::Export)),
+    command!("import", volume::mesh::import(&volume::Import)),
+    command!("copy", volume::mesh::copy(&volume::Copy)),
+    command!("adopt", volume::mesh::adopt(&volume::Adopt)),
 ];
 
 const SYSTEM: &[Command] = &[
-    command!("df", engine::df::run(&engine::df::Args)),
-    command!("events", engine::events::run(&engine::events::Args)),
-    command!("prune", engine::system::prune(&engine::system::PruneArgs)),
-    command!("info", engine::info::info(&engine::info::InfoArgs)),
-    command!("service", engine::service::run(&engine::service::Args)).with_log_of_its_own(),
-    command!("compact", engine::compact::compact(&engine::compact::CompactArgs)).hidden(),
-    command!("import-metrics", engine::compact::import(&engine::compact::ImportArgs)).hidden(),
+    command!("df", system::df::run(&system::df::Args)),
+    command!("events", system::events::run(&system::events::Args)),
+    command!("prune", system::prune(&system::PruneArgs)),
+    command!("info", system::info::info(&system::info::InfoArgs)),
+    command!("service", system::service::run(&system::service::Args)).with_log_of_its_own(),
+    command!("compact", system::compact::compact(&system::compact::CompactArgs)).hidden(),
+    command!("import-metrics", system::compact::import(&system::compact::ImportArgs)).hidden(),
 ];
 
 const MIGRATE: &[Command] = &[command!("docker", migrate::docker(&migrate::Args))];
@@ -388,17 +392,16 @@ const CONFLICTS: &[Command] = &[
 ];
 
 const NODE: &[Command] = &[
-    command!("ls" | "list", service::node::ls(&service::node::Ls)),
-    command!("inspect", service::node::inspect(&service::node::Inspect)),
-    command!("ps", service::node::ps(&service::node::Ps)),
+    command!("ls" | "list", node::ls(&node::Ls)),
+    command!("inspect", node::inspect(&node::Inspect)),
+    command!("ps", node::ps(&node::Ps)),
     command!("stats", service::stats::nodes(&service::stats::Nodes)),
-    command!("update", service::node::update(service::node::Update)),
-    command!("drain", service::node::drain::run(&service::node::drain::Drain)),
-    command!("activate", service::node::activate(&service::node::Names))
-        .about("Resume scheduling on paused or drained nodes"),
-    command!("pause", service::node::pause(&service::node::Names))
+    command!("update", node::update(node::Update)),
+    command!("drain", node::drain::run(&node::drain::Drain)),
+    command!("activate", node::activate(&node::Names)).about("Resume scheduling on paused or drained nodes"),
+    command!("pause", node::pause(&node::Names))
         .about("Stop scheduling new instances on nodes, but keep existing ones running"),
-    command!("rm" | "remove", service::node::rm(&service::node::Rm)),
+    command!("rm" | "remove", node::rm(&node::Rm)),
 ];
 
 const SERVICE: &[Command] = &[
@@ -420,14 +423,14 @@ const SERVICE: &[Command] = &[
 ];
 
 const STACK: &[Command] = &[
-    command!("deploy" | "up", service::stack::deploy(&service::stack::Deploy)),
-    command!("plan", service::stack::plan(&service::stack::Plan)),
-    command!("config", service::stack::config(&service::stack::Config)),
-    command!("ls" | "list", service::stack::ls(&service::stack::Ls)),
-    command!("ps", service::stack::ps(&service::stack::Ps)),
-    command!("services", service::stack::services(&service::stack::One)).about("List the services of a stack"),
-    command!("logs", service::stack::logs(&service::stack::Logs)),
-    command!("rm" | "remove" | "down", service::stack::rm(&service::stack::Rm)),
+    command!("deploy" | "up", stack::deploy(&stack::Deploy)),
+    command!("plan", stack::plan(&stack::Plan)),
+    command!("config", stack::config(&stack::Config)),
+    command!("ls" | "list", stack::ls(&stack::Ls)),
+    command!("ps", stack::ps(&stack::Ps)),
+    command!("services", stack::services(&stack::One)).about("List the services of a stack"),
+    command!("logs", stack::logs(&stack::Logs)),
+    command!("rm" | "remove" | "down", stack::rm(&stack::Rm)),
 ];
 
 const ROUTE: &[Command] = &[
@@ -444,48 +447,44 @@ const ROUTE: &[Command] = &[
         .about("Show requests, errors and latency for each route and backend"),
     command!("logs", route::logs::run(&route::logs::Logs)),
     command!("metrics", route::stats::metrics(&route::stats::Metrics)),
-    command!("settings", proxy_settings::run(&proxy_settings::Settings)),
+    command!("settings", route::settings::run(&route::settings::Settings)),
     Command::group("cert", "Manage the TLS certificates of routes", CERTIFICATE),
 ];
 
 const SECRET: &[Command] = &[
-    command!("create", service::secrets::secret::create(&service::secrets::Create))
-        .about("Create a secret from a file or stdin"),
-    command!("ls" | "list", service::secrets::secret::ls(&service::secrets::Ls)).about("List secrets"),
-    command!("inspect", service::secrets::secret::inspect(&service::secrets::Inspect))
+    command!("create", secret::secret::create(&secret::Create)).about("Create a secret from a file or stdin"),
+    command!("ls" | "list", secret::secret::ls(&secret::Ls)).about("List secrets"),
+    command!("inspect", secret::secret::inspect(&secret::Inspect))
         .about("Show details of secrets, without their values"),
-    command!("update", service::secrets::secret::update(&service::secrets::Update))
+    command!("update", secret::secret::update(&secret::Update))
         .about("Change a secret and update the services that use it"),
-    command!("rm" | "remove", service::secrets::secret::rm(&service::secrets::Rm))
-        .about("Remove secrets that no service uses"),
+    command!("rm" | "remove", secret::secret::rm(&secret::Rm)).about("Remove secrets that no service uses"),
 ];
 
 const CERTIFICATE: &[Command] = &[
-    command!("add", certificate::add(&certificate::Add)),
-    command!("ls" | "list", certificate::ls(&certificate::Ls)),
-    command!("rm" | "remove", certificate::rm(&certificate::Rm)),
-    command!("retry", certificate::retry(&certificate::Retry)),
-    command!("ca", certificate::ca(&certificate::Ca)),
+    command!("add", route::cert::add(&route::cert::Add)),
+    command!("ls" | "list", route::cert::ls(&route::cert::Ls)),
+    command!("rm" | "remove", route::cert::rm(&route::cert::Rm)),
+    command!("retry", route::cert::retry(&route::cert::Retry)),
+    command!("ca", route::cert::ca(&route::cert::Ca)),
 ];
 
 const CONFIG: &[Command] = &[
-    command!("create", service::secrets::config::create(&service::secrets::Create))
-        .about("Create a config from a file or stdin"),
-    command!("ls" | "list", service::secrets::config::ls(&service::secrets::Ls)).about("List configs"),
-    command!("inspect", service::secrets::config::inspect(&service::secrets::Inspect))
+    command!("create", secret::config::create(&secret::Create)).about("Create a config from a file or stdin"),
+    command!("ls" | "list", secret::config::ls(&secret::Ls)).about("List configs"),
+    command!("inspect", secret::config::inspect(&secret::Inspect))
         .about("Show details of configs, including their values"),
-    command!("update", service::secrets::config::update(&service::secrets::Update))
+    command!("update", secret::config::update(&secret::Update))
         .about("Change a config and update the services that use it"),
-    command!("rm" | "remove", service::secrets::config::rm(&service::secrets::Rm))
-        .about("Remove configs that no service uses"),
+    command!("rm" | "remove", secret::config::rm(&secret::Rm)).about("Remove configs that no service uses"),
 ];
 
 const KV: &[Command] = &[
-    command!("get", mesh::kv::get(&mesh::kv::Get)),
-    command!("put", mesh::kv::put(mesh::kv::Put)),
-    command!("ls" | "list", mesh::kv::ls(&mesh::kv::Ls)),
-    command!("rm", mesh::kv::rm(&mesh::kv::Rm)),
-    command!("watch", mesh::kv::watch(&mesh::kv::Watch)),
+    command!("get", kv::get(&kv::Get)),
+    command!("put", kv::put(kv::Put)),
+    command!("ls" | "list", kv::ls(&kv::Ls)),
+    command!("rm", kv::rm(&kv::Rm)),
+    command!("watch", kv::watch(&kv::Watch)),
 ];
 
 const CONTEXT: &[Command] = &[
@@ -698,7 +697,7 @@ pub(crate) fn run(groups: &[Group], mut matches: ArgMatches, selection: Option<S
     let found = groups.iter().find_map(|group| Some((group.scope, group.find(&name)?)));
     let (scope, command) = found.ok_or_else(no_command)?;
     if scope == Scope::Host {
-        engine::enter_rootless(&global)?;
+        container::enter_rootless(&global)?;
     }
     command.run(&global, matches)
 }

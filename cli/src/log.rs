@@ -10,7 +10,7 @@
 use crate::error::Error;
 use clap::{Args, ValueEnum};
 use node::journal::Journal;
-use node::spool::{BoundedFile, Spool};
+use node::journal::spool::{BoundedFile, Spool};
 use serde_json::{Map, Value};
 use std::fmt::{self, Write as _};
 use std::path::Path;

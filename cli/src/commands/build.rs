@@ -5,7 +5,7 @@ pub(super) mod bake;
 pub(super) mod cache;
 mod call;
 pub(crate) mod environment;
-mod explain;
+pub(super) mod explain;
 mod flags;
 mod interrupt;
 pub(super) mod member;

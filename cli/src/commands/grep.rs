@@ -4,7 +4,7 @@ mod context;
 pub(crate) mod print;
 pub(crate) mod source;
 
-use crate::commands::engine::logs;
+use crate::commands::container::logs;
 use crate::commands::mesh::client::HostFlag;
 use crate::commands::{Global, log_query};
 use crate::error::Error;

@@ -6,7 +6,6 @@ pub(super) mod backup;
 pub(crate) mod client;
 pub(crate) mod conditions;
 pub(super) mod doctor;
-pub(super) mod kv;
 pub(crate) mod lost;
 pub(super) mod recovery;
 mod saved_settings;
@@ -146,9 +145,9 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
         eprintln!("the node process has stopped, and {then}; start it again: shoal mesh up");
     }
     if down.stop_proxy {
-        let folder = client::roots(global)?.run.join(node::port::PROXY_FOLDER);
+        let folder = client::roots(global)?.run.join(node::host::traits::PROXY_FOLDER);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        match runtime.block_on(node::edge::stop_proxy(&folder)) {
+        match runtime.block_on(node::routes::edge::stop_proxy(&folder)) {
             true => eprintln!("the HTTP proxy has closed its ports, and ends with its last connection"),
             false => eprintln!("no HTTP proxy answers on this host"),
         }

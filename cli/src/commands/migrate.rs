@@ -4,7 +4,7 @@
 //! carries out the plans: images first, then volumes, then the projects that need both. It stores
 //! no progress. A repeated run finds the finished objects in shoal and skips them.
 
-mod docker;
+pub(super) mod docker;
 mod images;
 mod plan;
 mod projects;
@@ -12,7 +12,7 @@ mod select;
 mod volumes;
 
 use crate::commands::Global;
-use crate::commands::engine::open;
+use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::table;
 use docker::{Docker, Inventory};

@@ -5,7 +5,6 @@ pub(super) mod create;
 pub(crate) mod inspect;
 pub(super) mod ls;
 pub(super) mod prune;
-pub(crate) mod volume;
 
 use crate::commands::Global;
 use crate::error::Error;
@@ -30,7 +29,7 @@ pub(crate) struct Rm {
 #[derive(Debug, Args)]
 pub(crate) struct Reload {}
 
-fn open(global: &Global) -> Result<Engine, Error> {
+pub(super) fn open(global: &Global) -> Result<Engine, Error> {
     Ok(Engine::open(&Roots::from_option(global.root.as_deref())?)?)
 }
 
@@ -50,7 +49,10 @@ pub(crate) fn reload(global: &Global, _args: &Reload) -> Result<ExitCode, Error>
 
 /// Calls `act` for each name and prints its result. Continues after errors and returns the exit
 /// code of the last one.
-fn each(names: &[String], mut act: impl FnMut(&str) -> Result<Option<String>, Error>) -> Result<ExitCode, Error> {
+pub(super) fn each(
+    names: &[String],
+    mut act: impl FnMut(&str) -> Result<Option<String>, Error>,
+) -> Result<ExitCode, Error> {
     let mut code = ExitCode::SUCCESS;
     for name in names {
         match act(name) {
@@ -68,18 +70,18 @@ fn warn(warnings: &[String]) {
 }
 
 /// Splits `KEY=VALUE`; a bare key has an empty value.
-fn pair(text: &str) -> Result<(String, String), String> {
+pub(super) fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.is_empty() { Err("KEY=VALUE is expected".to_owned()) } else { Ok((key.to_owned(), value.to_owned())) }
 }
 
 /// Converts an invalid `--filter` option to a usage error.
-fn invalid_filter(error: FilterError) -> Error {
+pub(super) fn invalid_filter(error: FilterError) -> Error {
     Error::from(error).code(2)
 }
 
 /// Prints `inspect` output as pretty JSON, as compact JSON, or through a template.
-fn print_documents(documents: &[serde_json::Value], format: Option<&str>) -> Result<(), Error> {
+pub(super) fn print_documents(documents: &[serde_json::Value], format: Option<&str>) -> Result<(), Error> {
     match format {
         None | Some("") => println!("{}", serde_json::to_string_pretty(documents)?),
         Some("json") => println!("{}", serde_json::to_string(documents)?),
@@ -100,5 +102,5 @@ pub(crate) fn prune_networks(engine: &Engine, filters: &[String]) -> Result<(), 
 
 /// Removes unused anonymous volumes for `system prune --volumes` and returns the bytes freed.
 pub(crate) fn prune_volumes(engine: &Engine, filters: &[String]) -> Result<u64, Error> {
-    volume::remove_unused(engine, false, &prune_filter(filters).map_err(invalid_filter)?)
+    crate::commands::volume::remove_unused(engine, false, &prune_filter(filters).map_err(invalid_filter)?)
 }

@@ -5,8 +5,8 @@ mod inputs;
 mod parsed;
 mod project;
 
-use super::engine::copy::End;
 use super::{Global, Scope};
+use crate::commands::container::copy::End;
 use crate::error::Error;
 use crate::output::file::{FOR_ALL, FOR_OWNER, write_file};
 use crate::remote::caller::SESSION_VARIABLE;

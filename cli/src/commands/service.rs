@@ -8,10 +8,7 @@ pub(super) mod explain;
 pub(super) mod history;
 pub(super) mod list;
 pub(super) mod logs;
-pub(super) mod node;
 mod options;
-pub(super) mod secrets;
-pub(crate) mod stack;
 pub(super) mod stats;
 pub(super) mod wait;
 

@@ -32,7 +32,6 @@ pub mod route;
 pub mod routes;
 mod secrets;
 mod services;
-#[cfg(feature = "engine")]
 pub mod standalone;
 pub(crate) mod standby;
 mod stream;
@@ -41,14 +40,14 @@ pub mod tls;
 pub mod view;
 mod volumes;
 
-use super::certificates::Certificates;
-use super::containers::Worker;
-use super::edge::Edge;
 use super::fleet::{Fleet, NodeProcess};
 use super::journal::Journal;
-use super::mirror::Pushes;
 use super::volumes::Volumes;
 use super::{Clock, End, Handle};
+use crate::images::mirror::Pushes;
+use crate::instances::worker::Worker;
+use crate::routes::certificates::Certificates;
+use crate::routes::edge::Edge;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -391,7 +390,7 @@ async fn execute(
         Op::Metrics => prometheus::mesh(context.process()).await,
         Op::Conditions => mesh::conditions(context).await,
         Op::Members => mesh::members(context).await,
-        Op::Sites => Ok(reply::json(200, &super::sites::all(&context.mesh).await?)),
+        Op::Sites => Ok(reply::json(200, &crate::cluster::sites::all(&context.mesh).await?)),
         Op::Evict => mesh::evict(context, &call).await,
         Op::EvictCompromised => recovery::evict(context, &call).await,
         Op::RotateKeys => recovery::rotate_keys(context, &call).await,

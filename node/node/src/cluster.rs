@@ -3,13 +3,17 @@
 //! Changes to the replicated tables become scheduler events. Scheduler actions become table writes
 //! and requests to other nodes.
 
+pub(crate) mod absence;
+pub mod capacity;
 pub(crate) mod naming;
+pub(crate) mod policy;
+pub mod sites;
 
 use super::calls::{self, CallError};
-use super::containers::Worker;
-use super::containers::listening::{self, Held};
 use super::journal::{self, Subject};
-use super::{Handle, Input, policy};
+use super::{Handle, Input};
+use crate::host::listening::{self, Held};
+use crate::instances::worker::Worker;
 use container::{HostPort, Protocol};
 use p2p::Mesh;
 use p2p::membership::Role;
@@ -105,7 +109,7 @@ pub(crate) async fn serve(
     mesh: &Mesh,
     handle: &Handle,
     worker: &Worker,
-    pushes: &Arc<super::mirror::Pushes>,
+    pushes: &Arc<crate::images::mirror::Pushes>,
 ) -> Result<(), Error> {
     let (handle, worker, asked, pushes) = (handle.clone(), worker.clone(), mesh.clone(), Arc::clone(pushes));
     mesh.serve(

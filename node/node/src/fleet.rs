@@ -22,7 +22,7 @@ pub mod view;
 pub(crate) use error::{ErrorKind, FleetError};
 
 use crate::Handle;
-use crate::edge::Edge;
+use crate::routes::edge::Edge;
 use futures::StreamExt;
 use observe::Host;
 use observe::series::Millis;

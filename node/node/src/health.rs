@@ -2,12 +2,14 @@
 //!
 //! This module only observes. [`scheduler::condition`] decides what the findings mean.
 
+pub(crate) mod disk;
 mod routes;
 
-use crate::certificates::Certificates;
-use crate::certificates::view::{CertificateState, CertificateView};
-use crate::edge::Edge;
-use crate::{Clock, Handle, mirror};
+use crate::images::mirror;
+use crate::routes::certificates::Certificates;
+use crate::routes::certificates::view::{CertificateState, CertificateView};
+use crate::routes::edge::Edge;
+use crate::{Clock, Handle};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Status;
@@ -71,7 +73,7 @@ impl Context {
         let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
         symptoms.extend(self.network.borrow().iter().cloned());
         symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
-        symptoms.extend(self.handle.look(move |core, _| paths(core, &me)).await?);
+        symptoms.extend(self.handle.query(move |core, _| paths(core, &me)).await?);
         symptoms.extend(crate::spawn_blocking(move || disk(&folder)).await.ok()?);
         symptoms.extend(self.certificates.loaded().into_iter().filter_map(certificate));
         symptoms.extend(self.shared_rows(&members).await?);
@@ -89,7 +91,7 @@ impl Context {
         let states = mirror::read_states(&self.mesh).await?;
         let conflicts = self.mesh.conflicts().await.ok()?;
         let services: BTreeSet<String> =
-            self.handle.look(|core, _| core.services().map(|(row, _)| row.spec.name.clone()).collect()).await?;
+            self.handle.query(|core, _| core.services().map(|(row, _)| row.spec.name.clone()).collect()).await?;
         let is_of_service = |key: &Key| key.table == Table::SERVICE && services.contains(&key.id);
         let count = conflicts.iter().filter(|conflict| !is_of_service(&conflict.key)).count();
         let sites = members.iter().filter(|member| member.liveness == Liveness::Alive);
@@ -141,7 +143,7 @@ fn paths(core: &Core, me: &NodeId) -> Vec<Symptom> {
         .collect()
 }
 
-fn disk(folder: &std::path::Path) -> Option<Symptom> {
+pub(crate) fn disk(folder: &std::path::Path) -> Option<Symptom> {
     let disk = rustix::fs::statvfs(folder).ok()?;
     let bytes = disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN.min(disk.f_blocks * disk.f_frsize / 10);
     let inodes = disk.f_favail < disk.f_files / 50;

@@ -1,5 +1,11 @@
 //! Builds this node's [`NodeFacts`] (CPUs, memory, architecture) from `/proc` and the options.
 
+#[cfg(test)]
+pub(crate) mod idle;
+pub(crate) mod listeners;
+pub mod listening;
+pub mod traits;
+
 use super::Options;
 use container::Amount;
 use oci::quantity::CPU_NANOS;

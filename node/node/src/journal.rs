@@ -7,9 +7,11 @@
 //! Recent entries are kept in memory. A thread also appends them to `journal.jsonl` in the node's
 //! directory, one JSON object per line (format 1). Write errors are ignored.
 
+pub mod spool;
+
 use super::Clock;
-use super::spool::{BoundedFile, Spool};
 use serde_json::{Map, Value};
+use spool::{BoundedFile, Spool};
 use std::collections::VecDeque;
 use std::fmt;
 use std::path::Path;

@@ -7,46 +7,27 @@
 //! Containers keep running if the node process crashes. The process resumes managing them when it
 //! restarts.
 
-mod absence;
+pub mod adapter;
 pub mod api;
-pub mod blobs;
-pub mod builds;
 mod calls;
-pub mod capacity;
-pub mod certificates;
-mod checks;
 pub mod cluster;
-pub mod containers;
-mod disk;
-pub mod edge;
 pub mod error;
-pub(crate) mod exec;
 pub mod fleet;
 mod health;
 pub mod host;
-#[cfg(test)]
-mod idle;
-mod image_copies;
+pub mod images;
+pub mod instances;
 pub mod journal;
-mod listeners;
-pub(crate) mod mirror;
-mod missing_volumes;
-mod paths;
-pub(crate) mod pin;
-mod policy;
-pub mod port;
+pub mod network;
 mod process;
 mod public;
+pub mod routes;
 #[cfg(test)]
 mod samples;
 pub mod secrets;
-mod service_events;
-pub mod sites;
+pub mod services;
 pub mod socket;
-pub mod spool;
 mod streams;
-mod traffic;
-mod tunnels;
 pub mod volumes;
 
 pub use process::run;
@@ -88,7 +69,7 @@ pub struct Options {
     /// The generic resources that the node offers, each as `KIND=COUNT` or `KIND=NAME`.
     pub generic_resources: std::collections::BTreeSet<String>,
     /// The settings for ordering certificates. Without them, this node orders none.
-    pub acme: Option<certificates::Acme>,
+    pub acme: Option<routes::certificates::Acme>,
 }
 
 /// Settings of the API's TLS listener.
@@ -207,15 +188,15 @@ impl Handle {
 
     /// Runs a closure on the scheduler's state and returns its result, or `None` if the node is
     /// shutting down.
-    pub(crate) async fn look<T: Send + 'static>(
+    pub(crate) async fn query<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Core, Ms) -> T + Send + 'static,
+        query: impl FnOnce(&Core, Ms) -> T + Send + 'static,
     ) -> Option<T> {
         let (sender, receiver) = oneshot::channel();
-        let look = Box::new(move |core: &Core, now: Ms| {
-            let _ = sender.send(look(core, now));
+        let query = Box::new(move |core: &Core, now: Ms| {
+            let _ = sender.send(query(core, now));
         });
-        self.inputs.send(Input::Query(look)).await.ok()?;
+        self.inputs.send(Input::Query(query)).await.ok()?;
         receiver.await.ok()
     }
 }
@@ -240,14 +221,14 @@ struct Driver {
     handle: Handle,
     writer: cluster::Writer,
     mesh: Mesh,
-    worker: containers::Worker,
+    worker: instances::worker::Worker,
     calls: HashMap<u64, oneshot::Sender<Answer>>,
     call_serial: u64,
     /// Wakes the task that updates network routing. Notified after each scheduler event that may
     /// change the routes.
     changed: Arc<Notify>,
     /// Woken together with `changed`, to update the backends of HTTP routes.
-    edge: edge::Edge,
+    edge: routes::edge::Edge,
     /// Set to true once the scheduler has loaded the replicated tables and the list of local
     /// containers.
     ready: tokio::sync::watch::Sender<bool>,
@@ -304,7 +285,7 @@ impl Driver {
                 }
                 let tells =
                     !matches!(event, Event::Tick | Event::Reserved { .. } | Event::Report(..) | Event::Observation(_));
-                let note = service_events::describe(&self.core, &event, now);
+                let note = services::events::describe(&self.core, &event, now);
                 self.core.handle(now, event);
                 if let Some(note) = note {
                     self.note(&note);
@@ -322,7 +303,7 @@ impl Driver {
                 let call = self.call(answer);
                 self.core.handle(now, Event::Release(call, release));
             }
-            Input::Query(look) => look(&self.core, now),
+            Input::Query(query) => query(&self.core, now),
         }
     }
 

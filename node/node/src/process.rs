@@ -3,18 +3,24 @@
 //! Shutdown follows a fixed order. If a long-lived task exits unexpectedly, the node exits with a
 //! fatal error.
 
-use crate::certificates::{self, Certificates};
-use crate::checks::Checks;
+use crate::cluster::{self, absence};
+use crate::cluster::{capacity, sites};
 use crate::error::HostError;
 use crate::fleet::{self, Fleet, NodeProcess};
+use crate::health::{self, disk};
+use crate::host::traits::{Engine, Images};
+use crate::images::blobs;
+use crate::images::mirror;
+use crate::instances::checks::Checks;
+use crate::instances::{exec, worker};
 use crate::journal::Journal;
-use crate::port::{Engine, Images};
+use crate::network::{paths, traffic};
+use crate::routes::certificates::{self, Certificates};
+use crate::routes::edge;
 use crate::secrets::{self, Secrets};
 use crate::volumes::Volumes;
-use crate::{
-    Clock, Driver, End, Handle, INPUTS_MAX, NodeError, Options, absence, api, blobs, cluster, containers, exec,
-};
-use crate::{capacity, disk, edge, health, host, mirror, paths, sites, socket, traffic, volumes};
+use crate::{Clock, Driver, End, Handle, INPUTS_MAX, NodeError, Options, api};
+use crate::{host, socket, volumes};
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
 use scheduler::core::{Config, Core};
@@ -100,14 +106,8 @@ impl Process {
         let secrets = Secrets::start(&mesh, &options.mesh.dir).await?;
         tasks.spawn("secret keys", secrets.clone().fetch_keys());
         let certificates = Certificates::start(&mesh, secrets.clone(), clock, options.acme.clone()).await?;
-        let worker = containers::Worker::new(
-            me.clone(),
-            facts.clone(),
-            Arc::clone(&port),
-            handle.clone(),
-            mesh.clone(),
-            secrets,
-        );
+        let worker =
+            worker::Worker::new(me.clone(), facts.clone(), Arc::clone(&port), handle.clone(), mesh.clone(), secrets);
         let changed = Arc::new(Notify::new());
         let edge = edge::Edge::new(port.proxy_folder());
         edge::peers::serve(&mesh, &edge).await?;
@@ -120,7 +120,7 @@ impl Process {
         exec::serve(&mesh, exec::Service::instances(&worker), &mut tasks).await?;
         exec::serve(&mesh, exec::Service::terminals(&worker), &mut tasks).await?;
         if let Some(roots) = port.roots() {
-            crate::builds::serve(&mesh, &roots, &mut tasks).await?;
+            crate::images::builds::serve(&mesh, &roots, &mut tasks).await?;
         }
         let volumes = Volumes {
             mesh: mesh.clone(),
@@ -216,9 +216,9 @@ impl Process {
         tasks.spawn("mirror", mirror::follow(context));
         let context =
             volumes::moves::Context { volumes: volumes.clone(), handle: handle.clone(), clock, me: me.clone() };
-        tasks.spawn("volume checker", crate::missing_volumes::follow(context.clone()));
-        tasks.spawn("image copies", crate::image_copies::copy(handle.clone(), worker.clone(), me.clone()));
-        tasks.spawn("image protection", crate::image_copies::protect(handle.clone(), worker.clone()));
+        tasks.spawn("volume checker", crate::volumes::missing::follow(context.clone()));
+        tasks.spawn("image copies", crate::instances::image_copies::copy(handle.clone(), worker.clone(), me.clone()));
+        tasks.spawn("image protection", crate::instances::image_copies::protect(handle.clone(), worker.clone()));
         tasks.spawn("volume mover", volumes::moves::follow(context));
         tasks.spawn("certificates", certificates::follow(certificates.clone(), handle.clone()));
         let (site, folder) = (options.mesh.site.clone(), options.mesh.dir.clone());
@@ -380,7 +380,7 @@ async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::idle::Idle;
+    use crate::host::idle::Idle;
     use p2p::table::{Key, Table};
     use scheduler::workload::Inventory;
     use service::NodeFacts;

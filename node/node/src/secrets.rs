@@ -13,7 +13,7 @@ pub use error::SecretError;
 pub use keyring::forget_keys;
 pub(crate) use rows::Record;
 
-use crate::port::FileContent;
+use crate::host::traits::FileContent;
 use keyring::Keyring;
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Change, Durability};

@@ -5,6 +5,7 @@ mod error;
 pub(crate) mod fetches;
 pub(crate) mod homes;
 mod link;
+pub(crate) mod missing;
 pub(crate) mod moves;
 pub mod protocol;
 
@@ -13,8 +14,8 @@ pub(crate) use error::VolumeError;
 use super::blocking;
 use super::calls::{self, CallError};
 use super::error::HostError;
-use super::port::{self, VolumeStatus};
 use super::streams::Peer;
+use crate::host::traits::{self, VolumeStatus};
 use fetches::{Fetches, ImageState};
 use link::Stream;
 use p2p::Mesh;
@@ -193,7 +194,7 @@ impl Copies {
     async fn send_held(
         &self,
         mesh: &Mesh,
-        port: Arc<dyn port::Volumes>,
+        port: Arc<dyn traits::Volumes>,
         copy: &Copy,
         progress: impl Fn(u64, u64) + Send + 'static,
     ) -> Result<(), VolumeError> {
@@ -209,7 +210,7 @@ impl Copies {
 
     /// Registers a copy operation as reading `volume`. If it is the first, also blocks containers
     /// from starting with the volume. Fails if the volume is in use or being moved.
-    async fn begin_reading(&self, port: &Arc<dyn port::Volumes>, volume: &str, new: &str) -> Result<(), VolumeError> {
+    async fn begin_reading(&self, port: &Arc<dyn traits::Volumes>, volume: &str, new: &str) -> Result<(), VolumeError> {
         let mut readers = self.readers.lock().await;
         if !readers.contains_key(volume) {
             let asked = Arc::clone(port);
@@ -227,7 +228,7 @@ impl Copies {
 
     /// Records that a copy operation has finished reading `volume`. If it was the last one, allows
     /// containers to start with the volume again.
-    async fn end_reading(&self, port: &Arc<dyn port::Volumes>, volume: &str) -> Result<(), HostError> {
+    async fn end_reading(&self, port: &Arc<dyn traits::Volumes>, volume: &str) -> Result<(), HostError> {
         let mut readers = self.readers.lock().await;
         let left = readers.get(volume).map_or(0, |count| count - 1);
         if left > 0 {
@@ -292,7 +293,7 @@ impl Copies {
 /// with the volume meanwhile.
 async fn send(
     mesh: &Mesh,
-    port: Arc<dyn port::Volumes>,
+    port: Arc<dyn traits::Volumes>,
     copy: &Copy,
     progress: impl Fn(u64, u64) + Send + 'static,
 ) -> Result<(), VolumeError> {
@@ -318,7 +319,7 @@ const COPIED_TO: &str = "volume ";
 
 /// Locks a volume for a transfer to the destination `to`, so that no new container can start with
 /// it. If `to` is `None`, unlocks the volume. Returns true if the locked volume is still in use.
-async fn hold(port: &Arc<dyn port::Volumes>, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
+async fn hold(port: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
     let (port, volume, to) = (Arc::clone(port), volume.to_owned(), to.map(str::to_owned));
     blocking(move || port.hold_volume(&volume, to.as_deref())).await
 }
@@ -384,7 +385,7 @@ async fn answer(
 type Json = Result<Vec<u8>, serde_json::Error>;
 
 /// Serves one transfer of a volume's content.
-async fn take(port: Arc<dyn port::Volumes>, permits: Arc<Semaphore>, stream: impl Stream + 'static) {
+async fn take(port: Arc<dyn traits::Volumes>, permits: Arc<Semaphore>, stream: impl Stream + 'static) {
     // If too many transfers are running, close the stream. The client can try again later.
     let Ok(_permit) = permits.try_acquire_owned() else { return };
     let _ = with_thread(stream, move |stream| port.serve_volume(stream)).await;
@@ -394,7 +395,7 @@ async fn take(port: Arc<dyn port::Volumes>, permits: Arc<Semaphore>, stream: imp
 #[derive(Clone)]
 pub(crate) struct Volumes {
     pub(crate) mesh: Mesh,
-    pub(crate) port: Arc<dyn port::Volumes>,
+    pub(crate) port: Arc<dyn traits::Volumes>,
     pub(crate) copies: Arc<Copies>,
     pub(crate) fetches: Fetches,
     pub(crate) tasks: Spawner,

@@ -1,10 +1,10 @@
 //! Fuzz targets for the requests and replicated table rows that a hostile peer can send.
 
 use container::Amount;
-use node::blobs::Want;
-use node::capacity::HostCapacity;
+use node::cluster::capacity::HostCapacity;
+use node::cluster::sites::Summary;
 use node::cluster::{self, Ask};
-use node::sites::Summary;
+use node::images::blobs::Want;
 use p2p::id::NodeId;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Row, Table};

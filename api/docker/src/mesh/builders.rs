@@ -52,7 +52,7 @@ impl Members for Node {
 
     fn connect(&self, member: &Member) -> io::Result<UnixStream> {
         // The member speaks only after a call, so the reader has buffered nothing.
-        let stream = self.0.stream(&format!("/v1/nodes/{}/builder", encode(&member.id)), node::builds::UPGRADE);
+        let stream = self.0.stream(&format!("/v1/nodes/{}/builder", encode(&member.id)), node::images::builds::UPGRADE);
         stream.map(|(_, socket)| socket).map_err(io::Error::other)
     }
 }

@@ -3,8 +3,8 @@
 use super::explain::{explain, printable};
 use super::session::BuilderFlag;
 use crate::commands::Global;
-use crate::commands::engine::container::confirmed;
-use crate::commands::engine::{open, warn};
+use crate::commands::container::prune::confirmed;
+use crate::commands::container::{open, warn};
 use crate::error::Error;
 use crate::output::{Column, Format};
 use builder::host::cache::{self, Item, Kind, Prune};

@@ -2,7 +2,7 @@
 
 use super::environment;
 use super::explain::explain;
-use crate::commands::engine::flags::reason_only;
+use crate::commands::container::flags::reason_only;
 use crate::error::Error;
 use crate::remote::caller;
 use builder::request::{DockerfileSource, Source, attestation};

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 pub(crate) struct Args;
 
 pub(crate) fn serve(global: &Global, _: &Args) -> Result<ExitCode, Error> {
-    let engine = crate::commands::engine::open(global)?;
+    let engine = crate::commands::container::open(global)?;
     let platforms = || api::mesh::builders::own_platforms(engine.roots());
     builder::host::mesh::serve(&engine, &platforms, io::stdin(), io::stdout()).map_err(|error| explain(&error, ""))?;
     Ok(ExitCode::SUCCESS)

@@ -4,7 +4,7 @@ use super::explain::{explain, explain_build};
 use super::interrupt::{INTERRUPTED, Watcher};
 use super::progress::{Display, Mode, Reporter};
 use crate::commands::Global;
-use crate::commands::engine::warn;
+use crate::commands::container::warn;
 use crate::commands::image::registry_args::{RegistryArgs, policy};
 use crate::error::Error;
 use builder::host::Built;
@@ -114,7 +114,7 @@ type Slot = OnceLock<Option<(Built, Option<Source>)>>;
 impl Session {
     /// Opens the builder. `jobs` limits the steps that run at once.
     pub(crate) fn new(global: &Global, registry: PullOptions, mode: Mode, jobs: Option<usize>) -> Result<Self, Error> {
-        let engine = crate::commands::engine::open(global)?;
+        let engine = crate::commands::container::open(global)?;
         let mut builder = Builder::new(engine.clone(), registry, jobs).map_err(|error| explain(&error, ""))?;
         api::mesh::builders::attach(&mut builder, engine.roots());
         Ok(Self { builder, mode })

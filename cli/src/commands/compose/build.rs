@@ -8,7 +8,7 @@ use crate::commands::build::bake::section_job;
 use crate::commands::build::progress::Mode;
 use crate::commands::build::session::{self, Job};
 use crate::commands::build::{environment, explain};
-use crate::commands::engine::warn;
+use crate::commands::container::warn;
 use crate::commands::image::registry_args::default_pull_options;
 use crate::error::Error;
 use crate::remote::caller;

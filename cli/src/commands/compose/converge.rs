@@ -7,7 +7,7 @@ use super::parallel::{self, locked};
 use super::session::{OneOffs, Session, unless_gone};
 use super::template::Template;
 use super::{images, order, resources};
-use crate::commands::engine::{explain, warn};
+use crate::commands::container::{explain, warn};
 use crate::error::Error;
 use compose::graph::{Direction, Graph};
 use compose::labels;

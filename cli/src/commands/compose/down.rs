@@ -5,7 +5,7 @@ use super::member::{Member, of_service};
 use super::session::Session;
 use super::{images, parallel, resources};
 use crate::commands::Global;
-use crate::commands::engine::warn;
+use crate::commands::container::warn;
 use crate::error::Error;
 use compose::graph::{Direction, Graph};
 use std::process::ExitCode;

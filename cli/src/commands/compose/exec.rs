@@ -2,8 +2,8 @@
 
 use super::session::{OneOffs, Session};
 use crate::commands::Global;
-use crate::commands::engine::copy::{self, End};
-use crate::commands::engine::{exec, explain};
+use crate::commands::container::copy::{self, End};
+use crate::commands::container::{exec, explain};
 use crate::error::Error;
 use engine::{CopyOptions, ExecOptions};
 use std::io::IsTerminal;

@@ -8,7 +8,7 @@ use super::parallel::{self, locked};
 use super::printer::{PrefixFlags, Printer, Printers, RESCAN, Starts};
 use super::session::{OneOffs, Session};
 use super::watch::Watch;
-use crate::commands::engine::{explain, warn};
+use crate::commands::container::{explain, warn};
 use crate::error::Error;
 use compose::graph::Graph;
 use engine::container::record::Status;

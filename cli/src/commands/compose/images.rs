@@ -6,7 +6,7 @@ use super::session::Session;
 use super::source::{Policy, ServiceImage};
 use super::{build, parallel};
 use crate::commands::Global;
-use crate::commands::engine::{explain, warn};
+use crate::commands::container::{explain, warn};
 use crate::error::Error;
 use compose::graph::Graph;
 use compose::labels;

@@ -1,6 +1,6 @@
 //! The containers of a project, as identified by their `com.docker.compose.*` labels.
 
-use crate::commands::engine::{explain, warn};
+use crate::commands::container::{explain, warn};
 use crate::error::Error;
 use compose::labels;
 use engine::container::record::Status;

@@ -3,7 +3,8 @@
 use super::lifecycle::Services;
 use super::session::{OneOffs, Session};
 use crate::commands::Global;
-use crate::commands::engine::{events, stats};
+use crate::commands::container::stats;
+use crate::commands::system::events;
 use crate::error::Error;
 use crate::output::table::aligned_to;
 use compose::labels;

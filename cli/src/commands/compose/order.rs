@@ -4,7 +4,7 @@ use super::lifecycle::{KILLED, Timeout};
 use super::member::{Member, of_service};
 use super::parallel;
 use super::session::{OneOffs, Session};
-use crate::commands::engine::{explain, warn};
+use crate::commands::container::{explain, warn};
 use crate::error::Error;
 use compose::graph::{Direction, Graph};
 use compose::readiness::{Goal, Observed, Phase, Readiness};

@@ -4,7 +4,7 @@ use super::lifecycle::Services;
 use super::member::Member;
 use super::session::Session;
 use crate::commands::Global;
-use crate::commands::engine::{explain, open, ps};
+use crate::commands::container::{explain, open, ps};
 use crate::commands::image::list::age;
 use crate::error::Error;
 use crate::output::table::aligned_to;

@@ -8,7 +8,7 @@ use super::parallel::Semaphore;
 use super::progress::Progress;
 use super::source::{Hook, Source};
 use crate::commands::Global;
-use crate::commands::engine::{explain, open, warn};
+use crate::commands::container::{explain, open, warn};
 use crate::error::Error;
 use crate::remote::caller;
 use compose::graph::{self, Graph};

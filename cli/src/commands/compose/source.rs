@@ -1,7 +1,7 @@
 //! A project's compose files, translated into the engine's terms.
 
 use super::files::{self, ProjectFlags};
-use crate::commands::engine::flags;
+use crate::commands::container::flags;
 use crate::error::Error;
 use crate::remote::stored;
 use compose::graph::Graph;

@@ -4,7 +4,7 @@ use super::images::Images;
 use super::member::Member;
 use super::session::Session;
 use super::source::InlineFile;
-use crate::commands::engine::{explain, warn};
+use crate::commands::container::{explain, warn};
 use crate::error::Error;
 use compose::graph::Graph;
 use compose::{labels, plan};
@@ -58,7 +58,7 @@ impl<'a> Template<'a> {
     /// rootless mode and with `--root`.
     fn locate_api_socket(session: &Session<'_>, service: &str, config: &mut ContainerConfig) -> Result<(), Error> {
         if session.files()?.service(service)?.use_api_socket {
-            let socket = crate::commands::engine::service::default_path(session.engine.roots());
+            let socket = crate::commands::system::service::default_path(session.engine.roots());
             for mount in config.mounts.iter_mut().filter(|mount| mount.source == compose::API_SOCKET) {
                 mount.source = socket.to_string_lossy().into_owned();
             }

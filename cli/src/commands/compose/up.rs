@@ -10,7 +10,7 @@ use super::printer::PrefixFlags;
 use super::session::Session;
 use super::watch::Watch;
 use crate::commands::Global;
-use crate::commands::engine::warn;
+use crate::commands::container::warn;
 use crate::commands::mesh::client::{Client, HostFlag};
 use crate::error::Error;
 use compose::graph::Graph;

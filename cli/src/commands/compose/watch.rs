@@ -12,7 +12,7 @@ use super::order::{self, Launcher};
 use super::printer::RESCAN;
 use super::session::{OneOffs, Session};
 use crate::commands::Global;
-use crate::commands::engine::explain;
+use crate::commands::container::explain;
 use crate::error::Error;
 use crate::remote::caller;
 use compose::graph::Graph;

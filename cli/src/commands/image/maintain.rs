@@ -1,7 +1,7 @@
 //! Maintenance of the image store: `shoal image prune`, `gc` and `verify`.
 
 use crate::commands::Global;
-use crate::commands::engine::container::confirmed;
+use crate::commands::container::prune::confirmed;
 use crate::error::Error;
 use engine::host::images::{ImageFilter, Images, Removed};
 use oci::quantity::show_total;

@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use clap::Args;
-use node::certificates::{Acme, ChallengeKind, DEFAULT_DIRECTORY};
+use node::routes::certificates::{Acme, ChallengeKind, DEFAULT_DIRECTORY};
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;

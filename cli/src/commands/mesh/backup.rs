@@ -3,7 +3,7 @@
 use super::client::{Client, HostFlag};
 use crate::commands::Global;
 use crate::commands::image::login::ask_hidden;
-use crate::commands::service::secrets;
+use crate::commands::secret;
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::remote::caller;
@@ -89,7 +89,7 @@ pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Er
 pub(super) fn stored(client: &Client) -> Result<Vec<(FileKind, FileView)>, Error> {
     let mut all = Vec::new();
     for kind in FileKind::ALL {
-        all.extend(secrets::list_if_supported(client, kind)?.into_iter().map(|view| (kind, view)));
+        all.extend(secret::list_if_supported(client, kind)?.into_iter().map(|view| (kind, view)));
     }
     Ok(all)
 }

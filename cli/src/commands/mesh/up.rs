@@ -4,13 +4,13 @@ use super::acme_flags::{AcmeFlags, CLEAR_SETTING};
 use super::client::{Client, roots};
 use super::saved_settings::{SavedSettings, is_member};
 use crate::commands::Global;
-use crate::commands::engine::service;
+use crate::commands::system::service;
 use crate::error::Error;
 use clap::Args;
 use container::Amount;
 use engine::host::process::{NODE_OOM_SCORE, protect_from_oom};
 use node::journal::Journal;
-use node::spool::BoundedFile;
+use node::journal::spool::BoundedFile;
 use node::{ApiListen, Clock};
 use oci::quantity::{QuantityError, parse_bytes, parse_cpus, parse_duration_ms};
 use p2p::mesh::{Change, Intent};
@@ -125,7 +125,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
     }
     let roots = roots(global)?;
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
-    let port = node::containers::engine::Host::open(&roots)
+    let port = node::adapter::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
     let docker_api = match up.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose() {
         // Another program has taken the saved socket since the last start. Services matter more.

@@ -6,7 +6,7 @@ use super::{images, volumes};
 use crate::commands::Global;
 use crate::commands::compose::adopt::{Adoption, Replicas};
 use crate::commands::compose::files::ProjectFlags;
-use crate::commands::engine::warn;
+use crate::commands::container::warn;
 use crate::error::Error;
 use compose::labels;
 use container::{Mount, MountKind};

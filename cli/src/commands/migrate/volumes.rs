@@ -5,7 +5,7 @@
 
 use super::docker::{Container, Docker, Info, Inventory, Pairs, Volume};
 use super::plan::Row;
-use crate::commands::engine::warn;
+use crate::commands::container::warn;
 use crate::error::Error;
 use engine::time::Nanos;
 use engine::{Engine, volume};

@@ -24,7 +24,7 @@ pub(crate) struct Prune {
 
 /// Prompts for confirmation unless `force` is set. Fails if the prompt is needed and stdin is not a
 /// terminal.
-pub(super) fn agreed(what: &str, force: bool) -> Result<bool, Error> {
+pub(crate) fn agreed(what: &str, force: bool) -> Result<bool, Error> {
     if force {
         return Ok(true);
     }

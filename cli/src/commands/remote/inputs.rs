@@ -3,7 +3,7 @@
 
 use super::parsed::Parsed;
 use super::project;
-use crate::commands::engine::copy::End;
+use crate::commands::container::copy::End;
 use crate::commands::image::registry_args::environment;
 use crate::error::Error;
 use crate::output::graph::Screen;

@@ -1,6 +1,6 @@
 //! Reads the arguments of any parsed command by their ids, which are the names of their fields.
 
-use crate::commands::engine::copy::End;
+use crate::commands::container::copy::End;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use engine::CopyOptions;

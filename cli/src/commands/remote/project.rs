@@ -3,8 +3,8 @@
 
 use super::parsed::Parsed;
 use crate::commands::compose::files::{self, ProjectFlags};
-use crate::commands::engine::copy::End;
-use crate::commands::service::stack::file::File as StackFlags;
+use crate::commands::container::copy::End;
+use crate::commands::stack::file::File as StackFlags;
 use crate::error::Error;
 use crate::remote::protocol::{Request, SentFile};
 use clap::FromArgMatches as _;

@@ -2,7 +2,7 @@
 //! namespaces. Flags that `docker service` lacks are spelled as in `docker run`.
 
 use super::options::{put, set};
-use crate::commands::engine::flags::{given, read, reason_only, size};
+use crate::commands::container::flags::{given, read, reason_only, size};
 use crate::error::Error;
 use clap::Args;
 use container::{ContainerConfig, DeviceOption, DeviceRequest, DeviceSelection, Mount};

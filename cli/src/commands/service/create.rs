@@ -2,12 +2,12 @@
 
 use super::list::warn;
 use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, read_env_file};
-use super::secrets::references::CreateFiles;
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
-use crate::commands::engine::flags::pair;
+use crate::commands::container::flags::pair;
 use crate::commands::mesh::client::{Client, HostFlag};
 use crate::commands::mesh::show::{Form, print_document};
+use crate::commands::secret::references::CreateFiles;
 use crate::error::Error;
 use clap::{Args, ValueEnum};
 use node::api::view::ServiceView;

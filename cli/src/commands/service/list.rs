@@ -349,10 +349,10 @@ fn pretty(view: &ServiceView) {
 }
 
 /// Parsed `--filter KEY=VALUE` options, all of which must match.
-pub(super) struct Filters(Vec<(String, String)>);
+pub(crate) struct Filters(Vec<(String, String)>);
 
 impl Filters {
-    pub(super) fn new(texts: &[String], known: &[&str]) -> Result<Self, Error> {
+    pub(crate) fn new(texts: &[String], known: &[&str]) -> Result<Self, Error> {
         let mut out = Vec::new();
         for text in texts {
             let (key, value) = text.split_once('=').unwrap_or((text, ""));
@@ -364,12 +364,12 @@ impl Filters {
         Ok(Self(out))
     }
 
-    pub(super) fn all(&self, test: impl Fn(&str, &str) -> bool) -> bool {
+    pub(crate) fn all(&self, test: impl Fn(&str, &str) -> bool) -> bool {
         self.0.iter().all(|(key, value)| test(key, value))
     }
 
     /// Returns true if there is no filter with this key, or if `test` accepts the value of one.
-    pub(super) fn any_of(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn any_of(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
         let mut values = self.0.iter().filter(|(given, _)| given == key).peekable();
         values.peek().is_none() || values.any(|(_, value)| test(value))
     }

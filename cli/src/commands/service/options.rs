@@ -2,7 +2,7 @@
 //! a service spec.
 
 use super::container_flags::{ContainerFlags, add};
-use crate::commands::engine::flags::{Common, here, pair};
+use crate::commands::container::flags::{Common, here, pair};
 use crate::error::Error;
 use crate::remote::caller;
 use clap::{Args, ValueEnum};

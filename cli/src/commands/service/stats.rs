@@ -1,9 +1,9 @@
 //! `shoal service stats` and `shoal node stats`: draws graphs from the metrics of all nodes.
 
 use crate::commands::Global;
-use crate::commands::history::{History, Kind, Selection, Subject, panel};
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::route::output::Document;
+use crate::commands::stats_history::{History, Kind, Selection, Subject, panel};
 use crate::error::Error;
 use clap::Args;
 use node::api::view::{NodeView, ServiceView};
@@ -77,8 +77,10 @@ pub(crate) fn nodes(global: &Global, args: &Nodes) -> Result<ExitCode, Error> {
         }
     };
     views.sort_by(|one, other| one.name.cmp(&other.name));
-    let subjects =
-        views.into_iter().map(|view| subject((view.name, super::node::status(view.liveness).to_owned()))).collect();
+    let subjects = views
+        .into_iter()
+        .map(|view| subject((view.name, crate::commands::node::status(view.liveness).to_owned())))
+        .collect();
     history.print(subjects, !args.nodes.is_empty(), &args.flags.document)
 }
 

@@ -65,9 +65,9 @@ pub(super) async fn restore(context: &Context, call: &Call) -> Answer {
     let query = |core: &Core, _| -> BTreeSet<String> {
         core.services().filter(|(row, _)| !row.spec.mode.is_job()).map(|(row, _)| row.spec.name.clone()).collect()
     };
-    let existing = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    let existing = context.handle.query(query).await.ok_or_else(Problem::ending)?;
     let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
-    let lost = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    let lost = context.handle.query(query).await.ok_or_else(Problem::ending)?;
     let mut updates = Vec::new();
     let select = |row: &mut Row| {
         let exists = existing.contains(row.key.id.as_str());
@@ -114,7 +114,7 @@ async fn waiting_volumes(context: &Context) -> Result<Vec<String>, Problem> {
     let query = |core: &Core, _| -> Vec<String> {
         core.services().flat_map(|(row, _)| core.lost_volumes(&row.spec.name)).map(|wait| wait.to_string()).collect()
     };
-    context.handle.look(query).await.ok_or_else(Problem::ending)
+    context.handle.query(query).await.ok_or_else(Problem::ending)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::reply::{Body, Problem};
 use super::{Call, Context, exec, nodes};
-use crate::builds;
+use crate::images::builds;
 use hyper::{Request, Response};
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@ use super::kv::word;
 use super::reply::{Body, Problem, json};
 use super::view::Done;
 use super::{Call, Context};
-use crate::certificates::CertificateError;
+use crate::routes::certificates::CertificateError;
 use hyper::Response;
 
 type Answer = Result<Response<Body>, Problem>;

@@ -11,12 +11,12 @@ use super::view::{
     ServiceView, StatusView, TokenAsk, TokenMade, TokenView, VolumesView,
 };
 use super::view::{KeyRotation, Recovery, RecoveryRequest};
-use crate::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
+use crate::cluster::sites::SiteView;
 use crate::fleet::view::{
     ContainerChange, ContainerDetails, ContainersView, Deployment, ImageRemoval, ImagesView, LogsView, MetricsView,
     TasksView,
 };
-use crate::sites::SiteView;
+use crate::routes::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
 use crate::volumes::CopyState;
 use routes::explain::{Explanation, Question};
 use scheduler::core::moves::Move;

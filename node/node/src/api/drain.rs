@@ -6,7 +6,7 @@
 use super::reply::Problem;
 use super::view::STILL_PREPARING;
 use super::{Call, Context};
-use crate::port::Content;
+use crate::host::traits::Content;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
 use oci::quantity::show_total;
@@ -93,7 +93,7 @@ enum Readiness {
 pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Instant>) -> Result<Targets, Problem> {
     let source = node.clone();
     if let Some(name) =
-        context.handle.look(move |core, _| core.unmovable_service(&source).map(str::to_owned)).await.flatten()
+        context.handle.query(move |core, _| core.unmovable_service(&source).map(str::to_owned)).await.flatten()
     {
         let reason = format!("service {name} would start again with an update that failed");
         return Err(refused(&format!("{reason}; run `shoal service rollback {name}` first")));
@@ -102,7 +102,7 @@ pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Inst
     'plan: loop {
         let source = node.clone();
         let known = refusals.clone();
-        let steps = context.handle.look(move |core, _| choose(core, &source, &known)).await;
+        let steps = context.handle.query(move |core, _| choose(core, &source, &known)).await;
         let steps = steps.ok_or_else(Problem::ending)?.map_err(|error| refused(&error.to_string()))?;
         let mut incoming: BTreeMap<&NodeId, u64> = BTreeMap::new();
         let mut fetching = None;

@@ -3,7 +3,7 @@
 
 use super::reply::{Body, Problem, build};
 use super::{Call, Context, keys};
-use crate::exec;
+use crate::instances::exec;
 use crate::journal::{self, Subject};
 use hyper::header::{CONNECTION, HeaderValue, UPGRADE as UPGRADE_HEADER};
 use hyper::upgrade::OnUpgrade;
@@ -26,7 +26,7 @@ pub(super) async fn begin(
 ) -> Result<Response<Body>, Problem> {
     let id = call.part("id").to_owned();
     let look = move |core: &Core, _| core.instances().find(|row| row.id == id).map(|row| row.node.clone());
-    let node = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let node = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let node = node.ok_or_else(|| Problem::not_found("there is no such instance; `shoal service ps` lists them"))?;
     journal::note("exec", Subject::Instance(call.part("id")), &format!("asked for by {}", call.actor.who));
     let (mesh, service) = (context.mesh.clone(), exec::Service::instances(&context.worker));

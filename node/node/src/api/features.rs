@@ -19,7 +19,7 @@ pub(super) async fn check_members(
     let (name, needed, before) =
         (row.spec.name.clone(), row.required_features(), before.map(ServiceRow::required_features));
     let look = move |core: &Core, _| compare(core.nodes(), &name, &needed, before.as_ref());
-    context.handle.look(look).await.ok_or_else(Problem::ending)?.map_err(|text| Problem::new(422, "refused", text))
+    context.handle.query(look).await.ok_or_else(Problem::ending)?.map_err(|text| Problem::new(422, "refused", text))
 }
 
 fn compare<'a>(

@@ -6,8 +6,8 @@ use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
 use super::view::Done;
 use super::{Call, Context, nodes, services};
+use crate::host::traits::Content;
 use crate::journal::{self, Subject};
-use crate::port::Content;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
@@ -40,7 +40,7 @@ pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
     let look = move |core: &Core, _| -> Vec<(VolumeHome, String)> {
         core.homes_away(&asked).map(|row| (row.clone(), new_volume_warning(core, &asked, row))).collect()
     };
-    let away = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let away = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let change = ServiceChange { service_id: view.service.id.clone(), generation: view.service.generation };
     if away.is_empty() {
         let text = format!(
@@ -93,7 +93,7 @@ pub(super) async fn adopt(context: &Context, call: &Call) -> Answer {
         replica: call.number("replica")?,
         force: call.flag("force"),
     };
-    let rows = context.handle.look(move |core, _| request.rows(core)).await.ok_or_else(Problem::ending)??;
+    let rows = context.handle.query(move |core, _| request.rows(core)).await.ok_or_else(Problem::ending)??;
     let subject = format!("{}:{volume}", node.name);
     let status = context.volumes.status(&node.id, volume, &node.id).await;
     if !rows.is_empty() && status.map_err(|error| Problem::of_volumes(&node.name, &error))?.content == Content::Absent {
@@ -175,7 +175,7 @@ pub(super) async fn check_constraints(context: &Context, service: &Service) -> R
             row.volume, service.spec.name
         ))
     };
-    let refusal = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    let refusal = context.handle.query(query).await.ok_or_else(Problem::ending)?;
     refusal.map_or(Ok(()), |text| Err(Problem::new(422, "refused", text)))
 }
 
@@ -189,7 +189,7 @@ async fn check_unused_copies(context: &Context, service: Service) -> Result<(), 
             nodes.partition(|node| service.constraints.iter().all(|constraint| constraint.holds(node)));
         (volumes, allowed, excluded)
     };
-    let (volumes, allowed, excluded) = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    let (volumes, allowed, excluded) = context.handle.query(query).await.ok_or_else(Problem::ending)?;
     let Some(target) = allowed.first().map(Node::name) else { return Ok(()) };
     let deadline = Instant::now() + COPIES_WITHIN;
     for volume in &volumes {
@@ -248,7 +248,7 @@ pub(super) async fn removed(
     let asked = volume.to_owned();
     let look =
         move |core: &Core, _| -> Vec<VolumeHome> { core.homes().filter(|row| row.volume == asked).cloned().collect() };
-    let rows = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let rows = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let (mut count, mut durability) = (0, None);
     for row in rows {
         let next = home::without(&row, node);

@@ -3,8 +3,9 @@
 use super::reply::{Body, Problem, json};
 use super::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenAsk, TokenMade};
 use super::{Call, Context, keys, kv, services};
+use crate::End;
+use crate::cluster::{capacity, policy};
 use crate::journal::{self, Subject};
-use crate::{End, capacity, policy};
 use hyper::Response;
 use p2p::admission::{REVOKED_SUFFIX, Token};
 use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenOptions};
@@ -24,7 +25,7 @@ type Answer = Result<Response<Body>, Problem>;
 
 pub(super) async fn status(context: &Context) -> Answer {
     let look = |core: &Core, now| core.mass_failure().filter(|failure| now < failure.until_ms);
-    let failure = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let failure = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let mut status = context.mesh.status().await?;
     if let Some(failure) = failure {
         let alarm = Alarm { at_ms: failure.since_ms, kind: "mass-failure".to_owned(), text: failure.to_string() };
@@ -39,7 +40,7 @@ pub(super) async fn status(context: &Context) -> Answer {
 pub(super) async fn health(context: &Context) -> Answer {
     // The node is healthy if its two main tasks respond. Send an empty query to the scheduler task,
     // then ask the mesh task for its status.
-    context.handle.look(|_, _| ()).await.ok_or_else(Problem::ending)?;
+    context.handle.query(|_, _| ()).await.ok_or_else(Problem::ending)?;
     if let Some(why) = context.mesh.status().await?.expelled {
         return Err(Problem::new(503, "no longer a member", why));
     }
@@ -48,7 +49,7 @@ pub(super) async fn health(context: &Context) -> Answer {
 
 pub(super) async fn conditions(context: &Context) -> Answer {
     let roots = |core: &Core, now| core.conditions(now).roots().cloned().collect::<Vec<_>>();
-    Ok(json(200, &context.handle.look(roots).await.ok_or_else(Problem::ending)?))
+    Ok(json(200, &context.handle.query(roots).await.ok_or_else(Problem::ending)?))
 }
 
 pub(super) async fn members(context: &Context) -> Answer {
@@ -56,7 +57,7 @@ pub(super) async fn members(context: &Context) -> Answer {
     let look = |core: &Core, _| -> BTreeMap<String, (Option<Absence>, Path)> {
         core.nodes().map(|node| (node.id.clone(), (node.absence(), node.path))).collect()
     };
-    let known = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let known = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let members = context.mesh.members().await?.into_iter();
     let views: Vec<MemberView> = members
         .map(|member| {
@@ -125,7 +126,7 @@ async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Answer {
         let node = me.clone();
         let busy = context
             .handle
-            .look(move |core, _| core.instances().any(|row| row.node == node && !row.phase.ended()))
+            .query(move |core, _| core.instances().any(|row| row.node == node && !row.phase.ended()))
             .await;
         if busy != Some(true) {
             break;

@@ -8,7 +8,7 @@ use super::reply::{Body, Problem, json};
 use super::view::{Done, MirrorView};
 use super::{Call, Context};
 use crate::cluster;
-use crate::mirror::{policies, read_states};
+use crate::images::mirror::{policies, read_states};
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
@@ -65,7 +65,7 @@ pub(super) async fn pushed(context: &Context, call: &Call) -> Answer {
         core.nodes().filter(|node| node.liveness == NodeLiveness::Alive).map(|node| node.id.clone()).collect()
     };
     let me = context.mesh.id().to_string();
-    for node in context.handle.look(look).await.ok_or_else(Problem::ending)?.into_iter().filter(|node| *node != me) {
+    for node in context.handle.query(look).await.ok_or_else(Problem::ending)?.into_iter().filter(|node| *node != me) {
         let (mesh, repository) = (context.mesh.clone(), repository.clone());
         let tell = async move { cluster::tell_pushed(&mesh, &node, &repository).await };
         context.handle.tasks.spawn("push notice", tell);
@@ -88,7 +88,7 @@ async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
             .map(|node| (node.id.clone(), (node.name().to_owned(), node.liveness == NodeLiveness::Alive)))
             .collect()
     };
-    let nodes = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let nodes = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let view = |policy: Policy| {
         let lives = |node: &NodeId| nodes.get(node).is_some_and(|(_, lives)| *lives);
         let of_policy = states.iter().filter(|(_, state)| state.policy_id == policy.id);

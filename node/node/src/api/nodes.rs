@@ -5,10 +5,10 @@ use super::reply::{Body, Problem, json};
 use super::services::shown;
 use super::view::{Done, NodePatch, NodeView, VolumesAtDrain};
 use super::{Call, Context, drain};
-use crate::capacity;
+use crate::cluster::capacity;
 use crate::cluster::naming;
+use crate::cluster::policy;
 use crate::merged_labels;
-use crate::policy;
 use container::Amount;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row};
@@ -35,7 +35,7 @@ pub(super) async fn moves(context: &Context, call: &Call) -> Answer {
         Some("leave") | None => drain::Targets::new(),
         Some(other) => return Err(Problem::bad_request(format!("volumes={other}: expected move or leave"))),
     };
-    let moves = context.handle.look(move |core, _| core.moves(&id, &targets)).await.ok_or_else(Problem::ending)?;
+    let moves = context.handle.query(move |core, _| core.moves(&id, &targets)).await.ok_or_else(Problem::ending)?;
     Ok(json(200, &moves))
 }
 
@@ -47,7 +47,7 @@ pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
     }
     let id = node.id.clone();
     let look = move |core: &Core, _| core.nodes().find(|known| known.id == id).map(|known| known.facts.labels.clone());
-    let own = context.handle.look(look).await.flatten().ok_or_else(Problem::ending)?;
+    let own = context.handle.query(look).await.flatten().ok_or_else(Problem::ending)?;
     let drains = request.availability == Some(Availability::Drain);
     if request.volumes.is_some() && !drains {
         return Err(Problem::bad_request("volumes: only valid when availability is set to `drain`"));
@@ -164,7 +164,7 @@ async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
             })
             .collect()
     };
-    context.handle.look(look).await.ok_or_else(Problem::ending)
+    context.handle.query(look).await.ok_or_else(Problem::ending)
 }
 
 fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView {

@@ -3,8 +3,8 @@
 use super::reply::{Body, Problem, json};
 use super::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 use super::{Call, Context, mesh, relay};
-use crate::certificates::Rotated;
-use crate::edge::rows::ROUTE_PREFIX;
+use crate::routes::certificates::Rotated;
+use crate::routes::edge::rows::ROUTE_PREFIX;
 use futures::StreamExt as _;
 use hyper::Response;
 use p2p::NodeId;

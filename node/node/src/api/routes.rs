@@ -2,15 +2,15 @@
 
 mod view;
 
-pub use crate::edge::settings::{Listen, ProxySettings};
+pub use crate::routes::edge::settings::{Listen, ProxySettings};
 pub use view::{NodeLog, NodeStats, PortState, ProxyState, RouteChange, RouteDetails, RouteList};
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
 use super::view::Done;
 use super::{Call, Context, features, nodes};
-use crate::edge::peers::{self, Ask};
-use crate::edge::{State, proxy, rows};
+use crate::routes::edge::peers::{self, Ask};
+use crate::routes::edge::{State, proxy, rows};
 use hyper::Response;
 use p2p::table::{Key, Row};
 use routes::Route;
@@ -139,7 +139,7 @@ async fn check(context: &Context, route: &Route, name: &str, is_new: bool) -> Re
         return refused(error.to_string());
     }
     let wanted = route.clone();
-    let support = context.handle.look(move |core: &Core, _| features::check_route(core.nodes(), &wanted));
+    let support = context.handle.query(move |core: &Core, _| features::check_route(core.nodes(), &wanted));
     support.await.ok_or_else(Problem::ending)?.or_else(refused)?;
     let settings = rows::read_settings(&context.mesh).await?.unwrap_or_default();
     let known: Vec<String> = settings.entry_points().into_iter().flat_map(|entry_point| entry_point.names).collect();
@@ -193,7 +193,7 @@ async fn asked_nodes(context: &Context, call: &Call) -> Result<Vec<(NodeId, Stri
         let serving = live.filter(|node| node.facts.proxy.is_some() && !core.is_reader(&node.id));
         serving.map(|node| (node.id.clone(), node.name().to_owned())).collect::<Vec<_>>()
     };
-    let mut nodes = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let mut nodes = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     nodes.sort_by(|one, other| one.1.cmp(&other.1));
     Ok(nodes)
 }

@@ -267,7 +267,7 @@ async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {
         let rows = core.services().map(|(row, _)| row);
         rows.filter(|row| row.specs().any(|spec| !spec.template.files.is_empty())).map(consumer).collect()
     };
-    context.handle.look(look).await.ok_or_else(Problem::ending)
+    context.handle.query(look).await.ok_or_else(Problem::ending)
 }
 
 fn view(context: &Context, kind: FileKind, record: Record, consumers: &[Consumer]) -> FileView {

@@ -9,9 +9,9 @@ use super::secrets::select_versions;
 use super::view::{Done, InstanceView, LogView, RouteView, RoutesView, ServiceConflict, ServiceView};
 use super::{Call, Context, features};
 use crate::cluster;
-use crate::pin::pin as pin_image;
-use crate::port::Images;
-use crate::traffic;
+use crate::host::traits::Images;
+use crate::images::pin::pin as pin_image;
+use crate::network::traffic;
 use container::HostPort;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
@@ -52,7 +52,7 @@ pub(super) async fn list(context: &Context) -> Answer {
         let views = core.services().map(|(row, service)| view(core, row, service, now)).collect();
         with_addresses(core, &cluster, views)
     };
-    Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?))
+    Ok(json(200, &context.handle.query(look).await.ok_or_else(Problem::ending)?))
 }
 
 pub(super) async fn get(context: &Context, call: &Call) -> Answer {
@@ -81,7 +81,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     super::homes::check_constraints(context, &service).await?;
     let now = context.clock.unix_ms();
     let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
-    let id = context.handle.look(move |core: &Core, _| free_id(core, rng, now)).await.ok_or_else(Problem::ending)?;
+    let id = context.handle.query(move |core: &Core, _| free_id(core, rng, now)).await.ok_or_else(Problem::ending)?;
     let mut row = ServiceRow {
         v: 1,
         features: BTreeSet::new(),
@@ -102,7 +102,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     warnings.extend(features::check_members(context, &row, None).await?);
     if call.flag("dry_run") {
         let look = move |core: &Core, now: Ms| ServiceView { warnings, ..view(core, &row, &service, now) };
-        return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
+        return Ok(json(200, &context.handle.query(look).await.ok_or_else(Problem::ending)?));
     }
     let durability = write(context, call, &row, None).await?;
     Ok(json(201, &written(context, &name, durability, warnings).await?))
@@ -154,7 +154,7 @@ async fn stored(context: &Context, wanted: &str) -> Result<Stored, Problem> {
         let (row, _) = core.service(&name)?;
         Some(Stored { row: row.clone(), outcome: core.outcome(&name), is_paused: core.is_paused(&name) })
     };
-    let stored = context.handle.look(query).await.ok_or_else(Problem::ending)?;
+    let stored = context.handle.query(query).await.ok_or_else(Problem::ending)?;
     stored.ok_or_else(|| Problem::not_found(format!("service {wanted} was just removed")))
 }
 
@@ -182,7 +182,7 @@ async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[String]
         let lacks = |name: &String, node: &Node| lacks_network(std::slice::from_ref(name), node).is_some();
         new.into_iter().find(|name| core.placeable().all(|node| lacks(name, node)))
     };
-    match context.handle.look(look).await.ok_or_else(Problem::ending)? {
+    match context.handle.query(look).await.ok_or_else(Problem::ending)? {
         None => Ok(()),
         Some(name) => {
             let text = format!(
@@ -206,11 +206,11 @@ async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> R
         let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
         alive.map(|node| (node.id.clone(), node.name().to_owned())).collect()
     };
-    let nodes = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let nodes = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let ports = &ports;
     let asked = nodes.iter().map(|(id, _)| async move {
         let held = cluster::ask_held(&context.mesh, &context.worker, id, ports).await;
-        crate::edge::peers::without_released(&context.mesh, &context.edge, id, held).await
+        crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await
     });
     let answers = futures::future::join_all(asked).await;
     let mut warnings = Vec::new();
@@ -304,7 +304,7 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
     let Stored { row: before, outcome, is_paused: _ } = stored(context, call.part("name")).await?;
     let number = call.number::<u64>("revision")?;
     let current = before.clone();
-    let target = context.handle.look(move |core: &Core, _| core.rollback_target(&current, number)).await;
+    let target = context.handle.query(move |core: &Core, _| core.rollback_target(&current, number)).await;
     let target = target.ok_or_else(Problem::ending)?.map_err(|error| no_rollback(&before.spec.name, &error))?;
     let unproven = (target.outcome != RevisionOutcome::Healthy).then(|| {
         format!("revision {} is not known to be healthy (outcome: {})", target.origin.number, target.outcome.word())
@@ -369,12 +369,12 @@ async fn commit(
     super::homes::check_constraints(context, service).await?;
     warnings.extend(features::widened_ports(&before.spec.ports, &row.spec.ports));
     let next = service.clone();
-    warnings.extend(context.handle.look(move |core: &Core, _| core.downtime_warning(&next, state)).await.flatten());
+    warnings.extend(context.handle.query(move |core: &Core, _| core.downtime_warning(&next, state)).await.flatten());
     if call.flag("dry_run") {
         let row = row.clone();
         let service = service.clone();
         let query = move |core: &Core, now: Ms| ServiceView { warnings, ..view(core, &row, &service, now) };
-        return context.handle.look(query).await.ok_or_else(Problem::ending);
+        return context.handle.query(query).await.ok_or_else(Problem::ending);
     }
     let name = row.spec.name.clone();
     // Write a rollout record to track the rolling update, unless the service is a job. Jobs have no
@@ -494,7 +494,7 @@ pub(super) async fn instances(context: &Context, call: &Call) -> Answer {
         });
         views
     };
-    Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?))
+    Ok(json(200, &context.handle.query(look).await.ok_or_else(Problem::ending)?))
 }
 
 /// Lists the versions of a service's spec that this node's history holds.
@@ -520,7 +520,7 @@ pub(super) async fn logs(context: &Context, call: &Call) -> Answer {
     let look = move |core: &Core, now: Ms| -> Vec<InstanceView> {
         core.instances_of(&id).map(|row| instance_view(core, row, now)).collect()
     };
-    let views = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let views = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let me = context.mesh.id().to_string();
     // An instance without a container has no log yet.
     let wrote = |view: &InstanceView| view.instance.phase > Phase::Starting || view.instance.container.is_some();
@@ -563,7 +563,7 @@ fn positions(text: &str) -> Result<BTreeMap<String, String>, Problem> {
 }
 
 pub(super) async fn routes(context: &Context) -> Answer {
-    let table = context.handle.look(|core: &Core, _| route_table(core)).await.ok_or_else(Problem::ending)?;
+    let table = context.handle.query(|core: &Core, _| route_table(core)).await.ok_or_else(Problem::ending)?;
     let ports: Vec<RouteView> = table
         .ingress
         .into_iter()
@@ -589,7 +589,7 @@ async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> Result<(), P
             .map(|(port, name)| (port.on_host(), name))
             .collect()
     };
-    let mut taken = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let mut taken = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let begin = usize::try_from(mix(&spec.name, "ports")).unwrap_or(0) % GIVEN_PORTS.len();
     for port in spec.ports.iter_mut().filter(|port| port.mode == PortMode::Ingress) {
         let holder = |port: Port| taken.iter().find(|(other, _)| other.overlaps(&port.on_host()));
@@ -618,7 +618,7 @@ async fn write(
         core.sign(&mut signed);
         signed
     };
-    let signed = context.handle.look(sign).await.ok_or_else(Problem::ending)?;
+    let signed = context.handle.query(sign).await.ok_or_else(Problem::ending)?;
     let body = RowBody::json(&signed).expect("the value serializes to JSON");
     let key = Key::global(Table::SERVICE, &row.spec.name);
     let check = stands(&row.spec.name, before);
@@ -640,7 +640,7 @@ pub(super) async fn shown(context: &Context, is: impl Fn(&Core) -> bool + Clone 
     let deadline = tokio::time::Instant::now() + SHOWN_WITHIN;
     while tokio::time::Instant::now() < deadline {
         let is = is.clone();
-        if context.handle.look(move |core, _| is(core)).await != Some(false) {
+        if context.handle.query(move |core, _| is(core)).await != Some(false) {
             return;
         }
         tokio::time::sleep(SHOWN_LOOK).await;
@@ -669,7 +669,7 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<ServiceView,
         let by_id = core.services().filter(|(row, _)| name.len() >= 4 && is_id(&row.id, &name));
         with_addresses(core, &cluster, by_id.map(|(row, service)| view(core, row, service, now)).collect())
     };
-    let mut found = context.handle.look(look).await.ok_or_else(Problem::ending)?;
+    let mut found = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     match found.len() {
         1 => Ok(found.remove(0)),
         0 => Err(Problem::not_found(format!("no service {wanted}; `shoal service ls` lists them"))),

@@ -4,7 +4,7 @@
 use super::browser::Validity;
 use super::reply::{Body, Problem, build};
 use super::{Call, Context, keys, nodes};
-use crate::exec::{self, Incoming};
+use crate::instances::exec::{self, Incoming};
 use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
 use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response};

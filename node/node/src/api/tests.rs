@@ -2,8 +2,8 @@
 //! containers.
 
 use super::*;
-use crate::idle::Idle;
-use crate::port::Engine;
+use crate::host::idle::Idle;
+use crate::host::traits::Engine;
 use crate::{Driver, Input, cluster};
 use p2p::supervisor::Supervisor;
 use p2p::table::{Body as RowBody, Key, Table};
@@ -115,7 +115,7 @@ impl Bench {
 
     async fn shown(&self, name: &str) -> Option<ServiceRow> {
         let name = name.to_owned();
-        self.context.handle.look(move |core, _| core.service(&name).map(|(row, _)| row.clone())).await.unwrap()
+        self.context.handle.query(move |core, _| core.service(&name).map(|(row, _)| row.clone())).await.unwrap()
     }
 
     async fn eventually(&self, what: impl AsyncFn() -> bool) {

@@ -1,6 +1,6 @@
 //! The API's request and response types, shared with its clients.
 
-pub use crate::pin::PinView;
+pub use crate::images::pin::PinView;
 
 mod recovery;
 mod secrets;
@@ -8,7 +8,7 @@ mod secrets;
 pub use recovery::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 pub use secrets::{BACKUP_KEYS, BackupAsk, FileChange, FileCreate, FileUpdate, FileView};
 
-use crate::capacity::HostCapacity;
+use crate::cluster::capacity::HostCapacity;
 use container::{Amount, DeviceCatalog};
 use p2p::NodeId;
 use p2p::table::{Scope, Version};

@@ -3,8 +3,8 @@
 use super::reply::{Body, Problem, json};
 use super::view::{Done, VolumeView, VolumesView};
 use super::{Call, Context, exec, homes, nodes};
+use crate::host::traits::Content;
 use crate::journal::{self, Subject};
-use crate::port::Content;
 use crate::volumes::Copy;
 use crate::volumes::protocol::UPGRADE;
 use container::MountKind;
@@ -49,7 +49,7 @@ pub(super) async fn list(context: &Context, call: &Call) -> Answer {
 async fn names(context: &Context) -> Result<BTreeMap<NodeId, String>, Problem> {
     let look =
         |core: &scheduler::core::Core, _| core.nodes().map(|node| (node.id.clone(), node.name().to_owned())).collect();
-    context.handle.look(look).await.ok_or_else(Problem::ending)
+    context.handle.query(look).await.ok_or_else(Problem::ending)
 }
 
 async fn homes(context: &Context) -> Result<Vec<VolumeHome>, Problem> {

@@ -1,7 +1,7 @@
 //! The pages of metrics that Prometheus scrapes: of one node, and of all nodes.
 
 use super::{Caller, Fleet, FleetError, NodeProcess, Request, Work};
-use crate::edge::peers::{self, Ask};
+use crate::routes::edge::peers::{self, Ask};
 use observe::Host;
 use observe::exposition::{Exposition, label_name};
 use p2p::membership::Member;
@@ -68,7 +68,7 @@ pub(crate) async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetEr
         let works = core.instances().filter(|row| row.works()).count();
         (core.services().count(), core.instances().count(), works, core.nodes().count())
     };
-    let (services, instances, working, nodes) = process.handle.look(look).await.ok_or(p2p::mesh::Error::Stopped)?;
+    let (services, instances, working, nodes) = process.handle.query(look).await.ok_or(p2p::mesh::Error::Stopped)?;
     let mut page = Exposition::default();
     for (name, help, value) in [
         ("members_alive", "Members that answer.", status.alive),
@@ -96,7 +96,7 @@ pub(crate) async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetEr
     ] {
         page.add(name, help, &[], counter.load(Ordering::Relaxed) as f64);
     }
-    let conditions = process.handle.look(Core::conditions).await.ok_or(p2p::mesh::Error::Stopped)?;
+    let conditions = process.handle.query(Core::conditions).await.ok_or(p2p::mesh::Error::Stopped)?;
     add_conditions(&conditions, &mut page);
     process.mesh.members().await?.iter().for_each(|member| add_member(member, &mut page));
     let own = process.mesh.id().to_string();

@@ -41,7 +41,7 @@ pub(crate) async fn record(fleet: Fleet) {
 }
 
 async fn current(process: &NodeProcess) -> Result<State, FleetError> {
-    let state = process.handle.look(|core, _| State::of(core)).await;
+    let state = process.handle.query(|core, _| State::of(core)).await;
     state.ok_or_else(|| FleetError::new(ErrorKind::Busy, "the node is shutting down; try another node"))
 }
 

@@ -87,7 +87,7 @@ impl Remove {
         all.remove(&all.removal(&self.image)?, self.force)?;
         image::gc::run(&all.store, image::gc::Options::default())?;
         if !all.store.pins()?.is_empty() {
-            crate::builds::enforce_cache_limit(host.engine().roots());
+            crate::images::builds::enforce_cache_limit(host.engine().roots());
         }
         Ok(())
     }

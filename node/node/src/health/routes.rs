@@ -1,7 +1,7 @@
 //! Checks this node's HTTP proxy, the backends of its routes, and the statuses that clients get.
 
 use super::brief;
-use crate::edge::{Edge, State, proxy};
+use crate::routes::edge::{Edge, State, proxy};
 use routes::Route;
 use routes::control::Request;
 use routes::stats::Stats;

@@ -1,7 +1,7 @@
 //! Fetches the images of replicas that are about to move to this node with their volumes. A fetch
 //! can outlast a call between nodes, so the caller polls.
 
-use crate::port::Images;
+use crate::host::traits::Images;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use p2p::supervisor::Spawner;

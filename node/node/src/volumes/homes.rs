@@ -3,7 +3,7 @@
 
 use super::VolumeError;
 use crate::blocking;
-use crate::port::{self, Content};
+use crate::host::traits::{self, Content};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Body, Key, Row, Table};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// and the volume has not lost its data.
 pub(crate) async fn claim(
     mesh: &Mesh,
-    port: &Arc<dyn port::Volumes>,
+    port: &Arc<dyn traits::Volumes>,
     volume: &str,
     slot: u32,
     now: Ms,
@@ -67,7 +67,7 @@ pub(crate) async fn claim(
     }
 }
 
-async fn prepare_new(port: Arc<dyn port::Volumes>, volume: String, must_be_empty: bool) -> Result<(), VolumeError> {
+async fn prepare_new(port: Arc<dyn traits::Volumes>, volume: String, must_be_empty: bool) -> Result<(), VolumeError> {
     blocking(move || {
         if must_be_empty && port.volume_status(&volume, "").content == Content::Filled {
             return Err(VolumeError::Stale { volume });
@@ -79,7 +79,7 @@ async fn prepare_new(port: Arc<dyn port::Volumes>, volume: String, must_be_empty
 }
 
 /// Returns true if a volume that has its home on this node has lost its data.
-pub(crate) async fn is_data_missing(port: &Arc<dyn port::Volumes>, volume: &str) -> Result<bool, VolumeError> {
+pub(crate) async fn is_data_missing(port: &Arc<dyn traits::Volumes>, volume: &str) -> Result<bool, VolumeError> {
     let port = Arc::clone(port);
     let volume = volume.to_owned();
     blocking(move || Ok(port.is_data_missing(&volume))).await
@@ -104,7 +104,7 @@ pub(super) fn homes(rows: Vec<Row>) -> impl Iterator<Item = (Row, VolumeHome)> {
 /// of a network partition moved the volume.
 pub(crate) async fn gone_to(
     mesh: &Mesh,
-    port: &Arc<dyn port::Volumes>,
+    port: &Arc<dyn traits::Volumes>,
     volume: &str,
     since: u64,
 ) -> Result<Option<NodeId>, VolumeError> {

@@ -11,8 +11,9 @@
 use super::error::VolumeError;
 use super::homes::{gone_to, homes, is_data_missing, is_named};
 use super::{COPIED_TO, Copy, CopyState, Volumes, hold};
+use crate::cluster::policy;
 use crate::journal::{self, Subject};
-use crate::{Clock, Handle, blocking, policy};
+use crate::{Clock, Handle, blocking};
 use p2p::membership::Liveness;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
@@ -155,7 +156,7 @@ async fn groups<'a>(context: &Context, moving: &'a BTreeMap<String, (NodeId, Hom
         let groups = relocate::groups(&slots);
         groups.iter().map(|group| group.iter().flat_map(|slot| slot.volumes.clone()).collect()).collect()
     };
-    let sets = context.handle.look(query).await.unwrap_or_default();
+    let sets = context.handle.query(query).await.unwrap_or_default();
     let mut groups: BTreeMap<Option<usize>, Vec<Departure<'a>>> = BTreeMap::new();
     for (volume, (to, homes)) in moving {
         groups.entry(sets.iter().position(|set| set.contains(volume))).or_default().push(Departure {
@@ -247,7 +248,7 @@ async fn is_draining(context: &Context) -> bool {
 
 async fn name_of(context: &Context, node: &NodeId) -> String {
     let id = node.clone();
-    context.handle.look(move |core, _| core.name_of(&id)).await.unwrap_or_else(|| node.clone())
+    context.handle.query(move |core, _| core.name_of(&id)).await.unwrap_or_else(|| node.clone())
 }
 
 /// Ends this node's drain and records the cause, so that the replicas start here again.

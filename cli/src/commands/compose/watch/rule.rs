@@ -1,6 +1,6 @@
 //! The rules of `develop.watch`, and the paths that each of them covers.
 
-use crate::commands::engine::warn;
+use crate::commands::container::warn;
 use crate::error::Error;
 use builder::ignore::Ignore;
 use compose::Service;

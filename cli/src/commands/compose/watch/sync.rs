@@ -3,7 +3,7 @@
 use super::rule::Rule;
 use crate::commands::compose::member::Member;
 use crate::commands::compose::session::Session;
-use crate::commands::engine::explain;
+use crate::commands::container::explain;
 use crate::error::Error;
 use engine::UnpackOptions;
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! The responses of the endpoints for HTTP routes.
 
-use crate::edge::State;
+use crate::routes::edge::State;
 use routes::Route;
 use routes::snapshot::Pool;
 use routes::stats::Stats;

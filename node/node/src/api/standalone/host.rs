@@ -6,8 +6,8 @@ use crate::api::route::Op;
 use crate::api::terminal::Terminal;
 use crate::api::{Call, Role, redact};
 use crate::error::HostError;
-use crate::exec;
 use crate::fleet::Fleet;
+use crate::instances::exec;
 use hyper::http::request::Parts;
 use hyper::{Request, Response};
 use p2p::supervisor::Spawner;
@@ -22,7 +22,7 @@ impl Endpoints {
     pub(super) fn new(host: observe::Host, tasks: Spawner) -> Self {
         let roots = host.engine().roots().clone();
         let terminals = exec::Service::with_terminals(move |ask| {
-            crate::containers::exec::terminal(&roots, ask).map_err(HostError::of)
+            crate::adapter::exec::terminal(&roots, ask).map_err(HostError::of)
         });
         Self { fleet: Fleet::standalone(host), terminals, tasks }
     }

@@ -1,0 +1,147 @@
+//! Docker-compatible commands for the containers of one host.
+
+pub(super) mod attach;
+pub(super) mod copy;
+pub(super) mod create;
+pub(super) mod exec;
+pub(crate) mod flags;
+pub(super) mod healthcheck;
+pub(super) mod inspect;
+pub(super) mod lifecycle;
+pub(super) mod logs;
+mod ports;
+pub(super) mod prune;
+pub(super) mod ps;
+pub(super) mod run;
+pub(super) mod stats;
+mod stats_history;
+pub(super) mod terminal;
+#[cfg(test)]
+mod tests;
+pub(super) mod top;
+pub(super) mod update;
+
+use crate::commands::Global;
+use crate::error::Error;
+use engine::{Engine, EngineError, Roots};
+use std::process::ExitCode;
+
+/// Opens the engine in the directories selected by `--root`.
+pub(crate) fn open(global: &Global) -> Result<Engine, Error> {
+    let roots = Roots::from_option(global.root.as_deref())?;
+    Engine::open(&roots).map_err(explain)
+}
+
+/// Enters the rootless namespaces if the user is not root. Must be called before any thread is
+/// started.
+pub(crate) fn enter_rootless(global: &Global) -> Result<(), Error> {
+    if engine::host::roots::rootless().is_none() {
+        return Ok(());
+    }
+    let roots = Roots::from_option(global.root.as_deref())?;
+    let monitor = Engine::open(&roots).and_then(|engine| engine.monitor()).map_err(explain)?;
+    let warnings = engine::host::rootless::enter(&roots, &monitor).map_err(|error| {
+        explain(error).hint("unprivileged user namespaces may be disabled: see kernel.unprivileged_userns_clone")
+    })?;
+    warn(&warnings);
+    Ok(())
+}
+
+/// Converts an engine error to a CLI error, adding a hint where one applies.
+pub(crate) fn explain(error: EngineError) -> Error {
+    let hint = match &error {
+        EngineError::NoSuchContainer { similar: Some(name), .. } => Some(format!("did you mean {name:?}?")),
+        EngineError::NoSuchContainer { .. } => Some("`shoal ps -a` lists containers".to_owned()),
+        EngineError::NameTaken { name, .. } => {
+            Some(format!("remove it with `shoal rm -f {name}`, rename it, or use another name"))
+        }
+        EngineError::NoSource { path } if ::container::is_socket(path) => {
+            Some("start the program that listens on this socket first".to_owned())
+        }
+        EngineError::NoSource { path } => {
+            Some(format!("create it with `mkdir -p {path}`, or bind it with `-v {path}:…`, which creates it"))
+        }
+        EngineError::Cdi(error) => Some(error.hint().to_owned()),
+        EngineError::Image { missing: true, .. } => {
+            Some("`shoal images` lists images; `shoal pull` fetches one".to_owned())
+        }
+        _ => None,
+    };
+    let error = Error::from(error);
+    match hint {
+        Some(hint) => error.hint(hint),
+        None => error,
+    }
+}
+
+/// Calls `act` for each name and prints its result. Continues after errors, and returns exit code 1
+/// if there were any.
+pub(crate) fn each(
+    names: &[String],
+    mut act: impl FnMut(&str) -> Result<Option<String>, EngineError>,
+) -> Result<ExitCode, Error> {
+    let mut failed = false;
+    for name in names {
+        failed |= !print_result(act(name));
+    }
+    Ok(ExitCode::from(u8::from(failed)))
+}
+
+/// Prints the output or error of one operation. Returns `true` on success.
+fn print_result(result: Result<Option<String>, EngineError>) -> bool {
+    match result {
+        Ok(Some(text)) => println!("{text}"),
+        Ok(None) => {}
+        Err(error) => {
+            explain(error).report();
+            return false;
+        }
+    }
+    true
+}
+
+/// Maximum number of containers that a command such as `stop` or `rm` processes in parallel. The
+/// limit avoids running out of file descriptors, since removing one container can use about 60.
+const AT_ONCE_MAX: usize = 12;
+
+/// Concurrent version of [`each`]. Results are printed in the order of `names`.
+pub(crate) fn each_at_once(
+    names: &[String],
+    act: impl Fn(&str) -> Result<Option<String>, EngineError> + Sync,
+) -> Result<ExitCode, Error> {
+    let mut failed = false;
+    let next = std::sync::atomic::AtomicUsize::new(0);
+    let (done, results) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        for _ in 0..names.len().min(AT_ONCE_MAX) {
+            let (done, next, act) = (done.clone(), &next, &act);
+            scope.spawn(move || {
+                while let Some((at, name)) = {
+                    let at = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+                    names.get(at).map(|name| (at, name))
+                } {
+                    // Ignore a send error: the receiver is dropped only when the command is already
+                    // exiting.
+                    done.send((at, act(name))).ok();
+                }
+            });
+        }
+        drop(done);
+        let (mut waiting, mut printed) = (std::collections::BTreeMap::new(), 0);
+        for (at, result) in results {
+            waiting.insert(at, result);
+            while let Some(result) = waiting.remove(&printed) {
+                printed += 1;
+                failed |= !print_result(result);
+            }
+        }
+    });
+    Ok(ExitCode::from(u8::from(failed)))
+}
+
+/// Prints warnings on stderr.
+pub(crate) fn warn(warnings: &[String]) {
+    for warning in warnings {
+        eprintln!("WARNING: {warning}");
+    }
+}

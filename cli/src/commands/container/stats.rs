@@ -1,0 +1,124 @@
+//! `shoal stats`.
+
+use super::{explain, open, stats_history};
+use crate::commands::Global;
+use crate::error::Error;
+use crate::output::{Column, Format};
+use engine::host::cgroup::counters::BlockDevice;
+use engine::{Container, Engine, Filter, Interface, Sample};
+use oci::quantity::{show_memory, show_size};
+use serde_json::{Value, json};
+use std::io::IsTerminal;
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// Show live resource usage of containers, or graphs of the past with --since
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    flags: Flags,
+    #[command(flatten)]
+    history: crate::commands::stats_history::Selection,
+    /// Container names or IDs [default: all running containers; with --since, all that ran]
+    containers: Vec<String>,
+}
+
+/// Flags shared by `stats` and `compose stats`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Flags {
+    /// Include stopped containers
+    #[arg(short, long)]
+    pub(crate) all: bool,
+    /// Output format: table, json or a Go template
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
+    /// Print one sample and exit
+    #[arg(long)]
+    no_stream: bool,
+    /// Do not truncate IDs
+    #[arg(long)]
+    no_trunc: bool,
+}
+
+const COLUMNS: [Column; 8] = [
+    Column { field: "ID", heading: "CONTAINER ID" },
+    Column { field: "Name", heading: "NAME" },
+    Column { field: "CPUPerc", heading: "CPU %" },
+    Column { field: "MemUsage", heading: "MEM USAGE / LIMIT" },
+    Column { field: "MemPerc", heading: "MEM %" },
+    Column { field: "NetIO", heading: "NET I/O" },
+    Column { field: "BlockIO", heading: "BLOCK I/O" },
+    Column { field: "PIDs", heading: "PIDS" },
+];
+
+/// Sampling interval, as in docker.
+const PERIOD: Duration = Duration::from_secs(1);
+
+pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+    if args.history.is_given() {
+        let (format, no_trunc) = (args.flags.format.as_deref(), args.flags.no_trunc);
+        return stats_history::run(global, &args.containers, &args.history, format, no_trunc);
+    }
+    let engine = open(global)?;
+    show(&engine, &args.flags, &|| {
+        if args.containers.is_empty() {
+            return Ok(engine.list(args.flags.all, None, &Filter::default()).map_err(explain)?.containers);
+        }
+        args.containers.iter().map(|name| engine.find(name).map_err(explain)).collect()
+    })
+}
+
+/// Prints the resource usage of the containers that `choose` returns, once per [`PERIOD`].
+pub(crate) fn show(
+    engine: &Engine,
+    args: &Flags,
+    choose: &dyn Fn() -> Result<Vec<Container>, Error>,
+) -> Result<ExitCode, Error> {
+    let format = Format::parse(args.format.as_deref())?;
+    let mut before: Vec<(String, Sample)> =
+        choose()?.iter().map(|container| (container.record.id.clone(), engine.sample(container))).collect();
+    loop {
+        std::thread::sleep(PERIOD);
+        let containers = choose()?;
+        let samples: Vec<(String, Sample)> =
+            containers.iter().map(|container| (container.record.id.clone(), engine.sample(container))).collect();
+        let rows: Vec<Value> = containers
+            .iter()
+            .zip(&samples)
+            .map(|(container, (id, sample))| {
+                let earlier = before.iter().find(|(known, _)| known == id).map(|(_, sample)| sample);
+                row(container, sample, earlier, args.no_trunc)
+            })
+            .collect();
+        if !args.no_stream && std::io::stdout().is_terminal() {
+            print!("\x1b[2J\x1b[H");
+        }
+        print!("{}", format.render(&rows, &COLUMNS, &[])?);
+        if args.no_stream || crate::output::closed() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        before = samples;
+    }
+}
+
+fn row(container: &Container, now: &Sample, before: Option<&Sample>, no_trunc: bool) -> Value {
+    let before = before.unwrap_or(now);
+    let elapsed = now.time.saturating_sub(before.time).max(1) as f64;
+    let (counters, memory) = (&now.counters, now.counters.memory.without_cache());
+    let cpu = counters.cpu.total_ns.saturating_sub(before.counters.cpu.total_ns) as f64 / elapsed * 100.0;
+    let limit = counters.memory.limit.unwrap_or(u64::MAX).min(engine::host::memory::total());
+    let share = if limit == 0 { 0.0 } else { memory as f64 / limit as f64 * 100.0 };
+    let network = |count: fn(&Interface) -> u64| show_size(now.interfaces.iter().map(count).sum());
+    let disk = |count: fn(&BlockDevice) -> u64| show_size(counters.devices.iter().map(count).sum());
+    json!({
+        "ID": if no_trunc { container.id() } else { container.short_id() },
+        "Container": if no_trunc { container.id() } else { container.short_id() },
+        "Name": container.name(),
+        "CPUPerc": format!("{cpu:.2}%"),
+        "MemUsage": format!("{} / {}", show_memory(memory), show_memory(limit)),
+        "MemPerc": format!("{share:.2}%"),
+        "NetIO": format!("{} / {}", network(|one| one.received.bytes), network(|one| one.sent.bytes)),
+        "BlockIO": format!("{} / {}", disk(|one| one.read_bytes), disk(|one| one.written_bytes)),
+        "PIDs": counters.pids.to_string(),
+    })
+}

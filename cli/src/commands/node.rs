@@ -1,0 +1,357 @@
+//! `shoal node`: lists, updates, drains and removes nodes.
+
+pub(crate) mod drain;
+
+use crate::commands::Global;
+use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::mesh::conditions;
+use crate::commands::mesh::show::{Entry, Inspection, Output, absent};
+use crate::commands::mesh::{confirmed, lost};
+use crate::commands::service::each;
+use crate::commands::service::list::{Filters, print_instances};
+use crate::error::Error;
+use api::docker::document;
+use clap::{Args, ValueEnum};
+use node::api::view::{Done, InstanceView, NodePatch, NodeView};
+use node::cluster::capacity::HostCapacity;
+use oci::quantity::{show_cpus, show_memory};
+use service::{Availability, NodeLiveness};
+use std::process::ExitCode;
+
+/// List nodes
+#[derive(Debug, Args)]
+pub(crate) struct Ls {
+    /// Filter nodes (keys: name, id, node.label=KEY[=VALUE], role=manager|worker)
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    filter: Vec<String>,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Show details of nodes
+#[derive(Debug, Args)]
+pub(crate) struct Inspect {
+    /// Node names or IDs (`self` for this node)
+    #[arg(required = true)]
+    nodes: Vec<String>,
+    /// Print a human-readable summary instead of JSON
+    #[arg(long, conflicts_with_all = ["format", "output"])]
+    pretty: bool,
+    #[command(flatten)]
+    how: Inspection,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// List the service instances on nodes (by default, on this node)
+#[derive(Debug, Args)]
+pub(crate) struct Ps {
+    /// Node names or IDs (`self` for this node)
+    #[arg(default_value = "self")]
+    nodes: Vec<String>,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Arguments shared by `activate`, `pause` and `drain`.
+#[derive(Debug, Args)]
+pub(crate) struct Names {
+    /// Node names or IDs (`self` for this node)
+    #[arg(required = true)]
+    nodes: Vec<String>,
+    /// Show what would change without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Permanently remove nodes that are down from the mesh
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    /// Node names or IDs
+    #[arg(required = true)]
+    nodes: Vec<String>,
+    /// Also remove nodes that are still alive
+    #[arg(short, long)]
+    force: bool,
+    /// Do not prompt for confirmation, even if volumes will be lost
+    #[arg(short, long)]
+    yes: bool,
+    /// Show what would be removed without removing it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum AvailabilityName {
+    /// Allow new instances on the node
+    Active,
+    /// Keep existing instances, but schedule no new ones
+    Pause,
+    /// Move existing instances to other nodes
+    Drain,
+}
+
+/// Update a node's availability and labels
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    /// Availability of the node for scheduling
+    #[arg(long, value_enum)]
+    availability: Option<AvailabilityName>,
+    #[command(flatten)]
+    volumes: drain::Volumes,
+    /// Add or update a node label
+    #[arg(long, value_name = "KEY=VALUE")]
+    label_add: Vec<String>,
+    /// Remove a node label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Show what would change without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+    /// Node name or ID (`self` for this node)
+    node: String,
+}
+
+pub(crate) fn inspect(global: &Global, some: &Inspect) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &some.at)?;
+    let mut views = Vec::new();
+    for node in &some.nodes {
+        views.push(client.get::<NodeView>(&format!("/v1/nodes/{}", encode(node)))?);
+    }
+    if some.pretty {
+        views.iter().for_each(pretty);
+    } else {
+        some.how.print(&views, document::node::node)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &ps.at)?;
+    let mut views: Vec<InstanceView> = Vec::new();
+    for node in &ps.nodes {
+        views.extend(client.get::<Vec<InstanceView>>(&format!("/v1/instances?node={}", encode(node)))?);
+    }
+    print_instances(&ps.output, &views)
+}
+
+pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error> {
+    let availability = update.availability.map(|availability| match availability {
+        AvailabilityName::Active => Availability::Active,
+        AvailabilityName::Pause => Availability::Pause,
+        AvailabilityName::Drain => Availability::Drain,
+    });
+    let mut patch = NodePatch { availability, label_rm: update.label_rm, ..NodePatch::default() };
+    for label in &update.label_add {
+        let (key, value) = label
+            .split_once('=')
+            .ok_or_else(|| Error::new(format!("--label-add {label:?} is not KEY=VALUE")).code(2))?;
+        patch.label_add.insert(key.to_owned(), value.to_owned());
+    }
+    if patch == NodePatch::default() {
+        return Err(Error::new("nothing to change").hint("--availability, --label-add, --label-rm").code(2));
+    }
+    if patch.availability == Some(Availability::Drain) {
+        let names = Names { nodes: vec![update.node], dry_run: update.dry_run, at: update.at };
+        return drain::update(global, names, update.volumes, &patch);
+    }
+    if update.volumes.choice().is_some() {
+        return Err(Error::new("--move-volumes and --leave-volumes need --availability drain").code(2));
+    }
+    change(global, &update.at, &[update.node], &patch, update.dry_run)
+}
+
+pub(crate) fn activate(global: &Global, names: &Names) -> Result<ExitCode, Error> {
+    set(global, names, Availability::Active)
+}
+
+pub(crate) fn pause(global: &Global, names: &Names) -> Result<ExitCode, Error> {
+    set(global, names, Availability::Pause)
+}
+
+fn set(global: &Global, names: &Names, availability: Availability) -> Result<ExitCode, Error> {
+    let patch = NodePatch { availability: Some(availability), ..NodePatch::default() };
+    change(global, &names.at, &names.nodes, &patch, names.dry_run)
+}
+
+fn change(
+    global: &Global,
+    at: &HostFlag,
+    nodes: &[String],
+    patch: &NodePatch,
+    dry_run: bool,
+) -> Result<ExitCode, Error> {
+    let client = Client::new(global, at)?;
+    each(nodes, |node| {
+        let path = format!("/v1/nodes/{}", encode(node));
+        if dry_run {
+            return Ok(would(&client.get(&path)?, patch).join("\n"));
+        }
+        Ok(client.send("PATCH", &path, &serde_json::to_vec(patch)?)?.json::<Done>()?.subject)
+    })
+}
+
+/// Evicts nodes, continuing with the rest if one fails. Live nodes require `--force`.
+pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &rm.at)?;
+    each(&rm.nodes, |node| {
+        client.get::<NodeView>(&format!("/v1/nodes/{}", encode(node))).and_then(|view| {
+            if matches!(view.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) && !rm.force {
+                let hint =
+                    format!("on that node: shoal mesh leave; if you cannot access it: shoal node rm --force {node}");
+                return Err(Error::new(format!("node {} is not down and can't be removed", view.name)).hint(hint));
+            }
+            lost::warn_of_secrets(&client, &view.id);
+            if let Some(lost) = lost::warning(&view.name, &lost::volumes(&client, &view.id)?) {
+                eprintln!("{lost}");
+                if !rm.dry_run {
+                    let question =
+                        format!("{} will be evicted permanently and these volumes will be lost. Continue?", view.name);
+                    confirmed(&question, rm.yes)?;
+                }
+            }
+            if !rm.dry_run {
+                client.send("DELETE", &format!("/v1/members/{}", encode(&view.id)), &[])?.json::<Done>()?;
+            }
+            Ok(view.name)
+        })
+    })
+}
+
+/// Describes the effect of `patch` for `--dry-run`.
+fn would(view: &NodeView, patch: &NodePatch) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(availability) = patch.availability.filter(|availability| *availability != view.availability) {
+        lines.push(format!("{}: {} would become {}", view.name, view.availability.word(), availability.word()));
+    }
+    for (key, value) in &patch.label_add {
+        lines.push(format!("{}: label {key}={value} would be set", view.name));
+    }
+    for key in &patch.label_rm {
+        lines.push(format!("{}: label {key} would be removed", view.name));
+    }
+    lines
+}
+
+fn pretty(view: &NodeView) {
+    println!("ID:           {}", view.id);
+    println!("Hostname:     {}", view.name);
+    println!("Site:         {}", view.site);
+    println!("Status:       {}", absent(status(view.liveness), view.absence));
+    println!("Availability: {}", view.availability.word());
+    println!("Addresses:    {}", view.addresses.join(" "));
+    println!("Architecture: {}", view.arch);
+    println!("CPUs:         {}", show_cpus(view.capacity.cpu_nanos));
+    println!("Memory:       {}", show_memory(view.capacity.memory_bytes));
+    println!("Version:      {}", view.version);
+    for (key, value) in &view.labels {
+        println!("Label:        {key}={value}");
+    }
+}
+
+/// Returns the docker-style status name for a node's liveness.
+pub(super) fn status(liveness: NodeLiveness) -> &'static str {
+    match liveness {
+        NodeLiveness::Alive => "Ready",
+        NodeLiveness::Suspect => "Suspect",
+        NodeLiveness::Down => "Down",
+        NodeLiveness::Left => "Left",
+    }
+}
+
+/// Formats a host's disk usage as `used/total`.
+fn disk(means: &HostCapacity) -> String {
+    let used = means.disk_bytes.saturating_sub(means.disk_free_bytes);
+    format!("{}/{}", show_memory(used), show_memory(means.disk_bytes))
+}
+
+pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
+    let filters = Filters::new(&ls.filter, &["name", "id", "label", "node.label", "role"])?;
+    let mut nodes: Vec<NodeView> = Client::new(global, &ls.at)?.get("/v1/nodes")?;
+    nodes.retain(|view| {
+        filters.all(|key, value| match key {
+            "name" => view.name.contains(value),
+            "id" => view.id.starts_with(value),
+            "role" => view.reader == (value == "worker"),
+            _ => match value.split_once('=') {
+                Some((key, value)) => view.labels.get(key).is_some_and(|label| label == value),
+                None => view.labels.contains_key(value),
+            },
+        })
+    });
+    let entries: Vec<Entry> = nodes
+        .iter()
+        .map(|view| {
+            let cpus = format!("{}/{}", show_cpus(view.reserved.cpu_nanos), show_cpus(view.capacity.cpu_nanos));
+            let memory =
+                format!("{}/{}", show_memory(view.reserved.memory_bytes), show_memory(view.capacity.memory_bytes));
+            Entry {
+                id: view.id.clone(),
+                name: view.name.clone(),
+                cells: vec![
+                    format!("{}{}", view.id, if view.is_self { " *" } else { "" }),
+                    view.name.clone(),
+                    absent(status(view.liveness), view.absence),
+                    view.availability.word().to_owned(),
+                    view.site.clone(),
+                    view.instances.to_string(),
+                    cpus,
+                    memory,
+                    view.means.as_ref().map_or_else(|| "-".to_owned(), disk),
+                    view.version.clone(),
+                    conditions::cell(view.conditions.as_deref()),
+                ],
+            }
+        })
+        .collect();
+    let headings = [
+        "ID",
+        "HOSTNAME",
+        "STATUS",
+        "AVAILABILITY",
+        "SITE",
+        "INSTANCES",
+        "CPUS",
+        "MEMORY",
+        "DISK",
+        "VERSION",
+        "HEALTH",
+    ];
+    ls.output.print(&headings, &entries, &nodes)?;
+    ls.output.warn(nodes.iter().flat_map(|view| view.conditions.iter().flatten()));
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::template::Template;
+    use serde_json::json;
+
+    #[test]
+    fn a_node_has_dockers_state_and_availability() {
+        let view: NodeView = serde_json::from_value(json!({
+            "id": "n", "name": "n1", "site": "a", "liveness": "down", "availability": "drain", "labels": {"disk": "ssd"},
+            "arch": "amd64", "capacity": {}, "reserved": {}, "instances": 0, "version": "1",
+            "addresses": ["/ip4/10.0.0.2/tcp/4700"], "is_self": false,
+        }))
+        .unwrap();
+        let document = document::node::node(&view);
+        let template = "{{.Status.State}} {{.Spec.Availability}} {{.Description.Hostname}} {{.Status.Addr}} \
+                        {{.ManagerStatus.Addr}} {{.Spec.Labels.disk}}";
+        assert_eq!(
+            Template::parse(template).unwrap().render(&document).unwrap(),
+            "down drain n1 10.0.0.2 10.0.0.2:4700 ssd"
+        );
+    }
+}

@@ -1,0 +1,137 @@
+//! `shoal route cert`: the TLS certificates of routes.
+
+use crate::commands::Global;
+use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::mesh::show::{Entry, Output};
+use crate::commands::service::each;
+use crate::error::Error;
+use crate::remote::caller;
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use node::api::view::Done;
+use node::routes::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
+use oci::quantity::{show_age, show_ago};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// Maximum size of a PEM file that is read. The node applies the exact limit.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Add your own certificate, or replace one that you added under the same name
+#[derive(Debug, Args)]
+pub(crate) struct Add {
+    /// PEM file with the server's certificate, followed by its issuers
+    #[arg(value_name = "CHAIN")]
+    chain_file: PathBuf,
+    /// PEM file with the private key, without a passphrase [default: CHAIN]
+    #[arg(value_name = "KEY")]
+    key_file: Option<PathBuf>,
+    /// Name under which to store the certificate [default: its first DNS name]
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// List certificates, and the names that still lack one
+#[derive(Debug, Args)]
+pub(crate) struct Ls {
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Remove certificates and failed orders; shoal obtains new ones if routes still need them
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    /// Names of the certificates
+    #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
+    names: Vec<String>,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Repeat failed ACME orders now; `shoal route cert ls` shows the result
+#[derive(Debug, Args)]
+pub(crate) struct Retry {
+    /// Names of the certificates
+    #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
+    names: Vec<String>,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Print the root certificate that signs names under .mesh and .localhost, for `curl --cacert`
+#[derive(Debug, Args)]
+pub(crate) struct Ca {
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+pub(crate) fn add(global: &Global, add: &Add) -> Result<ExitCode, Error> {
+    let Add { chain_file, key_file, name, at } = add;
+    let read =
+        |path: &Path| caller::read(path, FILE_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let chain = read(chain_file)?;
+    let key = key_file.as_deref().map_or_else(|| Ok(chain.clone()), read)?;
+    let body = serde_json::to_vec(&CertificateAdd { name: name.clone(), chain, key })?;
+    let view: CertificateView = Client::new(global, at)?.send("POST", "/v1/certificates", &body)?.json()?;
+    println!("{}", view.name);
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
+    let views: Vec<CertificateView> = Client::new(global, &ls.at)?.get("/v1/certificates")?;
+    let now_ms = node::Clock::start().unix_ms();
+    let entries: Vec<Entry> = views.iter().map(|view| entry(view, now_ms)).collect();
+    ls.output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &entries, &views)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn entry(view: &CertificateView, now_ms: u64) -> Entry {
+    let CertificateView { name, origin, names, state, issuer: _, not_after_ms, error, next_attempt_ms } = view;
+    let when = |ms: u64| {
+        let distance = Duration::from_millis(ms.abs_diff(now_ms));
+        if ms > now_ms { format!("in {}", show_age(distance)) } else { show_ago(distance) }.to_lowercase()
+    };
+    let next = next_attempt_ms.map(|ms| format!("next attempt {}, or now with `shoal route cert retry`", when(ms)));
+    let cells = vec![
+        name.clone(),
+        origin.as_str().to_owned(),
+        format!("{state:?}").to_lowercase(),
+        not_after_ms.map(when).unwrap_or_default(),
+        names.join(","),
+        error.iter().cloned().chain(next).collect::<Vec<_>>().join("; "),
+    ];
+    Entry { id: name.clone(), name: name.clone(), cells }
+}
+
+pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &rm.at)?;
+    each(&rm.names, |name| {
+        let done: Done = client.send("DELETE", &format!("/v1/certificates/{}", encode(name)), &[])?.json()?;
+        Ok(done.subject)
+    })
+}
+
+pub(crate) fn retry(global: &Global, retry: &Retry) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &retry.at)?;
+    each(&retry.names, |name| {
+        let done: Done = client.send("POST", &format!("/v1/certificates/{}/retry", encode(name)), &[])?.json()?;
+        Ok(done.subject)
+    })
+}
+
+pub(crate) fn ca(global: &Global, ca: &Ca) -> Result<ExitCode, Error> {
+    const PATH: &str = "/v1/certificate-authority";
+    let client = Client::new(global, &ca.at)?;
+    // Read first, because a reader may print the root but not create it.
+    let mut view: AuthorityView = client.get(PATH)?;
+    if view.roots.is_empty() {
+        view = client.send("POST", PATH, &[])?.json()?;
+    }
+    print!("{}", view.roots);
+    Ok(ExitCode::SUCCESS)
+}

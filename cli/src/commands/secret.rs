@@ -1,0 +1,264 @@
+//! `shoal secret` and `shoal config`. Both have the same subcommands, so each function takes the
+//! [`FileKind`].
+
+pub(super) mod references;
+mod show;
+
+use crate::commands::Global;
+use crate::commands::container::flags::pair;
+use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::mesh::show::{Inspection, Output};
+use crate::commands::service::each;
+use crate::commands::service::wait::{Wait, wait_for};
+use crate::error::Error;
+use crate::remote::caller;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use clap::Args;
+use node::api::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
+use service::FileKind;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// Defines a module of command handlers for either secrets or configs. Each handler calls the
+/// function of the same name in this file with that [`FileKind`].
+macro_rules! handlers {
+    ($module:ident, $kind:ident: $($function:ident($args:ident)),*) => {
+        pub(crate) mod $module {
+            use super::{Error, ExitCode, FileKind, Global};
+            $(pub(crate) fn $function(global: &Global, args: &super::$args) -> Result<ExitCode, Error> {
+                super::$function(FileKind::$kind, global, args)
+            })*
+        }
+    };
+}
+
+handlers!(secret, Secret: create(Create), ls(Ls), inspect(Inspect), update(Update), rm(Rm));
+handlers!(config, Config: create(Create), ls(Ls), inspect(Inspect), update(Update), rm(Rm));
+
+/// Arguments of `secret create` and `config create`.
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// Name by which services refer to the value
+    name: String,
+    /// File that contains the value, or `-` for stdin
+    file: PathBuf,
+    /// Set a label
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    label: Vec<String>,
+    /// Docker's flag for external secret stores; always refused
+    #[arg(short, long, hide = true)]
+    driver: Option<String>,
+    /// Render the value as a Go template for each instance
+    #[arg(long, value_name = "DRIVER", value_parser = ["golang"])]
+    template_driver: Option<String>,
+    /// Validate the name and the value without storing them
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Arguments of `secret ls` and `config ls`.
+#[derive(Debug, Args)]
+pub(crate) struct Ls {
+    /// Filter the list (keys: id, name, label)
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    filter: Vec<String>,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Arguments of `secret inspect` and `config inspect`.
+#[derive(Debug, Args)]
+pub(crate) struct Inspect {
+    /// Names or IDs
+    #[arg(required = true)]
+    names: Vec<String>,
+    /// Print a human-readable summary instead of JSON
+    #[arg(long, conflicts_with_all = ["format", "output"])]
+    pretty: bool,
+    #[command(flatten)]
+    how: Inspection,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Arguments of `secret update` and `config update`.
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    /// Name or ID
+    name: String,
+    /// File that contains the new value, or `-` for stdin
+    #[arg(required_unless_present_any = ["label_add", "label_rm"])]
+    file: Option<PathBuf>,
+    /// Add or update a label
+    #[arg(long, value_name = "KEY=VALUE")]
+    label_add: Vec<String>,
+    /// Remove a label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    #[command(flatten)]
+    wait: Wait,
+    /// Show the services that would be updated without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Arguments of `secret rm` and `config rm`.
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    /// Names or IDs
+    #[arg(required = true)]
+    names: Vec<String>,
+    /// Show what would be removed without removing it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+/// Returns all secrets or all configs, sorted by name.
+pub(crate) fn list(client: &Client, kind: FileKind) -> Result<Vec<FileView>, Error> {
+    client.get(&format!("/v1/{kind}s"))
+}
+
+/// Lists the secrets or configs. A node of an older version lacks the route and so has none.
+pub(crate) fn list_if_supported(client: &Client, kind: FileKind) -> Result<Vec<FileView>, Error> {
+    let answer = client.send("GET", &format!("/v1/{kind}s"), &[])?;
+    if answer.status() == 404 { Ok(Vec::new()) } else { answer.json() }
+}
+
+fn create(kind: FileKind, global: &Global, create: &Create) -> Result<ExitCode, Error> {
+    let Create { name, file, label, driver, template_driver, dry_run, at } = create;
+    if driver.is_some() {
+        return Err(Error::new("--driver is not supported: the mesh stores the value itself").code(2));
+    }
+    let templated = template_driver.is_some();
+    let labels = label.iter().map(|label| pair(label)).collect();
+    let request = FileCreate { name: name.clone(), labels, data: BASE64.encode(read_value(kind, file)?), templated };
+    let FileChange { file, .. } = send_create(&Client::new(global, at)?, kind, &request, *dry_run)?;
+    if *dry_run {
+        println!("would create {kind} {name}");
+    } else {
+        println!("{}", file.id);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn ls(kind: FileKind, global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
+    let views = show::filtered(list(&Client::new(global, &ls.at)?, kind)?, &ls.filter)?;
+    print!("{}", show::table(kind, &ls.output, &views)?);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn inspect(kind: FileKind, global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &inspect.at)?;
+    let mut all = Vec::new();
+    for name in &inspect.names {
+        let view: FileView = client.get(&path(kind, name))?;
+        let data = match kind {
+            FileKind::Secret => None,
+            FileKind::Config => Some(client.send("GET", &format!("{}/data", path(kind, &view.name)), &[])?.ok()?.body),
+        };
+        all.push(show::Details { view, data });
+    }
+    if inspect.pretty {
+        all.iter().for_each(|details| print!("{}", details.pretty()));
+    } else {
+        inspect.how.print(&all, show::Details::docker)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn update(kind: FileKind, global: &Global, update: &Update) -> Result<ExitCode, Error> {
+    let Update { name, file, label_add, label_rm, wait, dry_run, at } = update;
+    let data = file.as_deref().map(|file| read_value(kind, file)).transpose()?.map(|value| BASE64.encode(value));
+    let client = Client::new(global, at)?;
+    let FileView { name, mut labels, generation, .. } = client.get(&path(kind, name))?;
+    labels.retain(|key, _| !label_rm.contains(key));
+    labels.extend(label_add.iter().map(|label| pair(label)));
+    let request = FileUpdate { labels: Some(labels), data };
+    let change = send_update(&client, kind, &name, &request, &format!("generation={generation}&dry_run={dry_run}"))?;
+    if *dry_run {
+        println!("{} {kind} {name}", if change.changed { "would update" } else { "would not change" });
+        change.updated_services.iter().for_each(|service| println!("would update service {service}"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    println!("{name}");
+    wait_for(&client, &change.updated_services, wait)
+}
+
+fn rm(kind: FileKind, global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &rm.at)?;
+    each(&rm.names, |name| send_remove(&client, kind, name, rm.dry_run))
+}
+
+fn path(kind: FileKind, name: &str) -> String {
+    format!("/v1/{kind}s/{}", encode(name).replace('/', "%2F"))
+}
+
+pub(super) fn send_create(
+    client: &Client,
+    kind: FileKind,
+    request: &FileCreate,
+    dry_run: bool,
+) -> Result<FileChange, Error> {
+    client.send("POST", &format!("/v1/{kind}s?dry_run={dry_run}"), &serde_json::to_vec(request)?)?.json()
+}
+
+/// Sends an update. Fails if a service could not be given the new version.
+pub(super) fn send_update(
+    client: &Client,
+    kind: FileKind,
+    name: &str,
+    request: &FileUpdate,
+    query: &str,
+) -> Result<FileChange, Error> {
+    let path = format!("{}?{query}", path(kind, name));
+    let change: FileChange = client.send("PATCH", &path, &serde_json::to_vec(request)?)?.json()?;
+    change.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    if change.failures.is_empty() {
+        return Ok(change);
+    }
+    let hint = format!("{kind} {name} has the new value; repeat the command to update the remaining services");
+    Err(Error::new(change.failures.join("; ")).hint(hint))
+}
+
+/// Removes a secret or config and returns its name.
+pub(super) fn send_remove(client: &Client, kind: FileKind, name: &str, dry_run: bool) -> Result<String, Error> {
+    Ok(client.send("DELETE", &format!("{}?dry_run={dry_run}", path(kind, name)), &[])?.json::<Done>()?.subject)
+}
+
+/// Reads a value from a file or stdin. An empty value is refused, as in docker, because it usually
+/// means that an earlier command in a pipeline has failed.
+fn read_value(kind: FileKind, file: &Path) -> Result<Vec<u8>, Error> {
+    let (limit, mut value) = (kind.bytes_max() as u64 + 1, Vec::new());
+    let (source, read) = match file.as_os_str() == "-" {
+        true => ("stdin".to_owned(), std::io::stdin().take(limit).read_to_end(&mut value)),
+        false => (
+            file.display().to_string(),
+            caller::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut value)),
+        ),
+    };
+    read.map_err(|error| Error::new(format!("failed to read the {kind} from {source}: {error}")))?;
+    if value.is_empty() {
+        return Err(Error::new(format!("the {kind} from {source} is empty")));
+    }
+    check_size(kind, &format!("from {source}"), &value)?;
+    Ok(value)
+}
+
+/// Fails if `value` is too large. `described` identifies the value in the message.
+pub(super) fn check_size(kind: FileKind, described: &str, value: &[u8]) -> Result<(), Error> {
+    if value.len() <= kind.bytes_max() {
+        return Ok(());
+    }
+    let error = Error::new(format!("the {kind} {described} is larger than {} KiB", kind.bytes_max() / 1024));
+    Err(error.hint("put large files into the image or a volume"))
+}

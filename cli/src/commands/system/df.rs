@@ -1,0 +1,154 @@
+//! `system df`: used and reclaimable disk space of images, containers, volumes, the build cache and
+//! history.
+
+use crate::commands::Global;
+use crate::commands::build::cache;
+use crate::commands::container::{explain, open, ps};
+use crate::error::Error;
+use crate::output::{Column, Format};
+use engine::Container;
+use oci::quantity::{show_size, show_total};
+use serde_json::{Value, json};
+use std::process::ExitCode;
+
+/// Show disk usage
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Show the disk usage of each image, container, volume and entry of the build cache
+    #[arg(short, long)]
+    verbose: bool,
+    /// Output format: table, json or a Go template
+    #[arg(long, value_name = "FORMAT", conflicts_with = "verbose")]
+    format: Option<String>,
+}
+
+const COLUMNS: [Column; 5] = [
+    Column { field: "Type", heading: "TYPE" },
+    Column { field: "TotalCount", heading: "TOTAL" },
+    Column { field: "Active", heading: "ACTIVE" },
+    Column { field: "Size", heading: "SIZE" },
+    Column { field: "Reclaimable", heading: "RECLAIMABLE" },
+];
+const IMAGES: [Column; 5] = [
+    Column { field: "Repository", heading: "REPOSITORY" },
+    Column { field: "Tag", heading: "TAG" },
+    Column { field: "ID", heading: "IMAGE ID" },
+    Column { field: "Size", heading: "SIZE" },
+    Column { field: "Containers", heading: "CONTAINERS" },
+];
+const CONTAINERS: [Column; 8] = [
+    Column { field: "ID", heading: "CONTAINER ID" },
+    Column { field: "Image", heading: "IMAGE" },
+    Column { field: "Command", heading: "COMMAND" },
+    Column { field: "LocalVolumes", heading: "LOCAL VOLUMES" },
+    Column { field: "Size", heading: "SIZE" },
+    Column { field: "RunningFor", heading: "CREATED" },
+    Column { field: "Status", heading: "STATUS" },
+    Column { field: "Names", heading: "NAMES" },
+];
+const VOLUMES: [Column; 3] = [
+    Column { field: "Name", heading: "VOLUME NAME" },
+    Column { field: "Links", heading: "LINKS" },
+    Column { field: "Size", heading: "SIZE" },
+];
+
+/// The disk usage of one container or volume.
+struct Item {
+    bytes: u64,
+    used: bool,
+    row: Value,
+}
+
+pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+    let engine = open(global)?;
+    let (containers, _) = engine.all().map_err(explain)?;
+    let store = engine.images().map_err(explain)?;
+    let images = store.images()?;
+    let users = |id: &str| containers.iter().filter(|container| container.record.image_id == id).count();
+    if args.verbose {
+        let rows: Vec<Value> =
+            images.iter().flat_map(|image| image_rows(image, users(&image.id.to_string()))).collect();
+        print!("Images space usage:\n\n{}", Format::Table.render(&rows, &IMAGES, &[])?);
+        let now = engine::host::clock::now();
+        let rows: Vec<Value> =
+            containers.iter().map(|container| ps::row(&engine, container, false, true, now)).collect();
+        print!("\nContainers space usage:\n\n{}", Format::Table.render(&rows, &CONTAINERS, &[])?);
+        let rows: Vec<Value> = volumes(&engine)?.into_iter().map(|volume| volume.row).collect();
+        print!("\nLocal Volumes space usage:\n\n{}", Format::Table.render(&rows, &VOLUMES, &[])?);
+        let cached = cache::list(&engine)?;
+        let total = show_total(cached.iter().map(|item| item.private()).sum());
+        print!("\nBuild cache usage: {total}\n\n{}", cache::table(&cached, false)?);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let used: Vec<_> = images.iter().filter(|image| users(&image.id.to_string()) > 0).collect();
+    let size = |container: &Container| engine.written_bytes(container);
+    let containers: Vec<Item> = containers
+        .iter()
+        .map(|one| Item { bytes: size(one), used: one.state.status.is_active(), row: Value::Null })
+        .collect();
+    let history = engine::host::file::folder_bytes(&engine.observe_folder());
+    let tasks = engine::host::file::folder_bytes(&observe::Host::open_existing(engine.roots()).task_history_folder());
+    let rows = [
+        row("Images", (images.len(), used.len()), store.images_usage(&used)?),
+        sum("Containers", &containers),
+        sum("Local Volumes", &volumes(&engine)?),
+        build_cache(&engine)?,
+        // The count is that of removed containers whose metrics or logs are kept.
+        row("Metrics and Logs", (engine.removed().len(), 0), (history, history.saturating_sub(tasks))),
+    ];
+    print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &[])?);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn build_cache(engine: &engine::Engine) -> Result<Value, Error> {
+    let items = cache::list(engine)?;
+    let counts = (items.len(), items.iter().filter(|item| item.in_use).count());
+    let bytes = (items.iter().map(|item| item.private()).sum(), items.iter().map(|item| item.reclaimable()).sum());
+    Ok(row("Build Cache", counts, bytes))
+}
+
+/// Measures the volumes, except for cache mounts, which count as build cache.
+fn volumes(engine: &engine::Engine) -> Result<Vec<Item>, Error> {
+    let volumes = engine.volumes();
+    let item = |volume: engine::volume::Volume| {
+        let bytes = volumes.size(&volume);
+        let links = volumes.users(&volume.name)?.len();
+        let row = json!({"Name": volume.name, "Links": links, "Size": show_total(bytes)});
+        Ok(Item { bytes, used: links > 0, row })
+    };
+    volumes.list()?.into_iter().filter(|volume| !builder::host::cache::is_mount(volume)).map(item).collect()
+}
+
+fn image_rows(image: &image::ImageRecord, containers: usize) -> Vec<Value> {
+    let row = |repository: String, tag: &str| {
+        json!({
+            "Repository": repository, "Tag": tag, "ID": image.id.short(), "Size": show_size(image.packed_size()),
+            "Containers": containers,
+        })
+    };
+    if image.names.is_empty() {
+        return vec![row("<none>".to_owned(), "<none>")];
+    }
+    image.names.iter().map(|name| row(name.familiar_name(), name.tag().unwrap_or("<none>"))).collect()
+}
+
+fn sum(kind: &str, items: &[Item]) -> Value {
+    let bytes = |items: &mut dyn Iterator<Item = &Item>| items.map(|item| item.bytes).sum::<u64>();
+    let used = items.iter().filter(|item| item.used).count();
+    row(kind, (items.len(), used), (bytes(&mut items.iter()), bytes(&mut items.iter().filter(|item| !item.used))))
+}
+
+fn row(kind: &str, (total, active): (usize, usize), (bytes, idle): (u64, u64)) -> Value {
+    json!({
+        "Type": kind, "TotalCount": total.to_string(), "Active": active.to_string(), "Size": show_total(bytes),
+        "Reclaimable": reclaimable(idle, bytes),
+    })
+}
+
+/// Formats reclaimable space as docker does: a size followed by a percentage.
+fn reclaimable(bytes: u64, of: u64) -> String {
+    if of == 0 {
+        return show_total(bytes);
+    }
+    format!("{} ({}%)", show_total(bytes), u128::from(bytes) * 100 / u128::from(of))
+}

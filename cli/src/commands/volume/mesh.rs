@@ -1,0 +1,378 @@
+//! Volume commands that work across nodes: list, copy, export, import and prune.
+
+use super::{Adopt, Copy, Export, Import};
+use crate::commands::Global;
+use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::network::open;
+use crate::commands::network::prune::agreed;
+use crate::error::Error;
+use crate::output::file::{FOR_OWNER, write_file};
+use crate::output::{Column, Format};
+use crate::progress;
+use crate::remote::caller;
+use engine::{Engine, volume};
+use node::api::view::{Done, VolumeView, VolumesView};
+use node::volumes::CopyState;
+use node::volumes::protocol::{Control, Transfer, UPGRADE};
+use oci::quantity::{show_ago, show_total};
+use serde_json::{Value, json};
+use std::io::{self, BufReader, IsTerminal, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// Interval for polling the progress of a copy.
+const ASK_EVERY: Duration = Duration::from_millis(300);
+/// A volume copy fails if the node's API does not respond for this long. The limit leaves enough
+/// time for the node to restart during an upgrade.
+const SILENT_MAX: Duration = Duration::from_secs(60);
+/// Buffer size for streaming tar archives.
+const BLOCK_BYTES: usize = 256 * 1024;
+
+/// A parsed `[NODE:]VOLUME` argument.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Place {
+    /// The node, or `None` for this host.
+    pub(crate) node: Option<String>,
+    pub(crate) volume: String,
+}
+
+/// Parses `VOLUME` or `NODE:VOLUME`.
+pub(crate) fn place(text: &str) -> Result<Place, String> {
+    let (node, volume) = match text.rsplit_once(':') {
+        Some((node, volume)) => (Some(node.to_owned()), volume),
+        None => (None, text),
+    };
+    if volume.is_empty() || node.as_ref().is_some_and(String::is_empty) {
+        return Err("VOLUME or NODE:VOLUME is expected".to_owned());
+    }
+    Ok(Place { node, volume: volume.to_owned() })
+}
+
+/// Returns the volumes of all nodes, or `None` if the request to the local node fails.
+pub(super) fn all(global: &Global) -> Option<VolumesView> {
+    Client::new(global, &HostFlag::default()).ok()?.get("/v1/volumes").ok()
+}
+
+const COLUMNS: [Column; 6] = [
+    Column { field: "Driver", heading: "DRIVER" },
+    Column { field: "Name", heading: "VOLUME NAME" },
+    Column { field: "Node", heading: "NODE" },
+    Column { field: "Service", heading: "SERVICE" },
+    Column { field: "Size", heading: "SIZE" },
+    Column { field: "LastUsed", heading: "LAST USED" },
+];
+
+/// Prints the volumes of all nodes.
+pub(super) fn print(view: &VolumesView) -> Result<(), Error> {
+    let rows: Vec<Value> = view.volumes.iter().map(row).collect();
+    print!("{}", Format::parse(None)?.render(&rows, &COLUMNS, &[])?);
+    warn_unreachable(view);
+    Ok(())
+}
+
+fn warn_unreachable(view: &VolumesView) {
+    for (node, why) in &view.silent {
+        eprintln!("shoal: warning: failed to list the volumes of {node}: {why}");
+    }
+}
+
+fn row(view: &VolumeView) -> Value {
+    let volume = &view.volume;
+    json!({
+        "Driver": "local",
+        "Name": volume.name,
+        "Node": view.node_name,
+        "Service": volume.service,
+        "Size": size(view),
+        "LastUsed": if volume.running { "in use".to_owned() } else { ago(volume.used_ms) },
+    })
+}
+
+/// Formats a volume's size, prefixed with `>` if the measurement is incomplete.
+fn size(view: &VolumeView) -> String {
+    let more = if view.volume.whole { "" } else { ">" };
+    format!("{more}{}", show_total(view.volume.bytes))
+}
+
+fn ago(time_ms: u64) -> String {
+    match time_ms {
+        0 => "never".to_owned(),
+        time => show_ago(Duration::from_nanos(engine::host::clock::now().saturating_sub(time * 1_000_000))),
+    }
+}
+
+/// Removes volumes that no service needs from all nodes, after confirmation.
+pub(super) fn prune(global: &Global, force: bool) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &HostFlag::default())?;
+    let mut view: VolumesView = client.get("/v1/volumes")?;
+    view.volumes.retain(|volume| volume.unneeded.is_some());
+    warn_unreachable(&view);
+    if view.volumes.is_empty() {
+        eprintln!("no unused service volumes");
+        return Ok(ExitCode::SUCCESS);
+    }
+    for volume in &view.volumes {
+        let why = volume.unneeded.as_deref().unwrap_or_default();
+        let used = ago(volume.volume.used_ms);
+        eprintln!("{}:{}  {}, last used {used}: {why}", volume.node_name, volume.volume.name, size(volume));
+    }
+    if !agreed(&format!("these {} volumes with their data", view.volumes.len()), force)? {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (mut code, mut freed) = (ExitCode::SUCCESS, 0);
+    for volume in &view.volumes {
+        match client
+            .send("DELETE", &path(&volume.node, &volume.volume.name), &[])
+            .and_then(|answer| answer.json::<Done>())
+        {
+            Ok(done) => {
+                println!("{}", done.subject);
+                freed += volume.volume.bytes;
+            }
+            Err(error) => code = error.report(),
+        }
+    }
+    println!("Total reclaimed space: {}", show_total(freed));
+    Ok(code)
+}
+
+fn path(node: &str, volume: &str) -> String {
+    format!("/v1/volumes/{}/{}", encode(node), encode(volume))
+}
+
+/// Removes a volume of a node and returns its name. With `force`, a missing volume gives `None`.
+pub(super) fn remove(global: &Global, node: &str, volume: &str, force: bool) -> Result<Option<String>, Error> {
+    let client = Client::new(global, &HostFlag::default())?;
+    let answer = client.send("DELETE", &path(node, volume), &[])?;
+    if force && answer.status() == 404 {
+        // A missing node is still an error.
+        return client.get::<Value>(&format!("/v1/nodes/{}", encode(node))).map(|_| None);
+    }
+    Ok(Some(answer.json::<Done>()?.subject))
+}
+
+/// Tells the mesh that a volume was removed from this host, or prints a warning.
+pub(super) fn forget(global: &Global, volume: &str) {
+    if !Client::new(global, &HostFlag::default()).is_ok_and(|client| client.0.forget_volume(volume).is_ok()) {
+        eprintln!(
+            "shoal: warning: the mesh was not told that volume {volume} is gone: services that used it wait for its data; once the node runs: shoal volume rm self:{volume}"
+        );
+    }
+}
+
+/// Copies a volume from one node to another.
+pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &copy.at)?;
+    let id = format!("{}-{}", std::process::id(), engine::host::clock::now());
+    let node = |place: &Place| encode(place.node.as_deref().unwrap_or("self"));
+    let path = format!(
+        "/v1/volumes/{}/{}/copy?id={id}&to={}&name={}",
+        node(&copy.from),
+        encode(&copy.from.volume),
+        node(&copy.to),
+        encode(&copy.to.volume)
+    );
+    let bar = progress::Transfer::new(&copy.from.volume);
+    let mut heard = Instant::now();
+    loop {
+        match client.send("POST", &path, &[]).and_then(|answer| answer.json::<CopyState>()) {
+            Ok(CopyState { ended: true, problem: None, .. }) => break,
+            Ok(CopyState { ended: true, problem: Some(why), .. }) => {
+                return Err(Error::new(format!("failed to copy volume {}: {why}", copy.from.volume))
+                    .maybe_hint(bar.is_begun().then(|| "run the same command again to resume".to_owned())));
+            }
+            Ok(state) => {
+                bar.show(state.done, state.total);
+                heard = Instant::now();
+            }
+            // Ignore the error and retry, because the node may be restarting. The repeated request
+            // resumes the copy where it stopped.
+            Err(error) if bar.is_begun() && heard.elapsed() < SILENT_MAX => drop(error),
+            Err(error) => return Err(error),
+        }
+        std::thread::sleep(ASK_EVERY);
+    }
+    bar.end();
+    println!("{}", copy.to.volume);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Converts a volume error to a CLI error. If the volume was not found on this host, adds a hint
+/// that lists the nodes with a volume of that name.
+pub(super) fn missing(global: &Global, volume: &str, error: volume::Error) -> Error {
+    let others = match error {
+        volume::Error::NotFound { .. } => all(global).map(|view| view.volumes).unwrap_or_default(),
+        _ => Vec::new(),
+    };
+    let named = others.into_iter().filter(|view| view.volume.name == volume);
+    let named: Vec<String> = named.map(|view| format!("{}:{volume}", view.node_name)).collect();
+    let hint = (!named.is_empty()).then(|| format!("found on other nodes: {}", named.join(", ")));
+    Error::from(error).maybe_hint(hint)
+}
+
+fn conversation(global: &Global, node: &str) -> Result<Transfer<Duplex>, Error> {
+    let client = Client::new(global, &HostFlag::default())?;
+    let (from, to) = client.stream(&format!("/v1/volumes/{}/content", encode(node)), UPGRADE)?;
+    Ok(Transfer::new(Duplex { from, to }))
+}
+
+/// The read and write halves of an upgraded connection. The reader may hold data that arrived with
+/// the response headers.
+#[derive(Debug)]
+struct Duplex {
+    from: BufReader<UnixStream>,
+    to: UnixStream,
+}
+
+impl Read for Duplex {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.from.read(out)
+    }
+}
+
+impl Write for Duplex {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.to.write(bytes)
+    }
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}
+
+/// Writes a volume's content as a tar to a file or to stdout.
+pub(crate) fn export(global: &Global, export: &Export) -> Result<ExitCode, Error> {
+    let engine = &open(global)?;
+    let Place { node, volume } = &export.volume;
+    if is_in_use(global, engine, &export.volume).unwrap_or(false) {
+        eprintln!(
+            "shoal: warning: volume {volume} is in use, so the copy may be inconsistent; stop its containers first"
+        );
+    }
+    match export.output.as_deref().filter(|file| *file != Path::new("-")) {
+        None => {
+            if io::stdout().is_terminal() {
+                return Err(Error::new("refusing to write a tar archive to a terminal")
+                    .hint("--output FILE, or a pipe")
+                    .code(2));
+            }
+            content(global, engine, node.as_deref(), volume, &mut io::stdout().lock())?;
+        }
+        Some(file) => {
+            write_file(file, FOR_OWNER, |out| content(global, engine, node.as_deref(), volume, out))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn is_in_use(global: &Global, engine: &Engine, place: &Place) -> Result<bool, Error> {
+    let Some(node) = &place.node else { return Ok(engine.running_with(&place.volume)?.is_some()) };
+    let view: VolumesView =
+        Client::new(global, &HostFlag::default())?.get(&format!("/v1/volumes?node={}", encode(node)))?;
+    Ok(view.volumes.iter().any(|view| view.volume.name == place.volume && view.volume.running))
+}
+
+fn content(
+    global: &Global,
+    engine: &Engine,
+    node: Option<&str>,
+    volume: &str,
+    out: &mut (impl Write + ?Sized),
+) -> Result<(), Error> {
+    match node {
+        None => {
+            let out = io::BufWriter::with_capacity(BLOCK_BYTES, out);
+            let written = engine.volumes().export(volume, out);
+            drop(written.map_err(|error| missing(global, volume, error))?);
+        }
+        Some(node) => {
+            let mut talk = conversation(global, node)?;
+            let failed = |error: io::Error| Error::new(format!("failed to export volume {volume} of {node}: {error}"));
+            talk.say(&Control::Export { volume: volume.to_owned() }).map_err(failed)?;
+            let _ = io::copy(&mut talk.receive(), out).map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Extracts a tar archive from a file or stdin into a volume, creating the volume if needed.
+pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error> {
+    let engine = open(global)?;
+    let Place { node, volume } = &import.volume;
+    let mut input: Box<dyn Read + Send> = if import.source.as_os_str() == "-" {
+        Box::new(io::stdin())
+    } else {
+        let step = |error| Error::new(format!("failed to open {}: {error}", import.source.display()));
+        caller::open(&import.source).map_err(step)?
+    };
+    match node {
+        None => {
+            let volumes = engine.volumes();
+            if !import.force
+                && let Some(container) = engine.running_with(volume)?
+            {
+                return Err(volume::Error::Running { name: volume.clone(), container }.into());
+            }
+            volumes.import_or_create(volume, input)?;
+        }
+        Some(node) => {
+            let mut talk = conversation(global, node)?;
+            let mut send = || {
+                talk.say(&Control::Import { volume: volume.clone(), force: import.force })?;
+                let mut out = io::BufWriter::with_capacity(BLOCK_BYTES, talk.send());
+                let _ = io::copy(&mut input, &mut out)?;
+                out.into_inner().map_err(io::IntoInnerError::into_error)?.end()
+            };
+            let sent = send();
+            // Read the node's reply even if sending the archive failed. If the node closed the
+            // connection early, its reply says why.
+            let done = talk.done();
+            done.or_else(|said| if said.kind() == io::ErrorKind::Other { Err(said) } else { sent.and(Err(said)) })
+                .map_err(|error| Error::new(format!("failed to import into volume {volume} of {node}: {error}")))?;
+        }
+    }
+    // A host without a node, or with an older one, has no replicas to release.
+    let client = Client::new(global, &HostFlag::default())?;
+    match request_adoption(&client, &import.volume, "") {
+        Ok(Done { subject, count: Some(1..), .. }) => {
+            eprintln!("the replicas that waited for {volume} now use {subject}")
+        }
+        Err(error) if error.is_conflict() => eprintln!("shoal: warning: {}", error.message()),
+        Ok(_) | Err(_) => {}
+    }
+    println!("{volume}");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Makes a node the home of a lost volume.
+pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<ExitCode, Error> {
+    let replica = adopt.replica.map(|replica| format!("&replica={replica}")).unwrap_or_default();
+    let done = request_adoption(&Client::new(global, &adopt.at)?, &adopt.volume, &format!("&force=1{replica}"))?;
+    if done.count == Some(0) {
+        eprintln!("nothing was changed: {} already belongs to a replica", done.subject);
+    }
+    println!("{}", done.subject);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn request_adoption(client: &Client, place: &Place, query: &str) -> Result<Done, Error> {
+    let node = encode(place.node.as_deref().unwrap_or("self"));
+    client.send("POST", &format!("/v1/volume-homes/{}?node={node}{query}", encode(&place.volume)), &[])?.json()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_is_named_with_or_without_its_node() {
+        let named =
+            |node: Option<&str>, volume: &str| Place { node: node.map(str::to_owned), volume: volume.to_owned() };
+        assert_eq!(place("data"), Ok(named(None, "data")));
+        assert_eq!(place("n1:data"), Ok(named(Some("n1"), "data")));
+        for wrong in ["", ":data", "n1:"] {
+            assert!(place(wrong).is_err(), "{wrong}");
+        }
+    }
+}

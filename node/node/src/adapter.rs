@@ -1,0 +1,336 @@
+//! Implements the node's container operations with the engine that `shoal run` uses.
+//!
+//! Service containers therefore appear in `shoal ps` and survive a crash of the node process.
+//! Images, volumes and networking are in sibling modules.
+
+mod cleanups;
+mod contents;
+pub(crate) mod exec;
+mod files;
+mod images;
+mod network;
+mod proxy;
+mod volumes;
+
+use crate::error::{HostError, StartError};
+use crate::host::listening;
+use crate::host::traits::{self, Containers, FileContent, Running};
+use ::engine::container::record::{State, Status};
+use ::engine::host::network::host_addresses;
+use ::engine::log::{Entry, Query, Stream};
+use ::engine::{Container, Engine, EngineError, Filter, Roots};
+use container::overlay::NETWORK;
+use cleanups::Cleanups;
+use container::{ContainerConfig, HealthStatus, Mount};
+use contents::Contents;
+use files::Files;
+use image::pull::PullOptions;
+use image::remote::Settings;
+use network::NetworkState;
+use scheduler::exec::Ask;
+use scheduler::workload::{
+    InstanceConfig, Inventory, LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, LABEL_SERVICE, LogPart, LogQuery, Observed,
+    RunDetails,
+};
+use service::{FailureKind, PortMode, ServiceSpec};
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+/// Maximum time to wait for an instance without a health check to listen on its ports. After that
+/// it is considered ready even if it does not listen.
+const LISTEN_MAX: Duration = Duration::from_secs(15);
+
+/// Maximum size of one container's log in a response.
+const LOG_BYTES_MAX: usize = 2 << 20;
+
+/// The node's access to the container engine on this host.
+#[derive(Debug)]
+pub struct Host {
+    engine: Engine,
+    roots: Roots,
+    /// Looks up the variables that locate the registry settings.
+    environment: fn(&str) -> Option<String>,
+    network_state: Mutex<NetworkState>,
+    /// Names of the volumes that contained data when [`crate::host::traits::Engine::inventory`] was last called.
+    filled: Mutex<BTreeSet<String>>,
+    contents: Mutex<Contents>,
+    cleanups: Cleanups,
+    files: Files,
+    /// The service ports that HTTP routes use.
+    routed: Mutex<BTreeSet<routes::upstream::Endpoint>>,
+}
+
+/// Returns the failure kind if a start failed permanently because the command cannot be executed
+/// (exit code 126) or was not found (127). Returns `None` for errors that a retry may fix.
+fn kind_of_start(error: &EngineError) -> Option<FailureKind> {
+    matches!(error, EngineError::Start { code: 126 | 127, .. }).then_some(FailureKind::MissingProgram)
+}
+
+impl Host {
+    /// Opens the engine with the state directories in `roots` and the host's registry
+    /// configuration.
+    pub fn open(roots: &Roots) -> Result<Self, HostError> {
+        Self::open_with(roots, image::remote::environment)
+    }
+
+    fn open_with(roots: &Roots, environment: fn(&str) -> Option<String>) -> Result<Self, HostError> {
+        let engine = Engine::open(roots).map_err(HostError::of)?;
+        let host = Self {
+            contents: Mutex::new(Contents::load(&engine)),
+            engine,
+            roots: roots.clone(),
+            environment,
+            network_state: Mutex::default(),
+            filled: Mutex::default(),
+            cleanups: Cleanups::new(roots),
+            files: Files::new(&roots.run),
+            routed: Mutex::default(),
+        };
+        // Unreadable settings prevent the node from starting.
+        host.pull_options()?;
+        host.label_volumes()?;
+        Ok(host)
+    }
+
+    /// Reads the host's current registry settings and signature policy.
+    fn pull_options(&self) -> Result<PullOptions, HostError> {
+        let policy = image::policy::Policy::of_host(self.environment).map_err(HostError::of)?;
+        Ok(PullOptions::new(Settings::of_host(self.environment).map_err(HostError::of)?, policy))
+    }
+
+    /// Marks the volumes of existing service containers with the service label. Older versions did
+    /// not set this label, and `volume prune` would remove volumes that lack it.
+    fn label_volumes(&self) -> Result<(), HostError> {
+        let of_services = Filter::parse(&[format!("label={LABEL_SERVICE}")]).map_err(HostError::of)?;
+        for container in self.engine.list(true, None, &of_services).map_err(HostError::of)?.containers {
+            self.engine.label_volumes(&container.record).map_err(HostError::of)?;
+        }
+        Ok(())
+    }
+
+    fn observed(&self, container: &Container) -> Option<Observed> {
+        let state = &container.state;
+        Some(match state.status {
+            Status::Created | Status::Restarting => Observed::Starting,
+            Status::Running | Status::Paused => Observed::Running {
+                container: container.record.id.clone(),
+                health: match state.health.as_ref().map(|health| health.status) {
+                    // On a stalled disk, the monitor cannot record the exit. Keep traffic away.
+                    _ if !state.process.alive() => HealthStatus::Starting,
+                    None if begins(container) => HealthStatus::Starting,
+                    None => HealthStatus::None,
+                    Some(status) => status,
+                },
+                addresses: self.addresses(container),
+                details: RunDetails {
+                    oom_kills: if state.oom_killed { self.engine.reading(container).oom_kills.max(1) } else { 0 },
+                    listening: open_ports(container),
+                    paused: state.status == Status::Paused,
+                },
+            },
+            Status::Exited if state.error == State::HOST_RESTARTED => {
+                Observed::Ended { code: None, message: state.error.clone() }
+            }
+            Status::Exited => {
+                let memory = if state.oom_killed { "killed by the kernel: out of memory" } else { "" };
+                let message = if state.error.is_empty() { memory.to_owned() } else { state.error.clone() };
+                Observed::Ended { code: Some(state.exit_code), message }
+            }
+            Status::Dead => Observed::Ended { code: None, message: "its monitor or its host went away".to_owned() },
+            Status::Removing => return None,
+        })
+    }
+
+    fn addresses(&self, container: &Container) -> Vec<std::net::IpAddr> {
+        let attachments = self.engine.attachments(container);
+        let of_mesh = attachments.iter().any(|attachment| attachment.network == NETWORK);
+        let counts = attachments.iter().filter(|attachment| !of_mesh || attachment.network == NETWORK);
+        counts.flat_map(|attachment| &attachment.addresses).map(ipnet::IpNet::addr).collect()
+    }
+
+    fn network_state(&self) -> MutexGuard<'_, NetworkState> {
+        self.network_state.lock().expect("the lock is not poisoned")
+    }
+
+    /// Opens the firewall for traffic from a service's published ports and HTTP routes to a
+    /// container that has just started.
+    fn open_ports(&self, id: &str, spec: &ServiceSpec) -> Result<(), HostError> {
+        let addresses = self.addresses(&self.engine.find(id).map_err(HostError::of)?);
+        let published = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress);
+        let routed = self.routed_ports(&spec.name).into_iter().map(|port| (container::Protocol::Tcp, port));
+        let ports = published.map(|port| (port.protocol, port.target)).chain(routed);
+        let each = ports.flat_map(|(protocol, port)| addresses.iter().map(move |address| (*address, protocol, port)));
+        self.network_state().overlay.open(&each.collect()).map_err(HostError::of)
+    }
+
+    /// Removes the secrets and configs of instances that have no container.
+    fn sweep_files(&self) {
+        self.files.sweep(|| {
+            let (containers, _) = self.engine.all().ok()?;
+            Some(
+                containers
+                    .iter()
+                    .filter_map(|container| container.record.labels().get(LABEL_INSTANCE).cloned())
+                    .collect(),
+            )
+        });
+    }
+
+    /// Creates the container of an instance and returns its id. `files` are the mounts of its
+    /// secrets and configs.
+    fn create(&self, instance: &InstanceConfig, files: Vec<Mount>) -> Result<String, HostError> {
+        let network = self.network_state().network.is_some().then_some(NETWORK);
+        let mut container = instance.container(network)?;
+        container.mounts.extend(files);
+        for port in self.routed_ports(&instance.service.spec.name) {
+            let ports = container.labels.entry(LABEL_LISTEN.to_owned()).or_default();
+            ports.push_str(&format!("{}{port}/tcp", if ports.is_empty() { "" } else { "," }));
+        }
+        // The engine rejects a CPU limit above the host's CPU count, so cap it.
+        let limits = &mut container.resources.limits;
+        limits.cpu_nanos = limits.cpu_nanos.min(host_cpu_nanos());
+        Ok(self.engine.create_to_start(&container).map_err(HostError::of)?.id)
+    }
+}
+
+/// Returns true if the container still counts as starting: it does not yet listen on all of its
+/// service's ports, and it was started less than [`LISTEN_MAX`] ago.
+fn begins(container: &Container) -> bool {
+    let Some(ports) = container.record.config.labels.get(LABEL_LISTEN) else { return false };
+    // Both times count from the boot, so setting the clock has no effect. A tick has 10 ms.
+    let now = Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).unwrap_or_default();
+    let ran = now.saturating_sub(Duration::from_millis(container.state.process.start.saturating_mul(10)));
+    ran < LISTEN_MAX && !listening::everywhere(container.state.process.pid, ports)
+}
+
+/// Returns the TCP ports that a container has open to the outside, if its service needs one.
+fn open_ports(container: &Container) -> Option<BTreeSet<u16>> {
+    /// The list is part of the instance's row. A container on the host's network can have more.
+    const PORTS_MAX: usize = 32;
+    container.record.config.labels.get(LABEL_LISTEN).filter(|ports| ports.contains("/tcp"))?;
+    crate::host::listeners::reachable_ports(container.state.process.pid).ok().filter(|ports| ports.len() <= PORTS_MAX)
+}
+
+impl traits::Engine for Host {
+    fn roots(&self) -> Option<Roots> {
+        Some(self.roots.clone())
+    }
+
+    fn inventory(&self) -> Option<Inventory> {
+        let index = self.engine.images().ok()?.layout().index().ok()?;
+        let networks = self.engine.networks().list().ok()?;
+        Some(Inventory {
+            images: index.manifests.iter().map(|entry| entry.digest.to_string()).collect(),
+            image_names: index.manifests.iter().filter_map(|entry| entry.ref_name()).map(str::to_owned).collect(),
+            networks: networks.into_iter().map(|network| network.name).collect(),
+            volumes: volumes::with_data(&self.engine, &mut self.filled.lock().expect("the lock is not poisoned"))
+                .ok()?,
+            devices: engine::host::cdi::registry().catalog(),
+            addresses: host_addresses().ok()?,
+        })
+    }
+}
+
+impl Containers for Host {
+    fn check_template(&self, container: &ContainerConfig) -> Result<(), HostError> {
+        Engine::check_template(container).map_err(HostError::of)
+    }
+
+    fn missing_source(&self, instance: &InstanceConfig) -> Option<String> {
+        self.engine.missing_source(&instance.container(None).ok()?)
+    }
+
+    fn start(&self, instance: &InstanceConfig, files: &[FileContent]) -> Result<String, StartError> {
+        let protected = self.files.protect();
+        let files = self.files.write(&instance.instance.id, files).map_err(HostError::of)?;
+        // Reuse a container with this name: it was created for this instance before the node
+        // restarted.
+        let id = match self.engine.resolve(&instance.name) {
+            Ok(id) => id,
+            Err(_) => self.create(instance, files)?,
+        };
+        drop(protected);
+        let started = self.engine.start(&id);
+        started.map_err(|error| StartError { kind: kind_of_start(&error), cause: HostError::of(error) })?;
+        // Ignore a failure to open the ports, because the next update of the forwarding rules opens
+        // them too. The first connections may then be delayed by up to a second.
+        let _ = self.open_ports(&id, &instance.service.spec);
+        Ok(id)
+    }
+
+    fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError> {
+        let seconds = i64::try_from(grace_ms.div_ceil(1000)).unwrap_or(i64::MAX);
+        match self.engine.stop(container, None, Some(seconds)) {
+            Err(EngineError::NoSuchContainer { .. }) => Ok(()),
+            other => other.map_err(HostError::of),
+        }
+    }
+
+    fn remove(&self, container: &str) -> Result<(), HostError> {
+        let removed = self.engine.remove(container, true, true);
+        self.sweep_files();
+        match removed {
+            Err(EngineError::NoSuchContainer { .. }) => Ok(()),
+            other => other.map_err(HostError::of),
+        }
+    }
+
+    fn list(&self, node: &str) -> Result<Vec<(String, String, Observed)>, HostError> {
+        let (containers, _) = self.engine.all().map_err(HostError::of)?;
+        containers.iter().filter(|container| container.abandoned).for_each(|container| self.cleanups.begin(container));
+        let is_ours =
+            |container: &&Container| container.record.labels().get(LABEL_NODE).is_some_and(|owner| owner == node);
+        // Remove the secret and config files of instances that have no container. Such files remain
+        // after a failed start, or after a user has removed the container.
+        let mut leftover = self.files.instances();
+        for instance in containers.iter().filter_map(|container| container.record.config.labels.get(LABEL_INSTANCE)) {
+            leftover.remove(instance);
+        }
+        if !leftover.is_empty() {
+            self.sweep_files();
+        }
+        Ok(containers
+            .iter()
+            .filter(is_ours)
+            .filter_map(|container| {
+                let instance = container.record.config.labels.get(LABEL_INSTANCE)?.clone();
+                Some((instance, container.record.id.clone(), self.observed(container)?))
+            })
+            .collect())
+    }
+
+    fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError> {
+        let query = Query { tail: Some(log_query.tail), since: log_query.since, until: None };
+        // Ignore `after` if it is not a valid log position. A client that started following the log
+        // before this node was upgraded sends a timestamp there instead.
+        let after = log_query.after.as_ref().and_then(|text| text.parse().ok());
+        let part = self.engine.log_part(container, &query, after, LOG_BYTES_MAX).map_err(HostError::of)?;
+        let line = |entry: &Entry| {
+            let time =
+                if log_query.times { format!("{} ", ::engine::time::rfc3339(entry.time)) } else { String::new() };
+            let text = String::from_utf8_lossy(&entry.text);
+            format!("{time}{}", text.strip_suffix('\n').unwrap_or(&text))
+        };
+        let stderr = (0..part.entries.len()).filter(|index| part.entries[*index].stream == Stream::Stderr).collect();
+        Ok(LogPart {
+            lines: part.entries.iter().map(line).collect(),
+            stderr,
+            next: part.next.to_string(),
+            gap: part.gap,
+        })
+    }
+
+    fn exec(&self, container: &str, ask: &Ask) -> Result<Running, HostError> {
+        exec::begin(&self.roots, container, ask).map_err(HostError::of)
+    }
+
+    fn terminal(&self, ask: &Ask) -> Result<Running, HostError> {
+        exec::terminal(&self.roots, ask).map_err(HostError::of)
+    }
+}
+
+fn host_cpu_nanos() -> u64 {
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    u64::try_from(cpus).unwrap_or(1).saturating_mul(oci::quantity::CPU_NANOS)
+}

@@ -1,0 +1,210 @@
+//! Implements the node's image operations: store lookups, registry pulls, peer transfers and
+//! mirroring.
+
+use super::Host;
+use crate::error::{HostError, StartError};
+use crate::host::traits::{Images, ReadPart};
+use container::ContainerConfig;
+use image::Store;
+use image::copy::{CopyOptions, Place};
+use image::mirror::{MirrorOptions, Outcome};
+use image::pull::{PullError, PullOptions};
+use image::remote::transport::Limits;
+use oci::{Descriptor, Digest};
+use scheduler::mirror::{FAILED_MAX, Policy, Report};
+use service::FailureKind;
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+/// Interval at which a running mirror job checks whether it has been cancelled.
+const UNWANTED_LOOK: Duration = Duration::from_millis(200);
+/// Maximum time for a registry to resolve a tag.
+const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
+
+/// Returns the failure kind if a pull failed permanently, or `None` if a retry may succeed.
+fn kind_of_pull(error: &PullError) -> Option<FailureKind> {
+    match error {
+        PullError::Remote { source: image::remote::Error::Unauthorized { .. }, .. } => Some(FailureKind::RefusedLogin),
+        PullError::Remote { source, .. } if source.is_not_found() => Some(FailureKind::MissingImage),
+        // Treat all other pull errors as worth retrying. That includes an image that lacks this
+        // host's platform, because a retry may land on a node with another platform.
+        _ => None,
+    }
+}
+
+impl From<PullError> for HostError {
+    fn from(error: PullError) -> Self {
+        Self::of(error)
+    }
+}
+
+/// For an image referenced as `NAME:TAG@DIGEST`, also creates the local tag `NAME:TAG` unless it
+/// exists. Users expect to find the image under that tag, and the tag can then be resolved while
+/// the registry is down.
+fn tag_too(store: &Store, reference: &oci::Reference, target: &Descriptor) -> Result<(), HostError> {
+    if reference.digest().is_none() || reference.tag().is_none() {
+        return Ok(());
+    }
+    let plain = reference.without_digest();
+    match store.image(&plain) {
+        Ok(None) => store.tag(&plain, target).map_err(HostError::of),
+        _ => Ok(()),
+    }
+}
+
+impl Images for Host {
+    fn has_image(&self, image: &str) -> bool {
+        let config = ContainerConfig { image: image.to_owned(), ..ContainerConfig::default() };
+        self.engine.has_image(&config).unwrap_or(false)
+    }
+
+    fn resolve(&self, image: &str) -> Result<Digest, HostError> {
+        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
+        let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
+        let mut options = self.pull_options()?;
+        options.limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..options.limits };
+        let store = self.engine.images().map_err(HostError::of)?;
+        runtime.block_on(image::pull::resolve(&store, &reference, &options)).map_err(HostError::of)
+    }
+
+    fn pull(&self, image: &str) -> Result<(), StartError> {
+        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
+        let store = self.engine.images().map_err(HostError::of)?;
+        let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
+        let options = self.pull_options()?;
+        let pulled = image::pull::pull(&store, &reference, &options, &image::progress::Silent);
+        let record = runtime
+            .block_on(pulled)
+            .map_err(|error| StartError { kind: kind_of_pull(&error), cause: HostError::of(error) })?;
+        Ok(tag_too(&store, &reference, &record.target)?)
+    }
+
+    fn holds(&self, image: &str) -> Option<String> {
+        let reference: oci::Reference = image.parse().ok()?;
+        let record = self.engine.images().ok()?.image(&reference).ok()??;
+        serde_json::to_string(&record.target).ok()
+    }
+
+    fn protect_images(&self, images: &BTreeSet<String>) -> Result<(), HostError> {
+        ::engine::host::images::protect(self.engine.roots(), images).map_err(HostError::of)
+    }
+
+    fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError> {
+        let digest: Digest = digest.parse().map_err(HostError::of)?;
+        let file = self.engine.images().map_err(HostError::of)?.open_blob(&digest).map_err(HostError::of)?;
+        let length = file.metadata().map_err(HostError::of)?.len();
+        let count = length.saturating_sub(offset).min(bytes);
+        let mut part = vec![0; usize::try_from(count).map_err(HostError::of)?];
+        file.read_exact_at(&mut part, offset).map_err(HostError::of)?;
+        Ok(part)
+    }
+
+    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>) -> Result<(), HostError> {
+        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
+        let target: Descriptor = serde_json::from_str(target).map_err(HostError::of)?;
+        if let Some(policy) = self.pull_options()?.policy
+            && !policy.accepts_unconditionally(&reference)
+        {
+            // This host's policy requires a signature for the image. Peers do not send signatures,
+            // so refuse the transfer; the image must come from its registry.
+            return Err(HostError::Unsigned { image: image.to_owned() });
+        }
+        let store = self.engine.images().map_err(HostError::of)?;
+        let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
+        runtime.block_on(image::peers::fetch(&store, &reference, &target, read))?;
+        tag_too(&store, &reference, &target)
+    }
+
+    fn mirror(&self, policy: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
+        let mut pull = PullOptions { all_platforms: true, ..self.pull_options()? };
+        pull.config.insecure |= policy.insecure;
+        pull.limits.bandwidth = policy.bandwidth;
+        let repository = |text: &str| text.parse::<oci::Reference>().map_err(HostError::of);
+        let (from, to) = (repository(&policy.from)?, repository(&policy.to)?);
+        let options = MirrorOptions {
+            copy: CopyOptions { to: pull.settings(), from: pull, all: true, referrers: policy.all },
+            include: policy.include.clone(),
+            exclude: policy.exclude.clone(),
+            dry_run: false,
+        };
+        let store = self.engine.images().map_err(HostError::of)?;
+        let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
+        let (from, to) = (Place::Registry(from), Place::Registry(to));
+        let run = image::mirror::mirror(&store, &from, &to, &options, &image::progress::Silent);
+        let ended = async {
+            while !unwanted() {
+                tokio::time::sleep(UNWANTED_LOOK).await;
+            }
+        };
+        let done = runtime.block_on(async {
+            tokio::select! {
+                done = run => done.map_err(HostError::of),
+                () = ended => Err(HostError::Unwanted),
+            }
+        });
+        let mut report = Report::default();
+        for (tag, outcome) in done? {
+            report.tags += 1;
+            match outcome {
+                Outcome::Equal(_) => {}
+                Outcome::Copied(_, copied) => {
+                    report.copied += 1;
+                    report.bytes += copied.bytes;
+                }
+                Outcome::Failed(reason) => {
+                    report.failed += 1;
+                    if report.reasons.len() < FAILED_MAX {
+                        report.reasons.push(format!("{tag}: {reason}"));
+                    }
+                }
+            }
+        }
+        Ok(report)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ::engine::Roots;
+    use futures::future::BoxFuture;
+    use std::ops::Range;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn host_signature_policy_applies_to_service_images() {
+        static CONFIG_HOME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+        let folder = tempfile::tempdir().unwrap();
+        CONFIG_HOME.set(folder.path().display().to_string()).unwrap();
+        let file = folder.path().join("containers/policy.json");
+        std::fs::create_dir_all(folder.path().join("containers")).unwrap();
+        let environment = |name: &str| (name == "XDG_CONFIG_HOME").then(|| CONFIG_HOME.get().unwrap().clone());
+        let open = |policy: &str| {
+            std::fs::write(&file, policy).unwrap();
+            Host::open_with(&Roots::below(&folder.path().join("root")), environment)
+        };
+        let target = serde_json::to_string(&Descriptor::new("x/y", Digest::sha256(b"x"), 1)).unwrap();
+        let fetch = |host: Host| {
+            // Make every read from a peer fail with `Unwanted`, so that the test can tell from the
+            // error whether a peer was contacted.
+            let read = |_: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
+                Box::pin(async { Err(HostError::Unwanted) })
+            };
+            tokio::task::block_in_place(|| host.fetch("r.example/a:1", &target, &read)).unwrap_err()
+        };
+        let host = open(r#"{"default":[{"type":"reject"}]}"#).unwrap();
+        assert!(matches!(fetch(host), HostError::Unsigned { .. }));
+        let host = open(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).unwrap();
+        assert!(matches!(fetch(host), HostError::Unwanted), "a peer was asked");
+        // A running node follows edits of the settings, as each new command does.
+        let host = open(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).unwrap();
+        std::fs::write(&file, r#"{"default":[{"type":"reject"}]}"#).unwrap();
+        std::fs::write(file.with_file_name("registries.conf"), "[[registry]]\nprefix='r.example'\nblocked=true")
+            .unwrap();
+        let blocked = tokio::task::block_in_place(|| Images::resolve(&host, "r.example/a:1")).unwrap_err();
+        assert!(format!("{blocked:?}").to_lowercase().contains("blocked"), "{blocked:?}");
+        assert!(matches!(fetch(host), HostError::Unsigned { .. }));
+        let broken = open("{").unwrap_err().to_string();
+        assert!(broken.contains("policy.json"), "an unreadable policy is an error: {broken}");
+    }
+}

@@ -1,0 +1,538 @@
+//! Implements the node's volume operations, including sending and receiving volumes between nodes.
+//! A received volume becomes visible only once it is complete.
+
+use super::Host;
+use super::contents;
+use crate::error::HostError;
+use crate::host::traits::{self, Content, VolumeStatus};
+use crate::volumes::moves::MOVE;
+use crate::volumes::protocol::{Adder, Control, SILENCE_MAX, Sum, Transfer};
+use ::engine::host::volume::Volumes;
+use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
+use ::engine::{Engine, EngineError};
+use container::{Mount, MountKind};
+use scheduler::workload::{InstanceConfig, VolumeSeen};
+use serde::{Deserialize, Serialize};
+use service::VolumeFacts;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+/// Maximum total time spent measuring the sizes of volumes for one request.
+const LOOK_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum time spent measuring the size of one volume.
+const LOOK_EACH: Duration = Duration::from_millis(500);
+/// Size of one read or write, in bytes.
+const BLOCK_BYTES: usize = 256 * 1024;
+/// While a received volume archive is unpacked, the part already read is deallocated
+/// (`FALLOC_FL_PUNCH_HOLE`) in steps of this many bytes, so that the data does not take up disk
+/// space twice.
+const PUNCH_BYTES: u64 = 64 << 20;
+/// A volume transfer to this host is refused if it would leave less than 1/20 (`1 / FREE_SHARE`) of
+/// the disk free.
+const FREE_SHARE: u64 = 20;
+
+/// An error that aborted a volume transfer. Its message is sent to the other side of the transfer.
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Placeholder for the node name in the `shoal.moved-to` label. It is used when setting aside a
+/// volume that this host received in a move that was then cancelled.
+const GIVEN_UP: &str = "another node";
+
+/// Records which transfer created a volume that was received from another node. The record is
+/// removed when a container first uses the volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Arrival {
+    /// Id of the copy operation that created the volume.
+    copy: String,
+    /// Length and hash of the content.
+    sum: Sum,
+}
+
+fn arrival(volumes: &Volumes, name: &str) -> Option<Arrival> {
+    serde_json::from_str(&volumes.arrived(name)?).ok()
+}
+
+/// Lists the volumes that have data on this host.
+///
+/// A volume that was moved here is omitted until a container uses it, because the move may still be
+/// cancelled.
+///
+/// `before` holds the previous result. Its volumes stay listed even if they are now empty, so that
+/// the node does not republish the list whenever a volume is emptied and refilled.
+pub(super) fn with_data(engine: &Engine, before: &mut BTreeSet<String>) -> Result<Vec<String>, EngineError> {
+    let volumes = engine.volumes();
+    before.retain(|name| volumes.find(name).is_ok());
+    before.extend(volumes.with_data()?);
+    before.retain(|name| arrival(&volumes, name).is_none_or(|arrival| !arrival.copy.starts_with(MOVE)));
+    Ok(before.iter().cloned().collect())
+}
+
+/// Removes or renames an unused volume that was copied from another node, see
+/// [`crate::host::traits::Volumes::discard_arrival`](crate::host::traits::Volumes::discard_arrival).
+fn discard_arrival(engine: &Engine, volume: &str, copy: Option<&str>) -> Result<(), EngineError> {
+    let volumes = engine.volumes();
+    match (arrival(&volumes, volume), copy) {
+        (Some(arrival), Some(copy)) if arrival.copy == copy => volumes.remove(volume).map(drop)?,
+        (Some(arrival), None) if arrival.copy.starts_with(MOVE) => volumes.retire(volume, GIVEN_UP).map(drop)?,
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Returns the volumes of this host.
+fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
+    let volumes = engine.volumes();
+    let end = Instant::now() + LOOK_WITHIN;
+    let mut all = Vec::new();
+    for volume in volumes.list()? {
+        let usage = volumes.usage(&volume, end.min(Instant::now() + LOOK_EACH));
+        let users = volumes.users(&volume.name)?;
+        let containers: Vec<_> = users.iter().filter_map(|id| engine.load(id).ok()).collect();
+        let running = containers.iter().any(|container| container.state.status.is_active());
+        let ended = containers.iter().map(|container| container.state.finished.max(container.state.started)).max();
+        let used = if running { ::engine::host::clock::now() } else { ended.unwrap_or(0).max(usage.changed) };
+        all.push(VolumeSeen {
+            service: volume.labels.get(SERVICE).cloned().unwrap_or_default(),
+            moved_to: volume.labels.get(MOVED).cloned(),
+            name: volume.name,
+            running,
+            containers: containers.len(),
+            bytes: usage.bytes,
+            whole: usage.whole,
+            changed_ms: usage.changed / 1_000_000,
+            used_ms: used / 1_000_000,
+        });
+    }
+    Ok(all)
+}
+
+/// Marks a volume as moving to node `to`, so that no new container can start with it. If `to` is
+/// `None`, clears the mark. Returns true if a running container or an import still uses the marked
+/// volume.
+fn hold(engine: &Engine, volume: &str, to: Option<&str>) -> Result<bool, EngineError> {
+    let volumes = engine.volumes();
+    volumes.set_leaving(volume, to)?;
+    Ok(to.is_some() && (engine.running_with(volume)?.is_some() || volumes.is_importing(volume)))
+}
+
+/// Sends a volume to another node, where it is stored under the name `new`. `id` identifies this
+/// copy operation across retries.
+fn send(
+    engine: &Engine,
+    volume: &str,
+    (new, id): (&str, &str),
+    stream: UnixStream,
+    progress: &dyn Fn(u64, u64),
+) -> Result<(), Failure> {
+    let volumes = engine.volumes();
+    let found = volumes.find(volume)?;
+    if volumes.is_elsewhere(&found) {
+        return Err(
+            format!("the content of volume {volume} is on another file system: mount it on the other node").into()
+        );
+    }
+    let bytes = volumes.usage(&found, Instant::now() + LOOK_WITHIN).bytes;
+    let mut labels = found.labels;
+    labels.retain(|key, _| ![MOVED, MOVED_AT, ANONYMOUS].contains(&key.as_str()));
+    let mut talk = talk(stream)?;
+    talk.say(&Control::Receive { volume: new.to_owned(), copy: id.to_owned(), labels, bytes })?;
+    let Control::Have(have) = talk.word()? else {
+        return Err("protocol error: expected a `have` message from the receiver".into());
+    };
+    let mut sent = pass(&volumes, volume, &mut talk, have, bytes, progress);
+    if sent.is_err() && talk.is_changed() {
+        sent = pass(&volumes, volume, &mut talk, Sum::default(), bytes, progress);
+    }
+    match sent {
+        Ok(()) => Ok(talk.done()?),
+        // Sending failed, possibly because the receiving node aborted the transfer. If that node
+        // sent an error message first, report it instead of our own write error.
+        Err(error) => {
+            Err(talk.word().err().filter(|said| said.kind() == io::ErrorKind::Other).map_or(error, Failure::from))
+        }
+    }
+}
+
+fn talk(stream: UnixStream) -> io::Result<Transfer<UnixStream>> {
+    stream.set_read_timeout(Some(SILENCE_MAX))?;
+    stream.set_write_timeout(Some(SILENCE_MAX))?;
+    Ok(Transfer::new(stream))
+}
+
+fn pass(
+    volumes: &Volumes,
+    volume: &str,
+    talk: &mut Transfer<UnixStream>,
+    have: Sum,
+    about: u64,
+    progress: &dyn Fn(u64, u64),
+) -> Result<(), Failure> {
+    let out = Counted { out: talk.go_on(have)?, done: 0, about, progress };
+    let out = volumes.export(volume, BufWriter::with_capacity(BLOCK_BYTES, out))?;
+    Ok(out.into_inner().map_err(io::IntoInnerError::into_error)?.out.end()?)
+}
+
+/// A writer that reports its progress.
+struct Counted<'a, W> {
+    out: W,
+    done: u64,
+    about: u64,
+    progress: &'a dyn Fn(u64, u64),
+}
+
+impl<W: Write> Write for Counted<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.out.write(bytes)?;
+        self.done += count as u64;
+        (self.progress)(self.done, self.about.max(self.done));
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+/// Serves one request on `stream` to export, import or receive a volume.
+fn serve(engine: &Engine, stream: UnixStream) {
+    let Ok(mut talk) = talk(stream) else { return };
+    if let Err(error) = answer(engine, &mut talk) {
+        talk.refuse(error.to_string());
+    }
+}
+
+fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>) -> Result<(), Failure> {
+    let volumes = &engine.volumes();
+    match talk.word()? {
+        Control::Export { volume } => {
+            let out = volumes.export(&volume, BufWriter::with_capacity(BLOCK_BYTES, talk.send()))?;
+            Ok(out.into_inner().map_err(io::IntoInnerError::into_error)?.end()?)
+        }
+        Control::Import { volume, force } => {
+            let refuse_running = || match engine.running_with(&volume) {
+                Ok(Some(container)) if !force => {
+                    Err(Failure::from(::engine::volume::Error::Running { name: volume.clone(), container }))
+                }
+                found => found.map(drop).map_err(Failure::from),
+            };
+            refuse_running()?;
+            let mut part = volumes.part(&volume)?;
+            part.set_len(0)?;
+            let _ = io::copy(&mut talk.receive(), &mut part)?;
+            part.rewind()?;
+            refuse_running()?;
+            let imported = volumes.import_or_create(&volume, Unpacked::new(part, talk, None));
+            volumes.drop_part(&volume);
+            imported?;
+            Ok(talk.say(&Control::Done)?)
+        }
+        Control::Receive { volume, copy, labels, bytes } => receive(volumes, talk, &volume, copy, &labels, bytes),
+        word => Err(format!("protocol error: unexpected first message {word:?}").into()),
+    }
+}
+
+/// Receives a volume from another node. If the transfer fails, the partial data is kept so that the
+/// next attempt can resume.
+///
+/// An existing volume of the same name is replaced only if it is empty or was created by an earlier
+/// attempt of the same transfer. It is not touched until all data has arrived.
+fn receive(
+    volumes: &Volumes,
+    talk: &mut Transfer<UnixStream>,
+    volume: &str,
+    copy: String,
+    labels: &BTreeMap<String, String>,
+    about: u64,
+) -> Result<(), Failure> {
+    let taken = || format!("there is a volume {volume} already, with content of its own: choose another name");
+    let arrival = arrival(volumes, volume);
+    let found = volumes.find(volume).ok();
+    if let Some(found) = found.as_ref().filter(|_| arrival.is_none())
+        && !volumes.is_unused(found)?
+    {
+        return Err(taken().into());
+    }
+    let is_ours = arrival.as_ref().is_none_or(|arrival| arrival.copy == copy);
+    let whole = arrival.map(|arrival| arrival.sum);
+    let mut part = volumes.part(volume)?;
+    let have = match &whole {
+        Some(sum) => sum.clone(),
+        None => sum_of(&mut part, talk)?,
+    };
+    let free = receivable_bytes(&rustix::fs::fstatvfs(&part)?);
+    if whole.is_none() && about.saturating_sub(have.bytes) > free {
+        return Err(format!("volume {volume} has {about} bytes, and its disk here has {free} bytes free").into());
+    }
+    talk.say(&Control::Have(have.clone()))?;
+    let Control::From(from) = talk.word()? else { return Err("protocol error: expected a resume offset".into()) };
+    if from != 0 && from != have.bytes {
+        return Err("protocol error: the resume offset does not match the received data".into());
+    }
+    if let Some(sum) = whole {
+        if from == sum.bytes {
+            // The volume already arrived completely in an earlier attempt, but the sender missed
+            // the confirmation. Compare the checksums and confirm again.
+            volumes.drop_part(volume);
+            return match talk.receive().rest_to(&mut io::sink())? {
+                end if end == sum => Ok(talk.say(&Control::Done)?),
+                _ => Err(taken().into()),
+            };
+        }
+        if !is_ours {
+            return Err(taken().into());
+        }
+    }
+    part.set_len(from)?;
+    part.seek(SeekFrom::Start(from))?;
+    let end = talk.receive().rest_to(&mut part)?;
+    part.rewind()?;
+    if let Some(found) = &found {
+        // Check again that the existing volume may be replaced, because a container may have used
+        // it during the transfer.
+        let is_ours = self::arrival(volumes, volume).is_some_and(|arrival| arrival.copy == copy);
+        if volumes.is_importing(volume) || !(is_ours || volumes.is_unused(found)?) {
+            return Err(taken().into());
+        }
+        let _ = volumes.remove(volume)?;
+    }
+    let mark = serde_json::to_string(&Arrival { copy, sum: end.clone() })?;
+    let made = volumes.install(volume, labels, &mark, Unpacked::new(part, talk, Some(end)));
+    // Delete the received archive even if unpacking failed. Unpacking punches holes into the file,
+    // so a later attempt could not resume from it.
+    volumes.drop_part(volume);
+    let _ = made?;
+    Ok(talk.say(&Control::Done)?)
+}
+
+fn receivable_bytes(space: &rustix::fs::StatVfs) -> u64 {
+    if space.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
+        return 0;
+    }
+    space.f_bavail.saturating_sub(space.f_blocks / FREE_SHARE) * space.f_frsize
+}
+
+fn status(engine: &Engine, volume: &str, copy: &str) -> VolumeStatus {
+    let volumes = engine.volumes();
+    let found = volumes.find(volume).ok();
+    let is_taken = found.as_ref().is_some_and(|found| match arrival(&volumes, volume) {
+        Some(arrival) => arrival.copy != copy,
+        None => !volumes.is_unused(found).unwrap_or(false),
+    });
+    let data = &engine.roots().data;
+    let space = rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(data));
+    VolumeStatus {
+        content: contents::inspect(engine, volume).0,
+        bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + LOOK_EACH).bytes),
+        is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
+        is_taken,
+        free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
+    }
+}
+
+fn sum_of(part: &mut File, talk: &mut Transfer<UnixStream>) -> io::Result<Sum> {
+    part.rewind()?;
+    let (mut adder, mut block) = (Adder::default(), vec![0; BLOCK_BYTES]);
+    loop {
+        match part.read(&mut block)? {
+            0 => return Ok(adder.sum()),
+            count => adder.add(&block[..count]),
+        }
+        talk.busy()?;
+    }
+}
+
+/// A reader for unpacking a received volume archive from disk.
+///
+/// It frees the disk space of data that has been read, and sends keep-alives to the waiting sender.
+/// At end of file, it returns an error if the data does not match the expected checksum.
+struct Unpacked<'a> {
+    part: File,
+    talk: &'a mut Transfer<UnixStream>,
+    adder: Adder,
+    want: Option<Sum>,
+    at: u64,
+    punched: u64,
+}
+
+impl<'a> Unpacked<'a> {
+    fn new(part: File, talk: &'a mut Transfer<UnixStream>, want: Option<Sum>) -> Self {
+        Self { part, talk, adder: Adder::default(), want, at: 0, punched: 0 }
+    }
+}
+
+impl Read for Unpacked<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let count = self.part.read(out)?;
+        self.talk.busy()?;
+        if let Some(want) = &self.want {
+            self.adder.add(&out[..count]);
+            if count == 0 && !out.is_empty() && self.adder.sum() != *want {
+                return Err(io::Error::other("checksum mismatch: the received content is not what was sent"));
+            }
+        }
+        self.at += count as u64;
+        if self.at - self.punched >= PUNCH_BYTES {
+            use rustix::fs::FallocateFlags as Flags;
+            // Free the disk space of the part of the archive that has been unpacked. Ignore errors:
+            // if the file system cannot punch holes, the space is freed when the file is removed.
+            let _ = rustix::fs::fallocate(
+                &self.part,
+                Flags::PUNCH_HOLE | Flags::KEEP_SIZE,
+                self.punched,
+                self.at - self.punched,
+            );
+            self.punched = self.at;
+        }
+        Ok(count)
+    }
+}
+
+impl traits::Volumes for Host {
+    fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError> {
+        let source = instance.filled(&mount.source)?;
+        match mount.kind {
+            MountKind::Volume => self.engine.is_local_volume(&instance.filled_mount(mount)?).map_err(HostError::of),
+            MountKind::Bind => ::engine::host::volume::local::is_local(source.as_ref())
+                .map_err(|cause| HostError::Folder { path: source.into(), cause }),
+            MountKind::Tmpfs => Ok(false),
+        }
+    }
+
+    fn measure(&self, volume: &str) -> Result<VolumeFacts, HostError> {
+        let (bytes, changed) = self.engine.volumes().measure(volume).map_err(HostError::of)?;
+        Ok(VolumeFacts { bytes: Some(bytes), changed })
+    }
+
+    fn volumes(&self) -> Result<Vec<VolumeSeen>, HostError> {
+        seen(&self.engine).map_err(HostError::of)
+    }
+
+    fn is_data_missing(&self, volume: &str) -> bool {
+        let is_missing = contents::Contents::is_missing(&self.contents, &self.engine, volume);
+        if is_missing {
+            self.filled.lock().expect("the lock is not poisoned").remove(volume);
+        }
+        is_missing
+    }
+
+    fn expect_new_volume(&self, volume: &str) {
+        self.contents.lock().expect("the lock is not poisoned").record(&self.engine, volume, Content::Absent);
+    }
+
+    fn volume_status(&self, volume: &str, copy: &str) -> VolumeStatus {
+        status(&self.engine, volume, copy)
+    }
+
+    fn has_volume(&self, volume: &str) -> Result<bool, HostError> {
+        match self.engine.volumes().find(volume) {
+            Err(::engine::volume::Error::NotFound { .. }) => Ok(false),
+            found => found.map(|_| true).map_err(HostError::of),
+        }
+    }
+
+    fn remove_volume(&self, volume: &str) -> Result<(), HostError> {
+        match self.engine.volumes().remove(volume) {
+            Err(::engine::volume::Error::NotFound { .. }) => Ok(()),
+            other => other.map(drop).map_err(HostError::of),
+        }
+    }
+
+    fn hold_volume(&self, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
+        hold(&self.engine, volume, to).map_err(HostError::of)
+    }
+
+    fn held_volumes(&self) -> Result<BTreeMap<String, String>, HostError> {
+        self.engine.volumes().all_leaving().map_err(HostError::of)
+    }
+
+    fn discard_arrival(&self, volume: &str, copy: Option<&str>) -> Result<(), HostError> {
+        discard_arrival(&self.engine, volume, copy).map_err(HostError::of)
+    }
+
+    fn retire_volume(&self, volume: &str, to: &str) -> Result<String, HostError> {
+        // The volume may be empty when it moves back.
+        self.contents.lock().expect("the lock is not poisoned").record(&self.engine, volume, Content::Empty);
+        self.engine.volumes().retire(volume, to).map_err(HostError::of)
+    }
+
+    fn is_volume_busy(&self, volume: &str) -> bool {
+        let volumes = self.engine.volumes();
+        volumes.leaving(volume).is_some() || volumes.is_importing(volume)
+    }
+
+    fn volume_moved_to(&self, volume: &str) -> Result<Option<(String, u64)>, HostError> {
+        self.engine.volumes().moved_to(volume).map_err(HostError::of)
+    }
+
+    fn send_volume(
+        &self,
+        volume: &str,
+        new: &str,
+        id: &str,
+        stream: UnixStream,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<(), HostError> {
+        send(&self.engine, volume, (new, id), stream, progress).map_err(|cause| HostError::Engine { cause })
+    }
+
+    fn serve_volume(&self, stream: UnixStream) {
+        serve(&self.engine, stream);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ::engine::Roots;
+
+    /// Copies the volume named `data` from one engine to another, using `id` as the transfer id.
+    fn copy(from: &Engine, to: &Engine, id: &str) -> Result<(), String> {
+        let (near, far) = UnixStream::pair().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(move || serve(to, far));
+            send(from, "data", ("data", id), near, &|_, _| {}).map_err(|error| error.to_string())
+        })
+    }
+
+    #[test]
+    fn interrupted_copy_resumes_and_never_replaces_a_volume_in_use() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = |name: &str| Engine::open(&Roots::below(&folder.path().join(name))).unwrap();
+        let (from, to) = (engine("a"), engine("b"));
+        let volumes = from.volumes();
+        let volume = volumes.create("data", &BTreeMap::new(), &BTreeMap::new()).unwrap();
+        volumes.label("data", SERVICE, "db").unwrap();
+        std::fs::write(volumes.path(&volume).join("rows"), vec![7; 3 * BLOCK_BYTES]).unwrap();
+        // Simulate an interrupted transfer: the destination already holds the first part of the
+        // volume's tar archive.
+        let tar = volumes.export("data", Vec::new()).unwrap();
+        to.volumes().part("data").unwrap().write_all(&tar[..BLOCK_BYTES + 100]).unwrap();
+        copy(&from, &to, "move/data").unwrap();
+        let copied = to.volumes().find("data").unwrap();
+        let read = || std::fs::read(to.volumes().path(&copied).join("rows")).unwrap();
+        assert!(read() == vec![7; 3 * BLOCK_BYTES] && copied.labels[SERVICE] == "db");
+        let mut before = BTreeSet::new();
+        assert!(with_data(&to, &mut before).unwrap().is_empty(), "the move may still be cancelled");
+        // Repeat the transfer, as a sender would after a lost confirmation. The content is
+        // unchanged, so this succeeds with the same transfer id and with a different one.
+        copy(&from, &to, "move/data").unwrap();
+        copy(&from, &to, "7").unwrap();
+        // Change the source volume. A transfer with a different id must now be refused, while a
+        // retry with the original id replaces the destination volume.
+        std::fs::write(volumes.path(&volume).join("rows"), "new").unwrap();
+        assert!(copy(&from, &to, "7").unwrap_err().contains("content of its own"));
+        assert_eq!(read(), vec![7; 3 * BLOCK_BYTES]);
+        copy(&from, &to, "move/data").unwrap();
+        assert_eq!(read(), b"new");
+        std::fs::create_dir_all(folder.path().join("b/data/containers/c1")).unwrap();
+        to.volumes().acquire(&copied, "c1").unwrap();
+        assert_eq!(with_data(&to, &mut before).unwrap(), ["data"]);
+        assert!(copy(&from, &to, "move/data").unwrap_err().contains("content of its own"));
+        assert_eq!(read(), b"new");
+        std::fs::remove_file(to.volumes().path(&copied).join("rows")).unwrap();
+        assert_eq!(with_data(&to, &mut before).unwrap(), ["data"], "empty for a moment");
+    }
+}

@@ -1,0 +1,284 @@
+//! Measures this host's free CPU, memory and disk space, and its listening ports.
+//!
+//! The result, a [`HostCapacity`], is replicated to the nodes of the same site and is not stored on
+//! disk. It is published again only when a value changes by more than a threshold. These figures
+//! show actual usage; the scheduler tracks resource reservations separately.
+
+use crate::journal::{self, Subject};
+use p2p::Mesh;
+use p2p::table::{Body, Key, Scope, Table};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Minimum interval between two measurements of the host's free resources.
+pub const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Minimum interval between publishing changes in CPU or memory usage. These values fluctuate
+/// constantly, often on all hosts at once, and would otherwise flood the mesh with updates.
+pub const SOFT_EVERY: Duration = Duration::from_secs(30);
+/// Threshold for publishing a change in free memory or disk space, in thousandths of the total.
+pub const STEP: u64 = 50;
+/// Threshold for publishing a change in average CPU utilization, in thousandths.
+pub const CPU_STEP: u64 = 200;
+/// Maximum number of listening ports to report. If there are more, the lowest port numbers are
+/// reported.
+pub const PORTS_MAX: usize = 256;
+/// The pause after measuring the host's resources is at least this many times the CPU time that the
+/// measurement took. This limits the measuring to 0.5% of one CPU, even on hosts with many sockets.
+const COST: u32 = 200;
+/// The period over which CPU utilization is averaged: 30 seconds, in clock ticks of 10 ms.
+const MEAN_TICKS: u64 = 3_000;
+
+/// A host's total and free resources, stored in [`Table::CAPACITY`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct HostCapacity {
+    /// Format version, 1.
+    pub v: u32,
+    /// CPU architecture in OCI notation, such as `amd64`.
+    #[serde(default)]
+    pub arch: String,
+    /// Number of available CPUs.
+    #[serde(default)]
+    pub cpus: u32,
+    /// CPU utilization in thousandths, averaged over about 30 seconds.
+    #[serde(default)]
+    pub cpu_busy: u64,
+    /// Total memory, in bytes.
+    #[serde(default)]
+    pub memory_bytes: u64,
+    /// Available memory, in bytes.
+    #[serde(default)]
+    pub memory_free_bytes: u64,
+    /// Size of the file system that holds the data directory, in bytes.
+    #[serde(default)]
+    pub disk_bytes: u64,
+    /// Free space on the data directory's file system, in bytes.
+    #[serde(default)]
+    pub disk_free_bytes: u64,
+    /// TCP ports that programs of the host listen on, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<u16>,
+    /// Unknown fields written by a newer version, preserved unchanged.
+    #[serde(flatten)]
+    pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+/// Returns `part / whole` in thousandths, or 0 if `whole` is 0.
+pub(crate) fn thousandths(part: u64, whole: u64) -> u64 {
+    part.saturating_mul(1_000).checked_div(whole).unwrap_or(0)
+}
+
+impl HostCapacity {
+    /// Returns true if this sample differs from the last published one, `told`, in a way that must
+    /// be published immediately: listening ports, total capacity or free disk space.
+    fn moved_hard(&self, told: &Self) -> bool {
+        self.ports != told.ports
+            || (self.cpus, self.memory_bytes, self.disk_bytes) != (told.cpus, told.memory_bytes, told.disk_bytes)
+            || thousandths(self.disk_free_bytes.abs_diff(told.disk_free_bytes), self.disk_bytes) > STEP
+    }
+
+    /// Returns true if free memory or CPU utilization changed by more than its threshold.
+    fn moved_soft(&self, told: &Self) -> bool {
+        thousandths(self.memory_free_bytes.abs_diff(told.memory_free_bytes), self.memory_bytes) > STEP
+            || self.cpu_busy.abs_diff(told.cpu_busy) > CPU_STEP
+    }
+
+    /// Returns true if this sample has changed enough to be published. `told` is the last published
+    /// sample, and `ago` is the time since it was published.
+    #[must_use]
+    pub fn should_publish(&self, told: &Self, ago: Duration) -> bool {
+        self.moved_hard(told) || (ago >= SOFT_EVERY && self.moved_soft(told))
+    }
+}
+
+/// Parses the text of `/proc/meminfo` into (total, available) memory in bytes.
+fn memory(meminfo: &str) -> (u64, u64) {
+    let of = |name: &str| -> u64 {
+        let line = meminfo.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+        line.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap_or(0).saturating_mul(1024)
+    };
+    (of("MemTotal:"), of("MemAvailable:"))
+}
+
+/// Parses the (busy, total) ticks from `/proc/stat`, averaged over all of the host's CPUs. I/O wait
+/// counts as idle.
+fn ticks(stat: &str) -> (u64, u64) {
+    let line = stat.lines().find_map(|line| line.strip_prefix("cpu ")).unwrap_or_default();
+    let fields: Vec<u64> = line.split_whitespace().take(8).filter_map(|word| word.parse().ok()).collect();
+    let all: u64 = fields.iter().sum();
+    let idle: u64 = fields.iter().skip(3).take(2).sum();
+    let processors = stat.lines().filter(|line| line.starts_with("cpu")).count().saturating_sub(1).max(1) as u64;
+    ((all - idle) / processors, all / processors)
+}
+
+/// Samples this host's resource usage.
+struct Sampler {
+    folder: PathBuf,
+    before: Option<(u64, u64)>,
+    /// The moving average of CPU utilization, in millionths.
+    busy: u64,
+}
+
+impl Sampler {
+    fn new(folder: &Path) -> Self {
+        Self { folder: folder.to_owned(), before: None, busy: 0 }
+    }
+
+    /// Takes one sample. Values that cannot be read are zero.
+    fn look(&mut self) -> HostCapacity {
+        let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+        let (memory_bytes, memory_free_bytes) = memory(&read("/proc/meminfo"));
+        let disk = rustix::fs::statvfs(&self.folder).ok();
+        let disk = disk.map_or((0, 0), |disk| (disk.f_frsize * disk.f_blocks, disk.f_frsize * disk.f_bavail));
+        let cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
+        let cpu_busy = self.busy(ticks(&read("/proc/stat")));
+        HostCapacity {
+            v: 1,
+            arch: crate::host::architecture().to_owned(),
+            cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
+            cpu_busy,
+            memory_bytes,
+            memory_free_bytes,
+            disk_bytes: disk.0,
+            disk_free_bytes: disk.1,
+            ports: crate::host::listeners::ports().into_iter().take(PORTS_MAX).collect(),
+            extra: BTreeMap::new(),
+        }
+    }
+
+    /// Updates and returns the average CPU utilization, in thousandths. The first sample covers the
+    /// time since boot.
+    fn busy(&mut self, now: (u64, u64)) -> u64 {
+        let before = self.before.replace(now).unwrap_or_default();
+        let (busy, all) = (now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
+        let part = thousandths(busy, all).min(1_000) * 1_000;
+        let worth = all.min(MEAN_TICKS);
+        self.busy = (self.busy * (MEAN_TICKS - worth) + part * worth) / MEAN_TICKS;
+        self.busy / 1_000
+    }
+}
+
+/// Returns the CPU time used by this thread, for measuring the cost of taking a sample. Elapsed
+/// time would overstate that cost on a busy host.
+fn processor_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
+}
+
+/// Publishes this host's free resources while the node runs.
+pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
+    let key = Key { scope: Scope::Site(site), ..Key::owned(Table::CAPACITY, mesh.id(), "") };
+    let mut look = Sampler::new(&folder);
+    let mut told: Option<(HostCapacity, Instant)> = None;
+    let mut said = String::new();
+    loop {
+        let looked = tokio::task::spawn_blocking(move || {
+            let began = processor_time();
+            let means = look.look();
+            (look, means, processor_time().saturating_sub(began))
+        });
+        let Ok((again, means, cost)) = looked.await else { return };
+        look = again;
+        if told.as_ref().is_none_or(|(before, at)| means.should_publish(before, at.elapsed())) {
+            let body = Body::json(&means).expect("the value serializes to JSON");
+            match mesh.put(key.clone(), body).await {
+                Ok(_) => told = Some((means, Instant::now())),
+                // Publishing this host's free resources can fail if the disk is full. It is tried
+                // again after the next measurement.
+                Err(error) => {
+                    let text = format!("failed to publish this host's free resources: {error}");
+                    if text != said {
+                        journal::fault("means", Subject::Node(&mesh.id().to_string()), &text);
+                        said = text;
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(LOOK_EVERY.max(cost * COST)).await;
+    }
+}
+
+/// Returns the published resources of the nodes in this site, by node id.
+pub(crate) async fn of_all(mesh: &Mesh) -> Result<BTreeMap<String, HostCapacity>, p2p::mesh::Error> {
+    let rows = mesh.rows(Table::CAPACITY).await?;
+    let read = |row: &p2p::table::Row| Some((row.key.owner()?.to_string(), row.body.parse::<HostCapacity>().ok()?));
+    Ok(rows.iter().filter_map(read).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GB: u64 = 1 << 30;
+
+    fn means() -> HostCapacity {
+        HostCapacity {
+            v: 1,
+            cpus: 4,
+            cpu_busy: 200,
+            memory_bytes: 100 * GB,
+            memory_free_bytes: 50 * GB,
+            disk_bytes: 1_000 * GB,
+            disk_free_bytes: 500 * GB,
+            ports: vec![22, 80],
+            ..HostCapacity::default()
+        }
+    }
+
+    #[test]
+    fn small_changes_are_ignored_and_volatile_ones_are_rate_limited() {
+        let told = means();
+        let (soon, later) = (Duration::from_secs(2), SOFT_EVERY);
+        let judge = |change: fn(&mut HostCapacity)| {
+            let mut now = means();
+            change(&mut now);
+            (now.should_publish(&told, soon), now.should_publish(&told, later))
+        };
+        assert_eq!(judge(|_| ()), (false, false));
+        assert_eq!(judge(|now| now.memory_free_bytes -= 5 * GB), (false, false));
+        assert_eq!(judge(|now| now.memory_free_bytes -= 6 * GB), (false, true));
+        assert_eq!(judge(|now| now.cpu_busy += 200), (false, false));
+        assert_eq!(judge(|now| now.cpu_busy += 201), (false, true));
+        assert_eq!(judge(|now| now.disk_free_bytes -= 50 * GB), (false, false));
+        assert_eq!(judge(|now| now.disk_free_bytes -= 51 * GB), (true, true));
+        assert_eq!(judge(|now| now.ports.push(443)), (true, true));
+        assert_eq!(judge(|now| now.memory_bytes *= 2), (true, true));
+    }
+
+    #[test]
+    fn the_kernels_tables_are_read() {
+        let meminfo = "MemTotal:       24577000 kB\nMemFree:  1 kB\nMemAvailable:   12000000 kB\n";
+        assert_eq!(memory(meminfo), (24_577_000 * 1024, 12_000_000 * 1024));
+        assert_eq!(memory("nonsense"), (0, 0));
+        assert_eq!(ticks("cpu  10 20 30 400 40 0 5 5 7 0\ncpu0 1 1 1 1\n"), (70, 510));
+        assert_eq!(ticks("cpu  10 20 30 400 40 0 5 5 7 0\ncpu0 1\ncpu1 1\nintr 5\n"), (35, 255));
+        assert_eq!(ticks(""), (0, 0));
+    }
+
+    #[test]
+    fn cpu_utilization_is_a_moving_average() {
+        let mut look = Sampler::new(Path::new("/"));
+        assert_eq!(look.busy((1_000, 10_000)), 100);
+        assert_eq!(look.busy((1_000, 10_000)), 100, "no time passed");
+        assert_eq!(look.busy((1_200, 10_200)), 160, "two busy seconds of thirty");
+        let mut often = look.busy;
+        for second in 1..=30 {
+            often = look.busy((1_200, 10_200 + second * 100));
+        }
+        assert_eq!(often, 57, "30 idle seconds, sampled every second");
+        look.busy = 160_000;
+        look.before = Some((0, 0));
+        assert_eq!(look.busy((0, 3_000)), 0, "30 idle seconds, sampled once");
+        let real = Sampler::new(Path::new("/")).look();
+        assert!(real.memory_bytes > 0 && real.disk_bytes > 0 && real.cpus > 0, "{real:?}");
+    }
+
+    #[test]
+    fn a_row_of_a_newer_build_keeps_its_fields() {
+        let row: HostCapacity = serde_json::from_str(r#"{"v":2,"arch":"amd64","gpus":3}"#).unwrap();
+        assert_eq!(serde_json::to_value(&row).unwrap()["gpus"], 3);
+    }
+}

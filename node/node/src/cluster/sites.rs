@@ -1,0 +1,265 @@
+//! Publishes the total and free resources of each site (a group of nearby nodes) to the other
+//! sites.
+//!
+//! Per-host measurements ([`HostCapacity`]) are replicated only within a site. In each site, the
+//! live member with the lowest id adds them up and publishes a [`Summary`] to the whole mesh. A
+//! mesh with a single site publishes no summary.
+
+use super::capacity::{self, CPU_STEP, HostCapacity, STEP, thousandths};
+use crate::journal::{self, Subject};
+use p2p::Mesh;
+use p2p::membership::{Liveness, Member, Role};
+use p2p::table::{Body, Key, Table};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Interval at which the site's summary is recomputed.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// The total and free resources of a site's hosts, stored in [`Table::SITE_SUMMARY`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SiteCapacity")]
+#[schemars(extend("x-public" = true))]
+pub struct Summary {
+    /// Format version, 1.
+    pub v: u32,
+    /// The site's name.
+    pub site: String,
+    /// Number of hosts included in the summary. A node publishes 0 to retract its summary when it
+    /// is no longer responsible for summarizing its site.
+    #[serde(default)]
+    pub nodes: usize,
+    /// Total number of CPUs.
+    #[serde(default)]
+    pub cpus: u64,
+    /// Average CPU utilization, in thousandths.
+    #[serde(default)]
+    pub cpu_busy: u64,
+    /// Total memory, in bytes.
+    #[serde(default)]
+    pub memory_bytes: u64,
+    /// Total available memory, in bytes.
+    #[serde(default)]
+    pub memory_free_bytes: u64,
+    /// The most memory available on any single host, in bytes.
+    #[serde(default)]
+    pub memory_free_most_bytes: u64,
+    /// Total size of the file systems that hold the data directories, in bytes.
+    #[serde(default)]
+    pub disk_bytes: u64,
+    /// Total free disk space, in bytes.
+    #[serde(default)]
+    pub disk_free_bytes: u64,
+    /// Unknown fields written by a newer version, preserved unchanged.
+    #[serde(flatten)]
+    pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+impl Summary {
+    /// Adds up the measurements of a site's hosts.
+    #[must_use]
+    pub fn of<'a>(site: &str, hosts: impl Iterator<Item = &'a HostCapacity>) -> Self {
+        let mut sum = Self { v: 1, site: site.to_owned(), ..Self::default() };
+        let mut busy = 0u64;
+        for host in hosts {
+            let cpus = u64::from(host.cpus);
+            sum.nodes += 1;
+            sum.cpus += cpus;
+            busy = busy.saturating_add(cpus.saturating_mul(host.cpu_busy));
+            sum.memory_bytes = sum.memory_bytes.saturating_add(host.memory_bytes);
+            sum.memory_free_bytes = sum.memory_free_bytes.saturating_add(host.memory_free_bytes);
+            sum.memory_free_most_bytes = sum.memory_free_most_bytes.max(host.memory_free_bytes);
+            sum.disk_bytes = sum.disk_bytes.saturating_add(host.disk_bytes);
+            sum.disk_free_bytes = sum.disk_free_bytes.saturating_add(host.disk_free_bytes);
+        }
+        sum.cpu_busy = busy.checked_div(sum.cpus).unwrap_or(0);
+        sum
+    }
+
+    /// Returns true if this summary has changed enough to be published again. `told` is the last
+    /// published summary. The same thresholds apply as in [`HostCapacity::should_publish`].
+    #[must_use]
+    pub fn should_publish(&self, told: &Self) -> bool {
+        let size = |of: &Self| (of.nodes, of.cpus, of.memory_bytes, of.disk_bytes);
+        let moved = |now: u64, then: u64, all: u64| thousandths(now.abs_diff(then), all) > STEP;
+        size(self) != size(told)
+            || moved(self.memory_free_bytes, told.memory_free_bytes, self.memory_bytes)
+            || moved(self.memory_free_most_bytes, told.memory_free_most_bytes, self.memory_bytes)
+            || moved(self.disk_free_bytes, told.disk_free_bytes, self.disk_bytes)
+            || self.cpu_busy.abs_diff(told.cpu_busy) > CPU_STEP
+    }
+}
+
+/// Returns the member responsible for publishing a site's resource summary. Among the site's live
+/// members with write access, this is the one with the lowest id.
+fn reporter<'a>(members: &'a [Member], site: &str) -> Option<&'a Member> {
+    members
+        .iter()
+        .filter(|member| member.site == site && member.liveness == Liveness::Alive && member.role >= Role::Member)
+        .min_by_key(|member| member.id)
+}
+
+/// Returns the summary that this node should publish now, if any. `told` is the last one it
+/// published.
+fn due(
+    members: &[Member],
+    site: &str,
+    means: &BTreeMap<String, HostCapacity>,
+    told: Option<&Summary>,
+) -> Option<Summary> {
+    let sites: BTreeSet<&str> = members.iter().map(|member| member.site.as_str()).collect();
+    let speaks = sites.len() > 1 && reporter(members, site).is_some_and(|member| member.is_self);
+    let hosts = means.values().filter(|_| speaks);
+    let now = Summary::of(site, hosts);
+    match told {
+        Some(told) => now.should_publish(told).then_some(now),
+        None => (now.nodes > 0).then_some(now),
+    }
+}
+
+/// Publishes the site's summary whenever this node is responsible for it, until the node stops.
+pub(crate) async fn follow(mesh: Mesh, site: String) {
+    let key = Key::owned(Table::SITE_SUMMARY, mesh.id(), "");
+    let mut told: Option<Summary> = None;
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let (Ok(members), Ok(means)) = (mesh.members().await, capacity::of_all(&mesh).await) else { return };
+        let Some(now) = due(&members, &site, &means, told.as_ref()) else { continue };
+        let body = Body::json(&now).expect("the value serializes to JSON");
+        match mesh.put(key.clone(), body).await {
+            Ok(_) => told = Some(now),
+            Err(error) => journal::fault(
+                "site",
+                Subject::Site(&site),
+                &format!("failed to publish the site's free resources: {error}"),
+            ),
+        }
+    }
+}
+
+/// A site and its current status.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct SiteView {
+    /// The site's name.
+    pub name: String,
+    /// True if the node that serves this API request belongs to this site.
+    pub is_own: bool,
+    /// Number of members.
+    pub members: usize,
+    /// Number of live members.
+    pub alive: usize,
+    /// Median round-trip time from the node that serves this API request to the site's members, in
+    /// µs.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub rtt_us: Option<u64>,
+    /// The total and free resources of the site's hosts.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub summary: Option<Summary>,
+}
+
+/// Builds one view per site, sorted by name. `own` is the locally computed summary of this node's
+/// site.
+fn views(members: &[Member], own: Summary, told: &[(p2p::NodeId, Summary)]) -> Vec<SiteView> {
+    let mut sites: BTreeMap<&str, SiteView> = BTreeMap::new();
+    for member in members {
+        let name = member.site.clone();
+        let site = sites.entry(&member.site).or_insert_with(|| SiteView {
+            is_own: name == own.site,
+            name,
+            members: 0,
+            alive: 0,
+            rtt_us: None,
+            summary: None,
+        });
+        site.members += 1;
+        site.alive += usize::from(member.liveness == Liveness::Alive);
+    }
+    for (name, site) in &mut sites {
+        let of_site = members.iter().filter(|member| member.site == *name && !member.is_self);
+        let mut trips: Vec<u64> = of_site.filter_map(|member| member.rtt_us).collect();
+        trips.sort_unstable();
+        site.rtt_us = trips.get(trips.len() / 2).copied();
+        // Several nodes may have published a summary of this site over time. Prefer the one from
+        // the node that is currently responsible.
+        let reporter = reporter(members, name).map(|member| member.id);
+        let said = told.iter().filter(|(_, summary)| summary.site == *name && summary.nodes > 0);
+        let said = said.max_by_key(|(node, _)| Some(*node) == reporter).map(|(_, summary)| summary.clone());
+        site.summary = if site.is_own { Some(own.clone()).filter(|own| own.nodes > 0) } else { said };
+    }
+    sites.into_values().collect()
+}
+
+/// Returns all sites of the mesh.
+pub(crate) async fn all(mesh: &Mesh) -> Result<Vec<SiteView>, p2p::mesh::Error> {
+    let members = mesh.members().await?;
+    let site = members.iter().find(|member| member.is_self).map(|me| me.site.clone()).unwrap_or_default();
+    let own = Summary::of(&site, capacity::of_all(mesh).await?.values());
+    let rows = mesh.rows(Table::SITE_SUMMARY).await?;
+    let told: Vec<(p2p::NodeId, Summary)> =
+        rows.iter().filter_map(|row| Some((row.key.owner()?, row.body.parse().ok()?))).collect();
+    Ok(views(&members, own, &told))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GB: u64 = 1 << 30;
+
+    fn member(id: u64, site: &str, rtt_us: Option<u64>) -> Member {
+        serde_json::from_value(serde_json::json!({
+            "id": format!("{id:016x}"), "name": format!("n{id}"), "site": site, "role": "member", "liveness": "alive",
+            "addresses": [], "labels": {}, "epoch": 1, "version": "", "feature_level": 1, "is_self": id == 1,
+            "connected": true, "rtt_us": rtt_us, "clock_offset_ms": null, "since_ms": 0,
+        }))
+        .unwrap()
+    }
+
+    fn host(free: u64, busy: u64) -> HostCapacity {
+        HostCapacity {
+            v: 1,
+            cpus: 2,
+            cpu_busy: busy,
+            memory_bytes: 10 * GB,
+            memory_free_bytes: free * GB,
+            ..HostCapacity::default()
+        }
+    }
+
+    #[test]
+    fn lowest_live_member_publishes_the_summary_only_if_other_sites_exist() {
+        let means = BTreeMap::from([("a".to_owned(), host(4, 100)), ("b".to_owned(), host(6, 300))]);
+        let mut members = vec![member(1, "here", None), member(2, "here", None)];
+        assert_eq!(due(&members, "here", &means, None), None, "there is no other site");
+        members.push(member(3, "far", None));
+        let told = due(&members, "here", &means, None).unwrap();
+        assert_eq!((told.nodes, told.cpus, told.cpu_busy), (2, 4, 200));
+        assert_eq!((told.memory_free_bytes, told.memory_free_most_bytes), (10 * GB, 6 * GB));
+        assert_eq!(due(&members, "here", &means, Some(&told)), None, "nothing changed");
+        let fuller = BTreeMap::from([("a".to_owned(), host(4, 100)), ("b".to_owned(), host(4, 300))]);
+        assert!(due(&members, "here", &fuller, Some(&told)).is_some());
+        members.insert(0, member(0, "here", None));
+        let taken_back = due(&members, "here", &means, Some(&told)).unwrap();
+        assert_eq!(taken_back.nodes, 0, "another member reports now");
+        assert_eq!(due(&members, "here", &means, Some(&taken_back)), None);
+    }
+
+    #[test]
+    fn site_view_uses_the_current_reporter_and_median_rtt() {
+        let members = [
+            member(1, "here", None),
+            member(4, "far", Some(9_000)),
+            member(5, "far", Some(7_000)),
+            member(6, "far", Some(80_000)),
+        ];
+        let said = |nodes| Summary { nodes, ..Summary::of("far", std::iter::empty()) };
+        let told = [(p2p::NodeId(4), said(3)), (p2p::NodeId(5), said(2)), (p2p::NodeId(6), said(0))];
+        let sites = views(&members, Summary::of("here", [host(1, 1)].iter()), &told);
+        let [far, here] = &sites[..] else { panic!("{sites:?}") };
+        assert_eq!((far.members, far.rtt_us, far.summary.as_ref().map(|told| told.nodes)), (3, Some(9_000), Some(3)));
+        assert!(here.is_own && here.summary.as_ref().is_some_and(|own| own.nodes == 1));
+    }
+}

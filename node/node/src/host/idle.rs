@@ -1,0 +1,196 @@
+//! A fake container engine for tests.
+
+use super::traits::{
+    Containers, Engine, FileContent, Images, LocalContainer, Network, Proxy, ReadPart, Running, VolumeStatus, Volumes,
+};
+use crate::error::{HostError, StartError};
+use container::{ContainerConfig, Mount};
+use ipnet::{Ipv4Net, Ipv6Net};
+use oci::Digest;
+use scheduler::exec::Ask;
+use scheduler::mirror::{Policy, Report};
+use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
+use service::VolumeFacts;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A fake engine that claims to have every image and runs no containers.
+#[derive(Debug, Default)]
+pub(crate) struct Idle {
+    /// Number of mirror runs in progress.
+    pub(crate) copying: AtomicUsize,
+    /// The value that `inventory` returns. Tests set it to simulate the host's images, networks and
+    /// volumes.
+    pub(crate) inventory: Mutex<Option<Inventory>>,
+}
+
+fn cannot<T>() -> Result<T, HostError> {
+    Err(HostError::of(io::Error::other("an idle engine does nothing")))
+}
+
+impl Engine for Idle {
+    fn roots(&self) -> Option<engine::Roots> {
+        None
+    }
+
+    fn inventory(&self) -> Option<Inventory> {
+        self.inventory.lock().unwrap().clone()
+    }
+}
+
+impl Proxy for Idle {
+    fn proxy_folder(&self) -> Option<PathBuf> {
+        None
+    }
+    fn proxy_program(&self) -> Result<PathBuf, HostError> {
+        cannot()
+    }
+    fn running(&self) -> Result<Vec<LocalContainer>, HostError> {
+        Ok(Vec::new())
+    }
+    fn watch_running(&self, _: Box<dyn Fn(bool) -> bool + Send>) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn offer_ports(&self, _: &BTreeSet<u16>, _: &BTreeSet<u16>) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn requested_ports(&self, _: &BTreeSet<u16>) -> BTreeSet<u16> {
+        BTreeSet::new()
+    }
+    fn set_routed(&self, _: &BTreeSet<routes::upstream::Endpoint>) {}
+}
+
+impl Images for Idle {
+    fn has_image(&self, _: &str) -> bool {
+        true
+    }
+    fn resolve(&self, _: &str) -> Result<Digest, HostError> {
+        cannot()
+    }
+    fn pull(&self, _: &str) -> Result<(), StartError> {
+        Ok(())
+    }
+    fn holds(&self, _: &str) -> Option<String> {
+        None
+    }
+    fn protect_images(&self, _: &std::collections::BTreeSet<String>) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn blob(&self, _: &str, _: u64, _: u64) -> Result<Vec<u8>, HostError> {
+        cannot()
+    }
+    fn fetch(&self, _: &str, _: &str, _: ReadPart<'_>) -> Result<(), HostError> {
+        cannot()
+    }
+    /// Simulates a mirror job that never finishes: blocks until the job is cancelled.
+    fn mirror(&self, _: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
+        self.copying.fetch_add(1, Ordering::SeqCst);
+        while !unwanted() {
+            std::thread::yield_now();
+        }
+        self.copying.fetch_sub(1, Ordering::SeqCst);
+        Err(HostError::Unwanted)
+    }
+}
+
+impl Containers for Idle {
+    fn check_template(&self, _: &ContainerConfig) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn missing_source(&self, _: &InstanceConfig) -> Option<String> {
+        None
+    }
+    fn start(&self, _: &InstanceConfig, _: &[FileContent]) -> Result<String, StartError> {
+        Ok(cannot()?)
+    }
+    fn stop(&self, _: &str, _: u64) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn remove(&self, _: &str) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn list(&self, _: &str) -> Result<Vec<(String, String, Observed)>, HostError> {
+        Ok(Vec::new())
+    }
+    fn logs(&self, _: &str, _: &LogQuery) -> Result<LogPart, HostError> {
+        Ok(LogPart::default())
+    }
+    fn terminal(&self, _: &Ask) -> Result<Running, HostError> {
+        cannot()
+    }
+
+    fn exec(&self, _: &str, _: &Ask) -> Result<Running, HostError> {
+        cannot()
+    }
+}
+
+impl Volumes for Idle {
+    fn keeps(&self, _: &InstanceConfig, _: &Mount) -> Result<bool, HostError> {
+        Ok(true)
+    }
+    fn measure(&self, _: &str) -> Result<VolumeFacts, HostError> {
+        Ok(VolumeFacts::default())
+    }
+    fn volumes(&self) -> Result<Vec<VolumeSeen>, HostError> {
+        Ok(Vec::new())
+    }
+    fn is_data_missing(&self, _: &str) -> bool {
+        false
+    }
+    fn expect_new_volume(&self, _: &str) {}
+    fn volume_status(&self, _: &str, _: &str) -> VolumeStatus {
+        VolumeStatus::default()
+    }
+    fn has_volume(&self, _: &str) -> Result<bool, HostError> {
+        Ok(false)
+    }
+    fn remove_volume(&self, _: &str) -> Result<(), HostError> {
+        cannot()
+    }
+    fn hold_volume(&self, _: &str, _: Option<&str>) -> Result<bool, HostError> {
+        cannot()
+    }
+    fn held_volumes(&self) -> Result<BTreeMap<String, String>, HostError> {
+        Ok(BTreeMap::new())
+    }
+    fn discard_arrival(&self, _: &str, _: Option<&str>) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn retire_volume(&self, _: &str, _: &str) -> Result<String, HostError> {
+        cannot()
+    }
+    fn is_volume_busy(&self, _: &str) -> bool {
+        false
+    }
+    fn volume_moved_to(&self, _: &str) -> Result<Option<(String, u64)>, HostError> {
+        Ok(None)
+    }
+    fn send_volume(&self, _: &str, _: &str, _: &str, _: UnixStream, _: &dyn Fn(u64, u64)) -> Result<(), HostError> {
+        cannot()
+    }
+    fn serve_volume(&self, _: UnixStream) {}
+}
+
+/// The fake engine has no overlay network.
+impl Network for Idle {
+    fn claim(&self, _: &[(Ipv4Net, Ipv6Net)]) -> Result<Option<(Ipv4Net, u64)>, HostError> {
+        Ok(None)
+    }
+    fn route(&self, _: &Traffic) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn sweep(&self) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn tend(&self) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn rest(&self) {}
+    fn unroute(&self) -> Result<(), HostError> {
+        Ok(())
+    }
+}

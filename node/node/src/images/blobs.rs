@@ -1,0 +1,228 @@
+//! Fetches images from peers, and serves them to peers.
+//!
+//! Blobs are requested in parts, round-robin from all peers that have the image, and are verified
+//! by the local store. A peer that fails is not asked again during that fetch, unless it is the
+//! last one and only slow.
+
+use crate::error::{HolderError, HostError};
+use crate::host::traits::Images;
+use crate::{blocking, calls};
+use futures::future::BoxFuture;
+use oci::Digest;
+use p2p::Mesh;
+use p2p::membership::{Liveness, Member, Role};
+use p2p::mesh::{Error, Refusal};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use thiserror::Error;
+use tracing::debug;
+
+/// The image transfer protocol. A request is a [`Want`] as JSON. The response is blob data, or a
+/// descriptor as JSON (empty if the peer lacks the image).
+pub const PROTOCOL: &str = "/shoal/blob/1";
+/// Timeout for a peer to answer whether it has an image.
+const FIND_WITHIN: Duration = Duration::from_secs(2);
+/// Maximum number of times to ask the peers whether they have an image. The query is repeated if no
+/// peer has the image but some did not respond, because those may be busy or still connecting.
+const FIND_ROUNDS: usize = 4;
+/// Delay between two rounds of asking peers for an image.
+const FIND_AGAIN: Duration = Duration::from_millis(500);
+/// Maximum number of blob bytes fetched in one request. This is well below the message size limit
+/// for requests between nodes.
+const PART_BYTES: u64 = 1 << 20;
+/// Timeout for downloading one chunk of a blob when other peers also have the image. A peer that
+/// exceeds it is not used for the rest of the download.
+const OTHERS_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum number of attempts to download one chunk of a blob. They give the last peer two
+/// minutes, because it may first have to write the blob of a layer that it built.
+const TRIES: usize = 12;
+
+/// An image request from one node to another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Want {
+    /// Requests the descriptor that an image name resolves to.
+    Image {
+        /// The image name, as written in the service.
+        image: String,
+    },
+    /// Requests a byte range of a blob.
+    Part {
+        digest: String,
+        /// Start of the range, in bytes.
+        offset: u64,
+        /// Maximum length of the range.
+        bytes: u64,
+    },
+}
+
+/// Registers the handler that serves this host's images to peers.
+pub(crate) async fn serve(mesh: &Mesh, images: Arc<dyn Images>) -> Result<(), Error> {
+    let asked = mesh.clone();
+    mesh.serve(
+        PROTOCOL,
+        Arc::new(move |peer, bytes| {
+            let (images, mesh) = (Arc::clone(&images), asked.clone());
+            Box::pin(async move {
+                if mesh.role(peer).await? < Role::Member {
+                    return Err(Refusal::new(format!("node {peer} may only read and cannot fetch images")));
+                }
+                let answer: Result<Vec<u8>, HostError> = match calls::read::<Want>(&bytes)? {
+                    Want::Image { image } => {
+                        blocking(move || Ok(images.holds(&image).unwrap_or_default().into_bytes())).await
+                    }
+                    Want::Part { digest, offset, bytes } => {
+                        blocking(move || images.blob(&digest, offset, bytes.min(PART_BYTES))).await
+                    }
+                };
+                Ok(answer?)
+            })
+        }),
+    )
+    .await
+}
+
+/// The peers that have a given image. Download requests go to them in round-robin order.
+struct Holders {
+    mesh: Mesh,
+    peers: Mutex<Vec<p2p::NodeId>>,
+    turn: AtomicUsize,
+}
+
+impl Holders {
+    /// Requests one chunk of a blob from `peer`. Uses the short timeout [`OTHERS_WITHIN`] if the
+    /// peer is down, or if other peers could supply the chunk instead (`others`). Otherwise uses
+    /// the normal request timeout.
+    async fn part(&self, peer: p2p::NodeId, others: bool, want: Vec<u8>) -> Result<Vec<u8>, Error> {
+        let mut call = std::pin::pin!(self.mesh.call(peer, PROTOCOL, want));
+        loop {
+            if let Ok(answer) = tokio::time::timeout(OTHERS_WITHIN, &mut call).await {
+                return answer;
+            }
+            if others || self.is_down(peer).await {
+                let reason = format!("no part within {} s", OTHERS_WITHIN.as_secs());
+                return Err(Error::Call { peer, protocol: PROTOCOL.to_owned(), reason });
+            }
+        }
+    }
+
+    async fn is_down(&self, peer: p2p::NodeId) -> bool {
+        let down = |member: &Member| member.id == peer && matches!(member.liveness, Liveness::Down | Liveness::Left);
+        self.mesh.members().await.is_ok_and(|members| members.iter().any(down))
+    }
+
+    /// Downloads up to [`PART_BYTES`] of a blob from the start of `range`. If a peer fails, removes
+    /// it from the list and tries the next one.
+    async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
+        let asked = (range.end - range.start).min(PART_BYTES);
+        let want = Want::Part { digest: digest.to_string(), offset: range.start, bytes: asked };
+        let want = serde_json::to_vec(&want).expect("the value serializes to JSON");
+        let mut failed = HolderError::NoneLeft;
+        for _ in 0..TRIES {
+            let (peer, others) = {
+                let peers = self.peers.lock().expect("the lock is not poisoned");
+                let Some(count) = std::num::NonZero::new(peers.len()) else { return Err(failed) };
+                (peers[self.turn.fetch_add(1, Ordering::Relaxed) % count], count.get() > 1)
+            };
+            let answer = self.part(peer, others, want.clone()).await;
+            let is_slow = matches!(answer, Err(Error::Call { .. })) && !self.is_down(peer).await;
+            failed = match answer {
+                Ok(part) if !part.is_empty() && part.len() as u64 <= asked => return Ok(part),
+                Ok(part) => HolderError::Length { peer, sent: part.len(), asked },
+                Err(error) => error.into(),
+            };
+            let mut peers = self.peers.lock().expect("the lock is not poisoned");
+            if !is_slow || peers.len() > 1 {
+                debug!(%peer, "dropping a peer as image source: {failed}");
+                peers.retain(|other| *other != peer);
+            }
+        }
+        Err(failed)
+    }
+}
+
+/// Failure to get an image from other nodes.
+#[derive(Debug, Error)]
+pub(crate) enum FetchError {
+    /// Every other node said that it lacks the image.
+    #[error("no peer holds it")]
+    NotHeld,
+    /// No peer reported having the image, and some did not answer.
+    #[error("fetching from peers: {count} did not answer")]
+    Silent {
+        /// Number of peers that did not respond.
+        count: usize,
+    },
+    /// The mesh has stopped.
+    #[error("fetching from peers: {0}")]
+    Mesh(#[from] Error),
+    /// Downloading the image from the peers failed, or storing it on this host failed.
+    #[error("fetching from peers: {0}")]
+    Host(#[from] HostError),
+}
+
+/// Asks all live peers to resolve an image name. Returns the peers grouped by descriptor, and the
+/// number that did not answer.
+async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
+    let ask = serde_json::to_vec(&Want::Image { image: image.to_owned() }).expect("the value serializes to JSON");
+    let members = mesh.members().await?;
+    // Ask only peers that are not known to be down and that have at least the `Member` role.
+    // Read-only nodes are not trusted as a source of images.
+    let lives =
+        |member: &Member| member.role >= Role::Member && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
+    let asked = members.into_iter().filter(|member| !member.is_self && lives(member)).map(|member| {
+        let call = mesh.call(member.id, PROTOCOL, ask.clone());
+        async move {
+            let answer = tokio::time::timeout(FIND_WITHIN, call).await.ok()?.ok()?;
+            Some((String::from_utf8(answer).ok()?, member.id))
+        }
+    });
+    let mut found: BTreeMap<String, Vec<p2p::NodeId>> = BTreeMap::new();
+    let mut silent = 0;
+    for answer in futures::future::join_all(asked).await {
+        match answer {
+            Some((target, peer)) if !target.is_empty() => found.entry(target).or_default().push(peer),
+            Some(_) => {}
+            None => silent += 1,
+        }
+    }
+    Ok((found, silent))
+}
+
+/// Asks all live peers to resolve an image name, and returns the most common OCI descriptor as
+/// JSON. Returns `None` if no peer has the image.
+pub(crate) async fn held(mesh: &Mesh, image: &str) -> Option<String> {
+    let (found, _) = find(mesh, image).await.ok()?;
+    found.into_iter().max_by_key(|(_, peers)| peers.len()).map(|(target, _)| target)
+}
+
+/// Fetches an image from the peers that hold it.
+pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Result<(), FetchError> {
+    let (mut found, mut silent) = find(mesh, image).await?;
+    for _ in 1..FIND_ROUNDS {
+        if !found.is_empty() || silent == 0 {
+            break;
+        }
+        tokio::time::sleep(FIND_AGAIN).await;
+        (found, silent) = find(mesh, image).await?;
+    }
+    // Peers may have different images under this name. Download the one that the most peers have.
+    let Some((target, peers)) = found.into_iter().max_by_key(|(_, peers)| peers.len()) else {
+        return Err(if silent > 0 { FetchError::Silent { count: silent } } else { FetchError::NotHeld });
+    };
+    debug!(image, holders = peers.len(), "fetching the image from other nodes");
+    let holders = Holders { mesh: mesh.clone(), peers: Mutex::new(peers), turn: AtomicUsize::new(0) };
+    let (images, image) = (Arc::clone(images), image.to_owned());
+    let fetched = blocking(move || {
+        let read = |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
+            let part = holders.read(digest, range);
+            Box::pin(async move { Ok(part.await?) })
+        };
+        images.fetch(&image, &target, &read)
+    });
+    Ok(fetched.await?)
+}

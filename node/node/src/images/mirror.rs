@@ -1,0 +1,400 @@
+//! Runs mirror policies, the rules for periodically copying images between repositories, and
+//! publishes their status to the mesh.
+//!
+//! [`scheduler::mirror`] decides when this node should run a policy. The engine copies the images.
+
+use crate::host::traits::Images;
+use crate::journal::{self, Subject};
+use crate::{Clock, Handle, blocking};
+use p2p::Mesh;
+use p2p::table::{Body, Key, Table};
+use scheduler::core::Core;
+use scheduler::mirror::{Policy, Seen, State, TELL_MS, looks_now, pause, turn};
+use service::{Ms, Node, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+
+/// Interval for checking whether any mirror is due to run.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Maximum number of mirror jobs that run at once on one node. Each job has its own registry
+/// connections and bandwidth limit.
+const RUNS_MAX: usize = 4;
+/// If a mirror job takes longer than this, the node publishes it as running, so that other nodes do
+/// not start the same job.
+const TELL_AFTER: Duration = Duration::from_secs(2);
+
+/// Maximum number of repositories with a pending push notification.
+const PUSHES_MAX: usize = 256;
+
+/// Push notifications from registries that have not been handled yet.
+#[derive(Debug)]
+pub(crate) struct Pushes {
+    repositories: Mutex<BTreeSet<String>>,
+    count: watch::Sender<u64>,
+}
+
+impl Pushes {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self { repositories: Mutex::default(), count: watch::Sender::new(0) })
+    }
+
+    /// Records a push to a repository and wakes the mirror tasks.
+    pub(crate) fn tell(&self, repository: &str) {
+        let mut repositories = self.repositories.lock().expect("the lock is not poisoned");
+        if repositories.len() < PUSHES_MAX {
+            repositories.insert(repository.to_owned());
+        }
+        drop(repositories);
+        self.count.send_modify(|count| *count += 1);
+    }
+
+    fn take(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.repositories.lock().expect("the lock is not poisoned"))
+    }
+}
+
+/// The mirror jobs running on this node, by policy id. Setting a job's flag cancels it.
+type Running = BTreeMap<String, Arc<AtomicBool>>;
+
+/// The node components used by [`follow`], the task that runs image mirrors.
+#[derive(Clone)]
+pub(crate) struct Context {
+    pub(crate) mesh: Mesh,
+    pub(crate) images: Arc<dyn Images>,
+    pub(crate) handle: Handle,
+    pub(crate) clock: Clock,
+    pub(crate) me: NodeId,
+    pub(crate) pushes: Arc<Pushes>,
+}
+
+/// Runs each mirror policy whenever it is this node's turn, until the node stops.
+pub(crate) async fn follow(context: Context) {
+    let Ok(mut changes) = context.mesh.watch(Table::MIRROR_POLICY).await else { return };
+    let mut since: BTreeMap<String, Ms> = BTreeMap::new();
+    let mut seen: BTreeMap<(NodeId, String), Seen> = BTreeMap::new();
+    let running: Arc<Mutex<Running>> = Arc::default();
+    let permits = Arc::new(Semaphore::new(RUNS_MAX));
+    let mut pushed = context.pushes.count.subscribe();
+    // The ids of mirror policies that should run early because an image was pushed to their source
+    // repository.
+    let mut asked: BTreeSet<String> = BTreeSet::new();
+    loop {
+        pushed.mark_unchanged();
+        let repositories = context.pushes.take();
+        let Some(policies) = policies(&context.mesh).await else { return };
+        let now = context.clock.now();
+        since.retain(|id, _| policies.iter().any(|policy| policy.id == *id));
+        let Some(states) = read_states(&context.mesh).await else { return };
+        let news = |policy: &&Policy| repositories.iter().any(|repository| policy.reads(repository));
+        asked.extend(policies.iter().filter(news).map(|policy| policy.id.clone()));
+        asked.retain(|id| policies.iter().any(|policy| policy.id == *id));
+        note_changes(&mut seen, states, now);
+        end_unwanted(&policies, &running);
+        forget(&context, &policies, &seen, &running).await;
+        for policy in &policies {
+            let known = *since.entry(policy.id.clone()).or_insert(now);
+            let mut of_policy: BTreeMap<NodeId, Seen> = seen
+                .iter()
+                .filter(|((_, id), _)| *id == policy.id)
+                .map(|((node, _), seen)| (node.clone(), seen.clone()))
+                .collect();
+            let (me, of, told) = (context.me.clone(), policy.clone(), asked.contains(&policy.id));
+            let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
+            let look = move |core: &Core, _| {
+                of_policy.retain(|node, _| !core.is_reader(node));
+                // Compute when this node should run the mirror job. It runs at once if an image was
+                // just pushed and this node is responsible for the job. Otherwise it follows the
+                // schedule. A node that has just started (`core.settled()` is false) runs nothing,
+                // because it does not know yet whether another node is running the job.
+                let places = |node: &&Node| !core.is_reader(&node.id);
+                if told && core.settled() && looks_now(&of, &me, core.nodes().filter(places), &of_policy) {
+                    return Some(0);
+                }
+                core.settled().then(|| turn(&of, &me, core.nodes().filter(places), &of_policy, known)).flatten()
+            };
+            let Some(due) = context.handle.query(look).await else { return };
+            let unwanted = Arc::new(AtomicBool::new(false));
+            let free = {
+                let mut running = running.lock().expect("the lock is not poisoned");
+                let free = due.is_some_and(|at| at <= now) && !running.contains_key(&policy.id);
+                if free {
+                    running.insert(policy.id.clone(), Arc::clone(&unwanted));
+                }
+                free
+            };
+            // Forget the push notification if the mirror job starts now, or if another node is
+            // responsible for it. Keep it if this node's previous run of the job is still in
+            // progress, so that the job runs again afterwards.
+            if free || (told && due != Some(0)) {
+                asked.remove(&policy.id);
+            }
+            if free {
+                let (context, policy, running) = (context.clone(), policy.clone(), Arc::clone(&running));
+                let permits = Arc::clone(&permits);
+                let tasks = context.handle.tasks.clone();
+                tasks.spawn("mirror run", async move {
+                    run(&context, &policy, own.unwrap_or_default(), &permits, &unwanted).await;
+                    running.lock().expect("the lock is not poisoned").remove(&policy.id);
+                });
+            }
+        }
+        // Stop polling and sleep until a mirror policy is added, but only if there is nothing to
+        // do: no policies, no running jobs, and no status records of removed policies that this
+        // node must delete.
+        let said = seen.keys().any(|(node, _)| *node == context.me);
+        if policies.is_empty() && !said && running.lock().expect("the lock is not poisoned").is_empty() {
+            if changes.recv().await.is_none() {
+                return;
+            }
+        } else {
+            tokio::select! {
+                change = changes.recv() => if change.is_none() { return },
+                _ = pushed.changed() => {}
+                () = tokio::time::sleep(LOOK_EVERY) => {}
+            }
+        }
+    }
+}
+
+/// Reads all valid mirror policies from the replicated table, and flags invalid entries as
+/// quarantined. Returns `None` if the node is shutting down.
+pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
+    let mut policies = Vec::new();
+    for row in mesh.rows_with(Table::MIRROR_POLICY, "", true).await.ok()?.into_iter().filter(|row| !row.deleted) {
+        match row.body.parse::<Policy>() {
+            Ok(policy) if policy.v == 1 && policy.name == row.key.id => policies.push(policy),
+            Ok(policy) => {
+                let reason = format!("the row of {} names {} and has version {}", row.key.id, policy.name, policy.v);
+                let _ = mesh.quarantine(row.key, reason).await;
+            }
+            Err(error) => {
+                let _ = mesh.quarantine(row.key, error.to_string()).await;
+            }
+        }
+    }
+    Some(policies)
+}
+
+/// Returns the mirror status records that the nodes have published, or `None` if this node is
+/// shutting down.
+pub(crate) async fn read_states(mesh: &Mesh) -> Option<Vec<(NodeId, State)>> {
+    let rows = mesh.rows_with(Table::MIRROR_STATE, "", true).await.ok()?;
+    let live = rows.into_iter().filter(|row| !row.deleted);
+    Some(live.filter_map(|row| Some((row.key.owner()?.to_string(), row.body.parse::<State>().ok()?))).collect())
+}
+
+/// Updates `seen` with the current mirror status records. New and changed records get the local
+/// timestamp `now`, and deleted records are removed.
+fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId, State)>, now: Ms) {
+    let mut present = BTreeSet::new();
+    for (node, state) in states {
+        let key = (node, state.policy_id.clone());
+        present.insert(key.clone());
+        match seen.get_mut(&key) {
+            Some(known) if known.state == state => {}
+            Some(known) => *known = Seen { state, at: now },
+            None => {
+                seen.insert(key, Seen { state, at: now });
+            }
+        }
+    }
+    seen.retain(|key, _| present.contains(key));
+}
+
+/// Cancels running mirror jobs whose policy has been removed.
+fn end_unwanted(policies: &[Policy], running: &Mutex<Running>) {
+    for (id, unwanted) in running.lock().expect("the lock is not poisoned").iter() {
+        if !policies.iter().any(|policy| policy.id == *id) {
+            unwanted.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Deletes the status records that this node published for mirror policies that no longer exist.
+async fn forget(
+    context: &Context,
+    policies: &[Policy],
+    seen: &BTreeMap<(NodeId, String), Seen>,
+    running: &Mutex<Running>,
+) {
+    let is_gone = |id: &String| {
+        !policies.iter().any(|policy| policy.id == *id)
+            && !running.lock().expect("the lock is not poisoned").contains_key(id)
+    };
+    let gone: Vec<String> =
+        seen.keys().filter(|(node, id)| *node == context.me && is_gone(id)).map(|(_, id)| id.clone()).collect();
+    for id in gone {
+        let key = Key::owned(Table::MIRROR_STATE, context.me.parse().expect("the mesh's own id"), &id);
+        let mesh = context.mesh.clone();
+        context.handle.tasks.spawn("mirror state", async move { drop(mesh.delete(key, None).await) });
+    }
+}
+
+/// Runs a policy once and publishes the result.
+async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaphore, unwanted: &Arc<AtomicBool>) {
+    let mut pushed = context.pushes.count.subscribe();
+    let permit = permits.acquire().await;
+    let ended = || unwanted.load(Ordering::Relaxed);
+    if ended() {
+        return;
+    }
+    let mut state = State {
+        v: 1,
+        policy_id: policy.id.clone(),
+        name: policy.name.clone(),
+        running: true,
+        began_ms: context.clock.unix_ms(),
+        bytes_total: before.bytes_total,
+        changed_ms: before.changed_ms,
+        extra: before.extra.clone(),
+        // Copy the report and error of the previous run into the new status, so that users still
+        // see them until this run finishes.
+        report: before.report.clone(),
+        error: before.error.clone(),
+        ..State::default()
+    };
+    let (images, job, flag) = (Arc::clone(&context.images), policy.clone(), Arc::clone(unwanted));
+    let mut work = std::pin::pin!(blocking(move || images.mirror(&job, &|| flag.load(Ordering::Relaxed))));
+    let done = tokio::select! {
+        done = &mut work => done,
+        () = tokio::time::sleep(TELL_AFTER) => {
+            tell(context, &state).await;
+            work.await
+        }
+    };
+    drop(permit);
+    if ended() {
+        let Policy { name, from, to, .. } = policy;
+        journal::note(
+            "mirror",
+            Subject::Mirror(name),
+            &format!("the mirror was removed: stopped copying from {from} to {to}"),
+        );
+        return;
+    }
+    state.running = false;
+    state.ended_ms = context.clock.unix_ms();
+    (state.report, state.error) = Default::default();
+    match done {
+        Ok(report) => {
+            if report.failed > 0 && report.failed == report.tags {
+                state.error = report.reasons.first().cloned().unwrap_or_default();
+            }
+            state.report = report;
+        }
+        Err(error) => state.error = error.to_string(),
+    }
+    state.bytes_total += state.report.bytes;
+    if state.report.copied > 0 || state.changed_ms == 0 {
+        state.changed_ms = state.ended_ms;
+    }
+    let news = state.report.copied > 0 || state.error != before.error || state.report.reasons != before.report.reasons;
+    if state.report.copied > 0 {
+        let Policy { from, to, .. } = policy;
+        let tags = if state.report.copied == 1 { "tag" } else { "tags" };
+        let text = format!("{} {tags}, {} bytes from {from} to {to}", state.report.copied, state.report.bytes);
+        journal::note("mirror", Subject::Mirror(&policy.name), &text);
+    }
+    for reason in state.report.reasons.iter().chain([&state.error]).filter(|reason| !reason.is_empty() && news) {
+        journal::fault("mirror", Subject::Mirror(&policy.name), &format!("failed: {reason}"));
+    }
+    // Publish the mirror's status periodically even if it is unchanged. Otherwise other nodes would
+    // assume that this node has stopped running the mirror, and take over.
+    let old = before.running || before.v == 0 || state.ended_ms.saturating_sub(before.ended_ms) >= TELL_MS;
+    if news || old || state.ended_ms.saturating_sub(state.began_ms) >= 2_000 {
+        tell(context, &state).await;
+    }
+    // Wait before marking the mirror job as finished. Its next run is scheduled from the last
+    // published status. If this run published none, the job would otherwise be due again at once
+    // and run in a busy loop.
+    let pause = pause(policy, &state).min(TELL_MS);
+    tokio::select! {
+        () = tokio::time::sleep(Duration::from_millis(pause)) => {}
+        _ = pushed.changed() => {}
+    }
+}
+
+async fn tell(context: &Context, state: &State) {
+    let key = Key::owned(Table::MIRROR_STATE, context.me.parse().expect("the mesh's own id"), &state.policy_id);
+    let body = Body::json(state).expect("the value serializes to JSON");
+    let mesh = context.mesh.clone();
+    let mut put = Box::pin(async move { mesh.put(key, body).await });
+    // Poll the write of the mirror's status once, so that it is queued now. If it does not finish
+    // at once, let a background task wait for its replication.
+    if futures::poll!(&mut put).is_pending() {
+        context.handle.tasks.spawn("mirror state", async move { drop(put.await) });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Input;
+    use crate::host::idle::Idle;
+    use p2p::supervisor::Spawner;
+    use scheduler::core::{Config, Event};
+    use service::{NodeFacts, NodeLiveness};
+
+    async fn eventually(what: impl Fn() -> bool) {
+        let wait = async {
+            while !what() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the condition holds within 60 s");
+    }
+
+    #[tokio::test]
+    async fn removing_a_mirror_cancels_its_run() {
+        let folder = tempfile::tempdir().unwrap();
+        let config = p2p::mesh::Config {
+            dir: folder.path().join("mesh"),
+            listen: vec!["127.0.0.1:0".to_owned()],
+            ..p2p::mesh::Config::default()
+        };
+        let mesh = Mesh::start(config).await.unwrap();
+        let (clock, me) = (Clock::start(), mesh.id().to_string());
+        let mut core = Core::new(Config { me: me.clone(), seed: 1 }, clock.now());
+        let alive = Event::Member { node: me.clone(), liveness: NodeLiveness::Alive };
+        let facts = Event::Facts(me.clone(), NodeFacts { v: 1, ..NodeFacts::default() });
+        for event in [alive, facts, Event::TablesRead, Event::ContainersListed] {
+            core.handle(clock.now(), event);
+        }
+        while core.poll_action().is_some() {}
+        let (inputs, mut asked) = tokio::sync::mpsc::channel(16);
+        tokio::spawn(async move {
+            while let Some(input) = asked.recv().await {
+                if let Input::Query(look) = input {
+                    look(&core, clock.now());
+                }
+            }
+        });
+        let idle = Arc::new(Idle::default());
+        let images: Arc<dyn Images> = Arc::<Idle>::clone(&idle);
+        let handle = Handle { inputs, tasks: Spawner::default() };
+        tokio::spawn(follow(Context { mesh: mesh.clone(), images, handle, clock, me, pushes: Pushes::new() }));
+        let policy = Policy { v: 1, id: "p".to_owned(), name: "web".to_owned(), every_ms: 1_000, ..Policy::default() };
+        let key = Key::global(Table::MIRROR_POLICY, "web");
+        mesh.put(key.clone(), Body::json(&policy).unwrap()).await.unwrap();
+        let copying = || idle.copying.load(Ordering::SeqCst);
+        eventually(|| copying() == 1).await;
+        mesh.delete(key, None).await.unwrap();
+        eventually(|| copying() == 0).await;
+    }
+
+    #[test]
+    fn state_rows_are_timestamped_when_they_change() {
+        let state = |ended_ms| State { policy_id: "p".to_owned(), ended_ms, ..State::default() };
+        let (mut seen, key) = (BTreeMap::new(), ("a".to_owned(), "p".to_owned()));
+        note_changes(&mut seen, vec![("a".to_owned(), state(1))], 10);
+        note_changes(&mut seen, vec![("a".to_owned(), state(1))], 20);
+        assert_eq!(seen[&key].at, 10);
+        note_changes(&mut seen, vec![("a".to_owned(), state(2))], 30);
+        assert_eq!(seen[&key].at, 30);
+        note_changes(&mut seen, vec![], 40);
+        assert!(seen.is_empty());
+    }
+}

@@ -1,0 +1,133 @@
+//! Resolves an image tag to a digest, so that all instances of a service run the same image.
+//!
+//! Asks the registry first, then the local store, then the peers. If all fail, the name is returned
+//! unchanged with a warning. No layers are fetched.
+
+use super::blobs;
+use crate::blocking;
+use crate::error::HostError;
+use crate::host::traits::Images;
+use oci::{Digest, Reference};
+use p2p::Mesh;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use thiserror::Error;
+
+/// Timeout for the registry to resolve a tag. It is short because a user is waiting.
+const REGISTRY_WITHIN: Duration = Duration::from_secs(4);
+/// The registry name that marks an image as having no registry. Such an image can be fetched only
+/// from other nodes of the mesh.
+const NO_REGISTRY: &str = "localhost";
+
+/// An image name pinned to its current digest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PinView {
+    /// `NAME:TAG@DIGEST`, or the original name if the tag could not be resolved.
+    pub image: String,
+    /// A warning that explains why the tag could not be resolved to a digest.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub warning: Option<String>,
+}
+
+/// Pins an image name to its digest. A name that is invalid or already pinned is returned
+/// unchanged.
+pub(crate) async fn pin(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> PinView {
+    let Ok(reference) = image.parse::<Reference>() else { return kept(image, None) };
+    if reference.digest().is_some() {
+        return kept(image, None);
+    }
+    let why = match registry(images, &reference, image).await {
+        Ok(digest) => return pinned(&reference, digest),
+        Err(why) => why,
+    };
+    match held(mesh, images, image).await {
+        Some(digest) => pinned(&reference, digest),
+        None => kept(image, Some(&why.to_string())),
+    }
+}
+
+/// Returns true for `localhost/` images, which can only come from the mesh.
+pub(crate) fn names_no_registry(image: &str) -> bool {
+    image.parse::<Reference>().is_ok_and(|reference| reference.registry() == NO_REGISTRY)
+}
+
+fn pinned(reference: &Reference, digest: Digest) -> PinView {
+    PinView { image: reference.with_digest(digest).familiar(), warning: None }
+}
+
+/// Builds the result for an image whose tag was not resolved to a digest: the unchanged name. If
+/// `why` gives a reason, adds a warning worded like docker's.
+fn kept(image: &str, why: Option<&str>) -> PinView {
+    let warning = why.map(|why| {
+        format!(
+            "image {image} could not be accessed on a registry to record its digest, and no node of the mesh holds it. Each node \
+             will access {image} independently, possibly leading to different nodes running different versions of the image ({why})"
+        )
+    });
+    PinView { image: image.to_owned(), warning }
+}
+
+/// An error from resolving a tag at its registry.
+#[derive(Debug, Error)]
+enum TagError {
+    /// The image name starts with `localhost/`, so there is no registry to ask.
+    #[error("{registry}/ names no registry", registry = NO_REGISTRY)]
+    NoRegistry,
+    /// The registry refused, or could not be reached.
+    #[error(transparent)]
+    Host(#[from] HostError),
+    /// The registry took too long.
+    #[error("its registry did not answer within {} s", REGISTRY_WITHIN.as_secs())]
+    Late,
+}
+
+async fn registry(images: &Arc<dyn Images>, reference: &Reference, image: &str) -> Result<Digest, TagError> {
+    if reference.registry() == NO_REGISTRY {
+        return Err(TagError::NoRegistry);
+    }
+    let (images, image) = (Arc::clone(images), image.to_owned());
+    let asked = tokio::time::timeout(REGISTRY_WITHIN, blocking(move || images.resolve(&image))).await;
+    Ok(asked.map_err(|_| TagError::Late)??)
+}
+
+/// Returns the image's digest from the local store, or else the digest that most peers have.
+async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
+    let (own, name) = (Arc::clone(images), image.to_owned());
+    let here = tokio::task::spawn_blocking(move || own.holds(&name)).await.ok().flatten();
+    let target = match here {
+        Some(target) => target,
+        None => blobs::held(mesh, image).await?,
+    };
+    digest_of(&target)
+}
+
+/// Extracts the digest from an OCI descriptor in JSON form.
+fn digest_of(target: &str) -> Option<Digest> {
+    serde_json::from_str::<serde_json::Value>(target).ok()?["digest"].as_str()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pinned_name_keeps_its_tag_and_unpinned_name_has_a_warning() {
+        let digest = Digest::sha256(b"x");
+        let shown = |name: &str| pinned(&name.parse().unwrap(), digest).image;
+        assert_eq!(shown("localhost/mesh:1"), format!("localhost/mesh:1@{digest}"));
+        assert_eq!(shown("nginx"), format!("nginx:latest@{digest}"));
+        assert_eq!(shown("10.0.0.1:5000/a/b:v2"), format!("10.0.0.1:5000/a/b:v2@{digest}"));
+        let left = kept("a:1", Some("refused"));
+        assert_eq!(left.image, "a:1");
+        assert!(left.warning.unwrap().ends_with("versions of the image (refused)"));
+    }
+
+    #[test]
+    fn digest_is_read_from_a_descriptor() {
+        let digest = Digest::sha256(b"x");
+        assert_eq!(digest_of(&format!(r#"{{"mediaType":"a/b","digest":"{digest}","size":1}}"#)), Some(digest));
+        assert_eq!(digest_of("{"), None);
+    }
+}

@@ -1,0 +1,375 @@
+//! Runs the active checks of this node's instances and containers.
+//!
+//! A check comes from `x-mesh.ready` or from a route that leads to the service. Only the node of an
+//! instance runs it. The scheduler writes the result into the instance's row, which all proxies,
+//! published ports and rolling updates follow. A container of `compose up` has no row, so its
+//! result only decides whether this node offers it as a backend.
+
+mod probe;
+
+use crate::Handle;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use probe::Plan;
+use routes::Route;
+use routes::declared::Readiness;
+use routes::middleware::Middleware;
+use routes::route::{Source, TlsMode};
+use routes::upstream::{Check, Protocol};
+use scheduler::core::{Core, Event, NOT_CHECKED};
+use service::{NodeId, Phase};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tracing::info;
+
+/// Maximum number of attempts at a time. Each holds a socket.
+const ATTEMPTS_MAX: usize = 256;
+/// Longest pause after a failed attempt while an instance has never passed. A long interval would
+/// otherwise delay every start.
+const STARTING_INTERVAL: Duration = Duration::from_millis(500);
+/// Longest time between two comparisons of the results with the instances' rows.
+const COMPARE_EVERY: Duration = Duration::from_secs(2);
+
+/// A running container or instance that may have checks.
+#[derive(Debug, Clone)]
+pub(crate) struct Subject {
+    /// The id of the container or instance.
+    pub(crate) id: String,
+    /// The names by which routes may lead to it.
+    pub(crate) names: Vec<String>,
+    pub(crate) address: IpAddr,
+    /// The check of `x-mesh.ready`.
+    pub(crate) ready: Option<Check>,
+}
+
+/// A handle to the checks of this node; clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Checks {
+    state: Arc<Mutex<State>>,
+    wake: Arc<Notify>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The checks that routes ask for, by the name of their target. `None` until routes are known.
+    of_routes: Option<BTreeMap<String, Vec<Plan>>>,
+    /// The checks of each instance and of each container, by id.
+    instances: BTreeMap<String, Vec<Run>>,
+    containers: BTreeMap<String, Vec<Run>>,
+    attempts: u64,
+}
+
+/// The progress of one check on one subject.
+#[derive(Debug)]
+struct Run {
+    plan: Plan,
+    address: IpAddr,
+    /// The reason why the subject gets no traffic.
+    failure: Option<String>,
+    /// The numbers of passes and of failures in a row. One of them is 0.
+    passes: u32,
+    failures: u32,
+    has_passed: bool,
+    next: Next,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    At(Instant),
+    /// The attempt with this number is under way.
+    Attempt(u64),
+}
+
+impl Checks {
+    /// Takes the current routes and local containers. Returns the ids of the containers that must
+    /// get no traffic. Call this after each change of the scheduler's state.
+    pub(crate) fn update(&self, routes: &[Route], containers: &[Subject]) -> BTreeSet<String> {
+        let mut state = self.state();
+        // The containers that a starting node finds keep their traffic until a check fails.
+        let is_first = state.of_routes.is_none();
+        let (of_routes, mut before) = (plans(routes), std::mem::take(&mut state.containers));
+        for subject in containers {
+            let runs = before.remove(&subject.id);
+            let failure = runs.as_deref().map_or_else(|| (!is_first).then_some(NOT_CHECKED), failure);
+            let failure = failure.map(str::to_owned);
+            state.containers.insert(subject.id.clone(), renew(runs, subject, &of_routes, failure.as_deref()));
+        }
+        state.of_routes = Some(of_routes);
+        self.wake.notify_one();
+        state.containers.iter().filter(|(_, runs)| failure(runs).is_some()).map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Runs the checks for as long as the node runs. Calls `changed` when [`Self::update`] may
+    /// return other containers.
+    pub(crate) async fn run(self, handle: Handle, me: NodeId, changed: impl Fn()) {
+        let (mut attempts, mut told) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut compare_at = Instant::now();
+        loop {
+            if compare_at <= Instant::now() {
+                self.compare(&handle, &me, &mut told).await;
+                compare_at = Instant::now() + COMPARE_EVERY;
+            }
+            let (due, next) = self.state().begin(Instant::now(), ATTEMPTS_MAX - attempts.len());
+            for (number, plan, address) in due {
+                attempts.push(async move { (number, probe::attempt(&plan, address).await) });
+            }
+            tokio::select! {
+                Some((number, result)) = attempts.next() => {
+                    if self.state().finish(number, result, Instant::now()) {
+                        compare_at = Instant::now();
+                        changed();
+                    }
+                }
+                () = self.wake.notified() => compare_at = Instant::now(),
+                () = tokio::time::sleep_until(next.map_or(compare_at, |next| next.min(compare_at))) => {}
+            }
+        }
+    }
+
+    /// Adapts the checks to the running instances, and tells the scheduler each result that an
+    /// instance's row lacks. `told` is the scheduler's set of checked services.
+    async fn compare(&self, handle: &Handle, me: &NodeId, told: &mut BTreeSet<String>) {
+        let me = me.clone();
+        let Some(instances) = handle.query(move |core, _| running(core, &me)).await else { return };
+        let events = self.state().compare(instances, told);
+        for event in events {
+            handle.event(event).await;
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("the lock is not poisoned")
+    }
+}
+
+impl State {
+    /// Takes each running instance with the failure in its row, and returns the scheduler's events.
+    fn compare(&mut self, instances: Vec<(Subject, Option<String>)>, told: &mut BTreeSet<String>) -> Vec<Event> {
+        let Some(of_routes) = &self.of_routes else { return Vec::new() };
+        let (mut events, mut before) = (Vec::new(), std::mem::take(&mut self.instances));
+        if !told.iter().eq(of_routes.keys()) {
+            *told = of_routes.keys().cloned().collect();
+            events.push(Event::CheckedServices(told.clone()));
+        }
+        for (subject, in_row) in instances {
+            let runs = renew(before.remove(&subject.id), &subject, of_routes, in_row.as_deref());
+            if failure(&runs) != in_row.as_deref() {
+                events.push(Event::Checked { id: subject.id.clone(), failure: failure(&runs).map(str::to_owned) });
+            }
+            self.instances.insert(subject.id, runs);
+        }
+        events
+    }
+
+    /// Begins at most `limit` attempts that are due. Also returns the time of the next one.
+    fn begin(&mut self, now: Instant, limit: usize) -> (Vec<(u64, Plan, IpAddr)>, Option<Instant>) {
+        let runs = self.instances.values_mut().chain(self.containers.values_mut()).flatten();
+        let mut waiting: Vec<(Instant, &mut Run)> =
+            runs.filter_map(|run| if let Next::At(at) = run.next { Some((at, run)) } else { None }).collect();
+        waiting.sort_by_key(|(at, _)| *at);
+        let mut due = Vec::new();
+        for (at, run) in waiting.into_iter().take(limit) {
+            if at > now {
+                return (due, Some(at));
+            }
+            self.attempts += 1;
+            run.next = Next::Attempt(self.attempts);
+            due.push((self.attempts, run.plan.clone(), run.address));
+        }
+        (due, None)
+    }
+
+    /// Records the result of an attempt. Returns true if the check's verdict changed.
+    fn finish(&mut self, number: u64, result: Result<(), String>, now: Instant) -> bool {
+        let instances = self.instances.iter_mut().map(|entry| (false, entry));
+        for (is_container, (id, runs)) in instances.chain(self.containers.iter_mut().map(|entry| (true, entry))) {
+            let Some(run) = runs.iter_mut().find(|run| run.next == Next::Attempt(number)) else { continue };
+            let before = run.failure.clone();
+            run.record(result, now);
+            if let (true, None, Some(cause)) = (is_container, &before, &run.failure) {
+                info!(container = id, "the container gets no traffic: {cause}");
+            }
+            return before != run.failure;
+        }
+        false
+    }
+}
+
+impl Run {
+    fn record(&mut self, result: Result<(), String>, now: Instant) {
+        let Check { interval_ms, success, failure, .. } = self.plan.check;
+        let mut pause = Duration::from_millis(interval_ms);
+        match result {
+            Ok(()) => {
+                (self.passes, self.failures) = (self.passes.saturating_add(1), 0);
+                if self.passes >= success {
+                    (self.failure, self.has_passed) = (None, true);
+                }
+            }
+            Err(cause) => {
+                (self.passes, self.failures) = (0, self.failures.saturating_add(1));
+                if self.failures >= failure {
+                    self.failure = Some(cause);
+                }
+                if !self.has_passed {
+                    pause = pause.min(STARTING_INTERVAL);
+                }
+            }
+        }
+        self.next = Next::At(now + pause);
+    }
+}
+
+/// Returns the checks of `routes`, by the name of their target.
+fn plans(routes: &[Route]) -> BTreeMap<String, Vec<Plan>> {
+    let mut plans: BTreeMap<String, Vec<Plan>> = BTreeMap::new();
+    for route @ Route { upstream, targets, .. } in routes.iter().filter(|route| route.fault.is_none()) {
+        let Some(check) = &upstream.check else { continue };
+        for endpoint in targets.iter().map(|target| &target.endpoint) {
+            // Another port of the instance may speak another protocol, so plain HTTP is assumed.
+            let port = check.port.unwrap_or(endpoint.port);
+            let (protocol, proxy_protocol, headers) = if port == endpoint.port {
+                (upstream.protocol, upstream.proxy_protocol, client_headers(route))
+            } else {
+                (Protocol::Http, None, HeaderMap::new())
+            };
+            let plan = Plan { check: check.clone(), port, protocol, proxy_protocol, headers };
+            plans.entry(endpoint.service.clone()).or_default().push(plan);
+        }
+    }
+    plans
+}
+
+/// Returns the headers that `route` gives to a client's request. A check from Traefik's labels
+/// gets none, as in Traefik.
+fn client_headers(route: &Route) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    if matches!(route.source, Source::Traefik(_)) {
+        return headers;
+    }
+    let host = route.rule.hosts().into_iter().find(|host| !host.contains(['*', ':'])).unwrap_or_default();
+    let scheme = if route.tls.mode == TlsMode::Off { "http" } else { "https" };
+    let mut all = vec![("host", host.as_str()), ("x-forwarded-host", host.as_str()), ("x-forwarded-proto", scheme)];
+    for middleware in &route.middlewares {
+        if let Middleware::Headers(step) = middleware {
+            all.extend(step.request.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        }
+    }
+    all.extend(route.upstream.rewrite_host.then_some(("host", "")));
+    for (name, value) in all {
+        let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else { continue };
+        if value.is_empty() {
+            headers.remove(name);
+        } else {
+            headers.insert(name, value);
+        }
+    }
+    // The proxy does not pass on these either.
+    for name in ["connection", "content-length", "keep-alive", "te", "transfer-encoding", "upgrade"] {
+        headers.remove(name);
+    }
+    headers
+}
+
+/// Returns one run for each distinct check of `subject`. Runs of `before` continue, and new ones
+/// start with `failure`.
+fn renew(
+    before: Option<Vec<Run>>,
+    subject: &Subject,
+    of_routes: &BTreeMap<String, Vec<Plan>>,
+    failure: Option<&str>,
+) -> Vec<Run> {
+    let Subject { id: _, names, address, ready } = subject;
+    let own = ready.as_ref().and_then(|check| {
+        Some(Plan {
+            check: check.clone(),
+            port: check.port?,
+            protocol: Protocol::Http,
+            proxy_protocol: None,
+            headers: HeaderMap::new(),
+        })
+    });
+    let (mut before, mut runs) = (before.unwrap_or_default(), Vec::<Run>::new());
+    for plan in own.iter().chain(names.iter().filter_map(|name| of_routes.get(name)).flatten()) {
+        let is_same = |run: &Run| run.plan == *plan && run.address == *address;
+        if let Some(index) = before.iter().position(is_same) {
+            runs.push(before.swap_remove(index));
+        } else if !runs.iter().any(is_same) {
+            runs.push(Run {
+                plan: plan.clone(),
+                address: *address,
+                failure: failure.map(str::to_owned),
+                passes: 0,
+                failures: 0,
+                has_passed: failure.is_none(),
+                next: Next::At(Instant::now()),
+            });
+        }
+    }
+    runs
+}
+
+fn failure(runs: &[Run]) -> Option<&str> {
+    runs.iter().find_map(|run| run.failure.as_deref())
+}
+
+/// Returns the running instances of the node `me`, each with the failure in its row.
+fn running(core: &Core, me: &NodeId) -> Vec<(Subject, Option<String>)> {
+    let rows = core.instances().filter(|row| row.node == *me && row.phase == Phase::Running);
+    rows.map(|row| {
+        // An instance without an address uses the host's network.
+        let address = row.addresses.iter().copied().min().unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
+        let ready = row.ready.as_ref().and_then(Readiness::check).cloned();
+        (Subject { id: row.id.clone(), names: vec![row.service.clone()], address, ready }, row.unready.clone())
+    })
+    .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use routes::upstream::Probe;
+
+    fn subject(id: &str) -> Subject {
+        let check = Check { probe: Probe::Tcp, port: Some(80), interval_ms: 9, timeout_ms: 9, success: 2, failure: 3 };
+        Subject { id: id.to_owned(), names: Vec::new(), address: Ipv4Addr::LOCALHOST.into(), ready: Some(check) }
+    }
+
+    /// Ends the next attempt of every check with a pass or a failure.
+    fn attempt(checks: &Checks, passes: bool) {
+        let (due, _) = checks.state().begin(Instant::now() + Duration::from_secs(1), ATTEMPTS_MAX);
+        for (number, _, _) in due {
+            checks.state().finish(number, if passes { Ok(()) } else { Err("refused".to_owned()) }, Instant::now());
+        }
+    }
+
+    #[test]
+    fn only_results_in_a_row_change_the_verdict() {
+        let checks = Checks::default();
+        checks.update(&[], &[]);
+        let gets_traffic = || checks.update(&[], &[subject("a")]).is_empty();
+        assert!(!gets_traffic());
+        let verdicts = "+-++--+---++".chars().map(|result| {
+            attempt(&checks, result == '+');
+            if gets_traffic() { 'y' } else { 'n' }
+        });
+        assert_eq!(verdicts.collect::<String>(), "nnnyyyyyynny");
+    }
+
+    #[test]
+    fn a_restarted_node_keeps_the_verdicts_that_it_finds() {
+        let checks = Checks::default();
+        assert!(checks.update(&[], &[subject("a")]).is_empty());
+        let rows = || vec![(subject("b"), None), (subject("c"), Some("refused".to_owned()))];
+        let events = || checks.state().compare(rows(), &mut BTreeSet::new());
+        assert_eq!(events(), []);
+        attempt(&checks, true);
+        attempt(&checks, true);
+        assert_eq!(events(), [Event::Checked { id: "c".to_owned(), failure: None }]);
+    }
+}

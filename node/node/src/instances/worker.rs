@@ -1,0 +1,646 @@
+//! Runs this node's containers: executes scheduler actions as engine calls on a thread pool, and
+//! reports container state as events.
+//!
+//! Operations on one instance run in order. Different instances run concurrently, up to a limit.
+
+mod prepare;
+
+use crate::error::{HostError, StartError};
+use crate::host::traits::{Engine, Images, Volumes};
+use crate::images::blobs::{self, FetchError};
+use crate::secrets::Secrets;
+use crate::volumes::fetches::{Fetches, ImageState};
+use crate::volumes::{VolumeError, homes};
+use crate::{Handle, blocking};
+use container::HealthStatus;
+use p2p::Mesh;
+use scheduler::core::Event;
+use scheduler::home;
+use scheduler::workload::{InstanceConfig, LogPart, LogQuery, Observed};
+use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service, Slot};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use thiserror::Error;
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tracing::{Instrument as _, Span, info, warn};
+
+/// Maximum number of concurrent starts and removals. More would not help, because the kernel is the
+/// bottleneck.
+const OPERATIONS_MAX: usize = 8;
+/// Maximum number of concurrent image pulls. They have their own limit, so that slow pulls cannot
+/// block containers whose image is present.
+const PULLS_MAX: usize = 8;
+/// Maximum number of containers being stopped at once. The limit is high, because each stop only
+/// occupies a thread that waits for the container to exit.
+const STOPS_MAX: usize = 128;
+/// Capacity of an instance's operation queue. It needs only one start, one stop and one removal.
+const QUEUE_MAX: usize = 8;
+/// Normal interval for polling container state.
+const LIST_EVERY: Duration = Duration::from_millis(500);
+/// Polling interval while a new container is not ready yet. It is short, because the container
+/// receives no traffic until a poll finds it ready.
+const LIST_SOON: Duration = Duration::from_millis(50);
+/// After a container starts, its state is polled at the short interval `LIST_SOON` for at most this
+/// long.
+const SOON_MAX: Duration = Duration::from_secs(20);
+/// Delay between attempts to register this node as the owner of a service volume.
+const CLAIM_AGAIN: Duration = Duration::from_secs(1);
+/// Maximum number of attempts to register this node as the owner of a running instance's volumes.
+/// If all fail, the node tries again after its next restart.
+const CLAIMS_MAX: usize = 600;
+/// Maximum number of retries when registering this node as the owner of a new instance's volumes
+/// fails. After that, the instance is reported as failed.
+const CLAIM_FAILURES_MAX: usize = 10;
+/// Upper limit of the polling interval while this node has no containers.
+const LIST_IDLE: Duration = Duration::from_secs(5);
+
+/// A handle to the containers of this node; clones share it.
+#[derive(Clone)]
+pub struct Worker {
+    me: NodeId,
+    /// This node's description (such as its name), used to expand template variables in service
+    /// specs.
+    facts: Arc<NodeFacts>,
+    port: Arc<dyn Engine>,
+    handle: Handle,
+    state: Arc<Mutex<State>>,
+    permits: Arc<Semaphore>,
+    pulls: Arc<Semaphore>,
+    stops: Arc<Semaphore>,
+    /// Notified when a container starts, so that the task that polls container state switches to
+    /// its short interval immediately.
+    started: Arc<Notify>,
+    /// Held from listing the engine's containers until the result has been sent to the scheduler,
+    /// so that an older listing never arrives after a newer one.
+    listing: Arc<tokio::sync::Mutex<()>>,
+    mesh: Mesh,
+    secrets: Secrets,
+}
+
+impl std::fmt::Debug for Worker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Worker").field("me", &self.me).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Container ids by instance id.
+    containers: BTreeMap<String, String>,
+    /// The last reported state of each instance.
+    seen: BTreeMap<String, Observed>,
+    /// The operation queue of each busy instance, drained in order by a dedicated task.
+    queues: HashMap<String, mpsc::Sender<Operation>>,
+    /// Sequence number of the most recent poll of the engine's container list.
+    listings: u64,
+    /// Time of the latest container start.
+    started: Option<Instant>,
+    /// The tracing span of each instance, kept until its container is removed.
+    spans: HashMap<String, Span>,
+    /// Maps an instance id to the number of the last container listing that began before the
+    /// instance's latest start, stop or removal finished. That listing and earlier ones may show
+    /// the instance's old state, so they are ignored for it.
+    acted: HashMap<String, u64>,
+}
+
+impl State {
+    /// Returns the sequence number for a new poll of the engine's container list.
+    fn begin_listing(&mut self) -> u64 {
+        self.listings += 1;
+        self.listings
+    }
+
+    /// Returns true if a recently started container is not ready yet.
+    fn is_starting(&self) -> bool {
+        let begins = |seen: &Observed| {
+            matches!(seen, Observed::Starting | Observed::Running { health: HealthStatus::Starting, .. })
+        };
+        self.started.is_some_and(|at| at.elapsed() < SOON_MAX) && self.seen.values().any(begins)
+    }
+
+    /// Records that an operation on an instance has just finished.
+    fn act(&mut self, id: &str) {
+        let listing = self.listings;
+        self.acted.insert(id.to_owned(), listing);
+    }
+
+    /// Applies a container listing and returns the changes since the previous one.
+    fn take(&mut self, listing: u64, listed: Vec<(String, String, Observed)>) -> Vec<(String, Observed)> {
+        let mut events = Vec::new();
+        let mut present = BTreeSet::new();
+        let is_old = |acted: &HashMap<String, u64>, id: &str| acted.get(id).is_some_and(|at| *at >= listing);
+        for (id, container, seen) in listed {
+            if !is_old(&self.acted, &id) {
+                self.containers.insert(id.clone(), container);
+                if self.seen.get(&id) != Some(&seen) {
+                    self.seen.insert(id.clone(), seen.clone());
+                    events.push((id.clone(), seen));
+                }
+            }
+            present.insert(id);
+        }
+        // Report containers that are missing from the listing as gone. Skip instances with a queued
+        // or running operation, because that operation reports its own result. Also skip those that
+        // changed after the listing began.
+        let is_gone =
+            |id: &&String| !present.contains(*id) && !self.queues.contains_key(*id) && !is_old(&self.acted, id);
+        let gone: Vec<String> = self.seen.keys().filter(is_gone).cloned().collect();
+        for id in gone {
+            self.seen.remove(&id);
+            self.containers.remove(&id);
+            events.push((id, Observed::Ended { code: None, message: "its container is gone".to_owned() }));
+        }
+        self.acted.retain(|_, at| *at >= listing);
+        events
+    }
+}
+
+#[derive(Debug)]
+enum Operation {
+    Start(Box<InstanceConfig>),
+    Stop(u64),
+    Remove,
+}
+
+impl Worker {
+    pub(crate) fn new(
+        me: NodeId,
+        facts: NodeFacts,
+        port: Arc<dyn Engine>,
+        handle: Handle,
+        mesh: Mesh,
+        secrets: Secrets,
+    ) -> Self {
+        let bound = |count| Arc::new(Semaphore::new(count));
+        Self {
+            me,
+            facts: Arc::new(facts),
+            port,
+            handle,
+            state: Arc::default(),
+            permits: bound(OPERATIONS_MAX),
+            pulls: bound(PULLS_MAX),
+            stops: bound(STOPS_MAX),
+            started: Arc::default(),
+            listing: Arc::default(),
+            mesh,
+            secrets,
+        }
+    }
+
+    /// Returns the mesh's secrets and configs.
+    pub(crate) fn secrets(&self) -> &Secrets {
+        &self.secrets
+    }
+
+    /// Returns the engine.
+    pub(crate) fn port(&self) -> Arc<dyn Engine> {
+        Arc::clone(&self.port)
+    }
+
+    /// Returns a tracker for the images that this node fetches before a volume moves here.
+    pub(crate) fn fetches(&self) -> Fetches {
+        let worker = self.clone();
+        let fetcher = move |image: String| {
+            let worker = worker.clone();
+            futures::FutureExt::boxed(async move {
+                let fetched = worker.ensure_image(&image).await;
+                fetched.map_or_else(|error| ImageState::Failed(error.to_string()), |()| ImageState::Present)
+            })
+        };
+        Fetches::new(self.port(), Arc::new(fetcher))
+    }
+
+    /// Returns the container of an instance.
+    pub(crate) fn container(&self, id: &str) -> Option<String> {
+        self.state.lock().expect("the lock is not poisoned").containers.get(id).cloned()
+    }
+
+    /// Queues a start, which fetches the image and then creates and starts the container.
+    pub(crate) fn start(&self, row: InstanceRow, service: Service) {
+        let id = row.id.clone();
+        self.queue(&id, Operation::Start(Box::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)))));
+    }
+
+    /// Registers this node as the owner of each volume of a running instance that has no owner yet.
+    pub(crate) fn claim(&self, row: InstanceRow, service: Service) {
+        let (worker, request) =
+            (self.clone(), Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts))));
+        self.handle.tasks.spawn("volume claim", async move {
+            // Retry until the ownership of the volumes is stored in the replicated table. The
+            // instance keeps running in the meantime.
+            for _ in 0..CLAIMS_MAX {
+                if worker.claim_homes(&request).await.is_ok() {
+                    return;
+                }
+                tokio::time::sleep(CLAIM_AGAIN).await;
+            }
+        });
+    }
+
+    /// Tries to register this node as the owner of an instance's volumes. Returns false if another
+    /// node owns one of them.
+    async fn claim_homes(&self, request: &Arc<InstanceConfig>) -> Result<bool, VolumeError> {
+        let InstanceRow { slot, service_id, .. } = &request.instance;
+        let Slot::Number(number) = slot else { return Ok(true) };
+        // Claim all volumes with the same timestamp. The earliest claim wins, so if two nodes start
+        // this replica at once, one node gets all of its volumes.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = u64::try_from(now.as_millis()).unwrap_or(0);
+        for kept in home::kept(&request.service.spec, service_id, slot) {
+            let (port, asked, mount) = (Arc::clone(&self.port), Arc::clone(request), kept.mount.clone());
+            if !blocking(move || port.keeps(&asked, &mount)).await? {
+                continue;
+            }
+            let port: Arc<dyn Volumes> = self.port();
+            if !homes::claim(&self.mesh, &port, &kept.volume, *number, now).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the content of one of the instance's volumes is being moved, copied or
+    /// imported.
+    async fn waits_for_volume(&self, request: &Arc<InstanceConfig>) -> bool {
+        let (port, request) = (Arc::clone(&self.port), Arc::clone(request));
+        let is_busy = move || {
+            let InstanceRow { slot, service_id, .. } = &request.instance;
+            let kept = home::kept(&request.service.spec, service_id, slot);
+            kept.iter().any(|kept| !kept.volume.starts_with('/') && port.is_volume_busy(&kept.volume))
+        };
+        tokio::task::spawn_blocking(is_busy).await.unwrap_or(false)
+    }
+
+    /// Stops a container.
+    pub(crate) fn stop(&self, id: String, grace_ms: u64) {
+        self.queue(&id, Operation::Stop(grace_ms));
+    }
+
+    /// Removes a container.
+    pub(crate) fn remove(&self, id: String) {
+        self.queue(&id, Operation::Remove);
+    }
+
+    /// Returns a section of an instance's log.
+    pub(crate) async fn logs(&self, id: &str, request: LogQuery) -> Result<LogPart, HostError> {
+        // An instance without a container has no log.
+        let Some(container) = self.container(id) else { return Ok(LogPart::default()) };
+        let port = Arc::clone(&self.port);
+        blocking(move || port.logs(&container, &request)).await
+    }
+
+    /// Lists containers for as long as the node runs, and reports what changed.
+    pub(crate) async fn watch(self) {
+        let mut first = true;
+        loop {
+            // `list_once` returns `None` if the engine could not list its containers. The next
+            // iteration then tries again.
+            let count = self.list_once().await;
+            if count.is_some() && std::mem::take(&mut first) {
+                self.handle.event(Event::ContainersListed).await;
+            }
+            let pause = {
+                let state = self.state.lock().expect("the lock is not poisoned");
+                match count {
+                    Some(0) if state.queues.is_empty() => LIST_IDLE.min(LIST_EVERY * 4),
+                    _ if state.is_starting() => LIST_SOON,
+                    _ => LIST_EVERY,
+                }
+            };
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                () = self.started.notified() => {}
+            }
+        }
+    }
+
+    fn queue(&self, id: &str, operation: Operation) {
+        let mut state = self.state.lock().expect("the lock is not poisoned");
+        let operation = match state.queues.get(id) {
+            Some(queue) => match queue.try_send(operation) {
+                // Drop the operation if the queue is full. This should not happen (see
+                // `QUEUE_MAX`), and the scheduler would repeat the request anyway.
+                Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => return,
+                Err(mpsc::error::TrySendError::Closed(operation)) => operation,
+            },
+            None => operation,
+        };
+        let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+        sender.try_send(operation).expect("a new queue is not full");
+        state.queues.insert(id.to_owned(), sender);
+        let span = state.spans.entry(id.to_owned()).or_insert_with(Span::current).clone();
+        drop(state);
+        self.handle.tasks.spawn("instance", self.clone().work(id.to_owned(), receiver).instrument(span));
+    }
+
+    async fn work(self, id: String, mut operations: mpsc::Receiver<Operation>) {
+        let mut next: Option<Operation> = None;
+        loop {
+            let operation = {
+                let mut state = self.state.lock().expect("the lock is not poisoned");
+                match next.take().map_or_else(|| operations.try_recv(), Ok) {
+                    Ok(operation) => operation,
+                    Err(_) => {
+                        state.queues.remove(&id);
+                        return;
+                    }
+                }
+            };
+            match operation {
+                Operation::Start(request) => next = self.do_start(&id, *request, &mut operations).await,
+                Operation::Stop(grace_ms) => self.do_stop(&id, grace_ms).await,
+                Operation::Remove => self.do_remove(&id).await,
+            }
+        }
+    }
+
+    /// Starts an instance. If another operation arrives during the wait for the image or volumes,
+    /// abandons the start and returns that operation.
+    async fn do_start(
+        &self,
+        id: &str,
+        request: InstanceConfig,
+        operations: &mut mpsc::Receiver<Operation>,
+    ) -> Option<Operation> {
+        let request = Arc::new(request);
+        // Fail early if the source directory of a bind mount is missing on this host. This must
+        // happen before the replica's volumes are claimed below, because a claim would tie the
+        // replica to this node, where it cannot run.
+        let (port, asked) = (Arc::clone(&self.port), Arc::clone(&request));
+        if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&asked)).await {
+            self.send(id, Observed::NoSource { path }).await;
+            return None;
+        }
+        let (port, image) = (Arc::clone(&self.port), request.instance.image.clone());
+        let present = crate::spawn_blocking(move || port.has_image(&image)).await.unwrap_or(false);
+        if !present {
+            self.send(id, Observed::Preparing).await;
+            let (worker, image) = (self.clone(), request.instance.image.clone());
+            // Fetch the image in a separate task that owns the permit limiting concurrent pulls. A
+            // pull keeps running even if this start is abandoned, and must count against the limit
+            // until it ends.
+            let fetch = async move { worker.ensure_image(&image).await };
+            let mut fetched = self.handle.tasks.run("image fetch", fetch.in_current_span());
+            let obtained = tokio::select! {
+                obtained = &mut fetched => obtained.unwrap_or(Err(ImageError::Ended)),
+                operation = operations.recv() => {
+                    let message = "stopped while waiting for its image".to_owned();
+                    self.send(id, Observed::Ended { code: None, message }).await;
+                    return operation;
+                }
+            };
+            if let Err(error) = obtained {
+                self.send(id, Observed::NoImage { kind: error.kind(), message: error.to_string() }).await;
+                return None;
+            }
+        }
+        let mut failures = 0;
+        loop {
+            match self.claim_homes(&request).await {
+                Ok(true) if !self.waits_for_volume(&request).await => break,
+                // The instance cannot use its volumes yet, so keep waiting. Either a volume is
+                // being transferred, its data is missing, or another node has claimed it. In the
+                // last two cases the scheduler will cancel this start.
+                Ok(_) => {}
+                // Recording this node as the owner of the instance's volumes failed. Retry, because
+                // the cause may be temporary, such as a full disk.
+                Err(_) if failures < CLAIM_FAILURES_MAX => failures += 1,
+                Err(error) => {
+                    self.send(id, Observed::Ended { code: None, message: error.to_string() }).await;
+                    return None;
+                }
+            }
+            let stopped = tokio::time::timeout(CLAIM_AGAIN, operations.recv()).await;
+            if let Ok(operation) = stopped {
+                let message = "stopped while waiting for its volumes".to_owned();
+                self.send(id, Observed::Ended { code: None, message }).await;
+                return operation;
+            }
+        }
+        let files = tokio::select! {
+            biased;
+            files = self.secrets.rendered(&request) => files,
+            operation = operations.recv() => {
+                let message = "stopped while waiting for its secrets and configs".to_owned();
+                self.send(id, Observed::Ended { code: None, message }).await;
+                return operation;
+            }
+        };
+        let files = match files {
+            Ok(files) => files,
+            Err(error) => {
+                self.send(id, Observed::Ended { code: None, message: error.to_string() }).await;
+                return None;
+            }
+        };
+        let Ok(permit) = self.permits.acquire().await else { return None };
+        self.send(id, Observed::Starting).await;
+        let port = Arc::clone(&self.port);
+        let config = Arc::clone(&request);
+        let started = blocking(move || port.start(&config, &files)).await;
+        drop(permit);
+        match started {
+            // The container has started. The scheduler learns its state only from listings of the
+            // engine's containers, so record the container and list them right away.
+            Ok(container) => {
+                {
+                    let mut state = self.state.lock().expect("the lock is not poisoned");
+                    state.containers.insert(id.to_owned(), container);
+                    state.started = Some(Instant::now());
+                    state.act(id);
+                }
+                self.started.notify_one();
+                // The volumes exist now. Checking them again records that.
+                let _ = self.claim_homes(&request).await;
+                self.list_once().await;
+            }
+            Err(StartError { kind, cause }) => {
+                // Report a missing executable as exit code 127, as `docker run` does.
+                let code = (kind == Some(FailureKind::MissingProgram)).then_some(127);
+                self.send(id, Observed::Ended { code, message: cause.to_string() }).await;
+            }
+        }
+        None
+    }
+
+    /// Lists all containers and reports changes to the scheduler. Returns the number of containers.
+    async fn list_once(&self) -> Option<usize> {
+        let _turn = self.listing.lock().await;
+        let listing = self.state.lock().expect("the lock is not poisoned").begin_listing();
+        let (port, me) = (Arc::clone(&self.port), self.me.clone());
+        let listed = tokio::task::spawn_blocking(move || port.list(&me)).await.ok()?.ok()?;
+        let count = listed.len();
+        let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed);
+        for (id, seen) in events {
+            if matches!(seen, Observed::Ended { code: Some(1..), .. })
+                && let Some(line) = self.last_log(&id).await
+            {
+                self.handle.event(Event::LastLog { id: id.clone(), line }).await;
+            }
+            self.handle.event(Event::Container { id, seen }).await;
+        }
+        Some(count)
+    }
+
+    /// Fetches an image unless this host has it.
+    pub(crate) async fn ensure_image(&self, image: &str) -> Result<(), ImageError> {
+        let port = self.port();
+        let name = image.to_owned();
+        if crate::spawn_blocking(move || port.has_image(&name)).await.unwrap_or(false) {
+            return Ok(());
+        }
+        let _permit = self.pulls.acquire().await;
+        self.obtain(image).await
+    }
+
+    /// Returns the last line of an instance's output that is not blank. The report of its exit
+    /// waits for the result, so a slow disk gives `None`.
+    async fn last_log(&self, id: &str) -> Option<String> {
+        const WITHIN: Duration = Duration::from_millis(500);
+        let query = LogQuery { tail: 5, since: None, times: false, after: None };
+        let part = tokio::time::timeout(WITHIN, self.logs(id, query)).await.ok()?.ok()?;
+        part.lines.into_iter().rfind(|line| !line.trim().is_empty())
+    }
+
+    /// Gets an image from the peers that hold it, else from its registry.
+    async fn obtain(&self, image: &str) -> Result<(), ImageError> {
+        let images: Arc<dyn Images> = self.port();
+        let Err(peers) = blobs::fetch(&self.mesh, &images, image).await else {
+            info!(image, "the image came from another node");
+            return Ok(());
+        };
+        if crate::images::pin::names_no_registry(image) {
+            // Treat the image as permanently missing only if every node is alive and lacks it. An
+            // unreachable node might have it.
+            let is_missing = matches!(peers, FetchError::NotHeld) && self.all_are_here().await;
+            return Err(ImageError::NoRegistry { peers, is_missing });
+        }
+        let name = image.to_owned();
+        blocking(move || images.pull(&name)).await.map_err(|cause| ImageError::Pull { cause, peers })
+    }
+
+    /// Returns whether every member of the mesh is alive.
+    async fn all_are_here(&self) -> bool {
+        use p2p::membership::Liveness;
+        let members = self.mesh.members().await;
+        members.is_ok_and(|members| {
+            members.iter().all(|member| matches!(member.liveness, Liveness::Alive | Liveness::Left))
+        })
+    }
+
+    async fn do_stop(&self, id: &str, grace_ms: u64) {
+        info!(grace_ms, "stopping");
+        let Some(container) = self.container(id) else {
+            self.send(id, Observed::Ended { code: None, message: String::new() }).await;
+            return;
+        };
+        let Ok(permit) = self.stops.acquire().await else { return };
+        let port = Arc::clone(&self.port);
+        let stopped = blocking(move || port.stop(&container, grace_ms)).await;
+        drop(permit);
+        self.state.lock().expect("the lock is not poisoned").act(id);
+        match stopped {
+            Ok(()) => {
+                self.list_once().await;
+            }
+            Err(error) => {
+                let message = error.to_string();
+                warn!("failed to stop: {message}");
+                // The stop failed. Forget the container's last reported state, so that the next
+                // container listing reports it as running again. That makes the scheduler repeat
+                // the stop.
+                self.state.lock().expect("the lock is not poisoned").seen.remove(id);
+                self.handle.event(Event::StopFailed { id: id.to_owned(), message }).await;
+            }
+        }
+    }
+
+    async fn do_remove(&self, id: &str) {
+        let container = {
+            let mut state = self.state.lock().expect("the lock is not poisoned");
+            state.seen.remove(id);
+            state.spans.remove(id);
+            state.containers.remove(id)
+        };
+        let Some(container) = container else { return };
+        let Ok(_permit) = self.permits.acquire().await else { return };
+        let port = Arc::clone(&self.port);
+        let removed = blocking(move || port.stop(&container, 0).and_then(|()| port.remove(&container))).await;
+        match removed {
+            Ok(()) => info!("removed"),
+            Err(error) => warn!("failed to remove: {error}"),
+        }
+        self.state.lock().expect("the lock is not poisoned").act(id);
+    }
+
+    async fn send(&self, id: &str, seen: Observed) {
+        if matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. } | Observed::NoSource { .. }) {
+            self.state.lock().expect("the lock is not poisoned").seen.insert(id.to_owned(), seen.clone());
+        }
+        self.handle.event(Event::Container { id: id.to_owned(), seen }).await;
+    }
+}
+
+/// Failure to get an image from other nodes and from its registry.
+#[derive(Debug, Error)]
+pub(crate) enum ImageError {
+    /// No peer sent the image, and it has no registry.
+    #[error("{peers}, and the image names no registry")]
+    NoRegistry {
+        peers: FetchError,
+        /// True if every node reported that it lacks the image.
+        is_missing: bool,
+    },
+    /// Neither a peer nor the registry sent the image.
+    #[error("{cause} ({peers})")]
+    Pull { cause: StartError, peers: FetchError },
+    /// The fetch task panicked, or the node is shutting down.
+    #[error("the image fetch was aborted")]
+    Ended,
+}
+
+impl ImageError {
+    /// Returns the kind of a permanent failure, or `None` if a retry may succeed. A failed transfer
+    /// from a peer is never considered permanent.
+    fn kind(&self) -> Option<FailureKind> {
+        match self {
+            Self::NoRegistry { is_missing, .. } => is_missing.then_some(FailureKind::MissingImage),
+            Self::Pull { cause, peers: FetchError::NotHeld } => cause.kind,
+            Self::Pull { .. } | Self::Ended => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn running(id: &str) -> (String, String, Observed) {
+        let seen = Observed::Running {
+            container: format!("c{id}"),
+            health: Default::default(),
+            addresses: vec![],
+            details: Default::default(),
+        };
+        (id.to_owned(), format!("c{id}"), seen)
+    }
+
+    #[test]
+    fn listing_that_overlaps_an_operation_is_ignored_for_that_instance() {
+        let mut state = State::default();
+        let first = state.begin_listing();
+        assert_eq!(state.take(first, vec![running("a"), running("b")]).len(), 2);
+        // Simulate a race: after the second container listing has begun, instance `a` is removed
+        // and instance `b` is started.
+        let second = state.begin_listing();
+        state.act("a");
+        state.act("b");
+        assert_eq!(state.take(second, vec![running("a")]), []);
+        // A listing that begins after those operations is up to date, so its result is applied.
+        let third = state.begin_listing();
+        let events = state.take(third, vec![running("b")]);
+        assert!(matches!(events.as_slice(), [(id, Observed::Ended { .. })] if id == "a"), "{events:?}");
+    }
+}

@@ -1,0 +1,58 @@
+//! Gets what an instance needs while the instance that it replaces still serves.
+
+use super::Worker;
+use crate::volumes::VolumeError;
+use scheduler::core::{Core, Event};
+use scheduler::home;
+use scheduler::workload::{InstanceConfig, Observed};
+use service::{InstanceRow, NodeFacts, Service, Slot};
+use std::sync::Arc;
+use tracing::{Instrument as _, info};
+
+impl Worker {
+    /// Prepares an instance in the background, and reports the result to the scheduler.
+    pub(crate) fn prepare(&self, row: InstanceRow, service: Service) {
+        let worker = self.clone();
+        let config = Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
+        let prepare = async move {
+            info!("preparing to replace the old instance");
+            let failure = worker.check_start(&config).await.err();
+            worker.handle.event(Event::Prepared { id: config.instance.id.clone(), failure }).await;
+        };
+        self.handle.tasks.spawn("instance preparation", prepare.in_current_span());
+    }
+
+    /// Returns a volume of the instance that has its home on this node and has lost its data.
+    async fn missing_volume(&self, config: &Arc<InstanceConfig>) -> Option<String> {
+        let Slot::Number(slot) = config.instance.slot else { return None };
+        let config = Arc::clone(config);
+        let at_home = move |core: &Core, _| -> Vec<String> {
+            let row = &config.instance;
+            let volumes =
+                home::kept(&config.service.spec, &row.service_id, &row.slot).into_iter().map(|kept| kept.volume);
+            volumes
+                .filter(|volume| core.home(volume, slot).is_some_and(|home| home.home() == Some(&row.node)))
+                .collect()
+        };
+        let volumes = self.handle.query(at_home).await?;
+        let port = self.port();
+        crate::spawn_blocking(move || volumes.into_iter().find(|volume| port.is_data_missing(volume))).await.ok()?
+    }
+
+    /// Checks the host paths and volumes, fetches the image, and decrypts the secrets and configs.
+    async fn check_start(&self, config: &Arc<InstanceConfig>) -> Result<(), Observed> {
+        let port = self.port();
+        let shared = Arc::clone(config);
+        if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&shared)).await {
+            return Err(Observed::NoSource { path });
+        }
+        if let Some(volume) = self.missing_volume(config).await {
+            return Err(Observed::Ended { code: None, message: VolumeError::Missing { volume }.to_string() });
+        }
+        if let Err(error) = self.ensure_image(&config.instance.image).await {
+            return Err(Observed::NoImage { kind: error.kind(), message: error.to_string() });
+        }
+        let files = self.secrets.rendered(config).await;
+        files.map(drop).map_err(|error| Observed::Ended { code: None, message: error.to_string() })
+    }
+}

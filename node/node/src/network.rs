@@ -1,0 +1,5 @@
+//! The overlay network between the containers of all nodes.
+
+pub(crate) mod paths;
+pub(crate) mod traffic;
+pub(crate) mod tunnels;

@@ -1,0 +1,224 @@
+//! Derives a node's routes and their backends. This module does no I/O.
+
+use super::cluster::{Cluster, Instance};
+use super::names::Names;
+use super::rows;
+use crate::host::traits::{LocalContainer, is_one_off};
+use crate::instances::checks::Subject;
+use container::HostPort;
+use routes::Route;
+use routes::declared::{self, Declared};
+use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
+use routes::route::Source;
+use routes::snapshot::{Backend, EntryPoint, Pool};
+use routes::traefik::{self, Translation, Workload};
+use routes::upstream::Endpoint;
+use service::ProxyFacts;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The routes of one node, and their consequences for the rest of the node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Plan {
+    /// The name of this node.
+    pub(crate) node: String,
+    /// Each has a name of its own.
+    pub(crate) routes: Vec<Route>,
+    /// The endpoints that each route uses, by the route's name.
+    pub(crate) endpoints: BTreeMap<String, BTreeSet<Endpoint>>,
+    /// The endpoints whose name means no service and no running container.
+    pub(crate) unknown: BTreeSet<Endpoint>,
+    /// The service ports that the proxy of any node connects to.
+    pub(crate) open_endpoints: BTreeSet<Endpoint>,
+    /// The Traefik because of which labels are not served, described for the user.
+    pub(crate) traefik: Option<String>,
+    /// Sentences for the user about labels that have no effect.
+    pub(crate) notes: Vec<String>,
+    /// The names of all entry points.
+    pub(crate) entry_points: BTreeSet<String>,
+    /// The names of the members whose release has no HTTP routes.
+    pub(crate) older_nodes: Vec<String>,
+    /// The facts that this node announces to the others.
+    pub(super) facts: ProxyFacts,
+}
+
+/// Combines the `stored` routes with those that services and containers define.
+pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryPoint]) -> Plan {
+    let cluster = names.cluster;
+    if cluster.is_reader {
+        let notes = vec!["this node may only read, so it serves no routes; ask another node".to_owned()];
+        return Plan { node: cluster.node.clone(), notes, ..Plan::default() };
+    }
+    let own_traefik = names.containers.iter().find(|own| traefik::is_traefik(&own.image)).map(|own| own.name.clone());
+    let traefik = own_traefik.as_ref().map(|name| format!("container {name} on {}", cluster.node));
+    let traefik = traefik.or_else(|| cluster.traefik.clone());
+    let mut notes = Vec::new();
+    let mut routes = stored.to_vec();
+    routes.extend(cluster.services.values().flat_map(|service| service.routes.clone()));
+    let mut seen = BTreeSet::new();
+    let owners = names.containers.iter().filter(|own| !is_one_off(own)).map(|own| (names.of(own), *own));
+    // The newest replica of a compose service speaks for all of them.
+    let owners: Vec<_> = owners.filter(|(name, _)| seen.insert(name.clone())).collect();
+    for (name, container) in &owners {
+        routes.extend(declared_routes(name, container, names, &mut notes));
+    }
+    if traefik.is_none() {
+        let translation = label_routes(cluster, &owners, entry_points);
+        routes.extend(translation.routes);
+        notes.extend(translation.notes);
+    } else if !routes.is_empty() {
+        let labelled = label_routes(cluster, &owners, entry_points).routes;
+        let fault = "Traefik runs, so shoal does not serve these labels, and they restrict access";
+        routes.extend(traefik::guards(labelled, &routes, entry_points, fault));
+    }
+    let endpoints = resolve(&mut routes, names);
+    let used = || endpoints.values().flatten();
+    let of_services = || used().filter(|endpoint| cluster.services.contains_key(&endpoint.service)).cloned();
+    let of_containers = routes.iter().filter(|route| is_local(route, names)).flat_map(|route| &endpoints[&route.name]);
+    let of_containers = of_containers.filter(|endpoint| cluster.services.contains_key(&endpoint.service));
+    Plan {
+        node: cluster.node.clone(),
+        unknown: used().filter(|endpoint| !names.exists(&endpoint.service)).cloned().collect(),
+        open_endpoints: of_services().chain(cluster.foreign_endpoints.iter().cloned()).collect(),
+        entry_points: entry_points.iter().flat_map(|entry_point| entry_point.names.clone()).collect(),
+        older_nodes: cluster.older_nodes.clone(),
+        facts: ProxyFacts { traefik: own_traefik, endpoints: of_containers.cloned().collect() },
+        routes,
+        endpoints,
+        traefik,
+        notes,
+    }
+}
+
+/// Returns the local containers to which routes lead, for their active checks.
+pub(super) fn checked_containers(plan: &Plan, names: &Names<'_>) -> Vec<Subject> {
+    let mut subjects: BTreeMap<&str, Subject> = BTreeMap::new();
+    for name in plan.endpoints.values().flatten().map(|endpoint| &endpoint.service).collect::<BTreeSet<_>>() {
+        for container in names.containers(name).filter(|own| own.is_ready) {
+            let Some(address) = container.address else { continue };
+            let subject = subjects.entry(&container.id).or_insert_with(|| {
+                let declared = Declared::from_labels(&container.labels).ok().flatten();
+                let ready = declared.and_then(|declared| declared.ready?.check().cloned());
+                Subject { id: container.id.clone(), names: Vec::new(), address, ready }
+            });
+            subject.names.push(name.clone());
+        }
+    }
+    subjects.into_values().collect()
+}
+
+/// Returns the backends of every endpoint in `plan`. `failing` holds the ids of the containers
+/// that fail an active check.
+pub(super) fn pools(plan: &Plan, names: &Names<'_>, failing: &BTreeSet<String>) -> Vec<Pool> {
+    let pool = |endpoint: &Endpoint| {
+        let of_service =
+            names.cluster.services.get(&endpoint.service).into_iter().flat_map(|own| own.instances.clone());
+        let ready = names.containers(&endpoint.service).filter(|own| own.is_ready && !failing.contains(&own.id));
+        let local = ready.filter_map(|own| {
+            Some(Instance { name: own.name.clone(), address: own.address?, node: plan.node.clone() })
+        });
+        // Instances are sorted by age, so during an update the old one keeps the replica's name.
+        let mut taken = BTreeSet::new();
+        let backend = |Instance { name, address, node }| Backend {
+            name: unique(name, &mut taken),
+            address: (address, endpoint.port).into(),
+            node,
+            weight: 1,
+        };
+        let mut backends: Vec<Backend> = of_service.chain(local).map(backend).collect();
+        backends.sort_by(|one, other| one.name.cmp(&other.name));
+        Pool { endpoint: endpoint.clone(), backends }
+    };
+    plan.endpoints.values().flatten().collect::<BTreeSet<_>>().into_iter().map(pool).collect()
+}
+
+/// Returns the ports that services and `containers` publish, each with a description of its holder.
+pub(super) fn published(cluster: &Cluster, containers: &[LocalContainer]) -> Vec<(HostPort, String)> {
+    let of_services = cluster.published.iter().map(|(port, service)| (*port, format!("the service {service}")));
+    let of_containers = containers
+        .iter()
+        .flat_map(|own| own.published.iter().map(|port| (*port, format!("the container {}", own.name))));
+    of_containers.chain(of_services).collect()
+}
+
+/// Returns the routes of `x-mesh.routes` of a container. They answer 503 if they are unreadable.
+fn declared_routes(owner: &str, container: &LocalContainer, names: &Names<'_>, notes: &mut Vec<String>) -> Vec<Route> {
+    let mut routes = match Declared::from_labels(&container.labels) {
+        Ok(declared) => declared.map(|declared| declared.routes).unwrap_or_default(),
+        Err(error) => {
+            notes.push(format!("container {}: {error}", container.name));
+            let label = container.labels.get(declared::LABEL).map_or("", String::as_str);
+            let label: serde_json::Value = serde_json::from_str(label).unwrap_or_default();
+            let routes = label["routes"].as_array().into_iter().flatten();
+            routes.filter_map(|old| rows::with_fault(old, &old["rule"], &old["priority"], &error.to_string())).collect()
+        }
+    };
+    for endpoint in routes.iter_mut().flat_map(endpoints_mut) {
+        endpoint.service = names.local(&endpoint.service);
+    }
+    declared::owned(owner, &routes).collect()
+}
+
+fn label_routes(cluster: &Cluster, owners: &[(String, &LocalContainer)], entry_points: &[EntryPoint]) -> Translation {
+    let of_containers = owners.iter().map(|(name, own)| Workload {
+        name: name.clone(),
+        labels: own.labels.clone(),
+        ports: own.exposed.iter().copied().collect(),
+    });
+    let workloads = cluster.services.values().map(|service| service.workload.clone()).chain(of_containers);
+    traefik::translate(&workloads.collect::<Vec<_>>(), entry_points)
+}
+
+/// Makes the routes' names unique and resolves their hosts. Returns the endpoints of each route.
+fn resolve(routes: &mut [Route], names: &Names<'_>) -> BTreeMap<String, BTreeSet<Endpoint>> {
+    let mut taken = BTreeSet::new();
+    let each = |route: &mut Route| {
+        route.name = unique(std::mem::take(&mut route.name), &mut taken);
+        for middleware in &mut route.middlewares {
+            match middleware {
+                Middleware::ForwardAuth(ForwardAuth { address, endpoint: endpoint @ None, .. }) => {
+                    *endpoint = host_and_port(address)
+                        .and_then(|(host, port)| Some(Endpoint { service: names.host(&host, &route.source)?, port }));
+                }
+                Middleware::ErrorPage(ErrorPage { page: Page::Service { endpoint, .. }, .. })
+                    if !names.exists(&endpoint.service) =>
+                {
+                    if let Some(service) = names.host(&endpoint.service, &route.source) {
+                        endpoint.service = service;
+                    }
+                }
+                _ => {}
+            }
+        }
+        (route.name.clone(), endpoints_mut(route).map(|endpoint| endpoint.clone()).collect())
+    };
+    routes.iter_mut().map(each).collect()
+}
+
+/// Returns true if a container of this host defines `route`, so that other nodes do not have it.
+fn is_local(route: &Route, names: &Names<'_>) -> bool {
+    match &route.source {
+        Source::Command => false,
+        Source::Compose(owner) | Source::Traefik(owner) => !names.cluster.services.contains_key(owner),
+    }
+}
+
+fn endpoints_mut(route: &mut Route) -> impl Iterator<Item = &mut Endpoint> {
+    let of_middlewares = route.middlewares.iter_mut().filter_map(|middleware| match middleware {
+        Middleware::ForwardAuth(auth) => auth.endpoint.as_mut(),
+        Middleware::ErrorPage(ErrorPage { page: Page::Service { endpoint, .. }, .. }) => Some(endpoint),
+        _ => None,
+    });
+    route.targets.iter_mut().map(|target| &mut target.endpoint).chain(of_middlewares)
+}
+
+fn host_and_port(url: &str) -> Option<(String, u16)> {
+    let url: hyper::Uri = url.parse().ok()?;
+    let default = if url.scheme_str() == Some("https") { 443 } else { 80 };
+    Some((url.host()?.to_owned(), url.port_u16().unwrap_or(default)))
+}
+
+/// Returns `name`, or `name` with a number if it is among the `taken` ones.
+fn unique(name: String, taken: &mut BTreeSet<String>) -> String {
+    let numbered = (2_u32..).map(|number| format!("{name}-{number}"));
+    std::iter::once(name.clone()).chain(numbered).find(|name| taken.insert(name.clone())).unwrap_or_default()
+}

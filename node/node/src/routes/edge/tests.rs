@@ -1,0 +1,207 @@
+//! Tests of the pure parts: stored rows, names, backends and entry points.
+
+use super::cluster::{Cluster, Instance, Service};
+use super::entry_points::{Holders, Users, choose};
+use super::names::Names;
+use super::plan::{self, Plan};
+use super::settings::{Listen, ProxySettings, SettingsError};
+use super::{access_log, rows};
+use crate::host::traits::LocalContainer;
+use container::{HostPort, Protocol};
+use p2p::table::Body;
+use routes::Route;
+use routes::route::Source;
+use serde_json::{Value, json};
+use service::{STACK_LABEL, ServiceSpec};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+const RULE: (&str, &str) = ("traefik.http.routers.shop.rule", "Host(`shop.test`)");
+
+fn container(project: &str, service: &str, last: u8, labels: &[(&str, &str)]) -> LocalContainer {
+    let compose = [("com.docker.compose.project", project), ("com.docker.compose.service", service)];
+    LocalContainer {
+        name: format!("{project}-{service}-{last}"),
+        labels: compose.iter().chain(labels).map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
+        is_ready: true,
+        address: Some([10, 0, 0, last].into()),
+        exposed: [80].into(),
+        ..LocalContainer::default()
+    }
+}
+
+fn cluster(stack: &str, service: &str) -> Cluster {
+    let mut spec = ServiceSpec::new(&format!("{stack}_{service}"), "a");
+    spec.labels.insert(STACK_LABEL.to_owned(), stack.to_owned());
+    let instance =
+        Instance { name: format!("{}.1", spec.name), address: [10, 208, 0, 2].into(), node: "n2".to_owned() };
+    Cluster { services: [(spec.name.clone(), Service::new(&spec, vec![instance]))].into(), ..Cluster::default() }
+}
+
+/// Returns the plan, and each pool as `ENDPOINT BACKEND...`.
+fn derive(cluster: &Cluster, containers: &[LocalContainer]) -> (Plan, Vec<String>) {
+    let names = Names::new(cluster, containers);
+    let plan = plan::derive(&[], &names, &ProxySettings::default().entry_points());
+    let show = |pool: routes::snapshot::Pool| {
+        pool.backends.iter().fold(pool.endpoint.to_string(), |text, backend| format!("{text} {}", backend.name))
+    };
+    let pools = plan::pools(&plan, &names, &BTreeSet::new()).into_iter().map(show).collect();
+    (plan, pools)
+}
+
+#[test]
+fn ready_replicas_share_the_route_of_their_labels() {
+    let mut containers = [1, 2, 3].map(|last| container("shop", "web", last, &[RULE]));
+    containers[1].is_ready = false;
+    let (plan, pools) = derive(&Cluster::default(), &containers);
+    assert_eq!((plan.routes.len(), pools), (1, vec!["shop_web:80 shop-web-1 shop-web-3".to_owned()]));
+}
+
+#[test]
+fn labels_lead_to_their_container_although_a_service_has_its_name() {
+    let (_, pools) = derive(&cluster("shop", "web"), &[container("shop", "web", 1, &[RULE])]);
+    assert_eq!(pools, ["shop_web.local:80 shop-web-1"]);
+}
+
+#[test]
+fn a_running_traefik_takes_the_labels() {
+    let traefik = LocalContainer { image: "traefik:v3".to_owned(), ..container("front", "proxy", 9, &[]) };
+    let (plan, _) = derive(&Cluster::default(), &[container("shop", "web", 1, &[RULE]), traefik]);
+    assert_eq!((plan.routes.len(), plan.facts.traefik.as_deref()), (0, Some("front-proxy-9")));
+}
+
+#[test]
+fn beside_traefik_other_routes_do_not_get_the_pages_that_labels_protect() {
+    let traefik = LocalContainer { image: "traefik:v3".to_owned(), ..container("front", "proxy", 9, &[]) };
+    let office = ("traefik.http.middlewares.office.ipallowlist.sourcerange", "10.0.0.0/8");
+    let admin = ("traefik.http.routers.admin.middlewares", "office");
+    let containers = [container("shop", "web", 1, &[RULE, office, admin]), traefik];
+    let (cluster, all) = (Cluster::default(), ProxySettings::default().entry_points());
+    assert_eq!(derive(&cluster, &containers).0.routes, []);
+    let plan = plan::derive(&[Route::from_address("shop.test").unwrap()], &Names::new(&cluster, &containers), &all);
+    let routes: Vec<_> = plan.routes.iter().map(|route| (route.name.as_str(), route.fault.is_some())).collect();
+    assert_eq!(routes, [("shop.test", false), ("admin@traefik", true)]);
+}
+
+#[test]
+fn forward_authentication_prefers_the_own_project() {
+    let address = ("traefik.http.middlewares.login.forwardauth.address", "http://auth:9091/verify");
+    let web = container("shop", "web", 1, &[RULE, address, ("traefik.http.routers.shop.middlewares", "login")]);
+    let (cluster, foreign) = (cluster("sso", "auth"), container("other", "auth", 3, &[]));
+    let (_, pools) = derive(&cluster, &[foreign.clone(), web.clone(), container("shop", "auth", 2, &[])]);
+    assert_eq!(pools, ["shop_auth:9091 shop-auth-2", "shop_web:80 shop-web-1"]);
+    assert_eq!(derive(&cluster, &[foreign.clone(), web.clone()]).1, ["shop_web:80 shop-web-1"]);
+    let mut web = web;
+    web.labels.insert(address.0.to_owned(), "http://auth.sso.mesh:9091/verify".to_owned());
+    let (plan, pools) = derive(&cluster, &[foreign, web]);
+    assert_eq!(pools, ["shop_web:80 shop-web-1", "sso_auth:9091 sso_auth.1"]);
+    assert_eq!(plan.facts.endpoints.len(), 1, "the other nodes must open the service's port");
+}
+
+#[test]
+fn a_short_host_leaves_its_stack_only_through_a_shared_network() {
+    let mut both = cluster("test", "web");
+    both.services.extend(cluster("prod", "auth").services);
+    let source = Source::Compose("test_web".to_owned());
+    let resolve = |cluster: &Cluster, host: &str| Names::new(cluster, &[]).host(host, &source);
+    assert_eq!(resolve(&both, "prod_auth").as_deref(), Some("prod_auth"));
+    for name in ["test_web", "prod_auth"] {
+        assert_eq!(resolve(&both, "auth"), None);
+        both.services.get_mut(name).unwrap().networks.insert("sso".to_owned());
+    }
+    assert_eq!(resolve(&both, "auth").as_deref(), Some("prod_auth"));
+}
+
+#[test]
+fn another_project_does_not_answer_for_a_stopped_container() {
+    let address = ("traefik.http.middlewares.login.forwardauth.address", "http://auth:9091/verify");
+    let mut web = container("shop", "web", 1, &[RULE, address, ("traefik.http.routers.shop.middlewares", "login")]);
+    let shared = LocalContainer { name: "auth".to_owned(), ..container("other", "sso", 3, &[]) };
+    assert_eq!(derive(&Cluster::default(), &[shared.clone(), web.clone()]).1[0], "auth:9091 auth");
+    web.stopped_siblings.insert("auth".to_owned(), "auth".to_owned());
+    assert_eq!(derive(&cluster("sso", "auth"), &[shared, web]).1, ["shop_auth:9091", "shop_web:80 shop-web-1"]);
+}
+
+#[test]
+fn an_unreadable_row_blocks_at_least_its_own_requests() {
+    let route = Route::from_address("shop.test/admin").unwrap();
+    let mut row: Value = rows::route_body(&route).parse().unwrap();
+    let read = |row: &Value| rows::route(&route.name, &Body::json(row).unwrap()).unwrap();
+    assert_eq!(read(&row), route);
+    row["route"]["middlewares"] = json!([{"from_a_newer_release": {}}]);
+    assert_eq!((read(&row).rule, read(&row).fault.is_some()), (route.rule.clone(), true));
+    row["route"]["rule"] = "Newer(`a`)".into();
+    assert_eq!((read(&row).rule.as_str(), read(&row).priority), ("Host(`shop.test`)", Some(i64::MAX)));
+    assert_eq!(read(&json!(7)).rule.as_str(), "PathPrefix(`/`)");
+}
+
+#[test]
+fn only_routes_from_labels_give_up_an_open_port() {
+    let all = ProxySettings::default().entry_points();
+    let published = [(HostPort::any(80, Protocol::Tcp), "the service web".to_owned())];
+    let open = |source: Source, open: &[u16]| {
+        let route = Route { source, ..Route::from_address("shop.test").unwrap() };
+        let users = Users {
+            published: &published,
+            reserved: &[],
+            requested: &BTreeSet::new(),
+            open: &open.iter().copied().collect(),
+        };
+        choose(&all, &[route], users).open.iter().map(|entry_point| entry_point.port).collect::<Vec<_>>()
+    };
+    assert_eq!(open(Source::Command, &[]), [443]);
+    assert_eq!(open(Source::Command, &[80]), [80, 443]);
+    assert_eq!(open(Source::Traefik("web".to_owned()), &[80]), [443]);
+}
+
+#[test]
+fn a_port_stays_closed_for_a_while_after_its_holder_has_gone() {
+    let (all, routes) = (ProxySettings::default().entry_points(), [Route::from_address("shop.test").unwrap()]);
+    let (mut holders, start, none) = (Holders::default(), Instant::now(), BTreeSet::new());
+    assert_eq!(holders.update(vec![(HostPort::any(80, Protocol::Tcp), "the container web".to_owned())], start), []);
+    let mut closed_at = |seconds| {
+        let reserved = holders.update(Vec::new(), start + Duration::from_secs(seconds));
+        choose(&all, &routes, Users { published: &[], reserved: &reserved, requested: &none, open: &none }).closed
+    };
+    assert_eq!(closed_at(100)[&80], "port 80 stays free for 15 s in case the container web restarts");
+    assert_eq!((closed_at(114).len(), closed_at(115).len()), (1, 0));
+}
+
+#[tokio::test]
+async fn only_a_waiting_caller_ends_the_pause_between_rounds() {
+    use futures::FutureExt as _;
+    let (edge, pause) = (super::Edge::new(None), Some(Duration::from_secs(3600)));
+    edge.invalidate();
+    assert!(edge.woken(pause).now_or_never().is_none());
+    assert!(edge.refresh().now_or_never().is_none());
+    assert!(edge.woken(pause).now_or_never().is_some());
+}
+
+#[test]
+fn settings_move_and_add_entry_points() {
+    let listen = |name: &str, port| (name.to_owned(), Listen { address: None, port });
+    let mut settings =
+        ProxySettings { entry_points: [listen("web", 8080), listen("secure", 443)].into(), ..ProxySettings::default() };
+    let found: Vec<_> =
+        settings.entry_points().iter().map(|own| format!("{} {}", own.port, own.names.join(","))).collect();
+    assert_eq!(found, ["443 websecure,https,secure", "8080 web,http"]);
+    settings.entry_points.insert("inner".to_owned(), Listen { address: Some([127, 0, 0, 1].into()), port: 443 });
+    assert_eq!(settings.check(), Err(SettingsError::Addresses(443)));
+}
+
+#[test]
+fn a_reader_of_the_access_log_follows_a_rotation() {
+    let folder = tempfile::tempdir().unwrap();
+    let [log, old] =
+        [routes::control::ACCESS_LOG, routes::control::OLD_ACCESS_LOG].map(|name| folder.path().join(name));
+    std::fs::write(&log, "a\nb\nc").unwrap();
+    let mut part = access_log::read(folder.path(), 1, None).unwrap();
+    assert_eq!(part.lines, ["b"]);
+    std::fs::write(&log, "a\nb\nc\n").unwrap();
+    std::fs::rename(&log, old).unwrap();
+    std::fs::write(&log, "d\n").unwrap();
+    for expected in ["c", "d", ""] {
+        part = access_log::read(folder.path(), 1, Some(&part.next)).unwrap();
+        assert_eq!(part.lines.concat(), expected);
+    }
+}
