@@ -28,7 +28,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("web", &[]),
     ("scheduler", &["oci", "container", "ingress", "compose"]),
     ("node", &["kernel", "oci", "container", "ingress", "p2p", "engine", "image", "observe", "web", "scheduler"]),
-    ("api", &["kernel", "oci", "container", "image", "engine", "build", "observe", "scheduler", "node"]),
+    ("docker", &["kernel", "oci", "container", "image", "engine", "build", "observe", "scheduler", "node"]),
     (
         "cli",
         &[
@@ -45,7 +45,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "p2p",
             "scheduler",
             "node",
-            "api",
+            "docker",
         ],
     ),
     ("cli/runtime", &["oci", "runtime"]),

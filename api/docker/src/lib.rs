@@ -1,6 +1,36 @@
-//! HTTP APIs that other programs already speak.
+//! The Docker Engine API, versions 1.24 to 1.50.
+//!
+//! [`Server`] reads requests from a unix socket and runs each handler on a thread of its own,
+//! because the engine blocks. Containers, images and services are stored elsewhere, so killing the
+//! process loses only its open connections. `docs/docker-api.md` lists the endpoints.
 
 #![recursion_limit = "256"]
 
-pub mod docker;
+mod archive;
+mod containers;
+mod context;
+pub mod document;
+mod endpoints;
+mod error;
+mod events;
+mod images;
+mod json;
 pub mod mesh;
+mod mesh_node;
+mod networks;
+mod overlays;
+mod request;
+mod response;
+mod router;
+mod server;
+mod socket;
+mod streams;
+mod swarm;
+mod system;
+mod version;
+mod volumes;
+mod watch;
+
+pub use server::Server;
+pub use socket::{Socket, SocketError, socket_path};
+pub use version::Version;

@@ -10,7 +10,7 @@ use super::about::BUILDX_RELEASE;
 use super::environment::{docker_directory, variable};
 use crate::commands::Global;
 use crate::error::Error;
-use api::mesh::client::Client;
+use docker::mesh::client::Client;
 use engine::Roots;
 use install::{FILE_NAME, is_shoal};
 use invocation::Invocation;
@@ -87,7 +87,7 @@ fn root(host: &str, info: &Value) -> Result<Option<PathBuf>, Error> {
     let path = |key: &str| PathBuf::from(info[key].as_str().unwrap_or_default());
     let (data, run) = (path("DockerRootDir"), path("RunRoot"));
     // The same path is another directory inside a container that has the host's socket.
-    let is_ours = info["ID"] == api::docker::document::info::engine_id(&data)
+    let is_ours = info["ID"] == docker::document::info::engine_id(&data)
         && data.metadata().is_ok_and(|found| found.uid() == nix::unistd::geteuid().as_raw());
     let matches = |roots: Roots| is_ours && roots.data == data && roots.run == run;
     if matches(Roots::default_for_user()) {

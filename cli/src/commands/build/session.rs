@@ -116,7 +116,7 @@ impl Session {
     pub(crate) fn new(global: &Global, registry: PullOptions, mode: Mode, jobs: Option<usize>) -> Result<Self, Error> {
         let engine = crate::commands::container::open(global)?;
         let mut builder = Builder::new(engine.clone(), registry, jobs).map_err(|error| explain(&error, ""))?;
-        api::mesh::builders::attach(&mut builder, engine.roots());
+        docker::mesh::builders::attach(&mut builder, engine.roots());
         Ok(Self { builder, mode })
     }
 

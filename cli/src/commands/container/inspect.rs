@@ -4,7 +4,7 @@ use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::template::Template;
-use api::docker::document::container::document;
+use docker::document::container::document;
 use engine::{Engine, EngineError};
 use serde_json::Value;
 use std::process::ExitCode;
@@ -75,7 +75,7 @@ fn one(engine: &Engine, name: &str, args: &ContainerArgs, kind: Option<&str>) ->
         }
     }
     if kind.is_none_or(|kind| kind == "network")
-        && let Ok(network) = api::docker::document::network::Entry::find(engine, name)
+        && let Ok(network) = docker::document::network::Entry::find(engine, name)
     {
         return Ok(network.inspect(engine)?);
     }
@@ -88,7 +88,7 @@ fn one(engine: &Engine, name: &str, args: &ContainerArgs, kind: Option<&str>) ->
     if kind.is_none_or(|kind| kind == "volume")
         && let Ok(volume) = engine.volumes().find(name)
     {
-        return Ok(api::docker::document::volume::inspect(&engine.volumes(), &volume));
+        return Ok(docker::document::volume::inspect(&engine.volumes(), &volume));
     }
     Err(Error::new(format!("no such object: {name}")))
 }

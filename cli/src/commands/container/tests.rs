@@ -2,7 +2,7 @@
 
 use super::ps;
 use crate::output::Format;
-use api::docker::document::container as inspect;
+use docker::document::container as inspect;
 use engine::Container;
 use engine::network::Attachment;
 use serde_json::{from_value, json};

@@ -51,7 +51,7 @@ pub(crate) fn inspect(global: &Global, args: &InspectArgs) -> Result<ExitCode, E
 /// Returns docker's inspect JSON for an image, with additional fields that describe its blobs.
 pub(crate) fn document(store: &Store, image: &ImageRecord) -> Result<Value, Error> {
     let config = store.config(image)?;
-    let mut document = api::docker::document::image::inspect(store, image, &config);
+    let mut document = docker::document::image::inspect(store, image, &config);
     document["PackedSize"] = json!(image.packed_size());
     document["Manifest"] = json!(image.manifest);
     document["Layers"] = json!(image.layers);

@@ -1,12 +1,12 @@
-//! The command line's client for the node's API. It wraps [`api::mesh::client`], and adds hints and
+//! The command line's client for the node's API. It wraps [`docker::mesh::client`], and adds hints and
 //! exit codes to its errors.
 
-pub(crate) use api::mesh::client::encode;
+pub(crate) use docker::mesh::client::encode;
 
 use crate::commands::Global;
 use crate::error::Error;
-use api::mesh::client::{self, ClientError};
 use clap::Args;
+use docker::mesh::client::{self, ClientError};
 use engine::process::ProcessId;
 use serde::de::DeserializeOwned;
 use std::io::{BufReader, ErrorKind};

@@ -4,9 +4,9 @@
 //! fields that are read here exist in all versions since 1.24.
 
 use crate::error::Error;
-use api::mesh::client::{Client, ClientError, encode};
 use compose::labels;
 use container::MountKind;
+use docker::mesh::client::{Client, ClientError, encode};
 use oci::{Digest, Reference};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};

@@ -2,8 +2,8 @@
 
 use crate::commands::Global;
 use crate::error::Error;
-use api::docker::document::network::Entry;
 use clap::Args;
+use docker::document::network::Entry;
 use std::process::ExitCode;
 
 /// Show details of networks

@@ -3,8 +3,8 @@
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format, labels};
-use api::docker::document::network::Entry;
 use clap::Args;
+use docker::document::network::Entry;
 use engine::filter::ListFilter;
 use serde_json::{Value, json};
 use std::process::ExitCode;

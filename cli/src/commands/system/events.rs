@@ -106,7 +106,7 @@ pub(crate) fn stream(
 }
 
 fn print(event: &Event, format: Option<&str>, template: Option<&Template>) -> Result<(), Error> {
-    let mut value = api::docker::document::event::event(event);
+    let mut value = docker::document::event::event(event);
     match (format, template) {
         (_, Some(template)) => {
             // Add capitalized copies of these fields. Docker's templates use names such as

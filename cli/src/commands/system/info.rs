@@ -4,7 +4,7 @@ use crate::commands::Global;
 use crate::commands::container::{explain, open};
 use crate::error::Error;
 use crate::output::template::Template;
-use api::docker::document;
+use docker::document;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 

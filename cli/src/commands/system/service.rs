@@ -3,7 +3,7 @@
 use crate::commands::Global;
 use crate::commands::container::open;
 use crate::error::Error;
-use api::docker::{Server, Socket, SocketError, socket_path};
+use docker::{Server, Socket, SocketError, socket_path};
 use engine::Roots;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -1,0 +1,177 @@
+//! `/services`, except for logs.
+
+use super::filters::Filters;
+use super::spec::Translator;
+use super::{merge, secrets};
+use crate::context::Context;
+use crate::document::catalog::Catalog;
+use crate::document::network::built_in_id;
+use crate::document::service::service;
+use crate::document::spelling;
+use crate::error::ApiError;
+use crate::mesh::client::{Client, ClientError};
+use crate::mesh_node::{check_version, connect, find, out_of_sequence, path, send};
+use crate::request::Request;
+use crate::response::Response;
+use crate::version::Version;
+use crate::{json, overlays};
+use base64::Engine as _;
+use engine::host::random;
+use hyper::StatusCode;
+use node::api::view::ServiceView;
+use serde_json::{Value, json};
+use service::{FileKind, PortMode, ServiceRow, ServiceSpec};
+
+/// Fetches the ids of everything that a service can refer to.
+pub(super) fn catalog(context: &Context, client: &Client) -> Result<Catalog, ApiError> {
+    let local_networks = context.engine.networks().list()?.into_iter().map(|network| (network.name, network.id));
+    let local_networks = local_networks.chain(["host", "none"].map(|name| (name.to_owned(), built_in_id(name))));
+    let overlays = overlays::all(context, client)?;
+    let mut catalog = Catalog { overlays, local_networks: local_networks.collect(), files: Default::default() };
+    for kind in FileKind::ALL {
+        catalog.files.extend(secrets::all(client, kind)?.into_iter().map(|view| ((kind, view.name), view.id)));
+    }
+    Ok(catalog)
+}
+
+/// Returns a service's document without the members that docker would omit.
+fn document(view: &ServiceView, catalog: &Catalog, with_status: bool) -> Value {
+    let mut document = service(view, catalog);
+    let ServiceRow { spec, previous, .. } = &view.service;
+    document["Spec"] = spelling::spec(spec, catalog);
+    document["PreviousSpec"] = previous.as_deref().map(|previous| spelling::spec(previous, catalog)).into();
+    document["Endpoint"]["Spec"] = document["Spec"].get("EndpointSpec").cloned().unwrap_or_else(|| json!({}));
+    if let Value::Object(members) = &mut document {
+        members.retain(|name, value| !value.is_null() && (with_status || name != "ServiceStatus"));
+    }
+    document
+}
+
+pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
+    let client = connect(context)?;
+    let filters = Filters::of(request, &["id", "name", "label", "mode", "runtime"])?;
+    let mut views: Vec<ServiceView> = client.get("/v1/services")?;
+    views.retain(|ServiceView { service: row, .. }| {
+        filters.id_and_name(&row.id, &row.spec.name)
+            && filters.labels("label", &row.spec.labels)
+            && filters.any("mode", |mode| mode == row.spec.mode.name())
+            && filters.any("runtime", |runtime| runtime == "container")
+    });
+    let (catalog, with_status) = (catalog(context, &client)?, request.flag("status"));
+    Ok(Response::json(&views.iter().map(|view| document(view, &catalog, with_status)).collect::<Vec<_>>()))
+}
+
+pub(super) fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
+    let client = connect(context)?;
+    let view: ServiceView = find(&client, "service", request.name())?;
+    let catalog = catalog(context, &client)?;
+    let mut document = document(&view, &catalog, false);
+    if request.flag("insertDefaults") {
+        spelling::insert_defaults(&mut document["Spec"], &view.service.spec, &catalog);
+    }
+    Ok(Response::json(&document))
+}
+
+pub(super) fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
+    let client = connect(context)?;
+    let given: Value = request.json()?;
+    let catalog = catalog(context, &client)?;
+    let mut translator = Translator::new(&catalog);
+    let mut spec = translator.service(json::decode(given.clone())?)?;
+    if spec.name.is_empty() {
+        // The mesh would take the part before an underscore for the name of a stack.
+        spec.name = engine::container::name::generate(random::bytes()).replace('_', "-");
+    }
+    let view = store(&client, "POST", &format!("/v1/services?{}", resolve(request)), spec, &given, &catalog)?;
+    let warnings = warnings(request, translator.warnings, &view);
+    Ok(Response::json(&json!({"ID": view.service.id, "Warnings": warnings})).status(StatusCode::CREATED))
+}
+
+pub(super) fn update(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
+    let client = connect(context)?;
+    let given: Value = request.json()?;
+    let stored = find::<ServiceView>(&client, "service", request.name())?.service;
+    check_version(request, "service", stored.generation)?;
+    let warnings = match request.query("rollback") {
+        None | Some("none") => {
+            let catalog = catalog(context, &client)?;
+            let mut translator = Translator::new(&catalog);
+            let spec = merge::updated(&stored.spec, translator.service(json::decode(given.clone())?)?, &catalog)?;
+            let query = format!("generation={}&{}", stored.generation, resolve(request));
+            let answer =
+                store(&client, "PUT", &format!("{}?{query}", path("service", &stored.id)), spec, &given, &catalog);
+            warnings(request, translator.warnings, &answer.map_err(|error| update_error(&client, &stored, error))?)
+        }
+        Some("previous") => roll_back(&client, &stored)?.warnings,
+        Some(other) => return Err(ApiError::bad_request(format!("unrecognized rollback option {other}"))),
+    };
+    Ok(Response::json(&json!({"Warnings": warnings})))
+}
+
+/// Sends `spec` to the node, with the spelling that it has in `given`. `path` has a query.
+fn store(
+    client: &Client,
+    method: &str,
+    path: &str,
+    mut spec: ServiceSpec,
+    given: &Value,
+    catalog: &Catalog,
+) -> Result<ServiceView, ClientError> {
+    // The spelling refers to stored values, so the node must choose the ports first.
+    if spec.ports.iter().any(|port| port.mode == PortMode::Ingress && port.published == 0) {
+        spec.ports = send::<ServiceView>(client, method, &format!("{path}&dry_run=1"), &spec)?.service.spec.ports;
+    }
+    spec.docker_spelling = spelling::record(&spec, given, catalog);
+    send(client, method, path, &spec)
+}
+
+/// Converts the error of an update. The node reports both a concurrent change and a taken port with
+/// status 409, so this looks at the service again to tell them apart.
+fn update_error(client: &Client, stored: &ServiceRow, error: ClientError) -> ApiError {
+    let has_changed = || {
+        find::<ServiceView>(client, "service", &stored.id).is_ok_and(|now| now.service.generation != stored.generation)
+    };
+    match error {
+        ClientError::Refused { status: 409, .. } if has_changed() => out_of_sequence(),
+        other => other.into(),
+    }
+}
+
+fn roll_back(client: &Client, stored: &ServiceRow) -> Result<ServiceView, ApiError> {
+    if stored.previous.is_none() {
+        return Err(ApiError::bad_request(format!("service {} does not have a previous spec", stored.id)));
+    }
+    let answer = client.send("POST", &(path("service", &stored.id) + "/rollback"), &[])?.json();
+    answer.map_err(|error| update_error(client, stored, error))
+}
+
+/// Returns the query parameter that tells the node whether to pin the image to its digest. From API
+/// version 1.30 on, the client pins the image if the user wants that.
+fn resolve(request: &Request) -> &'static str {
+    if request.version < Version::v1(30) { "resolve=1" } else { "resolve=0" }
+}
+
+/// Adds the node's warnings to those of the translation, and one if the request has a login.
+fn warnings(request: &Request, mut warnings: Vec<String>, view: &ServiceView) -> Vec<String> {
+    if request.header("x-registry-auth").is_some_and(has_login) {
+        warnings.push("the registry login is not passed on: run \"shoal login\" on the nodes".to_owned());
+    }
+    warnings.extend(view.warnings.iter().cloned());
+    warnings
+}
+
+/// Returns true if the header `X-Registry-Auth` holds a password or a token. Clients also send it
+/// with empty fields.
+fn has_login(header: &str) -> bool {
+    let bytes = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(header.trim_end_matches('='));
+    let login: Value = serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default();
+    let is_set = |field: &&str| login[field].as_str().is_some_and(|text| !text.is_empty());
+    ["password", "auth", "identitytoken", "registrytoken"].iter().any(is_set)
+}
+
+pub(super) fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
+    let client = connect(context)?;
+    let view: ServiceView = find(&client, "service", request.name())?;
+    client.send("DELETE", &path("service", &view.service.id), &[])?.ok()?;
+    Ok(Response::empty(StatusCode::OK))
+}
