@@ -226,7 +226,7 @@ impl LogEntry {
 impl Format {
     fn line(self, entry: &LogEntry) -> String {
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let time = engine::time::rfc3339(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+        let time = text::time::rfc3339(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
         // Truncate to millisecond precision.
         let time = format!("{}Z", &time[..23]);
         match self {

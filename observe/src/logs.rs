@@ -45,8 +45,8 @@ use crate::Host;
 use crate::timeline::Timeline;
 use engine::host::clock::now;
 use engine::observe::Settings;
-use engine::time::Nanos;
 use std::time::Duration;
+use text::time::Nanos;
 
 /// The pause between two calls of [`Host::follow_logs`].
 pub const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);

@@ -1,9 +1,9 @@
 //! The reasons why a replica waits for a volume, each with its remedy.
 
 use crate::place::filter::Obstacle;
-use oci::quantity::show_memory;
 use service::{Ms, NodeId, Slot, VolumeFacts};
 use std::fmt;
+use text::quantity::show_memory;
 
 /// A replica that cannot start because of one of its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -101,7 +101,7 @@ fn stat_header(path: &str, stat: &PathStat) -> String {
         "size": size,
         "mode": go_file_mode(*mode),
         // The engine formats the time 0 as year 1, but many images have files from exactly 1970.
-        "mtime": if *modified == 0 { "1970-01-01T00:00:00Z".to_owned() } else { engine::time::rfc3339(*modified) },
+        "mtime": if *modified == 0 { "1970-01-01T00:00:00Z".to_owned() } else { text::time::rfc3339(*modified) },
         "linkTarget": link_target.as_deref().map(Path::to_string_lossy).unwrap_or_default(),
     });
     base64::engine::general_purpose::STANDARD.encode(document.to_string())

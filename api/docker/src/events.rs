@@ -13,9 +13,9 @@ use engine::Engine;
 use engine::event::{Event, Filter};
 use engine::host::clock::now;
 use engine::host::events::{self, Follower};
-use engine::time::Nanos;
 use std::io;
 use std::time::Duration;
+use text::time::Nanos;
 
 pub(crate) const ROUTES: &[Route] = &[Route::get("/events", stream)];
 
@@ -90,7 +90,7 @@ fn parse_timestamp(text: &str) -> Option<Nanos> {
         // Go clients send a negative number for "no time".
         ..=0 => Some(0),
         seconds if seconds.unsigned_abs() >= Nanos::MAX / 1_000_000_000 => Some(Nanos::MAX),
-        _ => engine::time::parse(text, 0),
+        _ => text::time::parse(text, 0),
     }
 }
 

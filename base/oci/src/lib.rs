@@ -1,4 +1,4 @@
-//! Types and parsers for the OCI specifications, and for quantities such as sizes and durations.
+//! Types and parsers for the OCI specifications.
 //!
 //! Input from images, registries, bundles and users is parsed into validated types. This crate
 //! never accesses files, clocks or the network.
@@ -14,12 +14,9 @@ pub mod digest;
 pub mod manifest;
 #[cfg(feature = "image")]
 pub mod platform;
-pub mod quantity;
 #[cfg(feature = "image")]
 pub mod reference;
 pub mod spec;
-#[cfg(feature = "image")]
-pub mod wildcard;
 
 pub use container_id::ContainerId;
 #[cfg(feature = "image")]

@@ -1,3 +1,6 @@
 //! Parses and prints quantities, times, globs, words and error chains.
 
+pub mod quantity;
 pub mod template;
+pub mod time;
+pub mod wildcard;

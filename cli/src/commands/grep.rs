@@ -147,7 +147,7 @@ fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 }
 
 fn timeout_ms(text: &str) -> Result<u64, String> {
-    match oci::quantity::parse_duration_ms(text).map_err(|error| error.to_string())? {
+    match text::quantity::parse_duration_ms(text).map_err(|error| error.to_string())? {
         timeout @ ..=TIMEOUT_MS_MAX => Ok(timeout),
         _ => Err(format!("must be at most {}s", TIMEOUT_MS_MAX / 1000)),
     }

@@ -14,7 +14,7 @@ use clap::{Args, ValueEnum};
 use docker::document;
 use node::api::view::{Done, InstanceView, NodePatch, NodeView};
 use node::cluster::capacity::HostCapacity;
-use oci::quantity::{show_cpus, show_memory};
+use text::quantity::{show_cpus, show_memory};
 use service::{Availability, NodeLiveness};
 use std::process::ExitCode;
 

@@ -13,9 +13,9 @@ use crate::commands::container::{explain, open};
 use crate::error::Error;
 use ::container::{FOREVER, RestartPolicy};
 use engine::container::record::Status;
-use oci::quantity::show_total;
 use std::path::Path;
 use std::process::ExitCode;
+use text::quantity::show_total;
 
 /// Remove stopped containers, unused networks, unused images and unused build cache
 #[derive(Debug, clap::Args)]

@@ -14,10 +14,10 @@ use engine::Engine;
 use engine::filter::{ListFilter, PruneFilter};
 use engine::host::objects::prune_filter;
 use engine::volume;
-use oci::quantity::show_total;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use text::quantity::show_total;
 
 /// Create a volume
 #[derive(Debug, Args)]

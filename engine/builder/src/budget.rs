@@ -45,7 +45,7 @@ impl Limit {
     fn parse(text: &str) -> Option<Self> {
         match text.strip_suffix('%') {
             Some(share) => share.trim().parse().ok().filter(|share| *share <= 100).map(Self::Percent),
-            None => oci::quantity::parse_bytes(text).ok().map(Self::Bytes),
+            None => text::quantity::parse_bytes(text).ok().map(Self::Bytes),
         }
     }
 

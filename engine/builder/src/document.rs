@@ -17,7 +17,7 @@ const SECONDS_MAX: u64 = 16_756_761_599;
 pub fn timestamp(seconds: i64) -> String {
     let seconds = u64::try_from(seconds).unwrap_or(0).min(SECONDS_MAX);
     // The extra nanosecond keeps 1970 apart from the engine's "never".
-    let text = engine::time::rfc3339(seconds * 1_000_000_000 + 1);
+    let text = text::time::rfc3339(seconds * 1_000_000_000 + 1);
     format!("{}Z", text.split('.').next().unwrap_or_default())
 }
 

@@ -4,7 +4,7 @@
 //! `!` brings files back. Patterns are relative to the root, unlike those of `.gitignore`.
 
 use crate::error::BuildError;
-use oci::wildcard::{self, Pattern};
+use text::wildcard::{self, Pattern};
 
 /// A list of patterns. The default matches nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]

@@ -4,9 +4,9 @@ mod filter;
 
 pub use filter::Filter;
 
-use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use text::time::Nanos;
 
 /// Maximum size of one line in the event log. A larger event is written without its long
 /// attributes. Otherwise a container with huge labels could fill the size-limited log and displace

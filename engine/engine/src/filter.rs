@@ -1,7 +1,7 @@
 //! Filters for listing and pruning networks and volumes, compatible with docker's.
 
-use crate::time::Nanos;
 use std::collections::BTreeMap;
+use text::time::Nanos;
 
 /// An invalid `KEY=VALUE` filter condition.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

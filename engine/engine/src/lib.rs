@@ -18,7 +18,6 @@ pub mod network;
 pub mod observe;
 pub mod process;
 pub mod roots;
-pub mod time;
 #[cfg(feature = "client")]
 pub mod volume;
 

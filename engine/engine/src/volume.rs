@@ -3,11 +3,11 @@
 pub(crate) mod local;
 pub(crate) mod options;
 
-use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
+use text::time::Nanos;
 
 /// The version of `volume.json`.
 pub(crate) const VERSION: u32 = 1;

@@ -3,9 +3,9 @@
 //! The `build` crate parses the instructions, also those of `import` and `commit`.
 
 use oci::config::{ExecutionConfig, Healthcheck};
-use oci::quantity::parse_duration_nanos;
 use serde_json::Value;
 use std::ops::RangeInclusive;
+use text::quantity::parse_duration_nanos;
 
 /// An invalid or unsupported instruction.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -70,7 +70,7 @@ impl Store {
         // Treat a blob as present if looking it up fails. An unreadable blob was already reported
         // by the digest check above, and must not be reported a second time as missing.
         let has = |digest: &Digest| self.has(digest).unwrap_or(true);
-        let lost = crate::registry::storage::lost(&registry, &read, &has);
+        let lost = crate::repositories::lost(&registry, &read, &has);
         checked.problems.extend(lost.map_err(StoreError::io("read the registry's folder", &registry))?);
         Ok(checked)
     }

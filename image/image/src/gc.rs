@@ -9,7 +9,7 @@
 mod trash;
 
 use crate::compress;
-use crate::registry::leftovers::{self, Leftover};
+use crate::repositories::leftovers::{self, Leftover};
 use crate::store::record::{layer_name, names};
 use crate::store::{ImageRecord, Store, StoreError, built, hot, layers, layout, lease, rootfs, usage};
 use oci::config::ImageConfig;
@@ -320,9 +320,8 @@ fn walk(store: &Store, known: &mut Known, mut todo: Vec<(Descriptor, bool)>) -> 
 /// Adds the blobs that the repositories of the built-in registry keep.
 fn add_pushed(store: &Store, known: &mut Known, needed: &mut HashSet<Digest>) -> Result<(), StoreError> {
     let registry = store.path().join("registry");
-    needed.extend(crate::registry::storage::roots(&registry, &mut |digest, declared| {
-        known.pushed(store, digest, declared)
-    })?);
+    needed
+        .extend(crate::repositories::roots(&registry, &mut |digest, declared| known.pushed(store, digest, declared))?);
     Ok(())
 }
 
@@ -569,7 +568,7 @@ mod tests {
         let (dir, store) = scratch();
         let manifest = image(&store, b"pushed");
         let blobs: std::sync::Arc<dyn crate::source::Blobs> = std::sync::Arc::new(Store::open(dir.path()).unwrap());
-        let storage = crate::registry::Storage::open(&dir.path().join("registry"), blobs).unwrap();
+        let storage = crate::repositories::Storage::open(&dir.path().join("registry"), blobs).unwrap();
         let raw = store.read_blob(&manifest.digest, 1 << 20).unwrap();
         storage.put_manifest("a/b", &manifest, &raw, None).unwrap();
         let id = store.record(&manifest, &oci::Platform::host()).unwrap().id;
@@ -592,7 +591,7 @@ mod tests {
     #[test]
     fn a_manifest_of_the_registry_that_cannot_be_read_stops_the_collection() {
         let (dir, store) = scratch();
-        let storage = crate::registry::Storage::open(
+        let storage = crate::repositories::Storage::open(
             &dir.path().join("registry"),
             std::sync::Arc::new(Store::open(dir.path()).unwrap()),
         )
@@ -733,7 +732,10 @@ mod tests {
     fn old_registry_leftovers_and_dangling_links_are_removed() {
         let (dir, store) = scratch();
         let registry = dir.path().join("registry");
-        drop(crate::registry::Storage::open(&registry, std::sync::Arc::new(Store::open(dir.path()).unwrap())).unwrap());
+        drop(
+            crate::repositories::Storage::open(&registry, std::sync::Arc::new(Store::open(dir.path()).unwrap()))
+                .unwrap(),
+        );
         let links = registry.join("repositories/a/b/_blobs/sha256");
         std::fs::create_dir_all(&links).unwrap();
         let make = |path: &Path, age_hours: u64| {

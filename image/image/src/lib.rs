@@ -1,4 +1,4 @@
-//! Container images: the local store, a registry client and server, layer unpacking and archives.
+//! Container images: the local store, a registry client, layer unpacking and archives.
 //!
 //! This crate turns an image reference into a mounted rootfs. Content from a registry or an archive
 //! is not trusted until its digest is verified.
@@ -28,6 +28,6 @@ pub mod platform;
 pub mod policy;
 pub mod pull;
 pub mod push;
-pub mod registry;
 pub mod remote;
+pub mod repositories;
 pub mod source;

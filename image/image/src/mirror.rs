@@ -101,7 +101,7 @@ async fn one(
 }
 
 fn wanted(tag: &str, include: &[String], exclude: &[String]) -> bool {
-    let matches = |globs: &[String]| globs.iter().any(|glob| oci::wildcard::matches(glob, tag));
+    let matches = |globs: &[String]| globs.iter().any(|glob| text::wildcard::matches(glob, tag));
     (include.is_empty() || matches(include)) && !matches(exclude)
 }
 

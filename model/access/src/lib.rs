@@ -1,1 +1,5 @@
 //! Roles, principals, tokens and password hashes.
+
+mod role;
+
+pub use role::Role;

@@ -1,9 +1,9 @@
 //! Parsers for `--device HOST[:CONTAINER[:rwm]]` and `--device-read-bps DEVICE:RATE`.
 
 use crate::ParseError;
-use oci::quantity::parse_bytes;
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
+use text::quantity::parse_bytes;
 
 /// A host device exposed to the container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -1,9 +1,9 @@
 //! Log driver configuration and its validation.
 
 use crate::boolean;
-use oci::quantity::parse_bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use text::quantity::parse_bytes;
 
 /// Log driver of a container, with its options.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

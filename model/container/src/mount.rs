@@ -1,11 +1,11 @@
 //! Parses `-v`, `--mount` and `--tmpfs` into a common [`Mount`] type.
 
 use crate::ParseError;
-use oci::quantity::parse_bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::Not;
 use std::path::Path;
 use std::str::FromStr;
+use text::quantity::parse_bytes;
 
 /// Kind of a mount's source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

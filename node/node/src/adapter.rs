@@ -307,8 +307,7 @@ impl Containers for Host {
         let after = log_query.after.as_ref().and_then(|text| text.parse().ok());
         let part = self.engine.log_part(container, &query, after, LOG_BYTES_MAX).map_err(HostError::of)?;
         let line = |entry: &Entry| {
-            let time =
-                if log_query.times { format!("{} ", ::engine::time::rfc3339(entry.time)) } else { String::new() };
+            let time = if log_query.times { format!("{} ", text::time::rfc3339(entry.time)) } else { String::new() };
             let text = String::from_utf8_lossy(&entry.text);
             format!("{time}{}", text.strip_suffix('\n').unwrap_or(&text))
         };
@@ -332,5 +331,5 @@ impl Containers for Host {
 
 fn host_cpu_nanos() -> u64 {
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    u64::try_from(cpus).unwrap_or(1).saturating_mul(oci::quantity::CPU_NANOS)
+    u64::try_from(cpus).unwrap_or(1).saturating_mul(text::quantity::CPU_NANOS)
 }

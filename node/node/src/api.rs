@@ -58,8 +58,7 @@ use p2p::Mesh;
 use p2p::mesh::Actor;
 use reply::{Body, Problem};
 use route::Op;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use access::Role;
 use service::FileKind;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -91,17 +90,6 @@ const PAGE_HEADER: &str = "shoal-page";
 /// On the unix socket, the header with which a caller limits itself to the role reader.
 const ROLE_HEADER: &str = "shoal-role";
 
-/// The permissions of an API caller. An operator may do everything that a reader may.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(rename = "ApiRole")]
-pub enum Role {
-    /// Read-only access.
-    #[default]
-    Reader,
-    /// May also change services, keys and nodes.
-    Operator,
-}
 
 /// State shared by all request handlers.
 #[derive(Debug)]

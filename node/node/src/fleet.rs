@@ -389,7 +389,7 @@ pub(crate) fn now_ms() -> Millis {
 }
 
 /// Converts a time of the engine.
-pub(crate) fn millis(time: engine::time::Nanos) -> Millis {
+pub(crate) fn millis(time: text::time::Nanos) -> Millis {
     Millis::try_from(time / 1_000_000).unwrap_or(Millis::MAX)
 }
 

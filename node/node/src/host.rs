@@ -8,9 +8,9 @@ pub mod traits;
 
 use super::Options;
 use container::Amount;
-use oci::quantity::CPU_NANOS;
 use service::{Feature, NodeFacts};
 use std::collections::{BTreeMap, BTreeSet};
+use text::quantity::CPU_NANOS;
 
 /// The percentage of the host's memory that services may reserve.
 const MEMORY_PERCENT: u64 = 90;

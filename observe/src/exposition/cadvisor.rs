@@ -7,9 +7,9 @@ use super::write::{Exposition, Kind, label_name};
 use engine::container::record::{Record, Status};
 use engine::host::cgroup::counters::{BlockDevice, Cpu};
 use engine::host::clock::now;
-use engine::time::Nanos;
 use engine::{Container, Engine, Reading};
 use std::collections::{BTreeMap, BTreeSet};
+use text::time::Nanos;
 
 /// Maximum size of the names and values of a container's own labels. Each of its some 50 series
 /// repeats them, so further labels are left out.

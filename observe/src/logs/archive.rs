@@ -11,12 +11,12 @@ use super::origin::Origin;
 use super::segment::{self, Segment};
 use engine::Engine;
 use engine::observe::Kept;
-use engine::time::Nanos;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use text::time::Nanos;
 
 /// The unit in which file systems usually allocate space.
 const DISK_BLOCK_BYTES: u64 = 4096;

@@ -135,7 +135,7 @@ pub(super) fn scan(
 }
 
 /// Returns the time of the first of `records` that can be decoded.
-pub(super) fn first_time<'a>(mut records: impl Iterator<Item = &'a [u8]>) -> Option<engine::time::Nanos> {
+pub(super) fn first_time<'a>(mut records: impl Iterator<Item = &'a [u8]>) -> Option<text::time::Nanos> {
     let mut entry = Entry::default();
     records
         .find_map(|record| record.ends_with(b"\n").then(|| decode(record, &mut entry)).flatten().map(|()| entry.time))

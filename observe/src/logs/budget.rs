@@ -1,7 +1,7 @@
 //! Decides which files of the archive to delete.
 
-use engine::time::Nanos;
 use std::collections::{BTreeMap, BinaryHeap};
+use text::time::Nanos;
 
 /// Maximum number of files, because every search lists them. A small file is charged this fraction
 /// of the budget.

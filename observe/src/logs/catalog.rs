@@ -11,12 +11,12 @@ use super::segment::{FileId, Index, Segment};
 use engine::Engine;
 use engine::host::log::{numbered, was_set_back};
 use engine::observe::Kept;
-use engine::time::Nanos;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use text::time::Nanos;
 
 /// Maximum number of warnings in an answer. One broken disk would cause thousands.
 const WARNINGS_MAX: usize = 10;

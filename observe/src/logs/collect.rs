@@ -9,8 +9,8 @@ use super::query::without_ending;
 use super::request::Search;
 use crate::series::Millis;
 use engine::log::Entry;
-use engine::time::{Nanos, rfc3339};
 use std::collections::BTreeMap;
+use text::time::{Nanos, rfc3339};
 
 /// Longer lines are cut, so that any line fits into an answer.
 const TEXT_BYTES_MAX: usize = 128 << 10;

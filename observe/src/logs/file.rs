@@ -7,13 +7,13 @@ use super::block::{self, BLOCK_BYTES_MAX};
 use super::need::Need;
 use super::segment::{FileId, Index, Segment};
 use super::words;
-use engine::time::Nanos;
 use std::fs::File;
 use std::io::{self, Seek};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use text::time::Nanos;
 
 /// The sizes that are tried to find the first and the last record. The second holds any record.
 const PEEK_BYTES: [usize; 2] = [2 << 10, 256 << 10];

@@ -15,13 +15,13 @@ use super::query::Query;
 use super::request::{Cursor, Position, Search};
 use super::segment::FileId;
 use engine::Engine;
-use engine::time::Nanos;
-use oci::quantity::show_size;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use text::quantity::show_size;
+use text::time::Nanos;
 
 /// The size of one container's turn. It is small, because a batch holds all lines of a block.
 const BLOCK_BYTES: usize = 32 << 10;

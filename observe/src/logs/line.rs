@@ -1,11 +1,11 @@
 //! A log line as a search returns it.
 
-use engine::time::Nanos;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use text::time::Nanos;
 
 /// A log line with its origin. The container chose `text` and `fields`: show them as text only.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -1,9 +1,9 @@
 //! The container that wrote a log, and the selection of containers by name.
 
 use crate::metrics::names::container_labels;
-use oci::wildcard;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use text::wildcard;
 
 /// A shorter text selects no container by its ID, so that `db` is only a name.
 const ID_DIGITS_MIN: usize = 6;

@@ -3,10 +3,10 @@
 use super::line::LineId;
 use super::origin::Origin;
 use super::query::{Case, Query, QueryError};
-use engine::time::Nanos;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use text::time::Nanos;
 
 /// Number of lines in an answer unless the search sets a limit.
 pub const LIMIT_DEFAULT: usize = 200;

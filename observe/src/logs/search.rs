@@ -13,12 +13,12 @@ use super::line::LineId;
 use super::query::Query;
 use super::request::Search;
 use engine::Engine;
-use engine::time::{Nanos, rfc3339};
-use oci::quantity::show_size;
 use std::collections::BinaryHeap;
 use std::io;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
+use text::quantity::show_size;
+use text::time::{Nanos, rfc3339};
 
 /// Maximum number of bytes that one search reads on one host, so that it cannot push everything
 /// else out of the page cache again and again.

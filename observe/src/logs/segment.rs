@@ -7,7 +7,6 @@
 use super::block::{self, BLOCK_BYTES_MAX};
 use super::origin::Origin;
 use super::{readable, words};
-use engine::time::Nanos;
 use kernel::file::{Draft, Durable, sync_folder};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -15,6 +14,7 @@ use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use text::time::Nanos;
 
 /// The content of the first skippable frame. It ends with the version of the format.
 const HEADER: &[u8] = b"shoal log archive 1";

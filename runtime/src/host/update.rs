@@ -4,8 +4,8 @@
 
 use std::io::Read;
 
-use oci::quantity::parse_limit;
 use oci::spec::{LinuxBlockIo, LinuxCpu, LinuxIntelRdt, LinuxMemory, LinuxPids, LinuxResources};
+use text::quantity::parse_limit;
 
 /// Maximum size of a `--resources` file.
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;

@@ -7,10 +7,10 @@ use super::stewardship::Wake;
 use super::{Core, Known};
 use crate::reconcile::SlotView;
 use crate::rollout;
-use oci::quantity::show_duration;
 use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use text::quantity::show_duration;
 
 /// Delay before a rollout tries another replica after one that no node can run.
 const NEXT_SLOT_MS: Ms = 100;

@@ -1,10 +1,10 @@
 //! Describes why a node cannot run a service.
 
 use container::DeviceShortage;
-use oci::quantity::{show_cpus, show_memory};
 use service::{DiskFaultKind, Feature};
 use std::collections::BTreeMap;
 use std::fmt;
+use text::quantity::{show_cpus, show_memory};
 use thiserror::Error;
 
 /// The reason why a node cannot run an instance.

@@ -7,10 +7,10 @@ use http::Method;
 use image::layer::extract::{Extractor, Options, Whiteouts};
 use image::layer::tar::{Entry, Kind, Reader};
 use image::layer::{LayerError, compression};
-use image::registry::route::{self, Name, Range, Route};
 use image::remote::challenge::{self, Challenge};
 use oci::manifest::Manifest;
 use oci::{Platform, Reference};
+use registry::route::{self, Name, Range, Route};
 
 use crate::class;
 

@@ -10,11 +10,11 @@ use container::MountKind;
 use engine::container::record::{State, Status};
 use engine::container::selinux::Labels;
 use engine::network::Attachment;
-use engine::time::rfc3339;
 use engine::{Container, Engine};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use text::time::rfc3339;
 
 /// Extra data for `inspect` output that is not stored with the container and must be looked up on
 /// the host.

@@ -33,7 +33,7 @@ pub fn inspect(store: &Store, image: &ImageRecord, config: &ImageConfig) -> Valu
         "Size": size(store, image),
         "GraphDriver": {"Name": "overlay2", "Data": null},
         "RootFS": {"Type": "layers", "Layers": config.rootfs.diff_ids},
-        "Metadata": {"LastTagTime": engine::time::rfc3339(0)},
+        "Metadata": {"LastTagTime": text::time::rfc3339(0)},
         "Descriptor": image.target,
     })
 }

@@ -2,10 +2,10 @@
 
 use engine::filter::{ListFilter, Subject};
 use engine::network::{self, Attachment, DEFAULT, Mode, Network, Subnet};
-use engine::time::{Nanos, rfc3339};
 use engine::{Engine, EngineError};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
+use text::time::{Nanos, rfc3339};
 
 /// Names and drivers of the built-in networks that have no record on disk.
 const BUILT_IN: [(&str, &str); 2] = [("host", "host"), ("none", "null")];

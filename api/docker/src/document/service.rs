@@ -330,5 +330,5 @@ fn nanos(ms: u64) -> u64 {
 
 /// Formats a time, given in milliseconds since 1970, as RFC 3339.
 pub fn time(ms: u64) -> Value {
-    engine::time::rfc3339(ms.saturating_mul(MS)).into()
+    text::time::rfc3339(ms.saturating_mul(MS)).into()
 }

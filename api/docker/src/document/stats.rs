@@ -1,9 +1,9 @@
 //! Builds docker's document of a container's resource usage.
 
 use engine::host::cgroup::counters::{BlockDevice, Cpu, Memory};
-use engine::time::rfc3339;
 use engine::{Container, Interface, Sample};
 use serde_json::{Map, Value, json};
+use text::time::rfc3339;
 
 /// Builds the document from the current sample and the one before it. Clients compute the CPU usage
 /// from the difference of the two. `now` is `None` for a container that is not running.

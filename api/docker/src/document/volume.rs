@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 /// Returns docker's inspect JSON for a volume.
 pub fn inspect(volumes: &Volumes, volume: &Volume) -> Value {
     json!({
-        "CreatedAt": engine::time::rfc3339(volume.created),
+        "CreatedAt": text::time::rfc3339(volume.created),
         "Driver": volume.driver,
         "Labels": volume.labels,
         "Mountpoint": volumes.path(volume),

@@ -41,7 +41,7 @@ pub(super) fn prune(context: &Context, request: &mut Request) -> Result<Response
 fn document(item: &Item) -> Value {
     let time = |time: SystemTime| {
         let nanos = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        engine::time::rfc3339(nanos.try_into().unwrap_or_default())
+        text::time::rfc3339(nanos.try_into().unwrap_or_default())
     };
     json!({
         "ID": item.id,

@@ -37,7 +37,7 @@ fn adapt(document: &mut Value, version: Version) {
     if version < Version::v1(44) {
         document["VirtualSize"] = document["Size"].clone();
         if document["Created"].is_null() {
-            document["Created"] = engine::time::rfc3339(0).into();
+            document["Created"] = text::time::rfc3339(0).into();
         }
     }
     if let Value::Object(members) = document {

@@ -8,13 +8,13 @@ use crate::request::Hangup;
 use crate::response::{JSON, Response};
 use image::progress::{Content, Event, Progress};
 use oci::Digest;
-use oci::quantity::show_size;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use text::quantity::show_size;
 use tokio::sync::oneshot;
 
 /// Maximum number of messages that wait for the client. Further progress of layers is dropped.

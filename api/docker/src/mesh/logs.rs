@@ -158,7 +158,7 @@ impl Merge {
     /// position at which the next poll resumes.
     fn take(&mut self, task: LogView, places: &mut BTreeMap<String, String>) {
         let id = instance_id(&task.task);
-        let last = task.lines.last().and_then(|line| engine::time::parse(timed(line).0, 0));
+        let last = task.lines.last().and_then(|line| text::time::parse(timed(line).0, 0));
         let by_time = || last.map(|time| format!("{BY_TIME}{}", time + 1));
         if let Some(place) = task.next.clone().or_else(by_time) {
             places.insert(id.to_owned(), place);

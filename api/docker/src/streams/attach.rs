@@ -9,13 +9,13 @@ use crate::response::Response;
 use engine::container::record::Status;
 use engine::host::monitor::client::Client;
 use engine::log::{Entry, Query, Stream};
-use engine::time::Nanos;
 use engine::{Attaching, Container, Streams};
 use hyper::StatusCode;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::{BufWriter, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use text::time::Nanos;
 
 /// The key sequence that detaches if the client names none.
 const DETACH_KEYS: &str = "ctrl-p,ctrl-q";

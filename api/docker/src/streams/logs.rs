@@ -33,7 +33,7 @@ impl Format {
         if !is_wanted {
             return Ok(());
         }
-        let time = if self.timestamps { engine::time::rfc3339(entry.time) + " " } else { String::new() };
+        let time = if self.timestamps { text::time::rfc3339(entry.time) + " " } else { String::new() };
         self.framing.write(out, entry.stream, &[time.as_bytes(), self.details.as_bytes(), &entry.text])
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use lexopt::{Arg, Parser, ValueExt};
-use oci::quantity::parse_duration_nanos;
 use runtime::host::limits;
 use runtime::host::update::{self, Change, FLAGS, UpdateError};
+use text::quantity::parse_duration_nanos;
 
 use super::{Context, Failure, need_id};
 

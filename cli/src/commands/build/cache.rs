@@ -9,10 +9,10 @@ use crate::error::Error;
 use crate::output::{Column, Format};
 use builder::host::cache::{self, Item, Kind, Prune};
 use engine::Engine;
-use oci::quantity::{parse_bytes, show_ago, show_total};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
+use text::quantity::{parse_bytes, show_ago, show_total};
 
 /// The number of characters of a step's key that tables show.
 const SHORT_ID: usize = 12;

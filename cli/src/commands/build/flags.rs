@@ -7,10 +7,10 @@ use crate::error::Error;
 use crate::remote::caller;
 use builder::request::{DockerfileSource, Source, attestation};
 use builder::{BuildError, Request};
-use oci::quantity::parse_bytes;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use text::quantity::parse_bytes;
 
 /// The flags of `docker buildx build` that end up in a [`Request`].
 #[derive(Debug, clap::Args)]

@@ -58,7 +58,7 @@ struct Overrides {
     #[arg(long, value_name = "ID[=PATH]")]
     ssh: Vec<String>,
     /// Memory limit of each step
-    #[arg(short, long, value_name = "BYTES", value_parser = oci::quantity::parse_bytes)]
+    #[arg(short, long, value_name = "BYTES", value_parser = text::quantity::parse_bytes)]
     memory: Option<u64>,
     /// Attach a record of how each image was built
     #[arg(long, value_name = "BOOL|mode=MODE")]

@@ -10,12 +10,12 @@ use crate::commands::container::{explain, warn};
 use crate::error::Error;
 use engine::container::record::Status;
 use engine::log::{Query, QueryError};
-use engine::time::Nanos;
 use engine::{Engine, EngineError};
 use std::collections::{HashMap, HashSet};
 use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
 use std::sync::mpsc;
+use text::time::Nanos;
 
 /// Show the logs of services
 #[derive(Debug, clap::Args)]

@@ -120,7 +120,7 @@ pub(crate) fn events(global: &Global, args: &Events) -> Result<ExitCode, Error> 
 fn event_line(event: &Event, service: &str, as_json: bool) -> String {
     let attributes: BTreeMap<_, _> =
         event.attributes.iter().filter(|(key, _)| !key.starts_with(labels::PREFIX)).collect();
-    let (time, id, action) = (engine::time::rfc3339(event.time), &event.id, &event.action);
+    let (time, id, action) = (text::time::rfc3339(event.time), &event.id, &event.action);
     if as_json {
         let line = json!({
             "time": time, "type": "container", "service": service, "id": id, "action": action, "attributes": attributes,

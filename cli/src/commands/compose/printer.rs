@@ -64,12 +64,12 @@ pub(super) struct Printer {
 
 impl Printer {
     /// Writes the lines of `text` to `out` in one call, so that other threads cannot split a line.
-    pub(super) fn write(&self, out: &mut impl Write, time: engine::time::Nanos, text: &[u8]) -> io::Result<()> {
+    pub(super) fn write(&self, out: &mut impl Write, time: text::time::Nanos, text: &[u8]) -> io::Result<()> {
         let mut lines = Vec::with_capacity(self.prefix.len() + text.len() + 1);
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             lines.extend_from_slice(self.prefix.as_bytes());
             if self.timestamps {
-                write!(lines, "{} ", engine::time::rfc3339(time))?;
+                write!(lines, "{} ", text::time::rfc3339(time))?;
             }
             lines.extend_from_slice(line.strip_suffix(b"\n").unwrap_or(line));
             lines.push(b'\n');

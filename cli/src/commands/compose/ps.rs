@@ -14,10 +14,10 @@ use engine::Engine;
 use engine::host::images::{created, size};
 use engine::network::publish::parse_exposed;
 use oci::Reference;
-use oci::quantity::{show_ago, show_size};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
+use text::quantity::{show_ago, show_size};
 
 /// The values of `--status`.
 const STATUSES: [&str; 7] = ["paused", "restarting", "removing", "running", "dead", "created", "exited"];

@@ -7,11 +7,11 @@ use crate::output::file::{FOR_ALL, write_file};
 use crate::remote::caller;
 use engine::{CommitOptions, CopyOptions, Engine, StagedCopy, UnpackOptions};
 use oci::Reference;
-use oci::quantity::show_size;
 use std::io::{BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::OnceLock;
+use text::quantity::show_size;
 
 /// List changes to files in a container's file system
 #[derive(Debug, clap::Args)]

@@ -7,11 +7,11 @@ use container::{
     NetworkAttachment, ParseError, Resources,
 };
 use engine::container::security::seccomp_file;
-use oci::quantity::{QuantityError, parse_bytes, parse_cpus, parse_duration_nanos, parse_limit};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use text::quantity::{QuantityError, parse_bytes, parse_cpus, parse_duration_nanos, parse_limit};
 
 /// Maximum size of an env, label or seccomp file, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 20;

@@ -58,7 +58,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         }
         let line = output.buffer(entry.stream)?;
         if args.timestamps {
-            line.extend_from_slice(engine::time::rfc3339(entry.time).as_bytes());
+            line.extend_from_slice(text::time::rfc3339(entry.time).as_bytes());
             line.push(b' ');
         }
         line.extend_from_slice(details.as_bytes());

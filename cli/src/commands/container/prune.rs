@@ -4,10 +4,10 @@ use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use engine::{Engine, Roots};
-use oci::quantity::show_total;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use text::quantity::show_total;
 
 /// Remove all stopped containers
 #[derive(Debug, clap::Args)]

@@ -8,10 +8,10 @@ use container::MountKind;
 use engine::container::Summary;
 use engine::network::Attachment;
 use engine::{Container, Engine, EngineError, Filter, Listed};
-use oci::quantity::{show_ago, show_size};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;
+use text::quantity::{show_ago, show_size};
 
 /// List containers
 #[derive(Debug, clap::Args)]
@@ -153,7 +153,7 @@ pub(super) fn fields(
         "ID": id,
         "Image": image,
         "Command": command,
-        "CreatedAt": engine::time::rfc3339(record.created).replace('T', " ").split('.').next().map(|text| format!("{text} +0000 UTC")),
+        "CreatedAt": text::time::rfc3339(record.created).replace('T', " ").split('.').next().map(|text| format!("{text} +0000 UTC")),
         "RunningFor": age,
         "Status": status,
         "State": container.state.status.as_str(),

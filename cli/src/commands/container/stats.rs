@@ -6,11 +6,11 @@ use crate::error::Error;
 use crate::output::{Column, Format};
 use engine::host::cgroup::counters::BlockDevice;
 use engine::{Container, Engine, Filter, Interface, Sample};
-use oci::quantity::{show_memory, show_size};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
+use text::quantity::{show_memory, show_size};
 
 /// Show live resource usage of containers, or graphs of the past with --since
 #[derive(Debug, clap::Args)]

@@ -6,11 +6,11 @@ use crate::commands::route::output::Document;
 use crate::commands::stats_history::{History, Kind, SHORT_ID, Selection, Subject, panel};
 use crate::error::Error;
 use engine::observe::Description;
-use engine::time::Nanos;
 use engine::{Container, Engine, EngineError, Filter, Roots};
 use observe::metrics::MetricsQuery;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use text::time::Nanos;
 
 const CONTAINERS: Kind = Kind { heading: "NAME", label: "id", panels: panel::CONTAINER };
 

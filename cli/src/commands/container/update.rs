@@ -5,8 +5,8 @@ use super::{each, explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use container::Limits;
-use oci::quantity::{parse_bytes, parse_cpus, parse_limit};
 use std::process::ExitCode;
+use text::quantity::{parse_bytes, parse_cpus, parse_limit};
 
 /// Rename a container
 #[derive(Debug, clap::Args)]

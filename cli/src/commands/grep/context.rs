@@ -3,9 +3,9 @@
 use super::print::Printer;
 use super::source::Source;
 use crate::error::Error;
-use engine::time::Nanos;
 use observe::logs::{LIMIT_DEFAULT, Line, Search};
 use std::collections::BTreeMap;
+use text::time::Nanos;
 
 /// The length of the first period in which the lines after a match are looked for.
 const FIRST_PERIOD: Nanos = 1_000_000_000;

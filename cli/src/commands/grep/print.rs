@@ -154,7 +154,7 @@ fn bars(histogram: &Histogram) -> String {
     let largest = histogram.counts.iter().copied().max().unwrap_or(0).max(1);
     let width = largest.to_string().len();
     let row = |(start_ms, count): (i64, u64)| {
-        let time = engine::time::rfc3339(u64::try_from(start_ms).unwrap_or(0).saturating_mul(1_000_000).max(1));
+        let time = text::time::rfc3339(u64::try_from(start_ms).unwrap_or(0).saturating_mul(1_000_000).max(1));
         let bar = "█".repeat(usize::try_from(count.saturating_mul(BAR_COLUMNS).div_ceil(largest)).unwrap_or(0));
         format!("{}Z {count:>width$} {bar}", &time[..19]).trim_end().to_owned() + "\n"
     };

@@ -5,10 +5,10 @@ use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode, roots};
 use crate::error::Error;
 use crate::output;
-use engine::time::Nanos;
 use observe::Host;
 use observe::logs::{Answer, Batch, FOLLOW_INTERVAL, LIMIT_MAX, Search, TIMEOUT_MS_MAX};
 use std::time::Duration;
+use text::time::Nanos;
 
 /// Time to wait for a node's answer. The node itself gives up on other nodes earlier.
 const ANSWER_TIME: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX);

@@ -4,12 +4,12 @@ use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format};
 use engine::host::images::{ImageFilter, created, size};
-use engine::time::Nanos;
 use image::{ImageRecord, Store};
-use oci::quantity::{show_ago, show_size};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;
+use text::quantity::{show_ago, show_size};
+use text::time::Nanos;
 
 /// List images
 #[derive(Debug, clap::Args)]

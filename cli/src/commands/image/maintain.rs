@@ -4,8 +4,8 @@ use crate::commands::Global;
 use crate::commands::container::prune::confirmed;
 use crate::error::Error;
 use engine::host::images::{ImageFilter, Images, Removed};
-use oci::quantity::show_total;
 use std::process::ExitCode;
+use text::quantity::show_total;
 
 /// Remove unused images
 #[derive(Debug, clap::Args)]

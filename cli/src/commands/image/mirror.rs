@@ -11,9 +11,9 @@ use crate::progress::Reporter;
 use image::copy::{CopyOptions, Place};
 use image::mirror::{MirrorOptions, Outcome, mirror};
 use image::pull::PullOptions;
-use oci::quantity::parse_bytes;
 use oci::{Platform, Reference};
 use std::process::ExitCode;
+use text::quantity::parse_bytes;
 
 /// Synchronize a repository to another location once, or continuously with `mirror add`
 #[derive(Debug, clap::Args)]
@@ -146,8 +146,8 @@ fn is_tagged(text: &str) -> bool {
 }
 
 /// Checks the syntax of a pattern for tags.
-fn glob(text: &str) -> Result<String, oci::wildcard::Malformed> {
-    oci::wildcard::Pattern::simple(text).map(|_| text.to_owned())
+fn glob(text: &str) -> Result<String, text::wildcard::Malformed> {
+    text::wildcard::Pattern::simple(text).map(|_| text.to_owned())
 }
 
 /// Parses a nonzero bandwidth in bytes per second.

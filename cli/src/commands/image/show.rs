@@ -7,9 +7,9 @@ use crate::output::template::Template;
 use crate::output::{Column, Format};
 use engine::host::images;
 use image::{ImageRecord, Store};
-use oci::quantity::{show_ago, show_size};
 use serde_json::{Value, json};
 use std::process::ExitCode;
+use text::quantity::{show_ago, show_size};
 
 /// Show details of images
 #[derive(Debug, clap::Args)]

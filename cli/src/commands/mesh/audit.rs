@@ -39,7 +39,7 @@ pub(crate) fn run(global: &Global, audit: &Audit) -> Result<ExitCode, Error> {
             let wanted = audit.node.as_ref().is_none_or(|node| *node == name || *node == id);
             let entry = wanted.then(|| Entry {
                 cells: vec![
-                    engine::time::rfc3339(body["at_ms"].as_u64().unwrap_or(0).saturating_mul(1_000_000)),
+                    text::time::rfc3339(body["at_ms"].as_u64().unwrap_or(0).saturating_mul(1_000_000)),
                     name.clone(),
                     text(&body["who"]),
                     text(&body["from"]),

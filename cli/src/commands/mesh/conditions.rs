@@ -1,9 +1,9 @@
 //! Prints health conditions. Every status command uses these functions.
 
 use super::token::now_ms;
-use oci::quantity::show_duration;
 use scheduler::condition::{Condition, Severity};
 use std::time::Duration;
+use text::quantity::show_duration;
 
 /// Explains the absence of conditions in the answer of a node.
 pub(crate) const NOT_REPORTED: &str = "the node runs an older release that reports no health conditions";

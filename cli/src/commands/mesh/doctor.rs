@@ -241,7 +241,7 @@ fn disk_space(data: &Path) -> Option<Check> {
 /// the file system has no fixed limit.
 fn check_disk_space(data: &str, bytes: u64, inodes: u64, files: u64) -> Check {
     let hint = "free disk space: shoal system df, shoal image prune, shoal volume prune";
-    let shown = oci::quantity::show_memory(bytes);
+    let shown = text::quantity::show_memory(bytes);
     if bytes < FREE_BYTES_MIN {
         bad(format!("only {shown} are free in {data}"), hint)
     } else if files > 0 && inodes < files / 50 {

@@ -6,13 +6,13 @@ use crate::error::Error;
 use crate::output::format::Format;
 use crate::output::template::Template;
 use clap::{Args, ValueEnum};
-use oci::quantity::show_ago;
 use scheduler::condition::Condition;
 use serde::Serialize;
 use serde_json::Value;
 use service::{Absence, AbsenceKind};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use text::quantity::show_ago;
 
 /// Output flags of list commands.
 #[derive(Debug, Clone, Default, Args)]

@@ -9,7 +9,7 @@ use clap::Args;
 use node::api::view::{Done, MemberView, StatusView};
 use node::cluster::capacity::HostCapacity;
 use node::cluster::sites::{SiteView, Summary};
-use oci::quantity::{show_ago, show_memory};
+use text::quantity::{show_ago, show_memory};
 use p2p::membership::{Liveness, Member};
 use service::Path;
 use std::io::Write;

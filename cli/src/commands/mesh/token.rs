@@ -8,10 +8,10 @@ use crate::error::Error;
 use clap::{Args, ValueEnum};
 use node::api;
 use node::api::view::{ApiTokenAsk, Done, TokenAsk, TokenMade};
-use oci::quantity::parse_duration_ms;
 use p2p::membership::Role;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
+use text::quantity::parse_duration_ms;
 
 /// Create a token and print it; it cannot be shown again
 #[derive(Debug, Args)]
@@ -133,8 +133,8 @@ pub(crate) fn create(global: &Global, create: &Create) -> Result<ExitCode, Error
 
 fn create_for_api(global: &Global, create: &Create) -> Result<ExitCode, Error> {
     let role = match create.role {
-        None | Some(RoleName::Reader) => api::Role::Reader,
-        Some(RoleName::Operator) => api::Role::Operator,
+        None | Some(RoleName::Reader) => access::Role::Reader,
+        Some(RoleName::Operator) => access::Role::Operator,
         Some(RoleName::Member) => {
             return Err(
                 Error::new("--role member applies only to join tokens; with --api, use reader or operator").code(2)

@@ -12,7 +12,6 @@ use engine::host::process::{NODE_OOM_SCORE, protect_from_oom};
 use node::journal::Journal;
 use node::journal::spool::BoundedFile;
 use node::{ApiListen, Clock};
-use oci::quantity::{QuantityError, parse_bytes, parse_cpus, parse_duration_ms};
 use p2p::mesh::{Change, Intent};
 use p2p::table::Table;
 use std::collections::BTreeMap;
@@ -23,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use text::quantity::{QuantityError, parse_bytes, parse_cpus, parse_duration_ms};
 
 /// Time allowed for a detached node to become ready, including a join over a slow link.
 const READY_WITHIN: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! The part of a plan that images, volumes and projects have in common.
 
 use crate::error::Error;
-use oci::quantity::show_size;
+use text::quantity::show_size;
 
 /// One object of the migration, as a row of the printed plan.
 #[derive(Debug)]

@@ -7,7 +7,6 @@ use super::docker::{Container, Docker, Info, Inventory, Pairs, Volume};
 use super::plan::Row;
 use crate::commands::container::warn;
 use crate::error::Error;
-use engine::time::Nanos;
 use engine::{Engine, volume};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,6 +14,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use text::time::Nanos;
 
 /// The label that marks a volume as a copy. Its value is the directory of Docker's volume.
 const MIGRATED_FROM: &str = "shoal.migrated-from";

@@ -57,7 +57,7 @@ pub(crate) fn run(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
                 "Name": row.name,
                 "Driver": row.driver,
                 "Scope": "local",
-                "CreatedAt": engine::time::rfc3339(row.created()),
+                "CreatedAt": text::time::rfc3339(row.created()),
                 "IPv6": row.stored.as_ref().is_some_and(|network| network.ipv6).to_string(),
                 "Internal": row.stored.as_ref().is_some_and(|network| network.internal).to_string(),
                 "Labels": labels(&row.labels),

@@ -9,13 +9,13 @@ use crate::error::Error;
 use clap::Args;
 use node::api::view::{Done, InstanceView, NodePatch, NodeView, RowView, STILL_PREPARING, VolumesAtDrain};
 use node::volumes::CopyState;
-use oci::quantity::{parse_duration_ms, show_duration, show_total};
 use scheduler::core::moves::Move;
 use service::{Availability, MoveFailure, VolumeHome};
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use text::quantity::{parse_duration_ms, show_duration, show_total};
 
 /// The default of `--wait-timeout`.
 const STUCK_AFTER: Duration = Duration::from_secs(600);

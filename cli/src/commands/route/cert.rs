@@ -10,7 +10,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use node::api::view::Done;
 use node::routes::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
-use oci::quantity::{show_age, show_ago};
+use text::quantity::{show_age, show_ago};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;

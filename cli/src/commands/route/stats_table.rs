@@ -1,9 +1,9 @@
 //! The table of `shoal route stats`: a row for each route, followed by a row for each backend.
 
 use crate::output::table::aligned_to;
-use oci::quantity::show_size;
 use routes::stats::{BackendCounts, Counts, LATENCY_BOUNDS_US, RouteCounts, Stats};
 use std::time::Duration;
+use text::quantity::show_size;
 
 const HEADINGS: [&str; 18] = [
     "ROUTE/BACKEND",

@@ -11,11 +11,11 @@ use docker::document::secret::secret;
 use docker::document::service::time;
 use engine::filter::has_label;
 use node::api::view::FileView;
-use oci::quantity::show_ago;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use service::FileKind;
 use std::time::Duration;
+use text::quantity::show_ago;
 
 /// The columns of `secret ls`, as template field and heading. `config ls` has no `Driver`.
 const COLUMNS: [(&str, &str); 5] =

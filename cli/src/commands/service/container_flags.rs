@@ -7,11 +7,11 @@ use crate::error::Error;
 use clap::Args;
 use container::{ContainerConfig, DeviceOption, DeviceRequest, DeviceSelection, Mount};
 use engine::container::security::seccomp_file;
-use oci::quantity::{parse_bytes, parse_limit};
 use service::ServiceSpec;
 use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
+use text::quantity::{parse_bytes, parse_limit};
 
 /// Flags that set a value or add a list entry. Unset flags leave the spec unchanged.
 #[derive(Debug, Default, Args)]

@@ -9,10 +9,10 @@ use crate::commands::mesh::token::now_ms;
 use crate::error::Error;
 use clap::Args;
 use node::api::view::ServiceView;
-use oci::quantity::show_ago;
 use service::history::RevisionSummary;
 use std::process::ExitCode;
 use std::time::Duration;
+use text::quantity::show_ago;
 
 /// List the revisions of a service
 #[derive(Debug, Args)]

@@ -12,11 +12,11 @@ use docker::document::catalog::Catalog;
 use docker::document::service::{service, state_word};
 use engine::filter::has_label;
 use node::api::view::{InstanceView, ServiceView};
-use oci::quantity::show_ago;
 use service::random::is_id;
 use service::{Phase, Port, PortMode, ServiceSpec};
 use std::process::ExitCode;
 use std::time::Duration;
+use text::quantity::show_ago;
 
 /// List services
 #[derive(Debug, Args)]

@@ -8,9 +8,9 @@ use crate::remote::caller;
 use clap::{Args, ValueEnum};
 use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol};
 use engine::network::{PortMapping, publish};
-use oci::quantity::{parse_bytes, parse_cpus, parse_duration_ms, parse_duration_nanos};
 use service::{EndpointMode, FailureAction, Port, PortMode, RestartCondition, ServiceSpec, UpdateConfig, UpdateOrder};
 use std::path::Path;
+use text::quantity::{parse_bytes, parse_cpus, parse_duration_ms, parse_duration_nanos};
 
 /// Flags shared by `create` and `update`. Unset flags leave the spec unchanged.
 #[derive(Debug, Default, Args)]

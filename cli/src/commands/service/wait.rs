@@ -9,13 +9,13 @@ use crate::error::Error;
 use clap::Args;
 use docker::document::service::state_word;
 use node::api::view::ServiceView;
-use oci::quantity::{parse_duration_ms, show_duration};
 use scheduler::condition::{Condition, Kind, SubjectType};
 use scheduler::core::jobs::JobStatus;
 use service::RolloutState;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use text::quantity::{parse_duration_ms, show_duration};
 
 /// Interval for polling the state of services.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

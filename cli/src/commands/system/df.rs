@@ -7,9 +7,9 @@ use crate::commands::container::{explain, open, ps};
 use crate::error::Error;
 use crate::output::{Column, Format};
 use engine::Container;
-use oci::quantity::{show_size, show_total};
 use serde_json::{Value, json};
 use std::process::ExitCode;
+use text::quantity::{show_size, show_total};
 
 /// Show disk usage
 #[derive(Debug, clap::Args)]

@@ -127,7 +127,7 @@ fn print(event: &Event, format: Option<&str>, template: Option<&Template>) -> Re
         (None, None) => {
             let attributes: Vec<String> =
                 event.attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            let time = engine::time::rfc3339(event.time);
+            let time = text::time::rfc3339(event.time);
             println!("{time} {} {} {} ({})", event.kind, event.action, event.id, attributes.join(", "));
         }
     }

@@ -4,9 +4,9 @@
 
 use container::{ContainerConfig, FOREVER, HealthCheck, Mount, MountKind, Resources, RestartPolicy};
 use engine::container::record::Record;
-use oci::quantity::{parse_bytes, show_cpus, show_duration};
 use serde_json::{Map, Value, json};
 use std::time::Duration;
+use text::quantity::{parse_bytes, show_cpus, show_duration};
 
 /// Returns the compose document, and a warning for each container with settings that were omitted.
 pub(super) fn document(records: &[Record]) -> (Value, Vec<String>) {

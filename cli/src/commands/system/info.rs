@@ -44,7 +44,7 @@ pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> 
     value["Swarm"] = json!({"LocalNodeState": state});
     show(&value, args.format.as_deref(), || {
         let text = |key: &str| value[key].as_str().map_or_else(|| value[key].to_string(), str::to_owned);
-        let memory = oci::quantity::show_memory(value["MemTotal"].as_u64().unwrap_or(0));
+        let memory = text::quantity::show_memory(value["MemTotal"].as_u64().unwrap_or(0));
         let lines = |key: &str, prefix: &str| -> String {
             let texts = value[key].as_array().into_iter().flatten().filter_map(Value::as_str);
             texts.map(|line| format!("{prefix}{line}\n")).collect()

@@ -20,7 +20,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
     /// Exit when no client was connected for this long, such as 60s [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = oci::quantity::parse_duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = text::quantity::parse_duration_ms)]
     idle: Option<u64>,
     /// Only check that no other program listens on the socket, and exit
     #[arg(long)]

@@ -14,13 +14,13 @@ use engine::{Engine, volume};
 use node::api::view::{Done, VolumeView, VolumesView};
 use node::volumes::CopyState;
 use node::volumes::protocol::{Control, Transfer, UPGRADE};
-use oci::quantity::{show_ago, show_total};
 use serde_json::{Value, json};
 use std::io::{self, BufReader, IsTerminal, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use text::quantity::{show_ago, show_total};
 
 /// Interval for polling the progress of a copy.
 const ASK_EVERY: Duration = Duration::from_millis(300);

@@ -9,8 +9,8 @@ use crate::graph::Network;
 use container::boolean;
 use image::layer::compression::Compression;
 use oci::Reference;
-use oci::quantity::{parse_bytes, parse_limit};
 use std::path::PathBuf;
+use text::quantity::{parse_bytes, parse_limit};
 
 impl Source {
     /// Parses the location of a context. A path gives [`Source::Directory`].

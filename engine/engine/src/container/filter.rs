@@ -4,11 +4,11 @@ use super::Container;
 use super::record::Status;
 use crate::error::EngineError;
 use crate::network::Attachment;
-use crate::time::Nanos;
 use container::Protocol;
 use container::port::parse_exposed;
 use oci::Digest;
 use std::collections::HashMap;
+use text::time::Nanos;
 
 /// A set of `--filter KEY=VALUE` conditions. Every key must match. Several values of one key are
 /// alternatives, except for labels, which must all match.

@@ -1,9 +1,9 @@
 //! Health check state machine: schedules probes and evaluates their results. It never reads the
 //! clock; the caller passes in the time.
 
-use crate::time::Nanos;
 use container::{HealthCheck, HealthStatus};
 use serde::{Deserialize, Serialize};
+use text::time::Nanos;
 
 /// Number of probe results kept for `inspect`, as in docker.
 pub const LOG_ENTRIES_MAX: usize = 5;

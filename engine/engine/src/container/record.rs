@@ -12,13 +12,13 @@ use crate::container::restart::Backoff;
 #[cfg(feature = "client")]
 use crate::error::EngineError;
 use crate::process::ProcessId;
-use crate::time::Nanos;
 use container::ContainerConfig;
 #[cfg(feature = "client")]
 use container::{HealthCheck, LogNames};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use text::time::Nanos;
 
 /// The version of `record.json`.
 pub const RECORD_VERSION: u32 = 2;

@@ -2,11 +2,11 @@
 
 use super::Container;
 use super::record::Status;
-use crate::time::Nanos;
 use container::HealthStatus;
-use oci::quantity::show_age;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use text::quantity::show_age;
+use text::time::Nanos;
 
 /// The fields of a container that the default table of `ps` shows, except for its ports.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Access to the system clock and the local time zone.
 
-use crate::time::{self, Nanos};
 use std::time::{SystemTime, UNIX_EPOCH};
+use text::time::{self, Nanos};
 
 /// Returns the system time in nanoseconds since the Unix epoch.
 pub fn now() -> Nanos {

@@ -14,13 +14,13 @@ pub use remove::{Removal, Removed};
 use crate::filter::FilterError;
 use crate::host::{clock, events};
 use crate::roots::Roots;
-use crate::time;
 use image::archive::{self, ImportOptions, Loaded};
 use image::{ImageRecord, Store, StoreError};
 use oci::config::{ExecutionConfig, ImageConfig};
 use oci::{Digest, Platform, Reference};
 use std::fmt::Display;
 use std::io::Read;
+use text::time;
 
 /// An error from an image command.
 #[derive(Debug, thiserror::Error)]

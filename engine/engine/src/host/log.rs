@@ -15,10 +15,10 @@ pub use tailing::skip_before;
 
 use crate::host::observe::kept::RotatedLogs;
 use crate::log::{Origin, Stream, file};
-use crate::time::Nanos;
 use container::LogConfig;
 use std::io;
 use std::path::Path;
+use text::time::Nanos;
 
 /// A writer for one container's log, with a variant per driver.
 #[derive(Debug)]

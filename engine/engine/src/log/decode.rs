@@ -1,8 +1,8 @@
 //! Decodes the records of `json-file` and `k8s-file` logs.
 
 use super::{Entry, Stream};
-use crate::time::{RFC3339_BYTES, parse, parse_canonical};
 use container::LogConfig;
+use text::time::{RFC3339_BYTES, parse, parse_canonical};
 
 /// Decodes one record into an entry, reusing its buffer. Returns `None` for a damaged record.
 pub type Decode = fn(&[u8], &mut Entry) -> Option<()>;

@@ -1,11 +1,11 @@
 //! Log entries, queries that select them, and the joining of long lines.
 
 use super::{CHARACTER_BYTES_MAX, LINE_BYTES_MAX, Stream};
-use crate::time::Nanos;
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
+use text::time::Nanos;
 
 /// Maximum length of a log line that is reassembled from several 16 KiB records. A longer line is
 /// returned as several entries.

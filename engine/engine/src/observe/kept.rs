@@ -1,9 +1,9 @@
 //! The data that a container has handed over for archiving, and the description stored with it.
 
-use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use text::time::Nanos;
 
 /// The version of `container.json`.
 pub const DESCRIPTION_VERSION: u32 = 1;

@@ -77,7 +77,7 @@ impl Settings {
     /// Applies one entry of `[observe]`.
     #[cfg(feature = "client")]
     pub fn set(&mut self, key: &str, value: &toml::de::DeValue<'_>) -> Result<(), SettingsError> {
-        use oci::quantity::{parse_bytes, parse_duration_ms};
+        use text::quantity::{parse_bytes, parse_duration_ms};
         let invalid = |expected| SettingsError::Value { key: key.to_owned(), expected };
         let switch = || value.as_bool().ok_or_else(|| invalid("true or false"));
         let duration = |range: std::ops::RangeInclusive<u64>, expected| {

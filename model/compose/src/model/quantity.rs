@@ -1,10 +1,10 @@
 //! Sizes, durations, CPU counts and file modes, printed as docker compose prints them.
 
 use crate::read::{Merge, Reader};
-use oci::quantity::{CPU_NANOS, parse_cpus, parse_duration_nanos, parse_limit, show_cpus};
 use serde::ser::Error;
 use serde::{Serialize, Serializer};
 use std::fmt;
+use text::quantity::{CPU_NANOS, parse_cpus, parse_duration_nanos, parse_limit, show_cpus};
 use yaml::{Node, Value};
 
 /// A size in bytes. -1 means unlimited.

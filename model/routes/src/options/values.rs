@@ -105,11 +105,11 @@ pub(super) fn network(text: &str) -> Parsed<IpNet> {
 }
 
 pub(super) fn bytes(text: &str) -> Parsed<u64> {
-    oci::quantity::parse_bytes(text).ok().filter(|bytes| *bytes > 0).ok_or("a size above 0, such as 10m")
+    text::quantity::parse_bytes(text).ok().filter(|bytes| *bytes > 0).ok_or("a size above 0, such as 10m")
 }
 
 pub(super) fn duration(text: &str) -> Parsed<u64> {
-    oci::quantity::parse_duration_ms(text).ok().filter(|ms| *ms > 0).ok_or("a duration above 0, such as 30s")
+    text::quantity::parse_duration_ms(text).ok().filter(|ms| *ms > 0).ok_or("a duration above 0, such as 30s")
 }
 
 pub(super) fn time_limit(text: &str) -> Parsed<Option<u64>> {

@@ -149,7 +149,7 @@ impl<'a> Section<'a> {
     pub(super) fn duration(&mut self, option: &str) -> Read<Option<u64>> {
         self.parsed(option, |text| {
             let seconds = text.parse::<u64>().ok().and_then(|seconds| seconds.checked_mul(1_000));
-            seconds.or_else(|| oci::quantity::parse_duration_ms(text).ok()).ok_or("a duration such as 10s")
+            seconds.or_else(|| text::quantity::parse_duration_ms(text).ok()).ok_or("a duration such as 10s")
         })
     }
 

@@ -9,7 +9,6 @@ use super::{Call, Context};
 use crate::host::traits::Content;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
-use oci::quantity::show_total;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
@@ -18,6 +17,7 @@ use scheduler::relocate::{self, RelocateError};
 use service::{Node, NodeId, NodeLiveness, Slot, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
+use text::quantity::show_total;
 
 /// Maximum time that a request waits for images. Clients give up after 60 s.
 pub(super) const PREPARE_WITHIN: Duration = Duration::from_secs(40);

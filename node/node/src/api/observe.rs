@@ -8,7 +8,6 @@ use crate::fleet::containers::Verb;
 use crate::fleet::logs::Follower;
 use crate::fleet::view::{LogsView, MetricsView};
 use crate::fleet::{self, Fleet, millis};
-use engine::time::Nanos;
 use futures::StreamExt;
 use hyper::Response;
 use observe::logs::{Batch, Case, LineId, Search};
@@ -18,6 +17,7 @@ use serde::Serialize;
 use std::fmt::Display;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
+use text::time::Nanos;
 
 type Answer = Result<Response<Body>, Problem>;
 
@@ -176,14 +176,14 @@ fn time(call: &Call, name: &str) -> Result<Option<Nanos>, Problem> {
             "{name}: expected a duration such as 15m, seconds since 1970, or an RFC 3339 time"
         ))
     };
-    call.text(name).map(|text| engine::time::parse(text, engine::host::clock::now()).ok_or_else(invalid)).transpose()
+    call.text(name).map(|text| text::time::parse(text, engine::host::clock::now()).ok_or_else(invalid)).transpose()
 }
 
 /// Parses a duration such as `30s`, or a number of seconds.
 fn duration(call: &Call, name: &str) -> Result<Option<Nanos>, Problem> {
     let parse = |text: &str| {
         let unit = if text.ends_with(|letter: char| letter.is_ascii_digit()) { "s" } else { "" };
-        let nanos = oci::quantity::parse_duration_nanos(&format!("{text}{unit}"));
+        let nanos = text::quantity::parse_duration_nanos(&format!("{text}{unit}"));
         nanos.map_err(|_| Problem::bad_request(format!("{name}: expected a duration such as 30s")))
     };
     call.text(name).map(parse).transpose()

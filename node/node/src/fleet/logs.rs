@@ -4,12 +4,12 @@
 //! polls. A node that joins or returns is therefore included in the next round.
 
 use super::{Caller, Fleet, FleetError, Node, QUEUE_WITHIN, READ_WITHIN, Request, Work, millis};
-use engine::time::{Nanos, rfc3339};
 use observe::logs::{Answer, Batch, Cursor, FOLLOW_INTERVAL, LIMIT_MAX, Line, Search};
 use observe::series::Millis;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use text::time::{Nanos, rfc3339};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// In a large mesh, a follower pauses this long for each node, which limits it to 100 requests a

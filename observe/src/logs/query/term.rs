@@ -76,7 +76,7 @@ impl Term {
         match self {
             Self::Service(pattern) => Some(origin.is_service(pattern)),
             Self::Container(pattern) => Some(origin.is_container(pattern)),
-            Self::Node(pattern) => Some(oci::wildcard::matches(pattern, &origin.node)),
+            Self::Node(pattern) => Some(text::wildcard::matches(pattern, &origin.node)),
             Self::Text { .. } | Self::Field { .. } | Self::Stream(_) => None,
         }
     }

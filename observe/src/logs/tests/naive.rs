@@ -3,8 +3,8 @@
 use super::rig::{Rig, SECOND};
 use crate::logs::{Case, Origin, Query, Search};
 use engine::log::{Lines, Stream};
-use engine::time::Nanos;
 use proptest::prelude::*;
+use text::time::Nanos;
 
 const WORDS: [&str; 15] = [
     "timeout",

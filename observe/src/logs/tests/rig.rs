@@ -8,10 +8,10 @@ use engine::container::record::{RECORD_VERSION, Record};
 use engine::host::log::numbered;
 use engine::log::{LINE_BYTES_MAX, Stream};
 use engine::observe::{DESCRIPTION_VERSION, Description};
-use engine::time::Nanos;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use text::time::Nanos;
 
 pub(super) const SECOND: Nanos = 1_000_000_000;
 
@@ -85,7 +85,7 @@ impl Source {
         if time < std::mem::replace(&mut self.latest, time) {
             fs::write(self.path().with_added_extension("set-back"), "").unwrap();
         }
-        let (stream, time, config) = (stream.as_str(), engine::time::rfc3339(time), &self.record.config.logging);
+        let (stream, time, config) = (stream.as_str(), text::time::rfc3339(time), &self.record.config.logging);
         for mut line in text.split_inclusive('\n') {
             while !line.is_empty() {
                 let piece;

@@ -4,9 +4,9 @@ use super::Diagnosis;
 use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::conflict::LostVersion;
 use crate::core::Known;
-use oci::quantity::{show_duration, show_memory};
 use service::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState, check_new_name};
 use std::time::Duration;
+use text::quantity::{show_duration, show_memory};
 
 /// Restarts and kills for lack of memory are shown for this long.
 const RECENT_MS: Ms = 600_000;

@@ -124,7 +124,7 @@ impl Target {
         }
         self.entitlements.iter().try_for_each(|text| request.allow(text))?;
         for size in given(self.shm_size.as_slice()) {
-            let bytes = oci::quantity::parse_bytes(size).map_err(|error| invalid("shm-size", &error))?;
+            let bytes = text::quantity::parse_bytes(size).map_err(|error| invalid("shm-size", &error))?;
             request.run.shm_size = Some(bytes).filter(|bytes| *bytes > 0);
         }
         for text in &self.ulimits {

@@ -6,10 +6,10 @@ use base64::engine::general_purpose::STANDARD;
 use builder::error::Diagnostic;
 use builder::progress::Outcome;
 use engine::host::clock::now;
-use engine::time::rfc3339;
 use serde_json::{Value, json};
 use std::sync::LazyLock;
 use std::time::Instant;
+use text::time::rfc3339;
 
 pub(super) struct Json;
 

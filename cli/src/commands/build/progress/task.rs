@@ -3,9 +3,9 @@
 use crate::commands::build::explain::printable;
 use builder::error::Diagnostic;
 use builder::progress::Outcome;
-use oci::quantity::{show_memory, show_size};
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
+use text::quantity::{show_memory, show_size};
 
 /// The number of bytes at the end of a task's output that are kept for errors and for terminals.
 const TAIL_BYTES: usize = 4096;

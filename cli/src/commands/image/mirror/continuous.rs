@@ -7,10 +7,10 @@ use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::{ArgAction, Args};
 use node::api::view::{Done, MirrorView};
-use oci::quantity::{parse_duration_ms, show_ago};
 use scheduler::mirror::Policy;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use text::quantity::{parse_duration_ms, show_ago};
 
 /// Default interval at which a mirror polls its source repository for new images, in milliseconds.
 const EVERY_MS: u64 = 15_000;

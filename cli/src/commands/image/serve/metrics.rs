@@ -1,8 +1,8 @@
 //! Reports the registry's counters to `/metrics` of its host.
 
 use engine::Roots;
-use image::registry::stats::Stats;
 use observe::exposition::{Exposition, Report};
+use registry::stats::Stats;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};

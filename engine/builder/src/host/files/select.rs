@@ -13,8 +13,8 @@ use crate::graph;
 use crate::host::now;
 use crate::ignore::Ignore;
 use crate::progress::Cancel;
-use oci::wildcard::{Malformed, Pattern, components, has_wildcards};
 use std::sync::Arc;
+use text::wildcard::{Malformed, Pattern, components, has_wildcards};
 
 /// The number of walks after which a context that keeps changing is an error.
 const ATTEMPTS_MAX: usize = 3;

@@ -14,11 +14,11 @@ use crate::graph::{self, CopySource};
 use crate::progress::Cancel;
 use engine::container::account;
 use engine::error::AccountError;
-use oci::wildcard::components;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use text::wildcard::components;
 
 /// The largest `/etc/passwd` or `/etc/group` that is read.
 const ACCOUNTS_BYTES_MAX: u64 = 16 << 20;

@@ -7,9 +7,9 @@ use super::view::View;
 use crate::error::BuildError;
 use crate::ignore::{Ignore, LastMatch};
 use crate::progress::Cancel;
-use oci::wildcard::Pattern;
 use std::collections::HashSet;
 use std::io;
+use text::wildcard::Pattern;
 
 /// The conditions for an entry to be selected. The default selects everything.
 #[derive(Debug, Clone, Copy, Default)]

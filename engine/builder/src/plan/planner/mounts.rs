@@ -139,7 +139,7 @@ impl Options {
     }
 
     fn size(&mut self) -> Result<Option<u64>, Fault> {
-        let parse = |text: String| oci::quantity::parse_bytes(&text).map_err(|_| invalid("size", &text, "64m"));
+        let parse = |text: String| text::quantity::parse_bytes(&text).map_err(|_| invalid("size", &text, "64m"));
         Ok(self.take("size").map(parse).transpose()?.filter(|size| *size > 0))
     }
 

@@ -6,7 +6,6 @@ use crate::container::image::{changed, overlay};
 use crate::container::record::Status;
 use crate::error::EngineError;
 use crate::host::clock::now;
-use crate::time::rfc3339;
 use image::change::Changes;
 use image::layer::diff::{self, Form};
 use oci::config::{ExecutionConfig, History};
@@ -14,6 +13,7 @@ use oci::manifest::{ImageManifest, media};
 use oci::{Digest, Reference};
 use std::io::Write;
 use std::sync::Arc;
+use text::time::rfc3339;
 
 /// Options for `commit`.
 #[derive(Debug, Clone, Default)]

@@ -60,7 +60,7 @@ pub struct PathStat {
     pub size: i64,
     /// The file type and permissions, as in `stat(2)`.
     pub mode: u32,
-    pub modified: crate::time::Nanos,
+    pub modified: text::time::Nanos,
     /// For a symlink, the absolute path in the container to which it finally leads.
     pub link_target: Option<PathBuf>,
 }

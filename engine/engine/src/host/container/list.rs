@@ -7,11 +7,11 @@ use crate::container::filter::{Filter, Lookup};
 use crate::error::EngineError;
 use crate::host::parallel;
 use crate::network::Attachment;
-use crate::time::Nanos;
 use oci::Digest;
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
+use text::time::Nanos;
 
 /// Containers that `ps` found.
 #[derive(Debug, Clone)]

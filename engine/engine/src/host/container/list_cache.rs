@@ -12,12 +12,12 @@ use crate::container::Filter;
 use crate::error::EngineError;
 use crate::host::clock::now;
 use crate::host::monitor::lock;
-use crate::time::Nanos;
 use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
+use text::time::Nanos;
 
 /// Maximum number of cached rows. Further containers are read from the disk each time.
 const ROWS_MAX: usize = 4096;

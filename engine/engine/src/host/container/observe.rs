@@ -12,13 +12,13 @@ use crate::observe::ring::RING_BYTES_MAX;
 use crate::observe::schedule::Schedule;
 use crate::observe::{ContainerPoint, DESCRIPTION_VERSION, Description, HostPoint, Kept};
 use crate::observe::{SETTINGS_TABLE, Settings, Setup};
-use crate::time::Nanos;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
+use text::time::Nanos;
 
 /// Maximum number of removed containers whose descriptions outlast a compaction. Each listing
 /// reads all of them.

@@ -6,8 +6,8 @@ use crate::host::cgroup::counters::Counters;
 use crate::host::cgroup::limits::{Limits, Tasks};
 use crate::network::Mode;
 use crate::observe::parse;
-use crate::time::Nanos;
 use std::fs;
+use text::time::Nanos;
 
 /// One measurement of `stats`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

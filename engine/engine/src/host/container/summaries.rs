@@ -11,7 +11,6 @@
 use crate::container::{Container, Summary};
 use crate::host::clock::now;
 use crate::roots::Roots;
-use crate::time::Nanos;
 use nix::fcntl::{AtFlags, Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -19,6 +18,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use text::time::Nanos;
 
 const VERSION: u32 = 1;
 /// Minimum number of entries. Reading fewer containers takes less than a millisecond.

@@ -4,10 +4,10 @@ use super::ImageError;
 use super::metadata::created;
 use crate::filter::{FilterError, TIME, boolean, has_label, split};
 use crate::host::clock;
-use crate::time::Nanos;
 use image::{ImageRecord, Store};
 use oci::config::ImageConfig;
-use oci::wildcard::Pattern;
+use text::time::Nanos;
+use text::wildcard::Pattern;
 
 const KEYS: &[&str] = &["dangling", "reference", "label", "label!", "before", "since", "until"];
 

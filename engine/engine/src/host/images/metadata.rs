@@ -1,10 +1,10 @@
 //! The size, creation time and build history of a stored image.
 
 use crate::host::clock;
-use crate::time::{self, Nanos};
 use image::{ImageRecord, Store, StoreError};
 use oci::Digest;
 use oci::config::{History, ImageConfig};
+use text::time::{self, Nanos};
 
 /// Returns the image's uncompressed size in bytes if known, and its compressed size otherwise.
 pub fn size(store: &Store, image: &ImageRecord) -> u64 {

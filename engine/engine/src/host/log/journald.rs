@@ -3,9 +3,9 @@
 
 use super::datagram::{Sender, Target};
 use crate::log::{Origin, Stream, pieces};
-use crate::time::Nanos;
 use container::LOG_TAG;
 use std::io;
+use text::time::Nanos;
 
 /// A log writer that sends lines to journald.
 #[derive(Debug)]

@@ -3,9 +3,9 @@
 
 use super::rotate;
 use crate::log::{Stream, pieces};
-use crate::time::{Nanos, rfc3339};
 use std::collections::BTreeMap;
 use std::io;
+use text::time::{Nanos, rfc3339};
 
 /// A log writer for the `json-file` format.
 #[derive(Debug)]

@@ -2,8 +2,8 @@
 
 use super::rotate;
 use crate::log::{Stream, pieces};
-use crate::time::{Nanos, rfc3339};
 use std::io;
+use text::time::{Nanos, rfc3339};
 
 /// A log writer for the `k8s-file` format.
 #[derive(Debug)]

@@ -3,7 +3,6 @@
 use super::{rotate, tailing};
 use crate::host::clock::now;
 use crate::log::{Decode, Entry, Follow, Joiner, Kept, Part, Position, Query, QueryError, decoder, file};
-use crate::time::Nanos;
 use container::LogConfig;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs;
@@ -12,6 +11,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
+use text::time::Nanos;
 
 /// Maximum size of one encoded record in a log file. A record holds up to 16 KiB of container
 /// output, and JSON escaping can make that six times larger.

@@ -3,11 +3,11 @@
 
 use crate::host::observe::kept::RotatedLogs;
 use crate::log::Stream;
-use crate::time::Nanos;
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use text::time::Nanos;
 
 /// Maximum number of lines of the other stream between the pieces of a long line that `--tail`
 /// allows for. A log with more gets a marker file.

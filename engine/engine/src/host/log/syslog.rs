@@ -2,9 +2,9 @@
 
 use super::datagram::{Sender, Target};
 use crate::log::{Origin, Stream, pieces};
-use crate::time::Nanos;
 use container::{LogConfig, facility};
 use std::io;
+use text::time::Nanos;
 
 /// A log writer that sends lines to syslog.
 #[derive(Debug)]

@@ -6,11 +6,11 @@
 use super::query::Reader;
 use super::rotate;
 use crate::log::Decode;
-use crate::time::Nanos;
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use text::time::Nanos;
 
 /// Block size for reading a file backwards.
 const BLOCK_BYTES: u64 = 64 * 1024;

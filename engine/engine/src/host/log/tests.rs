@@ -2,10 +2,10 @@
 
 use super::Writer;
 use crate::log::{Entry, Follow, LINE_BYTES_MAX, Lines, Origin, Position, Query, Stream};
-use crate::time::Nanos;
 use container::{LOG_TAG, LogConfig, LogNames};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
+use text::time::Nanos;
 
 /// A temporary directory, removed on drop.
 struct Folder(PathBuf);
@@ -354,7 +354,7 @@ fn until_stops_reading_at_the_first_later_line() {
     // Append a record with an early timestamp at the end of the log. It appears in the result only
     // if the query wrongly keeps reading past the `until` time.
     let path = crate::log::file(&config, &folder.0).unwrap();
-    let trap = serde_json::json!({"log": "trap\n", "stream": "stdout", "time": crate::time::rfc3339(T0)});
+    let trap = serde_json::json!({"log": "trap\n", "stream": "stdout", "time": text::time::rfc3339(T0)});
     std::fs::write(&path, format!("{}{trap}\n", std::fs::read_to_string(&path).unwrap())).unwrap();
     for (tail, first) in [(None, 0), (Some(3), 5_998), (Some(4_000), 2_001), (Some(9_000), 0)] {
         let entries = read(&config, &folder, &Query { tail, since: None, until: Some(T0 + 6_000) });

@@ -7,7 +7,6 @@
 //! destination node until a container first uses the volume.
 
 use super::Volumes;
-use crate::time::{Nanos, rfc3339};
 use crate::volume::options::{self, Source};
 use crate::volume::{Error, MOVED, MOVED_AT, RETIRED, Step, Volume, check_name, is_name};
 use image::layer::extract::{Extractor, Options, Whiteouts};
@@ -19,6 +18,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Instant;
+use text::time::{Nanos, rfc3339};
 
 /// Name of the marker file that exists in a volume's directory while the volume is being moved to
 /// another node. It contains the name of the destination node.

@@ -3,7 +3,6 @@
 //! erases it.
 
 use super::Volumes;
-use crate::time::{Nanos, rfc3339};
 use crate::volume::local::{stays, type_of};
 use crate::volume::options::{self, Source};
 use crate::volume::{Error, Step, Volume};
@@ -12,6 +11,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use text::time::{Nanos, rfc3339};
 
 /// Maximum directory depth visited when measuring the size of a volume.
 const DEPTH_MAX: usize = 64;

@@ -3,9 +3,9 @@
 use crate::container::health::Entry;
 use crate::monitor::protocol::Reply;
 use crate::process::ProcessId;
-use crate::time::Nanos;
 use container::{HealthCheck, RestartPolicy};
 use std::time::{Duration, Instant};
+use text::time::Nanos;
 
 /// The current monotonic and system time.
 #[derive(Debug, Clone, Copy)]

@@ -72,7 +72,7 @@ impl Run {
             let ms = cause.delay_ms(ended.failures).max(self.retry_after.ms());
             let error: String =
                 error.to_string().replace(char::is_control, " ").chars().take(ERROR_CHARS_MAX).collect();
-            let wait = oci::quantity::show_age(Duration::from_millis(ms)).to_lowercase();
+            let wait = text::quantity::show_age(Duration::from_millis(ms)).to_lowercase();
             let text = format!("failed to obtain a certificate: {error}; the next attempt is in {wait}");
             journal::fault("certificate", Subject::Certificate(&name), &text);
             (ended.state, ended.delay) =

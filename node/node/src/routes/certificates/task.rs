@@ -7,10 +7,10 @@ use super::plan::{Action, Facts, Planner};
 use super::{Certificates, store};
 use crate::Handle;
 use crate::journal::{self, Subject};
-use oci::quantity::show_age;
 use p2p::membership::{Liveness, Role};
 use service::Ms;
 use std::time::Duration;
+use text::quantity::show_age;
 use tokio::task::AbortHandle;
 use tracing::warn;
 

@@ -7,11 +7,11 @@ use super::probe_scope::ProbeScope;
 use crate::container::health;
 use crate::host::clock::now;
 use crate::monitor::core::Event;
-use crate::time::Nanos;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use text::time::Nanos;
 
 /// Maximum number of 4 KiB reads from a health probe's output pipe in one iteration of the poll
 /// loop. This is enough to empty a full pipe.

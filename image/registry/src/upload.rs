@@ -6,10 +6,9 @@
 //! per upload at a time.
 
 use super::error::{Code, Refusal};
-use super::storage::Storage;
-use crate::hash::Hasher;
-use crate::remote::transport::random;
-use oci::digest::{Algorithm, Digest};
+use image::remote::transport::random;
+use image::repositories::Storage;
+use oci::digest::{Algorithm, Digest, Hasher};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -361,7 +360,7 @@ pub(crate) fn range(offset: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::testing::scratch;
+    use crate::testing::scratch;
 
     fn storage() -> (tempfile::TempDir, Storage) {
         let (dir, store) = scratch();

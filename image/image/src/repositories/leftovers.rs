@@ -5,7 +5,7 @@
 //! repository's link to a blob at any moment. After moving a link file to the trash, the caller
 //! must therefore check its age again with [`is_young`].
 
-use super::storage::{self, ORPHAN_GRACE};
+use super::{ORPHAN_GRACE, blob_links};
 use oci::Digest;
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -61,7 +61,7 @@ pub(crate) fn find(root: &Path, needed: &HashSet<Digest>, all: bool) -> Vec<Left
             }
         }
     }
-    for (digest, path) in storage::blob_links(root) {
+    for (digest, path) in blob_links(root) {
         if !needed.contains(&digest) && !is_young(&path) {
             found.push(Leftover::Link(path));
         }

@@ -1,7 +1,7 @@
 //! Helpers for building HTTP responses.
 
 use super::DIGEST;
-use crate::registry::error::{Code, Refusal};
+use crate::error::{Code, Refusal};
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, LINK, LOCATION};
 use http::{HeaderMap, HeaderName, Response, StatusCode};

@@ -62,7 +62,7 @@ struct State {
 impl Users {
     /// Loads users from the `htpasswd` file at `path`.
     pub fn open(path: &Path) -> std::io::Result<Self> {
-        let salt = [crate::remote::transport::random(), crate::remote::transport::random()];
+        let salt = [image::remote::transport::random(), image::remote::transport::random()];
         let users = Self { path: path.to_owned(), salt, state: Mutex::default() };
         users.reload()?;
         Ok(users)

@@ -1,4 +1,4 @@
-//! On-disk storage of the registry's repositories.
+//! On-disk storage of the registry's repositories, which the garbage collector also reads.
 //!
 //! Blob content is stored once, behind [`Blobs`]. A repository holds only link files, so a blob
 //! pushed to one repository is not readable through another. Files are written atomically. Callers
@@ -12,12 +12,14 @@
 //! repositories/NAME/_manifests/ALG/HEX descriptor, JSON (with artifact type and annotations)
 //! repositories/NAME/_blobs/ALG/HEX     empty
 //! repositories/NAME/_referrers/ALG/HEX/ALG-HEX   descriptor of a referrer of ALG/HEX
-//! uploads/ID/{repository,data}         see `upload`
+//! uploads/ID/{repository,data}         an unfinished upload
 //! locks/KIND-XX                        empty; locked while a tag, manifest or blob link changes
 //! ```
 //!
 //! No component of a repository name starts with `_`, so these directories never collide with
 //! nested repositories.
+
+pub(crate) mod leftovers;
 
 use crate::source::Blobs;
 use crate::store::StoreError;
@@ -96,7 +98,7 @@ impl Storage {
     }
 
     /// Returns the directory of unfinished uploads.
-    pub(crate) fn uploads(&self) -> PathBuf {
+    pub fn uploads(&self) -> PathBuf {
         self.root.join("uploads")
     }
 
@@ -129,7 +131,7 @@ impl Storage {
 
     /// Removes temporary files left by killed servers. Ignores errors, since the next sweep
     /// retries.
-    pub(crate) fn sweep(&self) {
+    pub fn sweep(&self) {
         sweep(&self.root.join("repositories"), 0);
     }
 

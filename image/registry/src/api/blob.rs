@@ -2,8 +2,8 @@
 
 use super::reply::{Reply, blob_unknown, set, status, text};
 use super::{DIGEST, Registry};
-use crate::registry::error::{Code, Refusal};
-use crate::registry::route::{self, Range};
+use crate::error::{Code, Refusal};
+use crate::route::{self, Range};
 use bytes::Bytes;
 use http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_NONE_MATCH, RANGE,

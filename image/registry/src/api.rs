@@ -12,16 +12,16 @@ mod upload;
 
 pub use reply::Answer;
 
-use super::access::Users;
 use super::error::{Code, Refusal};
 use super::route::{self, Route};
 use super::stats::Stats;
-use super::storage::Storage;
 use super::upload::Uploads;
+use super::users::Users;
 use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode};
 use hyper::body::Body;
+use image::repositories::Storage;
 use oci::digest::Digest;
 use reply::{Reply, accepted, blob_unknown, full, json, refuse, status, text};
 use std::fmt;

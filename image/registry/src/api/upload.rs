@@ -3,9 +3,9 @@
 use super::body::Pace;
 use super::reply::{Answer, Reply, created, set, status, text, value};
 use super::{Registry, UPLOAD_ID};
-use crate::registry::error::{Code, Refusal};
-use crate::registry::route;
-use crate::registry::upload::{self, Upload};
+use crate::error::{Code, Refusal};
+use crate::route;
+use crate::upload::{self, Upload};
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, LOCATION, RANGE};
 use http::{HeaderMap, StatusCode};

@@ -2,7 +2,7 @@
 
 use super::reply::{Reply, document, json, set, value, with_link};
 use super::{FILTERS, Registry};
-use crate::registry::error::{Code, Refusal};
+use crate::error::{Code, Refusal};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use oci::digest::Digest;

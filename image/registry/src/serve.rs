@@ -438,13 +438,13 @@ fn is_transient(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::Storage;
-    use crate::store::testing::scratch;
+    use crate::testing::scratch;
+    use image::repositories::Storage;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
 
     /// Starts a server that allows eight connections, at most six per address.
-    async fn server(dir: &Path, store: crate::Store) -> std::net::SocketAddr {
+    async fn server(dir: &Path, store: image::Store) -> std::net::SocketAddr {
         let storage = Storage::open(&dir.join("registry"), Arc::new(store)).unwrap();
         let registry = Arc::new(Registry::new(storage, None, false));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

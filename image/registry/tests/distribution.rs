@@ -4,9 +4,10 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use image::Store;
-use image::registry::{Push, Registry, Storage, access::Users};
+use image::repositories::Storage;
 use oci::digest::{Algorithm, Digest};
 use oci::manifest::media;
+use registry::{Push, Registry, users::Users};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -711,7 +712,7 @@ async fn unreferenced_blobs_are_collected_after_the_grace_period() {
         let manifest = store.manifest(digest, declared)?;
         Ok(manifest.children().map(|child| child.digest).collect())
     };
-    let kept = image::registry::storage::roots(&root, &mut needs).unwrap();
+    let kept = image::repositories::roots(&root, &mut needs).unwrap();
     assert!(!kept.contains(&digest) && !kept.contains(&layer), "{kept:?}");
 }
 

@@ -2,8 +2,8 @@
 
 use super::reply::{Reply, accepted, created, full, set, status, text, value};
 use super::{DIGEST, Push, Registry, SUBJECT, TAG};
-use crate::registry::error::{Code, Refusal};
-use crate::registry::route::{self, Name};
+use crate::error::{Code, Refusal};
+use crate::route::{self, Name};
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use http::{HeaderMap, StatusCode};
@@ -32,7 +32,7 @@ impl Registry {
 
     pub(super) fn manifest(&self, repository: &str, name: &Name, headers: &HeaderMap) -> Reply {
         let descriptor = self.find(repository, name)?;
-        let raw = crate::source::read(&*self.storage.blobs, &descriptor.digest, MANIFEST_BYTES_MAX)?
+        let raw = image::source::read(&*self.storage.blobs, &descriptor.digest, MANIFEST_BYTES_MAX)?
             .ok_or_else(|| Refusal::new(Code::ManifestUnknown, "no such manifest in this repository"))?;
         let etag = format!("\"{}\"", descriptor.digest);
         let unchanged = text(headers, &IF_NONE_MATCH).is_some_and(|all| all.split(',').any(|one| one.trim() == etag));
@@ -159,7 +159,7 @@ impl Registry {
                 self.storage.delete_tag(repository, tag)?;
             }
             Name::Digest(digest) => {
-                let raw = crate::source::read(&*self.storage.blobs, digest, MANIFEST_BYTES_MAX)?.unwrap_or_default();
+                let raw = image::source::read(&*self.storage.blobs, digest, MANIFEST_BYTES_MAX)?.unwrap_or_default();
                 let parsed = Manifest::parse_with(raw, Some(&descriptor.media_type), digest.algorithm()).ok();
                 let subject = parsed.as_ref().and_then(|manifest| manifest.subject()).map(|subject| subject.digest);
                 self.storage.delete_manifest(repository, digest, subject.as_ref())?;

@@ -1,7 +1,7 @@
 //! Formats and parses timestamps, converting between text such as RFC 3339 and nanoseconds since
 //! the Unix epoch.
 
-use oci::quantity::parse_duration_nanos;
+use crate::quantity::parse_duration_nanos;
 
 /// Nanoseconds since 1970-01-01T00:00:00Z; 0 stands for "never".
 pub type Nanos = u64;
@@ -40,10 +40,10 @@ pub fn parse(text: &str, now: Nanos) -> Option<Nanos> {
 }
 
 /// Length of the text that [`rfc3339`] returns for a nonzero time.
-pub(crate) const RFC3339_BYTES: usize = 30;
+pub const RFC3339_BYTES: usize = 30;
 
 /// Parses exactly the layout that [`rfc3339`] writes, much faster than [`parse`].
-pub(crate) fn parse_canonical(text: &[u8; RFC3339_BYTES]) -> Option<Nanos> {
+pub fn parse_canonical(text: &[u8; RFC3339_BYTES]) -> Option<Nanos> {
     const LOW: &[u8; RFC3339_BYTES] = b"0000-00-00T00:00:00.000000000Z";
     const HIGH: &[u8; RFC3339_BYTES] = b"9999-99-99T99:99:99.999999999Z";
     if !(0..RFC3339_BYTES).fold(true, |all, at| all & (LOW[at] <= text[at]) & (text[at] <= HIGH[at])) {
@@ -65,7 +65,7 @@ fn unix_seconds([year, month, day]: [u64; 3], [hour, minute, second]: [u64; 3]) 
 
 /// Like [`parse`], but treats a timestamp without a zone as local time. The `local` callback
 /// converts local time to UTC, both in seconds since 1970.
-pub(crate) fn parse_in(text: &str, now: Nanos, local: &dyn Fn(i64) -> i64) -> Option<Nanos> {
+pub fn parse_in(text: &str, now: Nanos, local: &dyn Fn(i64) -> i64) -> Option<Nanos> {
     // A bare `0` is a valid duration too, but docker reads it as the year 1970.
     if let Some(ago) = parse_duration_nanos(text).ok().filter(|_| text != "0") {
         return Some(now.saturating_sub(ago));

@@ -2,7 +2,7 @@
 
 use super::Registry;
 use super::reply::text;
-use crate::registry::error::{Code, Refusal};
+use crate::error::{Code, Refusal};
 use bytes::Bytes;
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, StatusCode};

@@ -192,7 +192,7 @@ mod tests {
                 }
             }
         };
-        crate::remote::block_on(repolled(exchange)).unwrap();
+        image::remote::block_on(repolled(exchange)).unwrap();
         assert_eq!(io::read_to_string(client).unwrap(), "c");
     }
 
