@@ -21,9 +21,8 @@ const GPU_CAPABILITIES: [&str; 9] =
     ["gpu", "nvidia", "compute", "compat32", "graphics", "utility", "video", "display", "ngx"];
 
 /// A request for GPUs or other CDI devices (`--gpus`, `--device vendor.com/class=name`).
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct DeviceRequest {
     /// The source of the devices: empty for any GPU, a GPU vendor such as `nvidia`, a CDI kind such
     /// as `vendor.com/class`, or `cdi` if the ids are full CDI names.
@@ -38,10 +37,9 @@ pub struct DeviceRequest {
 }
 
 /// The devices that a [`DeviceRequest`] takes from its source.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+#[schemars(extend("x-public" = true))]
 pub enum DeviceSelection {
     /// Every device.
     #[default]
@@ -240,16 +238,14 @@ fn is_word(text: &str, inner: &str) -> bool {
 }
 
 /// The CDI devices of one host, by kind, such as `nvidia.com/gpu`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(transparent)]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+#[schemars(extend("x-public" = true))]
 pub struct DeviceCatalog(pub BTreeMap<String, DeviceNames>);
 
 /// The names of a host's CDI devices of one kind.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct DeviceNames {
     /// One name for each device, in the order in which counted requests take them.
     #[serde(default)]

@@ -16,21 +16,20 @@ pub const FOREVER: u64 = u64::MAX;
 ///
 /// The engine stores this type as JSON for each container. Cluster services use the same JSON as
 /// the template for their containers. The API schema omits the fields that services do not support.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = false)))]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(extend("x-public" = false))]
 pub struct ContainerConfig {
     /// The image, as the user wrote it.
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub image: String,
     /// If true, `image` is the path of a host directory to use as the root file system
     /// (`--rootfs`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub rootfs: bool,
     /// Container name (`--name`). If it is empty, the engine generates a name.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub name: String,
     /// The command and its arguments, which follow the image name on the command line.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -41,30 +40,30 @@ pub struct ContainerConfig {
     /// Environment variables as `NAME=VALUE` (`-e`, `--env-file`). Later entries override earlier
     /// ones.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = "names")))]
+    #[schemars(extend("x-public" = "names"))]
     pub env: Vec<String>,
     /// Container labels (`-l`, `--label-file`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = "names")))]
+    #[schemars(extend("x-public" = "names"))]
     pub labels: BTreeMap<String, String>,
     /// OCI annotations (`--annotation`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub annotations: BTreeMap<String, String>,
     /// Working directory (`-w`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(with = "Option<String>")]
+    #[schemars(extend("x-public" = true))]
     pub workdir: String,
     /// User name or id, optionally followed by `:group` (`-u`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(with = "Option<String>")]
+    #[schemars(extend("x-public" = true))]
     pub user: String,
     /// File mode creation mask (`--umask`). Defaults to 0022. In JSON it is a string of octal
     /// digits.
     #[serde(default, with = "octal", skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(with = "Option<String>")]
+    #[schemars(extend("x-public" = true))]
     pub umask: Option<u32>,
     /// Supplementary groups (`--group-add`).
     #[serde(default, skip_serializing_if = "is_default")]
@@ -77,30 +76,30 @@ pub struct ContainerConfig {
     pub interactive: bool,
     /// Starts the container in the background (`-d`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub detach: bool,
     /// Removes the container when it exits (`--rm`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub remove: bool,
     /// Runs an init process as PID 1 (`--init`).
     #[serde(default)]
     pub init: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub restart_policy: RestartPolicy,
     /// Health check (`--health-*`). Defaults to the image's check; the test `["NONE"]` disables it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub healthcheck: Option<HealthCheck>,
     /// Log driver and its options (`--log-driver`, `--log-opt`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<LogConfig>"))]
+    #[schemars(with = "Option<LogConfig>")]
     pub logging: LogConfig,
     /// Signal that stops the container (`--stop-signal`). Defaults to the image's stop signal, then
     /// to SIGTERM.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(with = "Option<String>")]
+    #[schemars(extend("x-public" = true))]
     pub stop_signal: String,
     /// Milliseconds to wait between the stop signal and SIGKILL (`--stop-timeout`). [`FOREVER`]
     /// means that SIGKILL is never sent. Defaults to 10 seconds.
@@ -108,53 +107,53 @@ pub struct ContainerConfig {
     pub stop_grace_ms: Option<u64>,
     /// Seconds after which the container is killed (`--timeout`); 0 means never.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub timeout: u64,
 
     /// `--network`: `bridge`, `host`, `none`, `container:NAME` or a network's name.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub networks: Vec<String>,
     /// Addresses and aliases for individual networks, keyed by network. They come from
     /// `network connect` or `--network name=…,ip=…`. A network without an entry uses the
     /// container-wide `ip`, `ip6`, `mac` and `network_aliases` fields.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub endpoints: BTreeMap<String, Endpoint>,
     /// Additional DNS names (`--network-alias`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub network_aliases: Vec<String>,
     /// Unparsed port mappings (`-p`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub publish: Vec<String>,
     /// Publishes all exposed ports (`-P`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub publish_all: bool,
     /// Additional exposed ports (`--expose`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub expose: Vec<String>,
     /// Static IPv4 address (`--ip`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub ip: Option<String>,
     /// Static IPv6 address (`--ip6`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub ip6: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub mac: Option<String>,
     /// Host name of the container (`-h`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(with = "Option<String>")]
+    #[schemars(extend("x-public" = true))]
     pub hostname: String,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub domainname: String,
     /// Additional `/etc/hosts` entries as `NAME:ADDRESS` (`--add-host`).
     #[serde(default, skip_serializing_if = "is_default")]
@@ -170,7 +169,7 @@ pub struct ContainerConfig {
     pub dns_options: Vec<String>,
     /// Links to other containers as `NAME:ALIAS` (`--link`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub links: Vec<String>,
 
     /// Volumes, bind mounts and tmpfs mounts (`-v`, `--mount`, `--tmpfs`).
@@ -178,7 +177,7 @@ pub struct ContainerConfig {
     pub mounts: Vec<Mount>,
     /// Containers whose mounts this one inherits (`--volumes-from`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub volumes_from: Vec<String>,
     /// Mounts the root file system read-only (`--read-only`).
     #[serde(default)]
@@ -188,18 +187,18 @@ pub struct ContainerConfig {
     pub shm_size: u64,
     /// `--secret`, as `SOURCE:TARGET`.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub secrets: Vec<String>,
 
     #[serde(default, skip_serializing_if = "is_default")]
     pub privileged: bool,
     /// Capabilities to add (`--cap-add`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub cap_add: Vec<String>,
     /// Capabilities to drop (`--cap-drop`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub cap_drop: Vec<String>,
     /// Unparsed `--security-opt` values. The contents of a seccomp profile are in
     /// `seccomp_profile`.
@@ -239,7 +238,7 @@ pub struct ContainerConfig {
     pub cgroupns: String,
 
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub cgroup_parent: String,
     /// Cgroup limits and, for a service, resource reservations.
     #[serde(default)]
@@ -248,7 +247,7 @@ pub struct ContainerConfig {
     pub oom_score_adj: Option<i32>,
     /// Requested platform; empty for the host's platform.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub platform: String,
 }
 
@@ -406,8 +405,7 @@ pub struct Endpoint {
 }
 
 /// Resource limits and reservations of a container.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Resources {
     /// Resources reserved on a node before a service instance starts there. Standalone containers
     /// have no reservations.
@@ -419,8 +417,7 @@ pub struct Resources {
 }
 
 /// A quantity of node resources.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Amount {
     /// CPU in billionths of a core.
     #[serde(default)]
@@ -434,10 +431,9 @@ pub struct Amount {
 }
 
 /// Resource limits of a container. An absent or zero value means no limit, or the kernel's default.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+#[schemars(extend("x-public" = true))]
 pub struct Limits {
     /// CPU limit in billionths of a core (`--cpus`).
     pub cpu_nanos: u64,

@@ -6,9 +6,8 @@ use std::str::FromStr;
 use text::quantity::parse_bytes;
 
 /// A host device exposed to the container.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct Device {
     /// Path on the host. A directory exposes all devices in it.
     pub host: String,
@@ -39,9 +38,8 @@ impl FromStr for Device {
 }
 
 /// A rate for one block device.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(extend("x-public" = true))]
 pub struct DeviceRate {
     /// Device path on the host.
     pub path: String,

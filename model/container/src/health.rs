@@ -7,32 +7,31 @@ use serde::{Deserialize, Serialize};
 /// The duration fields hold nanoseconds, as in image configurations. They are serialized to JSON as
 /// milliseconds. A duration of 0 selects the image's value, or docker's default if the image has
 /// none.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = false)))]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(extend("x-public" = false))]
 pub struct HealthCheck {
     /// The command in docker's format: `["CMD", …]`, `["CMD-SHELL", "…"]` or `["NONE"]`. If empty,
     /// the image's command is used.
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = "program")))]
+    #[schemars(extend("x-public" = "program"))]
     pub test: Vec<String>,
     /// Time between two checks; 30 s when 0.
     #[serde(rename = "interval_ms", default = "thirty_seconds", with = "milliseconds")]
-    #[cfg_attr(feature = "schema", schemars(with = "u64"))]
+    #[schemars(with = "u64")]
     pub interval: u64,
     /// Time that one check may take; 30 s when 0.
     #[serde(rename = "timeout_ms", default = "thirty_seconds", with = "milliseconds")]
-    #[cfg_attr(feature = "schema", schemars(with = "u64"))]
+    #[schemars(with = "u64")]
     pub timeout: u64,
     /// Failures in a row that make the container unhealthy; 3 when 0.
     #[serde(default = "three")]
     pub retries: u32,
     /// Time after the start in which failures do not count.
     #[serde(rename = "start_period_ms", default, with = "milliseconds")]
-    #[cfg_attr(feature = "schema", schemars(with = "u64"))]
+    #[schemars(with = "u64")]
     pub start_period: u64,
     /// Time between two checks in the start period; 5 s when 0.
     #[serde(rename = "start_interval_ms", default, with = "milliseconds")]
-    #[cfg_attr(feature = "schema", schemars(with = "u64"))]
+    #[schemars(with = "u64")]
     pub start_interval: u64,
 }
 
@@ -69,8 +68,8 @@ impl HealthCheck {
 }
 
 /// Result of the health check of a running container.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Health"))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "Health")]
 #[serde(rename_all = "lowercase")]
 pub enum HealthStatus {
     /// There is no check.

@@ -6,18 +6,17 @@ use std::collections::BTreeMap;
 use text::quantity::parse_bytes;
 
 /// Log driver of a container, with its options.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = false)))]
+#[schemars(extend("x-public" = false))]
 pub struct LogConfig {
     /// `json-file` (also when empty), `local`, `k8s-file`, `syslog`, `journald` or `none`.
     #[serde(skip_serializing_if = "String::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub driver: String,
     /// The driver's options, such as `max-size`; [`LogConfig::check`] checks them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = "names")))]
+    #[schemars(extend("x-public" = "names"))]
     pub options: BTreeMap<String, String>,
 }
 

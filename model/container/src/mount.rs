@@ -8,8 +8,7 @@ use std::str::FromStr;
 use text::quantity::parse_bytes;
 
 /// Kind of a mount's source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum MountKind {
     /// A named or anonymous volume.
@@ -45,18 +44,17 @@ impl FromStr for MountKind {
 }
 
 /// One mount of a container.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(extend("x-public" = false)))]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(extend("x-public" = false))]
 pub struct Mount {
     /// Kind of the source.
     pub kind: MountKind,
     /// Host path or volume name; empty for tmpfs and anonymous volumes.
     #[serde(default)]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub source: String,
     /// Absolute path inside the container.
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub target: String,
     /// Makes the mount read-only.
     #[serde(default)]
@@ -75,19 +73,19 @@ pub struct Mount {
     pub create_source: bool,
     /// Path inside the volume to mount instead of the volume's root (`volume-subpath`).
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub subpath: String,
     /// True if the engine generated the volume's name. Such a volume is removed with its container.
     #[serde(default, skip_serializing_if = "Not::not")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     pub anonymous: bool,
     /// Volume driver (`volume-driver`).
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = true)))]
+    #[schemars(extend("x-public" = true))]
     pub driver: String,
     /// `volume-opt`, as `KEY=VALUE`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-public" = "names")))]
+    #[schemars(extend("x-public" = "names"))]
     pub driver_options: Vec<String>,
 }
 

@@ -4,8 +4,9 @@ use crate::ParseError;
 use serde::{Deserialize, Serialize};
 
 /// The protocol of a port.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
     /// TCP.
@@ -14,7 +15,7 @@ pub enum Protocol {
     /// UDP.
     Udp,
     /// SCTP. Services cannot publish it, so the API's schema leaves it out.
-    #[cfg_attr(feature = "schema", schemars(skip))]
+    #[schemars(skip)]
     Sctp,
 }
 
