@@ -23,6 +23,7 @@ pub(crate) use error::{ErrorKind, FleetError};
 
 use crate::Handle;
 use crate::routes::edge::Edge;
+use crate::startup::Startup;
 use futures::StreamExt;
 use observe::Host;
 use observe::series::Millis;
@@ -396,4 +397,24 @@ pub(crate) fn millis(time: text::time::Nanos) -> Millis {
 /// Waits for a permit, for at most [`QUEUE_WITHIN`].
 async fn in_time<T, E>(permit: impl Future<Output = Result<T, E>>) -> Result<T, FleetError> {
     tokio::time::timeout(QUEUE_WITHIN, permit).await.ok().and_then(Result::ok).ok_or_else(FleetError::busy)
+}
+
+/// Starts answering other nodes, and recording samples and history. `api` is the address of the
+/// API's TLS listener.
+pub(crate) async fn start(
+    node: &mut Startup,
+    host: Option<Host>,
+    edge: Edge,
+    api: Option<SocketAddr>,
+) -> Result<Fleet, p2p::mesh::Error> {
+    let fleet = Fleet::new(host, Some(NodeProcess::new(node.mesh.clone(), node.handle.clone(), edge, api)));
+    requests::serve(&fleet, &node.mesh, &mut node.tasks).await?;
+    let spawner = node.tasks.spawner();
+    let sampled = fleet.clone();
+    node.defer("summaries", async move {
+        spawner.spawn("metrics backfill", backfill::run(sampled.clone()));
+        summaries::sample(sampled).await;
+    });
+    node.defer("task history", history::record(fleet.clone()));
+    Ok(fleet)
 }

@@ -6,9 +6,11 @@ pub(crate) mod disk;
 mod routes;
 
 use crate::images::mirror;
+use crate::routes::Routes;
 use crate::routes::certificates::Certificates;
 use crate::routes::certificates::view::{CertificateState, CertificateView};
 use crate::routes::edge::Edge;
+use crate::startup::Startup;
 use crate::{Clock, Handle};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
@@ -37,20 +39,42 @@ const CLONE_ALARM_MS: Ms = 180_000;
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// The node components that [`follow`] checks.
-pub(crate) struct Context {
-    pub(crate) mesh: Mesh,
-    pub(crate) handle: Handle,
-    pub(crate) clock: Clock,
-    pub(crate) edge: Edge,
-    pub(crate) certificates: Certificates,
+struct Context {
+    mesh: Mesh,
+    handle: Handle,
+    clock: Clock,
+    edge: Edge,
+    certificates: Certificates,
     /// The current problems of the task that maintains container networking.
-    pub(crate) network: watch::Receiver<Vec<Symptom>>,
+    network: watch::Receiver<Vec<Symptom>>,
     /// A folder on the file system of the data directory.
-    pub(crate) folder: PathBuf,
+    folder: PathBuf,
+}
+
+/// Starts checking this host, its disk and its routes.
+pub(crate) async fn start(
+    node: &mut Startup,
+    routes: &Routes,
+    network: watch::Receiver<Vec<Symptom>>,
+) -> Result<(), p2p::mesh::Error> {
+    let folder = node.options.mesh.dir.clone();
+    let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
+    node.defer("disk monitor", disk.run());
+    let context = Context {
+        mesh: node.mesh.clone(),
+        handle: node.handle.clone(),
+        clock: node.clock,
+        edge: routes.edge.clone(),
+        certificates: routes.certificates.clone(),
+        network,
+        folder,
+    };
+    node.defer("health", follow(context));
+    Ok(())
 }
 
 /// Checks this host until the node stops.
-pub(crate) async fn follow(context: Context) {
+async fn follow(context: Context) {
     let mut rounds = tokio::time::interval(ROUND_EVERY);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut onsets = Onsets::default();

@@ -3,4 +3,30 @@
 pub(crate) mod checks;
 pub(crate) mod exec;
 pub(crate) mod image_copies;
+pub mod requests;
 pub mod worker;
+
+use crate::images::mirror::Pushes;
+use crate::secrets::Secrets;
+use crate::startup::Startup;
+use service::NodeFacts;
+use std::sync::Arc;
+use worker::Worker;
+
+/// Starts watching this node's containers, and serving the requests of other nodes about them.
+pub(crate) async fn start(
+    node: &mut Startup,
+    facts: NodeFacts,
+    secrets: Secrets,
+    pushes: &Arc<Pushes>,
+) -> Result<Worker, p2p::mesh::Error> {
+    let engine = Arc::clone(&node.engine);
+    let worker = Worker::new(node.me.clone(), facts, engine, node.handle.clone(), node.mesh.clone(), secrets);
+    requests::serve(&node.mesh, &node.handle, &worker, pushes).await?;
+    exec::serve(&node.mesh, exec::Service::instances(&worker), &mut node.tasks).await?;
+    exec::serve(&node.mesh, exec::Service::terminals(&worker), &mut node.tasks).await?;
+    node.tasks.spawn("container watcher", worker.clone().watch());
+    node.defer("image copies", image_copies::copy(node.handle.clone(), worker.clone(), node.me.clone()));
+    node.defer("image protection", image_copies::protect(node.handle.clone(), worker.clone()));
+    Ok(worker)
+}

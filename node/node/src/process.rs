@@ -3,33 +3,24 @@
 //! Shutdown follows a fixed order. If a long-lived task exits unexpectedly, the node exits with a
 //! fatal error.
 
-use crate::cluster::{self, absence};
-use crate::cluster::{capacity, sites};
+use crate::cluster::{self, absence, facts, writer};
 use crate::error::HostError;
-use crate::fleet::{self, Fleet, NodeProcess};
-use crate::health::{self, disk};
-use crate::host::traits::{Engine, Images};
-use crate::images::blobs;
-use crate::images::mirror;
-use crate::instances::checks::Checks;
-use crate::instances::{exec, worker};
+use crate::host::traits::Engine;
+use crate::instances::{self, worker};
 use crate::journal::Journal;
-use crate::network::{paths, traffic};
-use crate::routes::certificates::{self, Certificates};
-use crate::routes::edge;
-use crate::secrets::{self, Secrets};
-use crate::volumes::Volumes;
-use crate::{Clock, Driver, End, Handle, INPUTS_MAX, NodeError, Options, api};
-use crate::{host, socket, volumes};
+use crate::routes::{self, Routes, certificates, edge};
+use crate::startup::Startup;
+use crate::{
+    Clock, End, Handle, NodeError, Options, api, fleet, health, host, images, network, secrets, services, socket,
+    volumes,
+};
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
-use scheduler::core::{Config, Core};
 use service::{AbsenceKind, NodeId};
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 /// After the peer-to-peer layer has stopped, how long to wait for the API to confirm that a
@@ -40,9 +31,6 @@ const LEFT_WITHIN: Duration = Duration::from_secs(5);
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum time for a remote `mesh down` or `mesh leave` to send its result to the client.
 const RESULT_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum time to wait at startup for the scheduler to load the tables and list the local
-/// containers. After that the API starts anyway, so that users can diagnose a broken engine.
-const READY_WITHIN: Duration = Duration::from_secs(20);
 /// Maximum time for a newly joined node to learn the names and liveness of the other members.
 const NAMES_WITHIN: Duration = Duration::from_secs(3);
 
@@ -74,7 +62,7 @@ struct Process {
     clock: Clock,
     port: Arc<dyn Engine>,
     handle: Handle,
-    writer: cluster::Writer,
+    writer: writer::Writer,
     socket: PathBuf,
     /// The mesh's state directory.
     folder: PathBuf,
@@ -97,136 +85,23 @@ impl Process {
         if mesh.joined() {
             refuse_double(&mesh, &options.mesh.name).await?;
         }
-        let me: NodeId = mesh.id().to_string();
-        let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
-        let mut tasks = Supervisor::default();
-        let handle = Handle { inputs, tasks: tasks.spawner() };
-        let mut facts = host::facts(&options);
-        traffic::claim(&mesh, &options, &port, &me, &mut facts).await;
-        let secrets = Secrets::start(&mesh, &options.mesh.dir).await?;
-        tasks.spawn("secret keys", secrets.clone().fetch_keys());
-        let certificates = Certificates::start(&mesh, secrets.clone(), clock, options.acme.clone()).await?;
-        let worker =
-            worker::Worker::new(me.clone(), facts.clone(), Arc::clone(&port), handle.clone(), mesh.clone(), secrets);
-        let changed = Arc::new(Notify::new());
-        let edge = edge::Edge::new(port.proxy_folder());
-        edge::peers::serve(&mesh, &edge).await?;
-        let (told_ready, mut is_ready) = tokio::sync::watch::channel(false);
-
-        let pushes = mirror::Pushes::new();
-        cluster::serve(&mesh, &handle, &worker, &pushes).await?;
-        let images: Arc<dyn Images> = Arc::<dyn Engine>::clone(&port);
-        blobs::serve(&mesh, Arc::clone(&images)).await?;
-        exec::serve(&mesh, exec::Service::instances(&worker), &mut tasks).await?;
-        exec::serve(&mesh, exec::Service::terminals(&worker), &mut tasks).await?;
-        if let Some(roots) = port.roots() {
-            crate::images::builds::serve(&mesh, &roots, &mut tasks).await?;
-        }
-        let volumes = Volumes {
-            mesh: mesh.clone(),
-            port: Arc::<dyn Engine>::clone(&port),
-            copies: Arc::default(),
-            fetches: worker.fetches(),
-            tasks: tasks.spawner(),
-        };
-        volumes::serve(&volumes, &mut tasks).await?;
+        let (mut node, inputs) = Startup::new(options, mesh, port, clock);
+        let mut facts = host::facts(&node.options);
+        network::traffic::claim(&node.mesh, &node.options, &node.engine, &node.me, &mut facts).await;
+        let secrets = secrets::start(&mut node).await?;
+        let routes = routes::start(&mut node, secrets.clone()).await?;
+        let pushes = images::start(&mut node).await?;
+        let worker = instances::start(&mut node, facts.clone(), secrets, &pushes).await?;
+        let volumes = volumes::start(&mut node, worker.fetches()).await?;
         let address = secure.as_ref().and_then(api::tls::Listener::address);
-        let fleet = Fleet::new(observed, Some(NodeProcess::new(mesh.clone(), handle.clone(), edge.clone(), address)));
-        fleet::requests::serve(&fleet, &mesh, &mut tasks).await?;
-        let disk = disk::Monitor::new(&mesh, &handle, clock, &options.mesh.dir, port.roots()).await?;
-        tasks.spawn("table watcher", cluster::follow(mesh.clone(), handle.clone()));
-        tasks.spawn("container watcher", worker.clone().watch());
-        let seed = service::random::mix(&me, &clock.now().to_string());
-        let writer = cluster::Writer::start(mesh.clone(), &mut tasks);
-        let driver = Driver {
-            core: Core::new(Config { me: me.clone(), seed }, clock.now()),
-            clock,
-            me: me.clone(),
-            handle: handle.clone(),
-            writer: writer.clone(),
-            mesh: mesh.clone(),
-            worker: worker.clone(),
-            calls: HashMap::new(),
-            call_serial: 0,
-            changed: Arc::clone(&changed),
-            edge: edge.clone(),
-            ready: told_ready,
-            settled: false,
-        };
-        tasks.spawn("scheduler", driver.run(receiver));
-        // Wait until the scheduler has loaded the tables and listed the local containers. Otherwise
-        // the API would show incomplete data, and peers would trust instance records from before
-        // the restart.
-        let _ = tokio::time::timeout(READY_WITHIN, is_ready.wait_for(|ready| *ready)).await;
-        // Store the scheduler's updated instance records before announcing this node to its peers.
-        // Peers distrust a restarted node's instance records until they see its announcement.
-        writer.settled().await;
-        cluster::announce(&mesh, &handle, &me, &facts).await?;
-        tasks.spawn("disk monitor", disk.run());
-
-        let (told_targets, targets) = tokio::sync::watch::channel(paths::Targets::default());
-        let context = paths::Context { handle: handle.clone(), clock, targets };
-        tasks.spawn("path prober", paths::follow(context));
-        let (checks, routes) = (Checks::default(), edge.clone());
-        tasks.spawn("checks", checks.clone().run(handle.clone(), me.clone(), move || routes.wake()));
-        let context = edge::task::Context {
-            checks,
-            edge: edge.clone(),
-            mesh: mesh.clone(),
-            port: Arc::<dyn Engine>::clone(&port),
-            handle: handle.clone(),
-            certificates: certificates.clone(),
-            clock,
-            traffic: Arc::clone(&changed),
-        };
-        tasks.spawn("HTTP routes", edge::task::follow(context));
-        let (symptoms, network) = tokio::sync::watch::channel(Vec::new());
-        let context = health::Context {
-            mesh: mesh.clone(),
-            handle: handle.clone(),
-            clock,
-            edge: edge.clone(),
-            certificates: certificates.clone(),
-            network,
-            folder: options.mesh.dir.clone(),
-        };
-        tasks.spawn("health", health::follow(context));
-        let context = traffic::Context {
-            symptoms,
-            mesh: mesh.clone(),
-            options: options.clone(),
-            port: Arc::clone(&port),
-            handle: handle.clone(),
-            me: me.clone(),
-            facts,
-            changed,
-            clock,
-            targets: told_targets,
-            edge: edge.clone(),
-        };
-        tasks.spawn("traffic", traffic::follow(context));
-        let context = mirror::Context {
-            mesh: mesh.clone(),
-            images,
-            handle: handle.clone(),
-            clock,
-            me: me.clone(),
-            pushes: Arc::clone(&pushes),
-        };
-        tasks.spawn("mirror", mirror::follow(context));
-        let context =
-            volumes::moves::Context { volumes: volumes.clone(), handle: handle.clone(), clock, me: me.clone() };
-        tasks.spawn("volume checker", crate::volumes::missing::follow(context.clone()));
-        tasks.spawn("image copies", crate::instances::image_copies::copy(handle.clone(), worker.clone(), me.clone()));
-        tasks.spawn("image protection", crate::instances::image_copies::protect(handle.clone(), worker.clone()));
-        tasks.spawn("volume mover", volumes::moves::follow(context));
-        tasks.spawn("certificates", certificates::follow(certificates.clone(), handle.clone()));
-        let (site, folder) = (options.mesh.site.clone(), options.mesh.dir.clone());
-        tasks.spawn("site summary", sites::follow(mesh.clone(), site.clone()));
-        tasks.spawn("capacity", capacity::follow(mesh.clone(), site, folder));
-        tasks.spawn("summaries", fleet::summaries::sample(fleet.clone()));
-        handle.tasks.spawn("metrics backfill", fleet::backfill::run(fleet.clone()));
-        tasks.spawn("task history", fleet::history::record(fleet.clone()));
+        let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address).await?;
+        let symptoms = network::start(&mut node, facts.clone(), routes.edge.clone());
+        health::start(&mut node, &routes, symptoms).await?;
+        let writer = cluster::start(&mut node);
+        services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), &writer).await?;
+        node.spawn_deferred();
+        let Startup { options, mesh, me, engine: port, handle, mut tasks, .. } = node;
+        let Routes { edge, certificates } = routes;
 
         let (told_end, ended) = oneshot::channel();
         let told = secure.as_ref().map(|secure| secure.told.clone());

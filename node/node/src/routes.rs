@@ -2,3 +2,41 @@
 
 pub mod certificates;
 pub mod edge;
+
+use crate::NodeError;
+use crate::host::traits::Engine;
+use crate::instances::checks::Checks;
+use crate::secrets::Secrets;
+use crate::startup::Startup;
+use certificates::Certificates;
+use edge::Edge;
+use std::sync::Arc;
+
+/// A handle to this node's proxy and certificates.
+pub(crate) struct Routes {
+    pub(crate) edge: Edge,
+    pub(crate) certificates: Certificates,
+}
+
+/// Starts the tasks that check backends, keep the proxy current and order certificates.
+pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Routes, NodeError> {
+    let certificates = Certificates::start(&node.mesh, secrets, node.clock, node.options.acme.clone()).await?;
+    let edge = Edge::new(node.engine.proxy_folder());
+    edge::peers::serve(&node.mesh, &edge).await?;
+    let checks = Checks::default();
+    let checked = edge.clone();
+    node.defer("checks", checks.clone().run(node.handle.clone(), node.me.clone(), move || checked.wake()));
+    let context = edge::task::Context {
+        checks,
+        edge: edge.clone(),
+        mesh: node.mesh.clone(),
+        port: Arc::<dyn Engine>::clone(&node.engine),
+        handle: node.handle.clone(),
+        certificates: certificates.clone(),
+        clock: node.clock,
+        traffic: Arc::clone(&node.network_changed),
+    };
+    node.defer("HTTP routes", edge::task::follow(context));
+    node.defer("certificates", certificates::follow(certificates.clone(), node.handle.clone()));
+    Ok(Routes { edge, certificates })
+}

@@ -14,6 +14,7 @@ pub use keyring::forget_keys;
 pub(crate) use rows::Record;
 
 use crate::host::traits::FileContent;
+use crate::startup::Startup;
 use keyring::Keyring;
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Change, Durability};
@@ -380,3 +381,10 @@ impl Secrets {
 
 #[cfg(test)]
 mod tests;
+
+/// Loads this node's keys, and starts exchanging keys with the other members.
+pub(crate) async fn start(node: &mut Startup) -> Result<Secrets, SecretError> {
+    let secrets = Secrets::start(&node.mesh, &node.options.mesh.dir).await?;
+    node.tasks.spawn("secret keys", secrets.clone().fetch_keys());
+    Ok(secrets)
+}

@@ -1,3 +1,6 @@
 //! Services: the scheduler's task, and the operations on services and stacks.
 
-pub(crate) mod events;
+mod driver;
+mod events;
+
+pub(crate) use driver::start;

@@ -16,6 +16,7 @@ use super::calls::{self, CallError};
 use super::error::HostError;
 use super::streams::Peer;
 use crate::host::traits::{self, VolumeStatus};
+use crate::startup::Startup;
 use fetches::{Fetches, ImageState};
 use link::Stream;
 use p2p::Mesh;
@@ -345,7 +346,7 @@ async fn with_thread<T: Send + 'static>(
 }
 
 /// Starts serving volume requests and transfers from other nodes.
-pub(crate) async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
+async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let permits = Arc::new(Semaphore::new(TALKS_MAX));
     let mut streams = volumes.mesh.accept(PROTOCOL).await?;
     let (asked, places) = (volumes.clone(), Arc::clone(&permits));
@@ -516,4 +517,21 @@ impl Volumes {
         let has = members.filter(|member| member.role >= Role::Member && (member.is_self || lives(member.liveness)));
         Ok(has.map(|member| member.id.to_string()).collect())
     }
+}
+
+/// Starts serving, checking and moving this node's volumes.
+pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volumes, p2p::mesh::Error> {
+    let port = Arc::clone(&node.engine);
+    let volumes =
+        Volumes { mesh: node.mesh.clone(), port, copies: Arc::default(), fetches, tasks: node.tasks.spawner() };
+    serve(&volumes, &mut node.tasks).await?;
+    let context = moves::Context {
+        volumes: volumes.clone(),
+        handle: node.handle.clone(),
+        clock: node.clock,
+        me: node.me.clone(),
+    };
+    node.defer("volume checker", missing::follow(context.clone()));
+    node.defer("volume mover", moves::follow(context));
+    Ok(volumes)
 }

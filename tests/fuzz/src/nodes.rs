@@ -3,8 +3,9 @@
 use container::Amount;
 use node::cluster::capacity::HostCapacity;
 use node::cluster::sites::Summary;
-use node::cluster::{self, Ask};
+use node::cluster::tables;
 use node::images::blobs::Want;
+use node::instances::requests::Ask;
 use p2p::id::NodeId;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Row, Table};
@@ -120,7 +121,7 @@ pub(crate) fn rows(bytes: &[u8]) -> String {
     ] {
         let row =
             Row { key: Key::global(table, id), version: version.clone(), deleted: false, body: Body(bytes.to_vec()) };
-        match cluster::event(table, &row) {
+        match tables::event(table, &row) {
             Ok(None) => panic!("{table} is a table of the scheduler"),
             Err(why) => outcome += &class("", &why.to_string()).chars().take(24).collect::<String>(),
             Ok(Some(event)) => {

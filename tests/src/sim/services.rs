@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use container::{Amount, Mount, MountKind};
-use node::cluster;
+use node::cluster::tables;
 use p2p::id::NodeId;
 use p2p::node::Rng;
 use p2p::table::{Body, Key, Table, earlier_first};
@@ -247,7 +247,7 @@ impl Services {
         (worker.known, worker.members_at) = (BTreeMap::new(), now + MEMBERS_MS);
         let start = worker.start;
         self.members(at);
-        for table in cluster::TABLES {
+        for table in tables::TABLES {
             let node = self.world.machines[at].node.as_ref();
             for row in node.map(|node| node.rows(table, "", true)).unwrap_or_default() {
                 self.feed(at, NodeChange::Row(row));
@@ -278,14 +278,14 @@ impl Services {
         if self.workers[at].known.insert(name.clone(), epoch).is_some_and(|before| before < epoch) {
             self.tell(at, Event::Restarted(name.clone()));
         }
-        self.tell(at, Event::Member { node: name, liveness: cluster::liveness(liveness) });
+        self.tell(at, Event::Member { node: name, liveness: tables::liveness(liveness) });
     }
 
     fn feed(&mut self, at: usize, fed: NodeChange) {
         let event = match fed {
-            NodeChange::Row(row) if row.deleted => cluster::gone(row.key.table, &row.key),
-            NodeChange::Row(row) => cluster::event(row.key.table, &row).ok().flatten(),
-            NodeChange::Gone(key) => cluster::gone(key.table, &key),
+            NodeChange::Row(row) if row.deleted => tables::gone(row.key.table, &row.key),
+            NodeChange::Row(row) => tables::event(row.key.table, &row).ok().flatten(),
+            NodeChange::Gone(key) => tables::gone(key.table, &key),
             NodeChange::LivenessChange(id, liveness) => return self.member(at, id, liveness),
         };
         let event = event.filter(|event| {

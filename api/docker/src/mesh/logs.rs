@@ -2,7 +2,7 @@
 
 use super::client::{Client, ClientError, encode};
 use node::api::view::LogView;
-use node::cluster::BY_TIME;
+use node::instances::requests::BY_TIME;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -7,8 +7,8 @@ use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
 use super::view::{Done, MirrorView};
 use super::{Call, Context};
-use crate::cluster;
 use crate::images::mirror::{policies, read_states};
+use crate::instances::requests;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
@@ -67,7 +67,7 @@ pub(super) async fn pushed(context: &Context, call: &Call) -> Answer {
     let me = context.mesh.id().to_string();
     for node in context.handle.query(look).await.ok_or_else(Problem::ending)?.into_iter().filter(|node| *node != me) {
         let (mesh, repository) = (context.mesh.clone(), repository.clone());
-        let tell = async move { cluster::tell_pushed(&mesh, &node, &repository).await };
+        let tell = async move { requests::tell_pushed(&mesh, &node, &repository).await };
         context.handle.tasks.spawn("push notice", tell);
     }
     Ok(json(200, &Done { subject: repository.clone(), durability: None, count: None }))

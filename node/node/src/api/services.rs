@@ -8,9 +8,9 @@ use super::reply::{Body, Problem, json};
 use super::secrets::select_versions;
 use super::view::{Done, InstanceView, LogView, RouteView, RoutesView, ServiceConflict, ServiceView};
 use super::{Call, Context, features};
-use crate::cluster;
 use crate::host::traits::Images;
 use crate::images::pin::pin as pin_image;
+use crate::instances::requests;
 use crate::network::traffic;
 use container::HostPort;
 use hyper::Response;
@@ -209,7 +209,7 @@ async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> R
     let nodes = context.handle.query(look).await.ok_or_else(Problem::ending)?;
     let ports = &ports;
     let asked = nodes.iter().map(|(id, _)| async move {
-        let held = cluster::ask_held(&context.mesh, &context.worker, id, ports).await;
+        let held = requests::ask_held(&context.mesh, &context.worker, id, ports).await;
         crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await
     });
     let answers = futures::future::join_all(asked).await;
@@ -533,7 +533,7 @@ pub(super) async fn logs(context: &Context, call: &Call) -> Answer {
             } else if view.instance.node == me {
                 context.worker.logs(&view.instance.id, log_query).await.map_err(|error| error.to_string())
             } else {
-                let part = cluster::ask_logs(&context.mesh, &view.instance.node, &view.instance.id, log_query).await;
+                let part = requests::ask_logs(&context.mesh, &view.instance.node, &view.instance.id, log_query).await;
                 part.map_err(|error| format!("its node did not send its log: {error}"))
             };
             let (mut part, error) = match part {

@@ -6,7 +6,7 @@
 use super::feed::Feed;
 use super::reply::{Body, Problem, events as respond};
 use super::{Call, Context, keys};
-use crate::cluster::KnownKeys;
+use crate::cluster::tables::KnownKeys;
 use hyper::Response;
 use p2p::Mesh;
 use p2p::mesh::Change;

@@ -2,9 +2,10 @@
 //! containers.
 
 use super::*;
+use crate::cluster::{facts, tables, writer};
 use crate::host::idle::Idle;
 use crate::host::traits::Engine;
-use crate::{Driver, Input, cluster};
+use crate::{Driver, Input};
 use p2p::supervisor::Supervisor;
 use p2p::table::{Body as RowBody, Key, Table};
 use scheduler::core::{Config, Core};
@@ -57,7 +58,7 @@ impl Bench {
             clock,
             me: me.clone(),
             handle: handle.clone(),
-            writer: cluster::Writer::start(mesh.clone(), &mut tasks),
+            writer: writer::Writer::start(mesh.clone(), &mut tasks),
             mesh: mesh.clone(),
             worker: worker.clone(),
             calls: std::collections::HashMap::new(),
@@ -68,9 +69,9 @@ impl Bench {
             settled: false,
         };
         tokio::spawn(driver.run(receiver));
-        tokio::spawn(cluster::follow(mesh.clone(), handle.clone()));
+        tokio::spawn(tables::follow(mesh.clone(), handle.clone()));
         tokio::spawn(worker.clone().watch());
-        cluster::announce(&mesh, &handle, &me, &facts).await.unwrap();
+        facts::announce(&mesh, &handle, &me, &facts).await.unwrap();
         let (outer, mut asked) = mpsc::channel(1_024);
         let pushed = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&pushed);

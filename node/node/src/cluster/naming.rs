@@ -1,7 +1,7 @@
 //! Renames this node if another live node has the same name. Both nodes apply the same rule, so
 //! exactly one of them is renamed.
 
-use super::announce_again;
+use super::facts::announce_again;
 use crate::journal::{self, Subject};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};

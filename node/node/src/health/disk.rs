@@ -1,8 +1,9 @@
 //! Checks that this node's disk takes writes, and publishes faults and table repairs in the node's
 //! facts. The facts reach the peers even if the table cannot be written.
 
+use crate::cluster::facts;
 use crate::journal::{self, Subject};
-use crate::{Clock, Handle, cluster};
+use crate::{Clock, Handle};
 use p2p::Mesh;
 use p2p::mesh::{Error, STALL_AFTER, StoreFault};
 use p2p::table::{Damage, Key, Table};
@@ -150,7 +151,7 @@ impl Monitor {
         let row = self.mesh.get(Key::owned(Table::NODE_FACTS, self.mesh.id(), "")).await?;
         let facts = row.and_then(|row| row.body.parse::<NodeFacts>().ok());
         if facts.is_some_and(|facts| facts.disk_fault != self.fault || facts.table_repair != self.repair) {
-            let change = cluster::change_facts(&self.mesh, |facts| {
+            let change = facts::change_facts(&self.mesh, |facts| {
                 facts.disk_fault.clone_from(&self.fault);
                 facts.table_repair.clone_from(&self.repair);
             });

@@ -7,12 +7,13 @@
 
 use super::paths::{self, Targets};
 use super::tunnels::{self, Tunnels, is_local, toward};
+use crate::cluster::facts;
 use crate::health::brief;
 use crate::host::listening::{self, Held};
 use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
 use crate::routes::edge::Edge;
-use crate::{Clock, Handle, Options, blocking, cluster};
+use crate::{Clock, Handle, Options, blocking};
 use container::{HostPort, Protocol};
 use ipnet::Ipv4Net;
 use p2p::Mesh;
@@ -576,7 +577,7 @@ fn publish_facts(context: &Context) {
                 ..told
             };
         };
-        if let Err(error) = cluster::change_facts(&mesh, change).await {
+        if let Err(error) = facts::change_facts(&mesh, change).await {
             journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
         }
     });

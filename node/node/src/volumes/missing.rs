@@ -1,6 +1,6 @@
 //! Publishes the volumes that have their home on this node but lack their data.
 
-use crate::cluster;
+use crate::cluster::facts;
 use crate::journal::{self, Subject};
 use crate::volumes::homes::{gone_to, is_data_missing};
 use crate::volumes::moves::Context;
@@ -47,7 +47,7 @@ async fn check(context: &Context) -> Option<()> {
             journal::fault("volume", Subject::Volume(volume), "its data is missing on this node");
         }
         // The next check repeats a failed write.
-        let _ = cluster::change_facts(mesh, |facts| facts.missing_volumes = missing).await;
+        let _ = facts::change_facts(mesh, |facts| facts.missing_volumes = missing).await;
     }
     Some(())
 }

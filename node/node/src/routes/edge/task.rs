@@ -7,12 +7,13 @@ use super::names::Names;
 use super::plan::{self, Plan};
 use super::proxy::{self, Launch, Process};
 use super::rows::{self, Stored};
+use crate::cluster::facts;
 use crate::host::listening::{self, Held};
 use crate::host::traits::{LocalContainer, Proxy};
 use crate::instances::checks::Checks;
 use crate::journal::{self, Subject};
 use crate::routes::certificates::Certificates;
-use crate::{Clock, Handle, blocking, cluster};
+use crate::{Clock, Handle, blocking};
 use container::{HostPort, Protocol};
 use p2p::Mesh;
 use p2p::table::Table;
@@ -298,7 +299,7 @@ impl Task {
         handle.tasks.spawn("facts", async move {
             // Write the newest facts, because these tasks may run in any order.
             let newest = || edge.state().map(|state| state.plan.facts.clone());
-            if let Err(error) = cluster::change_facts(&mesh, |own| own.proxy = newest()).await {
+            if let Err(error) = facts::change_facts(&mesh, |own| own.proxy = newest()).await {
                 journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
             }
         });

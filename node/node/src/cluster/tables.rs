@@ -1,0 +1,384 @@
+//! Turns changes of the replicated tables and of the membership into scheduler events.
+
+use super::{naming, policy};
+use crate::Handle;
+use crate::journal::{self, Subject};
+use p2p::Mesh;
+use p2p::membership::Role;
+use p2p::mesh::Change;
+use p2p::supervisor::Supervisor;
+use p2p::table::{Body, Key, Row, Table, Version, codec};
+use scheduler::conflict::LostVersion;
+use scheduler::core::Event;
+use service::{InstanceRow, NodeFacts, NodeId, NodeLiveness, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use thiserror::Error;
+use tokio::sync::mpsc;
+
+/// Capacity of the channel that carries the changes of all tables.
+const CHANGES_MAX: usize = 1_024;
+/// Interval at which the full member list is re-read, in case a change notification was lost.
+const MEMBERS_EVERY: Duration = Duration::from_secs(5);
+
+/// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
+/// locations are loaded before instances, because they restrict where an instance may run.
+pub const TABLES: [Table; 8] = [
+    Table::NODE_FACTS,
+    Table::NODE_POLICY,
+    Table::VOLUME_HOME,
+    Table::SERVICE,
+    Table::CONFLICT,
+    Table::ROLLOUT,
+    Table::INSTANCE,
+    Table::NODE_REPORT,
+];
+
+/// Forwards changes of the replicated tables and of the mesh membership to the scheduler for as
+/// long as the node runs. Sends the full state first, and again whenever change notifications were
+/// missed.
+pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
+    let (sender, mut changes) = mpsc::channel::<(Table, Change)>(CHANGES_MAX);
+    let Ok(mut members) = mesh.watch_members().await else { return };
+    let mut known = BTreeMap::new();
+    let (mut keys, mut watchers) = (KnownKeys::default(), Supervisor::default());
+    read_members(&mesh, &handle, &mut known).await;
+    for table in TABLES {
+        let Ok(receiver) = mesh.watch(table).await else { return };
+        if !read_table(&mesh, &handle, &mut keys, table).await {
+            return;
+        }
+        watchers.spawn(&table.to_string(), pass_on(mesh.clone(), table, receiver, sender.clone()));
+    }
+    handle.event(Event::TablesRead).await;
+    let mut every = tokio::time::interval(MEMBERS_EVERY);
+    let mut is_first = true;
+    loop {
+        tokio::select! {
+            change = members.recv() => match change {
+                Some(change) => {
+                    let node = change.id.to_string();
+                    if !known.contains_key(&node) {
+                        // This member is new to us, and the change notification does not include
+                        // its role. Re-read the member list first, so that the scheduler never
+                        // treats a read-only node as one that can run containers.
+                        read_members(&mesh, &handle, &mut known).await;
+                    }
+                    let word = serde_json::to_value(change.liveness).ok();
+                    let word = word.as_ref().and_then(|value| value.as_str()).unwrap_or("changed").to_owned();
+                    journal::note("member", Subject::Node(&node), &word);
+                    if known.insert(node.clone(), change.epoch).is_some_and(|before| before < change.epoch) {
+                        handle.event(Event::Restarted(node.clone())).await;
+                    }
+                    handle.event(Event::Member { node, liveness: liveness(change.liveness) }).await;
+                }
+                // The stream of membership changes was closed because we read it too slowly.
+                // Subscribe again, and re-read the member list to catch up on the missed changes.
+                None => match mesh.watch_members().await {
+                    Ok(again) => {
+                        members = again;
+                        read_members(&mesh, &handle, &mut known).await;
+                    }
+                    Err(_) => return,
+                },
+            },
+            change = changes.recv() => match change {
+                Some((table, Change::Row(row))) => {
+                    keys.saw(&row);
+                    deliver(&mesh, &handle, table, row).await;
+                }
+                Some((table, Change::Gone(key))) => {
+                    keys.gone(&key);
+                    forget(&mesh, &handle, table, &key).await;
+                }
+                Some((table, Change::Lagged)) => {
+                    let _ = read_table(&mesh, &handle, &mut keys, table).await;
+                }
+                None => return,
+            },
+            // Stop if any table watcher exits, because the scheduler would otherwise keep running
+            // on stale data.
+            _ = watchers.exited() => return,
+            _ = every.tick() => {
+                read_members(&mesh, &handle, &mut known).await;
+                // Skip the check for duplicate node names on the first tick. Right after startup
+                // all members are assumed alive, so a dead member with the same name would cause a
+                // needless rename.
+                if !std::mem::take(&mut is_first) {
+                    naming::keep_apart(&mesh).await;
+                }
+                if is_expelled(&mesh).await {
+                    handle.event(Event::Retire).await;
+                }
+            }
+        }
+    }
+}
+
+/// Forwards a table's changes to `changes` until the mesh stops. If the subscription is dropped,
+/// subscribes again and sends [`Change::Lagged`], so that the receiver re-reads the whole table.
+async fn pass_on(
+    mesh: Mesh,
+    table: Table,
+    mut receiver: mpsc::Receiver<Change>,
+    changes: mpsc::Sender<(Table, Change)>,
+) {
+    loop {
+        while let Some(change) = receiver.recv().await {
+            if changes.send((table, change)).await.is_err() {
+                return;
+            }
+        }
+        let Ok(again) = mesh.watch(table).await else { return };
+        receiver = again;
+        if changes.send((table, Change::Lagged)).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns true if this node has learned that it is no longer a member.
+async fn is_expelled(mesh: &Mesh) -> bool {
+    mesh.status().await.is_ok_and(|status| status.expelled.is_some())
+}
+
+async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId, u64>) {
+    let Ok(members) = mesh.members().await else { return };
+    let mut present = BTreeMap::new();
+    let readers = members.iter().filter(|member| member.role == Role::Reader).map(|member| member.id.to_string());
+    handle.event(Event::Readers(readers.collect())).await;
+    for member in members {
+        let node = member.id.to_string();
+        present.insert(node.clone(), member.epoch);
+        if known.get(&node).is_some_and(|before| *before < member.epoch) {
+            handle.event(Event::Restarted(node.clone())).await;
+        }
+        handle.event(Event::Member { node: node.clone(), liveness: liveness(member.liveness) }).await;
+        handle.event(Event::MemberName { node, name: member.name }).await;
+    }
+    for node in known.keys().filter(|node| !present.contains_key(*node)) {
+        handle.event(Event::MemberGone(node.clone())).await;
+    }
+    *known = present;
+}
+
+/// The keys of all rows of the replicated tables that a subscriber has seen. If it misses change
+/// notifications, comparing these keys with the current table reveals which rows were deleted.
+#[derive(Debug, Default)]
+pub(crate) struct KnownKeys(BTreeSet<Key>);
+
+impl KnownKeys {
+    /// Records that the subscriber received `row`. Adds its key, or removes the key if the row
+    /// marks a deletion.
+    pub(crate) fn saw(&mut self, row: &Row) {
+        if row.deleted {
+            self.0.remove(&row.key);
+        } else {
+            self.0.insert(row.key.clone());
+        }
+    }
+
+    /// Records that a row was removed.
+    pub(crate) fn gone(&mut self, key: &Key) {
+        self.0.remove(key);
+    }
+
+    /// Replaces the known keys of `table` with those of `rows`, and returns the keys that have
+    /// vanished.
+    pub(crate) fn missing(&mut self, table: Table, rows: &[Row]) -> Vec<Key> {
+        let present: BTreeSet<&Key> = rows.iter().filter(|row| !row.deleted).map(|row| &row.key).collect();
+        let missing: Vec<Key> =
+            self.0.iter().filter(|key| key.table == table && !present.contains(key)).cloned().collect();
+        for key in &missing {
+            self.0.remove(key);
+        }
+        self.0.extend(present.into_iter().cloned());
+        missing
+    }
+}
+
+async fn read_table(mesh: &Mesh, handle: &Handle, keys: &mut KnownKeys, table: Table) -> bool {
+    let Ok(rows) = mesh.rows_with(table, "", true).await else { return false };
+    for key in keys.missing(table, &rows) {
+        forget(mesh, handle, table, &key).await;
+    }
+    for row in rows {
+        deliver(mesh, handle, table, row).await;
+    }
+    true
+}
+
+/// Tells the scheduler that a table row was deleted. A node's policy (availability and labels)
+/// spans two rows, so for that table both rows are re-read and the combined policy is sent.
+async fn forget(mesh: &Mesh, handle: &Handle, table: Table, key: &Key) {
+    let event = match table {
+        Table::NODE_POLICY => {
+            let (node, policy) = policy::read(mesh, &key.id).await;
+            Some(Event::Policy(node, policy))
+        }
+        _ => gone(table, key),
+    };
+    if let Some(event) = event {
+        handle.event(event).await;
+    }
+}
+
+async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
+    if row.deleted || table == Table::NODE_POLICY {
+        // A node's availability and labels are stored in two separate rows. When either one
+        // changes, `forget` re-reads both and sends the combined result to the scheduler.
+        return forget(mesh, handle, table, &row.key).await;
+    }
+    match event(table, &row) {
+        Ok(Some(event)) => handle.event(event).await,
+        Ok(None) => {}
+        Err(reason) => {
+            if table == Table::SERVICE {
+                handle.event(Event::ServiceUnclear(row.key.id.clone())).await;
+            }
+            let _ = mesh.quarantine(row.key, reason.to_string()).await;
+        }
+    }
+}
+
+/// An error from converting a row of a replicated table into a scheduler event.
+#[derive(Debug, Error)]
+pub enum EventError {
+    /// The body does not parse as the table's row type.
+    #[error(transparent)]
+    Body(#[from] serde_json::Error),
+    /// A write conflict record contains an overwritten row that cannot be decoded.
+    #[error(transparent)]
+    Lost(#[from] codec::RowError),
+    /// The service name in the body does not match the row's key.
+    #[error("the row of {key} names {name}")]
+    Service { key: String, name: String },
+    /// The volume name or replica index in the row's body does not match the row's key.
+    #[error("the row of {key} names {volume}, slot {slot}")]
+    Home { key: String, volume: String, slot: u32 },
+    /// The node or instance id in the body does not match the row's key.
+    #[error("the row of {key} names another node or instance")]
+    Instance { key: String },
+}
+
+/// Converts a row of a replicated table into a scheduler event, or returns `None` if the row needs
+/// no event. The ids in the row's body must match its key, so that a node cannot publish data on
+/// behalf of another node.
+///
+/// # Errors
+/// [`EventError`] if the row is invalid and should be quarantined.
+pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
+    let owner = || row.key.owner().map(|id| id.to_string()).unwrap_or_default();
+    Ok(Some(match table {
+        Table::NODE_FACTS => Event::Facts(owner(), row.body.parse::<NodeFacts>()?),
+        Table::NODE_REPORT => Event::Report(owner(), Some(row.body.parse()?)),
+        Table::NODE_POLICY => match policy::subject(&row.key.id) {
+            (node, false) => Event::Policy(node.to_owned(), Some(row.body.parse::<NodePolicy>()?)),
+            // This row holds only a node's labels. Return no event, because the scheduler's event
+            // for a node's settings must also include its availability, which is stored in a
+            // separate row.
+            (_, true) => return Ok(None),
+        },
+        Table::SERVICE => {
+            let service: ServiceRow = row.body.parse()?;
+            if service.spec.name != row.key.id {
+                return Err(EventError::Service { key: row.key.id.clone(), name: service.spec.name });
+            }
+            Event::Service(Box::new(service))
+        }
+        Table::VOLUME_HOME => {
+            let home: VolumeHome = row.body.parse()?;
+            if VolumeHome::key(&home.volume, home.slot) != row.key.id {
+                return Err(EventError::Home { key: row.key.id.clone(), volume: home.volume, slot: home.slot });
+            }
+            Event::Home(Box::new(home))
+        }
+        Table::CONFLICT => match lost_version(row)? {
+            Some(version) => Event::Conflict(Box::new(version)),
+            None => return Ok(None),
+        },
+        Table::ROLLOUT => Event::Rollout(row.key.id.clone(), row.body.parse::<RolloutRow>()?),
+        Table::INSTANCE => {
+            let instance: InstanceRow = row.body.parse()?;
+            if instance.node != owner() || instance.id != row.key.rest() {
+                return Err(EventError::Instance { key: row.key.id.clone() });
+            }
+            Event::Instance(Box::new(instance))
+        }
+        _ => return Ok(None),
+    }))
+}
+
+/// Decodes the overwritten version of a service from a write conflict record. Returns `None` if the
+/// conflict is not about a service.
+fn lost_version(row: &Row) -> Result<Option<LostVersion>, EventError> {
+    let lost = codec::decode(&row.body.0)?;
+    let (Table::SERVICE, Version::Shared { time_ms, writer, .. }) = (lost.key.table, &lost.version) else {
+        return Ok(None);
+    };
+    let service = if lost.deleted { None } else { lost.body.parse().ok().map(Box::new) };
+    Ok(Some(LostVersion {
+        id: row.key.id.clone(),
+        service: lost.key.id,
+        row: service,
+        writer: writer.to_string(),
+        at_ms: *time_ms,
+    }))
+}
+
+/// Returns the scheduler event for a deleted row, if there is one.
+#[must_use]
+pub fn gone(table: Table, key: &Key) -> Option<Event> {
+    match table {
+        Table::NODE_POLICY => {
+            let (node, labels) = policy::subject(&key.id);
+            (!labels).then(|| Event::Policy(node.to_owned(), None))
+        }
+        Table::NODE_REPORT => Some(Event::Report(key.owner()?.to_string(), None)),
+        Table::SERVICE => Some(Event::ServiceGone(key.id.clone())),
+        Table::CONFLICT => Some(Event::ConflictGone(key.id.clone())),
+        Table::ROLLOUT => Some(Event::RolloutGone(key.id.clone())),
+        Table::VOLUME_HOME => Some(Event::HomeGone(key.id.clone())),
+        Table::INSTANCE => Some(Event::InstanceGone { node: key.owner()?.to_string(), id: key.rest().to_owned() }),
+        _ => None,
+    }
+}
+
+/// Converts the membership's liveness into the scheduler's type.
+#[must_use]
+pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
+    match liveness {
+        p2p::membership::Liveness::Alive => NodeLiveness::Alive,
+        p2p::membership::Liveness::Suspect => NodeLiveness::Suspect,
+        p2p::membership::Liveness::Down => NodeLiveness::Down,
+        p2p::membership::Liveness::Left => NodeLiveness::Left,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(table: Table, id: &str, deleted: bool) -> Row {
+        let writer = p2p::NodeId(1);
+        let version = Version::Shared { generation: 1, time_ms: 1, writer, id: 1, ancestors: vec![] };
+        Row { key: Key::global(table, id), version, deleted, body: Body(vec![]) }
+    }
+
+    #[test]
+    fn a_watcher_that_fell_behind_learns_what_was_deleted_meanwhile() {
+        let mut keys = KnownKeys::default();
+        let services = [row(Table::SERVICE, "a", false), row(Table::SERVICE, "b", false)];
+        assert!(keys.missing(Table::SERVICE, &services).is_empty());
+        keys.saw(&row(Table::SERVICE, "c", false));
+        keys.saw(&row(Table::ROLLOUT, "a", false));
+        keys.saw(&row(Table::SERVICE, "b", true));
+        // Simulate missed notifications: services `a` and `c` are deleted and `d` is created
+        // without the subscriber seeing it.
+        let now = [row(Table::SERVICE, "d", false), row(Table::SERVICE, "a", true)];
+        let missing: Vec<String> = keys.missing(Table::SERVICE, &now).into_iter().map(|key| key.id).collect();
+        assert_eq!(missing, ["a", "c"]);
+        assert!(keys.missing(Table::SERVICE, &now).is_empty(), "deletions are reported once");
+        assert_eq!(keys.missing(Table::ROLLOUT, &[]).len(), 1, "tables are tracked separately");
+    }
+}

@@ -1,0 +1,240 @@
+//! Applies the scheduler's writes to the replicated tables.
+
+use p2p::Mesh;
+use p2p::mesh::Error;
+use p2p::supervisor::{Spawner, Supervisor};
+use p2p::table::{Body, Key, Row, Table};
+use scheduler::conflict::Settlement;
+use serde::Serialize;
+use service::{InstanceRow, NodeId, RolloutRow, ServiceRow};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+
+/// Capacity of the queue of writes.
+const WRITES_MAX: usize = 1_024;
+/// Delay before retrying a write that failed with a disk error.
+const WRITE_AGAIN: Duration = Duration::from_secs(2);
+
+/// Stores the scheduler's resolution of two concurrent updates to a service. `stands` is the
+/// version of the service on which the resolution is based. Nothing is written if the service has
+/// changed since.
+pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlement) {
+    let key = Key::global(Table::SERVICE, &stands.spec.name);
+    let body = Body::json(&settlement.row).expect("the value serializes to JSON");
+    let (known, at) = (stands.clone(), key.clone());
+    let check = move |get: &dyn Fn(&Key) -> Option<Row>| {
+        get(&at).and_then(|row| row.body.parse::<ServiceRow>().ok()).is_some_and(|row| row == known)
+    };
+    // Ignore errors. Either another node has already resolved the conflict, or the scheduler will
+    // try again.
+    let _ = mesh.settle(key, body, settlement.lost, check).await;
+}
+
+/// A queue that applies the scheduler's writes to the replicated tables in order, without waiting
+/// for each write to reach other nodes.
+#[derive(Debug, Clone)]
+pub(crate) struct Writer {
+    writes: mpsc::Sender<Write>,
+}
+
+/// An entry in the write queue.
+#[derive(Debug)]
+enum Write {
+    Put(Key, Body),
+    /// A marker that writes nothing. Its sender is signalled once all earlier writes in the queue
+    /// have reached this node's copy of the table.
+    Mark(oneshot::Sender<()>),
+    Delete(Key),
+    /// A change to a service made by the scheduler, with the service's id and its new generation
+    /// (update counter). It is written only if the stored service still has the preceding
+    /// generation, so it never overwrites an operator's concurrent update.
+    Service(Key, Body, String, u64),
+}
+
+/// Returns true if `row` holds the service `id` at generation `generation - 1`.
+fn precedes(row: Option<Row>, id: &str, generation: u64) -> bool {
+    let known = row.and_then(|row| row.body.parse::<ServiceRow>().ok());
+    known.is_some_and(|known| known.id == id && known.generation + 1 == generation)
+}
+
+/// Tracks writes that failed with a disk error. The scheduler assumes that they succeeded, so they
+/// must be retried.
+#[derive(Debug, Default)]
+struct Refused {
+    /// For each key, the sequence number of the most recent write that has not finished yet.
+    latest: BTreeMap<Key, u64>,
+    waiting: BTreeMap<Key, Write>,
+    serial: u64,
+}
+
+impl Refused {
+    /// Registers a new write, which supersedes any pending retry of its key. Returns its serial
+    /// number.
+    fn begins(&mut self, key: &Key) -> u64 {
+        self.serial += 1;
+        self.waiting.remove(key);
+        self.latest.insert(key.clone(), self.serial);
+        self.serial
+    }
+
+    /// Records that a write has finished. If it failed, `again` holds the write to retry. The retry
+    /// is dropped if a newer write to the same key has started.
+    fn ended(&mut self, key: Key, serial: u64, again: Option<Write>) {
+        if self.latest.get(&key) != Some(&serial) {
+            return;
+        }
+        self.latest.remove(&key);
+        if let Some(write) = again {
+            self.waiting.insert(key, write);
+        }
+    }
+}
+
+/// Submits one table write before returning, so that writes stay in order. A background task then
+/// waits for the result.
+async fn do_write(
+    mesh: &Mesh,
+    spawner: &Spawner,
+    refused: &mut Refused,
+    ends: &mpsc::Sender<(Key, u64, Option<Write>)>,
+    write: Write,
+) {
+    let (mesh, ends) = (mesh.clone(), ends.clone());
+    let keep = match &write {
+        Write::Put(key, body) => Some((key.clone(), Write::Put(key.clone(), body.clone()))),
+        Write::Delete(key) => Some((key.clone(), Write::Delete(key.clone()))),
+        Write::Mark(_) | Write::Service(..) => None,
+    };
+    let keep = keep.map(|(key, again)| (refused.begins(&key), key, again));
+    let (key, body) = match write {
+        Write::Put(key, body) => (key, Some(body)),
+        Write::Delete(key) => (key, None),
+        Write::Mark(done) => {
+            let _ = done.send(());
+            return;
+        }
+        Write::Service(key, body, id, generation) => {
+            let service = key.clone();
+            let check = move |get: &dyn Fn(&Key) -> Option<Row>| precedes(get(&service), &id, generation);
+            // Ignore the result. If an operator changed the service first, this write is skipped
+            // and the scheduler receives the operator's version from the table.
+            spawner.spawn("service write", async move { drop(mesh.yield_if(key, body, check).await) });
+            return;
+        }
+    };
+    let Ok(outcome) = mesh.begin(key, body).await else { return };
+    spawner.spawn("row write", async move {
+        let done = outcome.await;
+        if let Some((serial, key, again)) = keep {
+            let again = matches!(done, Err(Error::Disk { .. })).then_some(again);
+            let _ = ends.send((key, serial, again)).await;
+        }
+    });
+}
+
+impl Writer {
+    pub(crate) fn start(mesh: Mesh, tasks: &mut Supervisor) -> Self {
+        let (writes, mut receiver) = mpsc::channel::<Write>(WRITES_MAX);
+        let (ends, mut ended) = mpsc::channel::<(Key, u64, Option<Write>)>(WRITES_MAX);
+        let spawner = tasks.spawner();
+        tasks.spawn("row writer", async move {
+            let mut refused = Refused::default();
+            loop {
+                let write = tokio::select! {
+                    write = receiver.recv() => match write {
+                        Some(write) => write,
+                        None => return,
+                    },
+                    Some((key, serial, again)) = ended.recv() => {
+                        refused.ended(key, serial, again);
+                        continue;
+                    }
+                    () = tokio::time::sleep(WRITE_AGAIN), if !refused.waiting.is_empty() => {
+                        for (_, write) in std::mem::take(&mut refused.waiting) {
+                            do_write(&mesh, &spawner, &mut refused, &ends, write).await;
+                        }
+                        continue;
+                    }
+                };
+                do_write(&mesh, &spawner, &mut refused, &ends, write).await;
+            }
+        });
+        Self { writes }
+    }
+
+    async fn put(&self, key: Key, body: &impl Serialize) {
+        let body = Body::json(body).expect("the value serializes to JSON");
+        let _ = self.writes.send(Write::Put(key, body)).await;
+    }
+
+    /// Waits until all queued writes are in the local table.
+    pub(crate) async fn settled(&self) {
+        let (done, mark) = oneshot::channel();
+        let _ = self.writes.send(Write::Mark(done)).await;
+        let _ = mark.await;
+    }
+
+    pub(crate) async fn put_instance(&self, row: &InstanceRow) {
+        let owner = row.node.parse().expect("the row is this node's own");
+        self.put(Key::owned(Table::INSTANCE, owner, &row.id), row).await;
+    }
+
+    pub(crate) async fn drop_instance(&self, me: &NodeId, id: &str) {
+        let owner = me.parse().expect("the mesh's own id");
+        let _ = self.writes.send(Write::Delete(Key::owned(Table::INSTANCE, owner, id))).await;
+    }
+
+    pub(crate) async fn put_rollout(&self, name: &str, row: &RolloutRow) {
+        self.put(Key::global(Table::ROLLOUT, name), row).await;
+    }
+
+    pub(crate) async fn put_service(&self, row: &ServiceRow) {
+        let body = Body::json(row).expect("the value serializes to JSON");
+        let key = Key::global(Table::SERVICE, &row.spec.name);
+        let _ = self.writes.send(Write::Service(key, body, row.id.clone(), row.generation)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn automatic_rollback_overwrites_only_the_preceding_generation() {
+        let service = |generation: u64| {
+            let spec = service::ServiceSpec::new("web", "a");
+            let body = serde_json::json!({
+                "v": 1, "id": "sid", "generation": generation, "spec": spec, "created_ms": 0, "updated_ms": 0
+            });
+            let writer = p2p::NodeId(1);
+            let version = p2p::table::Version::Shared { generation: 1, time_ms: 1, writer, id: 1, ancestors: vec![] };
+            Some(Row {
+                key: Key::global(Table::SERVICE, "web"),
+                version,
+                deleted: false,
+                body: Body::json(&body).unwrap(),
+            })
+        };
+        assert!(precedes(service(4), "sid", 5));
+        assert!(!precedes(service(5), "sid", 5), "an operator was faster");
+        assert!(!precedes(service(4), "other", 5), "removed and made again");
+        assert!(!precedes(None, "sid", 5), "removed");
+    }
+
+    #[test]
+    fn failed_write_is_retried_unless_superseded() {
+        let (key, body) = (Key::global(Table::ROLLOUT, "web"), || Body(vec![1]));
+        let mut refused = Refused::default();
+        let first = refused.begins(&key);
+        let second = refused.begins(&key);
+        refused.ended(key.clone(), first, Some(Write::Put(key.clone(), body())));
+        assert!(refused.waiting.is_empty(), "a newer one is under way");
+        refused.ended(key.clone(), second, Some(Write::Put(key.clone(), body())));
+        assert_eq!(refused.waiting.len(), 1);
+        let third = refused.begins(&key);
+        assert!(refused.waiting.is_empty(), "it is older than what is being written");
+        refused.ended(key, third, None);
+        assert!(refused.waiting.is_empty() && refused.latest.is_empty());
+    }
+}

@@ -1,0 +1,248 @@
+//! The task that owns the scheduler and performs its actions.
+
+use crate::cluster::writer::{self, Writer};
+use crate::instances::requests;
+use crate::instances::worker::Worker;
+use crate::journal::{self, Subject};
+use crate::routes::edge::Edge;
+use crate::startup::Startup;
+use crate::{Clock, Handle, Input};
+use container::HealthStatus;
+use p2p::Mesh;
+use scheduler::core::{Action, Config, Core, Event, Note};
+use scheduler::workload::Observed;
+use service::{Answer, InstanceRow, NodeFacts, NodeId};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tracing::{Span, debug, info, info_span, warn};
+
+/// The scheduler task wakes up at least this often, even if no timer is due. If it ever misses a
+/// timer, the work is delayed by at most this long.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// Maximum time to wait at startup for the scheduler to load the tables and list the local
+/// containers. After that the API starts anyway, so that users can diagnose a broken engine.
+const READY_WITHIN: Duration = Duration::from_secs(20);
+
+/// Starts the scheduler, waits until it has loaded its state, and announces this node to its peers.
+pub(crate) async fn start(
+    node: &mut Startup,
+    inputs: mpsc::Receiver<Input>,
+    facts: &NodeFacts,
+    worker: Worker,
+    edge: Edge,
+    writer: &Writer,
+) -> Result<(), p2p::mesh::Error> {
+    let (ready_tx, mut ready) = tokio::sync::watch::channel(false);
+    let seed = service::random::mix(&node.me, &node.clock.now().to_string());
+    let driver = Driver {
+        core: Core::new(Config { me: node.me.clone(), seed }, node.clock.now()),
+        clock: node.clock,
+        me: node.me.clone(),
+        handle: node.handle.clone(),
+        writer: writer.clone(),
+        mesh: node.mesh.clone(),
+        worker,
+        calls: HashMap::new(),
+        call_serial: 0,
+        changed: Arc::clone(&node.network_changed),
+        edge,
+        ready: ready_tx,
+        settled: false,
+    };
+    node.tasks.spawn("scheduler", driver.run(inputs));
+    // Without the tables and the list of local containers, the API would show incomplete data.
+    let _ = tokio::time::timeout(READY_WITHIN, ready.wait_for(|ready| *ready)).await;
+    // Peers trust a restarted node's instance rows once they see its announcement, so the updated
+    // rows must be stored first.
+    writer.settled().await;
+    crate::cluster::facts::announce(&node.mesh, &node.handle, &node.me, facts).await
+}
+
+/// The scheduler, with the handles that perform its actions.
+struct Driver {
+    core: Core,
+    clock: Clock,
+    me: NodeId,
+    handle: Handle,
+    writer: Writer,
+    mesh: Mesh,
+    worker: Worker,
+    calls: HashMap<u64, oneshot::Sender<Answer>>,
+    call_serial: u64,
+    /// Wakes the task that updates network routing. Notified after each scheduler event that may
+    /// change the routes.
+    changed: Arc<Notify>,
+    /// Woken together with `changed`, to update the backends of HTTP routes.
+    edge: Edge,
+    /// Set to true once the scheduler has loaded the replicated tables and the list of local
+    /// containers.
+    ready: tokio::sync::watch::Sender<bool>,
+    /// True once the scheduler has had time after startup to synchronize with its peers, as
+    /// reported by [`Core::settled`].
+    settled: bool,
+}
+
+impl Driver {
+    async fn run(mut self, mut inputs: mpsc::Receiver<Input>) {
+        loop {
+            while let Some(action) = self.core.poll_action() {
+                self.act(action).await;
+            }
+            self.notify_progress();
+            let now = self.clock.now();
+            let sleep = self.core.poll_timeout().map_or(SLEEP_MAX, |at| Duration::from_millis(at.saturating_sub(now)));
+            tokio::select! {
+                input = inputs.recv() => match input {
+                    Some(input) => {
+                        self.take(input);
+                        // Take all queued inputs now, so that the scheduler plans once for the
+                        // whole batch instead of once per input.
+                        while let Ok(input) = inputs.try_recv() {
+                            self.take(input);
+                        }
+                    }
+                    None => return,
+                },
+                () = tokio::time::sleep(sleep.min(SLEEP_MAX)) => self.core.handle(self.clock.now(), Event::Tick),
+            }
+        }
+    }
+
+    /// Wakes waiting tasks at two points during startup: when the scheduler has loaded its local
+    /// state (`ready`), and when it has had time to synchronize with peers (`settled`).
+    fn notify_progress(&mut self) {
+        if self.core.ready() && !*self.ready.borrow() {
+            self.ready.send_replace(true);
+        }
+        if self.core.settled() && !self.settled {
+            self.settled = true;
+            self.changed.notify_one();
+            self.edge.wake();
+        }
+    }
+
+    fn take(&mut self, input: Input) {
+        let now = self.clock.now();
+        match input {
+            Input::Event(event) => {
+                if let Event::Container { id, seen } | Event::Prepared { id, failure: Some(seen) } = &event {
+                    self.span(id).in_scope(|| log_state(seen));
+                }
+                let affects_routes =
+                    !matches!(event, Event::Tick | Event::Reserved { .. } | Event::Report(..) | Event::Observation(_));
+                let note = super::events::describe(&self.core, &event, now);
+                self.core.handle(now, event);
+                if let Some(note) = note {
+                    self.note(&note);
+                }
+                if affects_routes {
+                    self.changed.notify_one();
+                    self.edge.wake();
+                }
+            }
+            Input::Reserve(reserve, answer) => {
+                let call = self.call(answer);
+                self.core.handle(now, Event::Reserve(call, reserve));
+            }
+            Input::Release(release, answer) => {
+                let call = self.call(answer);
+                self.core.handle(now, Event::Release(call, release));
+            }
+            Input::Query(query) => query(&self.core, now),
+        }
+    }
+
+    fn call(&mut self, answer: oneshot::Sender<Answer>) -> u64 {
+        self.call_serial += 1;
+        self.calls.insert(self.call_serial, answer);
+        self.call_serial
+    }
+
+    /// Returns the tracing span for an instance id.
+    fn span(&self, id: &str) -> Span {
+        self.core.instance(id).map_or_else(|| info_span!("instance", id), instance_span)
+    }
+
+    /// Records one of the scheduler's explanatory messages (a [`Note`]) in the event journal.
+    fn note(&self, note: &Note) {
+        let name = &note.subject;
+        let subject = match self.core.service(name) {
+            Some((_, service)) => Subject::Service(name, Some(&service.revision)),
+            None if name.parse::<p2p::NodeId>().is_ok() || name == "mesh" => Subject::Node(name),
+            None if self.core.nodes().any(|node| node.name() == name) => Subject::Node(name),
+            None => Subject::Service(name, None),
+        };
+        journal::note(note.kind, subject, &note.message);
+    }
+
+    async fn act(&mut self, action: Action) {
+        match action {
+            Action::PutInstance(row) => self.writer.put_instance(&row).await,
+            Action::DropInstance(id) => self.writer.drop_instance(&self.me, &id).await,
+            Action::PutRollout(name, row) => {
+                debug!(service = name, revision = row.revision, generation = row.generation, "rollout written");
+                self.writer.put_rollout(&name, &row).await;
+            }
+            Action::PutService(row) => self.writer.put_service(&row).await,
+            Action::Settle(stands, settlement) => {
+                let mesh = self.mesh.clone();
+                let settle = async move { writer::settle(&mesh, &stands, *settlement).await };
+                self.handle.tasks.spawn("conflict", settle);
+            }
+            Action::Reserve(to, reserve) => {
+                let (mesh, handle, me) = (self.mesh.clone(), self.handle.clone(), self.me.clone());
+                self.handle.tasks.spawn("reservation", async move {
+                    let id = reserve.id.clone();
+                    let answer = requests::ask_reserve(&mesh, &handle, &me, &to, reserve).await;
+                    handle.event(Event::Reserved { id, answer }).await;
+                });
+            }
+            Action::Release(to, release) => {
+                let (mesh, handle, me) = (self.mesh.clone(), self.handle.clone(), self.me.clone());
+                let release = async move { drop(requests::ask_release(&mesh, &handle, &me, &to, release).await) };
+                self.handle.tasks.spawn("release", release);
+            }
+            Action::Answer(call, answer) => {
+                if let Some(sender) = self.calls.remove(&call) {
+                    let _ = sender.send(answer);
+                }
+            }
+            // Call the worker inside the instance's tracing span. The worker saves the span and
+            // uses it for all later log lines about this instance.
+            Action::Start(row, service) => instance_span(&row).in_scope(|| self.worker.start(*row, *service)),
+            Action::Prepare(row, service) => instance_span(&row).in_scope(|| self.worker.prepare(*row, *service)),
+            Action::Claim(row, service) => instance_span(&row).in_scope(|| self.worker.claim(*row, *service)),
+            Action::Stop { id, grace_ms } => self.span(&id).in_scope(|| self.worker.stop(id, grace_ms)),
+            Action::Remove(id) => self.span(&id).in_scope(|| self.worker.remove(id)),
+            Action::Note(note) => self.note(&note),
+        }
+    }
+}
+
+/// Returns the tracing span for an instance. The span has `service` and `revision` fields, so that
+/// users can search the logs of all nodes for one deployment.
+fn instance_span(row: &InstanceRow) -> Span {
+    let instance = row.slot.task_name(&row.service);
+    info_span!("instance", service = row.service, revision = row.revision, instance, id = row.id)
+}
+
+/// Logs a change of container state.
+fn log_state(seen: &Observed) {
+    match seen {
+        Observed::Preparing => info!("fetching the image"),
+        Observed::Starting => info!("starting"),
+        Observed::Running { container, health, .. } => match health {
+            HealthStatus::Starting => info!(container, "runs, not healthy yet"),
+            HealthStatus::Unhealthy => warn!(container, "runs, and is unhealthy"),
+            HealthStatus::None | HealthStatus::Healthy => info!(container, "runs"),
+        },
+        Observed::NoImage { message, .. } => warn!("failed to get the image: {message}"),
+        Observed::NoSource { path } => warn!("failed to start: {path} does not exist on this host"),
+        Observed::Ended { code: Some(0), .. } => info!("ended"),
+        Observed::Ended { code: Some(code), message } => warn!(code, "ended: {message}"),
+        Observed::Ended { code: None, message } => info!("ended: {message}"),
+    }
+}
