@@ -1,0 +1,317 @@
+//! Accepts connections within limits.
+//!
+//! [`http1`] is a complete server. A server that needs more control over its connections calls
+//! [`accept`] and [`handshake`] itself.
+
+use hyper::body::{Body, Incoming};
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+
+/// The pause after `accept` fails, in which other connections can free their descriptors.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// A stream that carries bytes in both directions.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
+
+/// A source of connections.
+pub trait Listener: Send {
+    /// An accepted connection.
+    type Stream: Stream;
+    /// The identity of a client.
+    type Peer: Clone + Send + 'static;
+
+    /// Waits for a connection. After an error, the server pauses and tries again.
+    fn next(&mut self) -> impl Future<Output = io::Result<(Self::Stream, Self::Peer)>> + Send;
+
+    /// Returns the address to which [`Limits::per_address`] applies.
+    fn address(_peer: &Self::Peer) -> Option<IpAddr> {
+        None
+    }
+}
+
+impl Listener for TcpListener {
+    type Stream = TcpStream;
+    type Peer = SocketAddr;
+
+    async fn next(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
+        let (stream, peer) = self.accept().await?;
+        stream.set_nodelay(true).ok();
+        Ok((stream, peer))
+    }
+
+    fn address(peer: &SocketAddr) -> Option<IpAddr> {
+        Some(match peer.ip().to_canonical() {
+            // A single client usually controls a whole /64.
+            IpAddr::V6(address) => IpAddr::V6((address.to_bits() & !u128::from(u64::MAX)).into()),
+            address => address,
+        })
+    }
+}
+
+impl Listener for UnixListener {
+    type Stream = UnixStream;
+    /// The client's user ID.
+    type Peer = Option<u32>;
+
+    async fn next(&mut self) -> io::Result<(UnixStream, Option<u32>)> {
+        let (stream, _) = self.accept().await?;
+        let uid = stream.peer_cred().ok().map(|credentials| credentials.uid());
+        Ok((stream, uid))
+    }
+}
+
+/// The limits of one server.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// Maximum number of open connections.
+    pub connections: usize,
+    pub when_full: WhenFull,
+    /// Maximum number of connections from one IPv4 address or IPv6 /64. Further ones are closed.
+    pub per_address: Option<usize>,
+    /// Timeout for the TLS handshake, and for the headers of each request.
+    pub headers_within: Option<Duration>,
+    /// Maximum size of a request's headers, at least 8 KiB. The default is about 400 KiB.
+    pub header_bytes: Option<usize>,
+}
+
+/// The treatment of a connection that would exceed [`Limits::connections`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WhenFull {
+    /// It waits in the listener's backlog.
+    Wait,
+    /// It is closed at once.
+    Close,
+}
+
+impl Limits {
+    /// Limits only the number of connections, which suits trusted clients.
+    pub const fn new(connections: usize) -> Self {
+        Self { connections, when_full: WhenFull::Wait, per_address: None, headers_within: None, header_bytes: None }
+    }
+}
+
+/// Counts one connection towards the limits until it is dropped.
+#[derive(Debug)]
+pub struct Slot {
+    _total: OwnedSemaphorePermit,
+    _address: Option<Arc<()>>,
+}
+
+/// The open connections of a server.
+struct Slots {
+    limits: Limits,
+    free: Arc<Semaphore>,
+    /// Each connection holds a strong reference to the entry of its address.
+    addresses: HashMap<IpAddr, Weak<()>>,
+}
+
+impl Slots {
+    /// Waits for a connection that the limits allow.
+    async fn admit<L: Listener>(&mut self, listener: &mut L) -> (L::Stream, L::Peer, Slot) {
+        loop {
+            if self.limits.when_full == WhenFull::Wait {
+                drop(self.free.acquire().await);
+            }
+            match listener.next().await {
+                Ok((stream, peer)) => {
+                    if let Some(slot) = self.take(L::address(&peer)) {
+                        return (stream, peer, slot);
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!("failed to accept a connection: {error}");
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                }
+            }
+        }
+    }
+
+    fn take(&mut self, address: Option<IpAddr>) -> Option<Slot> {
+        let total = Arc::clone(&self.free).try_acquire_owned().ok()?;
+        let Some((address, limit)) = address.zip(self.limits.per_address) else {
+            return Some(Slot { _total: total, _address: None });
+        };
+        self.addresses.retain(|_, entry| entry.strong_count() > 0);
+        let entry = self.addresses.get(&address).and_then(Weak::upgrade).unwrap_or_default();
+        self.addresses.insert(address, Arc::downgrade(&entry));
+        (Arc::strong_count(&entry) <= limit).then_some(Slot { _total: total, _address: Some(entry) })
+    }
+}
+
+/// Runs `connection` as a task for each client, until `stop` completes. Returns the tasks that are
+/// still running. Dropping them, or this future, closes their connections.
+pub async fn accept<L: Listener, F: Future<Output = ()> + Send + 'static>(
+    mut listener: L,
+    limits: Limits,
+    stop: impl Future<Output = ()>,
+    mut connection: impl FnMut(L::Stream, L::Peer, Slot) -> F,
+) -> JoinSet<()> {
+    let mut slots = Slots { limits, free: Arc::new(Semaphore::new(limits.connections)), addresses: HashMap::new() };
+    let mut tasks = JoinSet::new();
+    tokio::pin!(stop);
+    loop {
+        tokio::select! {
+            biased;
+            (stream, peer, slot) = slots.admit(&mut listener) => {
+                spawn(&mut tasks, Box::pin(connection(stream, peer, slot)));
+            }
+            () = &mut stop => return tasks,
+        }
+    }
+}
+
+/// Adds a task, and removes those that have ended.
+fn spawn(tasks: &mut JoinSet<()>, task: BoxFuture<()>) {
+    while let Some(outcome) = tasks.try_join_next() {
+        if let Err(error) = outcome {
+            tracing::error!("failed to serve a connection: {error}");
+        }
+    }
+    tasks.spawn(task);
+}
+
+/// Wraps `stream` in TLS if `tls` is given. Returns `None` if the handshake fails or times out.
+pub async fn handshake(stream: Box<dyn Stream>, tls: Option<TlsAcceptor>, limits: Limits) -> Option<Box<dyn Stream>> {
+    let Some(tls) = tls else { return Some(stream) };
+    let timeout = limits.headers_within.unwrap_or(Duration::MAX);
+    Some(Box::new(tokio::time::timeout(timeout, tls.accept(stream)).await.ok()?.ok()?))
+}
+
+/// Serves HTTP/1 with upgrades until the future is dropped. An upgraded connection counts towards
+/// the limits until it closes.
+pub async fn http1<L, H, F, B>(listener: L, tls: Option<TlsAcceptor>, limits: Limits, handler: H)
+where
+    L: Listener,
+    H: Fn(Request<Incoming>, L::Peer) -> F + Clone + Send + 'static,
+    F: Future<Output = Response<B>> + Send + 'static,
+    B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+{
+    let connection = move |stream: L::Stream, peer: L::Peer, slot| {
+        let handler = handler.clone();
+        let handler: Handler<B> = Box::new(move |request| {
+            let response = handler(request, peer.clone());
+            Box::pin(async move { Ok(response.await) })
+        });
+        http1_connection(Box::new(Counted { stream, _slot: slot }), tls.clone(), limits, handler)
+    };
+    accept(listener, limits, std::future::pending(), connection).await;
+}
+
+/// A boxed handler, so that hyper is compiled once for each type of body and not for each server.
+type Handler<B> = Box<dyn Fn(Request<Incoming>) -> BoxFuture<Result<Response<B>, Infallible>> + Send>;
+pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+fn http1_connection<B>(
+    stream: Box<dyn Stream>,
+    tls: Option<TlsAcceptor>,
+    limits: Limits,
+    handler: Handler<B>,
+) -> BoxFuture<()>
+where
+    B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+{
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(limits.headers_within);
+    if let Some(bytes) = limits.header_bytes {
+        builder.max_buf_size(bytes);
+    }
+    Box::pin(async move {
+        let Some(stream) = handshake(stream, tls, limits).await else { return };
+        let service = hyper::service::service_fn(handler);
+        let connection: BoxFuture<_> =
+            Box::pin(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
+        connection.await.ok();
+    })
+}
+
+/// A stream that holds its slot.
+struct Counted<S> {
+    stream: S,
+    _slot: Slot,
+}
+
+impl<S: Stream> AsyncRead for Counted<S> {
+    fn poll_read(mut self: Pin<&mut Self>, task: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(task, buffer)
+    }
+}
+
+impl<S: Stream> AsyncWrite for Counted<S> {
+    fn poll_write(mut self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(task, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(task)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(task)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http_body_util::Full;
+    use tokio::io::AsyncReadExt as _;
+
+    #[test]
+    fn slots_are_limited_in_total_and_by_address() {
+        let limits = Limits { per_address: Some(1), ..Limits::new(3) };
+        let mut slots = Slots { limits, free: Arc::new(Semaphore::new(3)), addresses: HashMap::new() };
+        let mut take = |peer: &str| slots.take(TcpListener::address(&peer.parse().unwrap()));
+        let first = [take("10.0.0.1:1").unwrap(), take("[fd00::1]:1").unwrap()];
+        assert!(take("[::ffff:10.0.0.1]:2").is_none());
+        assert!(take("[fd00::2]:1").is_none());
+        let _last = take("10.0.0.2:1").unwrap();
+        assert!(take("10.0.0.3:1").is_none());
+        drop(first);
+        assert!(take("10.0.0.1:1").is_some());
+        assert_eq!(slots.addresses.len(), 2);
+    }
+
+    #[tokio::test]
+    async fn an_upgraded_connection_keeps_its_slot() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (upgrades, mut upgraded) = tokio::sync::mpsc::unbounded_channel();
+        let limits = Limits { when_full: WhenFull::Close, ..Limits::new(1) };
+        tokio::spawn(http1(listener, None, limits, move |request, _| {
+            upgrades.send(hyper::upgrade::on(request)).unwrap();
+            async { Response::builder().status(101).body(String::new()).unwrap() }
+        }));
+        let upgrade = async || {
+            let request = Request::get("/").header("upgrade", "test").body(Full::default()).unwrap();
+            crate::client::send(TcpStream::connect(address).await.unwrap(), request).await
+        };
+        let _response = upgrade().await.unwrap();
+        let stream = upgraded.recv().await.unwrap().await.unwrap();
+        assert!(upgrade().await.is_err());
+        drop(stream);
+        assert_eq!(upgrade().await.unwrap().status(), 101);
+    }
+
+    #[tokio::test]
+    async fn a_silent_client_is_disconnected() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let limits = Limits { headers_within: Some(Duration::from_millis(20)), ..Limits::new(1) };
+        tokio::spawn(http1(listener, None, limits, |_, _| async { Response::new(String::new()) }));
+        tokio::time::timeout(Duration::from_secs(20), client.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+    }
+}
