@@ -4,11 +4,8 @@
 //! docker compose and `DOCKER_HOST` to a daemon that has a busybox image named `localhost/bb:1`.
 //! Tests that use [`App::of_shoal`] ignore the variable.
 
-#[path = "compose/app.rs"]
 mod app;
-#[path = "compose/outcomes.rs"]
 mod outcomes;
-#[path = "compose/sequences.rs"]
 mod sequences;
 
 use app::{App, PATIENCE};

@@ -4,12 +4,8 @@
 //! of the two security modules (`cargo xtask vm --lsm MODULE`). The policies are in enforcing mode,
 //! so a wrongly labelled process or file causes an access error.
 
-#[expect(dead_code, reason = "some helpers are used only by the engine suite")]
-#[path = "engine/case.rs"]
-mod case;
-
 mod apparmor {
-    use crate::case::Place;
+    use crate::engine::case::Place;
     use integration::{Cmd, Scratch, binaries};
     use std::fs;
 
@@ -117,7 +113,7 @@ mod apparmor {
 }
 
 mod selinux {
-    use crate::case::Place;
+    use crate::engine::case::Place;
     use integration::{Cmd, Scratch, binaries};
     use std::fmt::Write;
     use std::fs;

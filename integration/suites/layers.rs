@@ -1,9 +1,7 @@
 //! Tests mounted and unpacked layers on a real kernel, comparing them with the results of GNU tar
 //! and umoci.
 
-#[path = "layers/hostile.rs"]
 mod hostile;
-#[path = "layers/odd.rs"]
 mod odd;
 
 use integration::{Cmd, Scratch, image::Builder};

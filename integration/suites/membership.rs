@@ -5,11 +5,8 @@
 //! changes, network partitions, write conflicts, full disks, malformed replicated data and
 //! unauthenticated connections.
 
-#[path = "membership/api.rs"]
 mod api;
-#[path = "membership/links.rs"]
 mod links;
-#[path = "membership/nat.rs"]
 mod nat;
 
 use integration::host::Lan;

@@ -3,7 +3,6 @@
 //! The tests act as servers and clients by opening sockets inside the network namespaces of
 //! containers and hosts.
 
-#[path = "network/holders.rs"]
 mod holders;
 
 use integration::host::Lan;

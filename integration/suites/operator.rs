@@ -6,20 +6,11 @@
 //! 3. If a client fails for over 10 s, `mesh doctor` on every live node names the cause. After the
 //!    repair, all clients succeed and `mesh doctor` is clean.
 
-#[path = "operator/clients.rs"]
 mod clients;
-#[path = "operator/diagnosis.rs"]
 mod diagnosis;
-#[path = "operator/plan.rs"]
 mod plan;
-#[path = "operator/postgres.rs"]
 mod postgres;
-#[expect(dead_code, reason = "the mesh suite uses the rest of its rig")]
-#[path = "mesh/rig.rs"]
-mod rig;
-#[path = "operator/site.rs"]
 mod site;
-#[path = "operator/step.rs"]
 mod step;
 
 use clients::Clients;

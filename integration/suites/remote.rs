@@ -3,7 +3,6 @@
 //! Client and server share a network namespace. The client has a mount namespace of its own, in
 //! which its working directory has files that the server cannot see.
 
-#[path = "remote/rig.rs"]
 mod rig;
 
 use integration::{Cmd, eventually};

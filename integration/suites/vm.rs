@@ -30,10 +30,11 @@ const ABSENT: [(&str, &str); 5] = [
     ("cgroups::an_allowed_device_can_be_opened", "/dev/mine errno 19"),
 ];
 
-/// Returns the path of a test suite's executable. CI passes it in the environment; otherwise the
-/// suite is built.
-fn suite(name: &str) -> PathBuf {
-    if let Some(built) = std::env::var_os(format!("SHOAL_SUITE_{name}")) {
+/// Returns the path of the runtime suite's executable. CI passes it in the environment; otherwise
+/// the suite is built.
+fn runtime_suite() -> PathBuf {
+    let name = "runtime";
+    if let Some(built) = std::env::var_os("SHOAL_RUNTIME_SUITE") {
         return built.into();
     }
     let top = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -53,7 +54,7 @@ static CORES: RwLock<()> = RwLock::new(());
 #[test]
 fn runtime_suite_passes_on_pure_cgroup_v2() {
     let _some = CORES.read().unwrap_or_else(PoisonError::into_inner);
-    let suite = suite("runtime");
+    let suite = runtime_suite();
     let suite = suite.display();
     let skips: String = ABSENT.iter().map(|(case, _)| format!(" --skip {case}")).collect();
     let parts: String = PARTS.iter().map(|part| format!("{suite} {part}{skips} || failed=1; ")).collect();
@@ -76,11 +77,11 @@ fn runtime_suite_passes_on_pure_cgroup_v2() {
 #[test]
 fn scopes_and_checkpoints_work_under_a_running_systemd() {
     let _all = CORES.write().unwrap_or_else(PoisonError::into_inner);
-    let suite = suite("systemd");
+    let suite = std::env::current_exe().expect("/proc is mounted");
     let outcome = Cmd::new(env!("CARGO"))
         .args(["run", "-q", "-p", "xtask", "--", "vm", "--systemd", "--"])
         .arg(suite)
-        .args(["--ignored", "--test-threads", "1"])
+        .args(["--ignored", "--test-threads", "1", "systemd::"])
         .folder(Path::new(env!("CARGO_MANIFEST_DIR")))
         .env("SHOAL_BIN_DIR", binaries::folder())
         .deadline(DEADLINE)
@@ -98,7 +99,7 @@ fn labels(module: &str, tests: usize) {
     let _some = CORES.read().unwrap_or_else(PoisonError::into_inner);
     let outcome = Cmd::new(env!("CARGO"))
         .args(["run", "-q", "-p", "xtask", "--", "vm", "--lsm", module, "--"])
-        .arg(suite("labels"))
+        .arg(std::env::current_exe().expect("/proc is mounted"))
         .args(["--ignored", "--test-threads", "1", &format!("{module}::")])
         .folder(Path::new(env!("CARGO_MANIFEST_DIR")))
         .env("SHOAL_BIN_DIR", binaries::folder())
@@ -125,9 +126,9 @@ fn oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2() {
     // that option supports the file system that containers need for their root directories.
     let outcome = Cmd::new(env!("CARGO"))
         .args(["run", "-q", "-p", "xtask", "--", "vm", "--lsm", "apparmor", "--"])
-        .arg(suite("engine"))
-        .args(["--include-ignored", "--exact", "limits::monitor_and_node_survive_memory_exhaustion"])
-        .arg("probes::children_of_a_health_check_do_not_outlive_it")
+        .arg(std::env::current_exe().expect("/proc is mounted"))
+        .args(["--include-ignored", "--exact", "engine::limits::monitor_and_node_survive_memory_exhaustion"])
+        .arg("engine::probes::children_of_a_health_check_do_not_outlive_it")
         .folder(Path::new(env!("CARGO_MANIFEST_DIR")))
         .env("SHOAL_BIN_DIR", binaries::folder())
         .deadline(DEADLINE)

@@ -36,18 +36,18 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "configs" => configs(number, args),
         "attacks" => attacks::run(number, limit, args.iter().any(|arg| arg == "--write")),
         "engine" => engine::run(number, args),
-        "many" => case("engine", "many_runs_at_once", "SHOAL_AT_ONCE", number),
-        "flood" => case("engine", "log_flood_is_bounded", "SHOAL_LOG_MB", number),
+        "many" => case("many_runs_at_once", "SHOAL_AT_ONCE", number),
+        "flood" => case("log_flood_is_bounded", "SHOAL_LOG_MB", number),
         "crash" => crash(number),
-        "image" => case("registry", "random_pushes_pulls", "SHOAL_IMAGE_OPERATIONS", number),
+        "image" => case("random_pushes_pulls", "SHOAL_IMAGE_OPERATIONS", number),
         "load" => load(number, counts::of("kills")?.soak),
-        "gunicorn" => case("edge", "gunicorn_with", "SHOAL_GUNICORN_REQUESTS", number),
+        "gunicorn" => case("gunicorn_with", "SHOAL_GUNICORN_REQUESTS", number),
         "kills" => load(0, number),
         "data" => data(number, args),
         "operator" => operator(number, given("--seed")?, given("--from")?),
         "compose" => compose(number, given("--seed")?, given("--from")?, args),
         "corpus" => corpus(number, args),
-        "observe" => case("observe", "faults::", "SHOAL_OBSERVE_ROUNDS", number),
+        "observe" => case("observe::faults::", "SHOAL_OBSERVE_ROUNDS", number),
         "builds" => builds::run(number, args),
         "dockerfile" => dockerfile(number),
         "api" => api(number),
@@ -72,15 +72,15 @@ fn configs(number: u32, args: &[String]) -> Result<()> {
 
 /// Kills the runtime at every `stride`-th system call of every operation.
 fn crash(stride: u32) -> Result<()> {
-    let mut command = Command::new(suite::binary("crash")?);
+    let mut command = Command::new(suite::binary("suites")?);
     command.args(["killed_anywhere", "--nocapture", "--test-threads", "2"]);
     command.env("SHOAL_CRASH_STRIDE", stride.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
     shell::status(command)
 }
 
-/// Runs one test of a suite, passing the iteration count in `variable`.
-fn case(suite: &str, name: &str, variable: &str, number: u32) -> Result<()> {
-    let mut command = Command::new(suite::binary(suite)?);
+/// Runs the tests that match `name`, passing the iteration count in `variable`.
+fn case(name: &str, variable: &str, number: u32) -> Result<()> {
+    let mut command = Command::new(suite::binary("suites")?);
     command.args([name, "--nocapture"]).env(variable, number.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
     shell::status(command)
 }
@@ -88,7 +88,7 @@ fn case(suite: &str, name: &str, variable: &str, number: u32) -> Result<()> {
 /// Checks that a service with a volume loses no data during random faults and updates. `--seed N`
 /// reproduces an earlier sequence of events.
 fn data(rounds: u32, args: &[String]) -> Result<()> {
-    let mut command = Command::new(suite::binary("mesh")?);
+    let mut command = Command::new(suite::binary("suites")?);
     command.args(["no_acknowledged_write", "--nocapture"]);
     command.env("SHOAL_DATA_ROUNDS", rounds.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
     if let Some(seed) = crate::bench::value(args, "--seed") {
@@ -100,8 +100,8 @@ fn data(rounds: u32, args: &[String]) -> Result<()> {
 /// Mixes faults with an operator's commands, from step `first` of the sequence that `seed` selects.
 /// Without a seed, each run takes another sequence.
 fn operator(steps: u32, seed: Option<u32>, first: Option<u32>) -> Result<()> {
-    let mut command = Command::new(suite::binary("operator")?);
-    command.arg("--nocapture").env("SHOAL_BIN_DIR", shell::bin_dir());
+    let mut command = Command::new(suite::binary("suites")?);
+    command.args(["operator::", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
     command.env("SHOAL_OPERATOR_STEPS", steps.to_string());
     command.env("SHOAL_OPERATOR_SEED", seed.unwrap_or_else(std::process::id).to_string());
     command.env("SHOAL_OPERATOR_FROM", first.unwrap_or(1).to_string());
@@ -114,7 +114,7 @@ fn compose(count: u32, seed: Option<u32>, first: Option<u32>, args: &[String]) -
     crate::clients::dockerd::install()?;
     let range: Vec<String> = (first.unwrap_or(1)..=u32::MAX).take(count as usize).map(|n| n.to_string()).collect();
     let range = range.join(",");
-    let mut command = Command::new(suite::binary("compose")?);
+    let mut command = Command::new(suite::binary("suites")?);
     command.args(["generated_sequences", "--ignored", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
     command.env("SHOAL_COMPOSE_PACKAGE", crate::clients::dockerd::COMPOSE);
     command.env("SHOAL_COMPOSE_SEED", seed.unwrap_or(1).to_string());
@@ -125,7 +125,7 @@ fn compose(count: u32, seed: Option<u32>, first: Option<u32>, args: &[String]) -
 /// Runs at most `files` applications and `files` stack files of the corpus in `SHOAL_CORPUS`.
 /// `--only TEXT` selects the files whose path contains the text.
 fn corpus(files: u32, args: &[String]) -> Result<()> {
-    let mut command = Command::new(suite::binary("mesh")?);
+    let mut command = Command::new(suite::binary("suites")?);
     command.args(["corpus::", "--ignored", "--nocapture", "--test-threads", "1"]);
     command.env("SHOAL_CORPUS_FILES", files.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
     if let Some(text) = crate::bench::value(args, "--only") {
@@ -146,7 +146,7 @@ fn dockerfile(files: u32) -> Result<()> {
     }
     let mut command = shell::cargo_command();
     command.current_dir(shell::top()).env("PYTHONPATH", folder).env("SHOAL_DOCKERFILES", files.to_string());
-    command.args(["test", "-p", "build", "--lib", "as_buildkit_reads_them", "--", "--ignored", "--nocapture"]);
+    command.args(["test", "-p", "builder", "--lib", "as_buildkit_reads_them", "--", "--ignored", "--nocapture"]);
     shell::status(command)
 }
 
@@ -155,11 +155,11 @@ fn dockerfile(files: u32) -> Result<()> {
 fn api(runs: u32) -> Result<()> {
     crate::clients::install()?;
     crate::clients::dockerd::install()?;
-    let suite = suite::binary("clients")?;
+    let suite = suite::binary("suites")?;
     for run in 0..=runs {
         let mut command = Command::new(&suite);
         command
-            .arg("--include-ignored")
+            .args(["clients::", "--skip", "::clients::", "--include-ignored"])
             .env("SHOAL_API_SERVER", if run < runs { "dockerd" } else { "shoal" })
             .env("SHOAL_BIN_DIR", shell::bin_dir());
         command.envs((run == 0).then_some(("SHOAL_API_RECORD", "1")));
@@ -191,7 +191,7 @@ fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
         build
     })?;
     for _ in 0..rounds {
-        let mut command = Command::new(suite::binary("mesh")?);
+        let mut command = Command::new(suite::binary("suites")?);
         command.args(["an_older_node", "--nocapture", "--include-ignored"]);
         command.env("SHOAL_OLDER", folder.join("target/debug")).env("SHOAL_BIN_DIR", shell::bin_dir());
         shell::status(command)?;
@@ -206,7 +206,7 @@ fn load(requests: u32, kills: u32) -> Result<()> {
         if count == 0 {
             continue;
         }
-        let mut command = Command::new(suite::binary("mesh")?);
+        let mut command = Command::new(suite::binary("suites")?);
         command.args([test, "--nocapture", "--include-ignored"]);
         command.env("SHOAL_LOAD_REQUESTS", requests.to_string()).env("SHOAL_LOAD_KILLS", kills.to_string());
         command.env("SHOAL_BIN_DIR", shell::bin_dir());

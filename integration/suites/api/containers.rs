@@ -1,6 +1,6 @@
 //! Creating, listing, changing and removing containers.
 
-use crate::rig::{Api, IMAGE, PATIENCE, is_dockerd};
+use crate::api::rig::{Api, IMAGE, PATIENCE, is_dockerd};
 use integration::{Cmd, eventually};
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;

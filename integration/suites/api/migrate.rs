@@ -1,6 +1,6 @@
 //! Tests `shoal migrate docker` against a private dockerd.
 
-use crate::rig::{Api, IMAGE, PATIENCE};
+use crate::api::rig::{Api, IMAGE, PATIENCE};
 use integration::{Cmd, Host};
 use std::path::Path;
 

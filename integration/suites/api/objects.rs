@@ -1,6 +1,6 @@
 //! Images, registries, networks, volumes and the description of the host.
 
-use crate::rig::{Api, IMAGE, PATIENCE, is_dockerd};
+use crate::api::rig::{Api, IMAGE, PATIENCE, is_dockerd};
 use integration::eventually;
 use integration::image::htpasswd;
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! Tests the server itself: its socket, its lifetime, versions, and clients that misbehave.
 
-use crate::rig::{Api, IMAGE, PATIENCE, is_dockerd};
+use crate::api::rig::{Api, IMAGE, PATIENCE, is_dockerd};
 use integration::{Cmd, Host, eventually};
 use serde_json::json;
 use std::io::{Read, Write};

@@ -1,6 +1,6 @@
 //! Tests attach, exec, logs, wait, events and the copying of files.
 
-use crate::rig::{Api, IMAGE, PATIENCE, is_dockerd};
+use crate::api::rig::{Api, IMAGE, PATIENCE, is_dockerd};
 use integration::eventually;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};

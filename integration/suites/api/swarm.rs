@@ -1,6 +1,6 @@
 //! Swarm's endpoints, driven by the docker CLI on a mesh of one node.
 
-use crate::rig::{Api, IMAGE, PATIENCE, is_dockerd};
+use crate::api::rig::{Api, IMAGE, PATIENCE, is_dockerd};
 use integration::eventually;
 use integration::host::Lan;
 use serde_json::{Value, json};

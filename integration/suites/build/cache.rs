@@ -1,7 +1,7 @@
 //! Tests the build cache and the scheduling of steps.
 
-use crate::project::Project;
-use crate::running::Running;
+use crate::build::project::Project;
+use crate::build::running::Running;
 use integration::image::Builder;
 use integration::scratch::mounts_below;
 use integration::{Cmd, Outcome, eventually, soon};

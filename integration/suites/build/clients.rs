@@ -1,6 +1,6 @@
 //! Tests builds through the Docker API, by real clients without a buildx plugin.
 
-use crate::rig::{Api, PATIENCE};
+use crate::api::rig::{Api, PATIENCE};
 use integration::{Cmd, binaries, eventually};
 use serde_json::Value;
 use std::fs;

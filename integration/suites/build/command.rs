@@ -1,7 +1,7 @@
 //! Tests the options and progress output of the build commands, bake, and docker's plugin.
 
-use crate::project::Project;
-use crate::running::Running;
+use crate::build::project::Project;
+use crate::build::running::Running;
 use integration::{Cmd, binaries, eventually};
 use serde_json::{Value, json};
 use std::fs;

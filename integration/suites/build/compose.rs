@@ -1,8 +1,8 @@
 //! Tests the builds of `shoal compose`, and `compose watch`.
 
-use crate::project::Project;
-use crate::rig::PATIENCE;
-use crate::running::Running;
+use crate::api::rig::PATIENCE;
+use crate::build::project::Project;
+use crate::build::running::Running;
 use integration::eventually;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::signal::{Signal, kill};

@@ -2,7 +2,7 @@
 //!
 //! The expected listings are those of docker 26, unless a test says otherwise.
 
-use crate::project::Project;
+use crate::build::project::Project;
 use integration::user::User;
 use integration::{Outcome, binaries};
 use std::fs;

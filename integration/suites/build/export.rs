@@ -1,6 +1,6 @@
 //! Outputs, attestations and exported caches, checked with skopeo, podman and docker-registry.
 
-use crate::project::Project;
+use crate::build::project::Project;
 use integration::{Cmd, Outcome, binaries, eventually};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

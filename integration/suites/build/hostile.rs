@@ -1,6 +1,6 @@
 //! Tests Dockerfiles and contexts that attack the host.
 
-use crate::project::Project;
+use crate::build::project::Project;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 

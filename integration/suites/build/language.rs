@@ -1,6 +1,6 @@
 //! Tests the instructions of the Dockerfile language. The planner's unit tests have the details.
 
-use crate::project::Project;
+use crate::build::project::Project;
 use serde_json::{Value, json};
 
 #[test]

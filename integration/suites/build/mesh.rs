@@ -1,7 +1,7 @@
 //! Tests builds on a mesh: cached steps of other members, and steps for another processor.
 
-use crate::cluster::{IMAGE, Mesh, Node, PATIENCE, archive};
-use crate::running::Running;
+use crate::build::running::Running;
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, archive};
 use integration::{Cmd, Host, Scratch, eventually, soon};
 use serde_json::json;
 use std::fs;

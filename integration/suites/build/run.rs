@@ -1,11 +1,9 @@
 //! Tests RUN and its mounts.
 
-#[path = "run/faults.rs"]
 mod faults;
-#[path = "run/unprivileged.rs"]
 mod unprivileged;
 
-use crate::project::Project;
+use crate::build::project::Project;
 use integration::host::Lan;
 use integration::{Cmd, Host, Outcome, eventually};
 use std::fs;

@@ -1,6 +1,6 @@
 //! Tests the inputs of a build that come from elsewhere: archives, URLs, git and registries.
 
-use crate::project::Project;
+use crate::build::project::Project;
 use integration::Cmd;
 use nix::sched::{CloneFlags, setns};
 use serde_json::json;

@@ -1,6 +1,6 @@
 //! Tests layers that have no blob: their readers, their damage and their number.
 
-use crate::project::Project;
+use crate::build::project::Project;
 use integration::{Cmd, Host, binaries, scratch};
 use std::fs;
 use std::io::{BufRead as _, BufReader};

@@ -1,8 +1,8 @@
 //! Runs playbooks of Ansible 12.3 (`community.docker`) twice. As with dockerd 28.5.2, the second
 //! run must change nothing.
 
-use crate::rig::{self, Api, PATIENCE};
-use crate::snapshot;
+use crate::api::rig::{self, Api, PATIENCE};
+use crate::clients::snapshot;
 use integration::binaries;
 use integration::host::Lan;
 

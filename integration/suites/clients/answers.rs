@@ -4,8 +4,8 @@
 //! An answer is reduced to facts, one per line, such as `.State.Pid: number`. Every fact of
 //! dockerd's answer must hold for shoal's. shoal may send more keys, because clients ignore them.
 
-use crate::rig::{self, Api};
-use crate::snapshot;
+use crate::api::rig::{self, Api};
+use crate::clients::snapshot;
 use integration::Cmd;
 use serde_json::Value;
 use std::collections::BTreeSet;

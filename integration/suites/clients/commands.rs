@@ -1,6 +1,6 @@
 //! Scenarios for command-line clients.
 
-use crate::scenario::Scenario;
+use crate::clients::scenario::Scenario;
 use integration::binaries;
 
 #[test]

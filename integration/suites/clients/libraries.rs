@@ -1,6 +1,6 @@
 //! Scenarios for client libraries. Each runs a small program from `files/`.
 
-use crate::scenario::Scenario;
+use crate::clients::scenario::Scenario;
 
 const PYTHON: &str = "PYTHONPATH=$CLIENTS/python python3";
 const NODE: &str = "NODE_PATH=$CLIENTS/javascript/node_modules node";

@@ -1,7 +1,7 @@
 //! Runs the steps of a scenario on a fresh server and collects them in a transcript.
 
-use crate::rig::{Api, PATIENCE};
-use crate::snapshot;
+use crate::api::rig::{Api, PATIENCE};
+use crate::clients::snapshot;
 use integration::{Cmd, Outcome, binaries, soon};
 use std::fs;
 use std::path::PathBuf;
@@ -55,7 +55,7 @@ impl Scenario {
             .env("LC_ALL", "C.UTF-8")
             .env("no_proxy", "*")
             // With newer versions, docker-compose 1.29 cannot replace a container of dockerd 28.5.
-            .env("COMPOSE_API_VERSION", if crate::rig::is_dockerd() { "1.41" } else { "" })
+            .env("COMPOSE_API_VERSION", if crate::api::rig::is_dockerd() { "1.41" } else { "" })
             // Testcontainers can neither pull its helper image nor guess the simulated host.
             .env("TESTCONTAINERS_RYUK_DISABLED", "true")
             .env("TESTCONTAINERS_HOST_OVERRIDE", "127.0.0.1")

@@ -1,8 +1,8 @@
 //! Compares the values that `inspect` returns with dockerd's, field by field.
 
-use crate::answers::{sections, send};
-use crate::rig::Api;
-use crate::snapshot;
+use crate::api::rig::Api;
+use crate::clients::answers::{sections, send};
+use crate::clients::snapshot;
 use serde_json::{Value, json};
 use std::fs;
 

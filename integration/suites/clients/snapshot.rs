@@ -2,7 +2,7 @@
 //!
 //! Only a run against dockerd can write them, so a mistake of shoal cannot be accepted by accident.
 
-use crate::rig::{self, Api};
+use crate::api::rig::{self, Api};
 use std::fs;
 use std::path::{Path, PathBuf};
 

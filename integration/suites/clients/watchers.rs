@@ -1,6 +1,6 @@
 //! Scenarios for programs that keep running and watch the server's containers.
 
-use crate::scenario::Scenario;
+use crate::clients::scenario::Scenario;
 
 /// Returns a command line that starts a web server whose page `/metrics` holds one sample.
 fn web_server(name: &str, options: &str) -> String {

@@ -2,7 +2,7 @@
 //!
 //! The tests that use [`App::new`] also pass with docker compose 5.5.1 on dockerd 28.5.2.
 
-use crate::app::{App, PATIENCE};
+use crate::compose::app::{App, PATIENCE};
 use integration::eventually;
 
 /// Tests that fail, and that run after a migration and once the database is healthy.

@@ -4,13 +4,9 @@
 //! `cargo xtask soak compose` keeps the transcripts in `target/compose-sequences`, and asks docker
 //! compose only for those that are missing. CI compares with the copies in `sequences/recorded`.
 
-#[path = "sequences/choices.rs"]
 mod choices;
-#[path = "sequences/engine.rs"]
 mod engine;
-#[path = "sequences/generate.rs"]
 mod generate;
-#[path = "sequences/observe.rs"]
 mod observe;
 
 use engine::Engine;

@@ -1,6 +1,6 @@
 //! Tests the choice of backends. The unit tests of `edge::balance` cover shares and timing.
 
-use crate::rig::{Message, PATIENCE, Proxy, backend, echo, get, pool, route, snapshot};
+use crate::edge::rig::{Message, PATIENCE, Proxy, backend, echo, get, pool, route, snapshot};
 use serde_json::{Value, json};
 use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -1,6 +1,6 @@
 //! One end of an HTTP/2 connection that sends any frame, also an invalid one.
 
-use crate::rig::HOST;
+use crate::edge::rig::HOST;
 use std::io::{ErrorKind, Read, Write};
 
 pub(crate) const MAGIC: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -1,8 +1,8 @@
 //! HTTP/1.0 and HTTP/1.1. The tests that start a `standard` proxy also pass with
 //! `SHOAL_PROXY=haproxy`.
 
-use crate::manual::{Backend, End, OK, post, shoal, standard};
-use crate::rig::{self, HOST, Message, PATIENCE, Proxy, echo, get};
+use crate::edge::manual::{Backend, End, OK, post, shoal, standard};
+use crate::edge::rig::{self, HOST, Message, PATIENCE, Proxy, echo, get};
 use integration::eventually;
 use serde_json::json;
 use std::io::Write;

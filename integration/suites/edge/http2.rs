@@ -1,7 +1,7 @@
 //! HTTP/2 beyond the requirements of the server in `rfc9113`: limits, tunnels and HTTP/2 backends.
 
-use crate::frames::*;
-use crate::rig::{self, HOST, Message, PATIENCE, Proxy};
+use crate::edge::frames::*;
+use crate::edge::rig::{self, HOST, Message, PATIENCE, Proxy};
 use integration::eventually;
 use serde_json::json;
 use std::io::{BufReader, Read, Write};
@@ -22,7 +22,7 @@ impl Ends {
 
     /// Starts `shoal-edge`, for behaviour that no RFC requires.
     fn own(protocol: &str) -> Self {
-        Self::with(|address| crate::manual::shoal(json!({"upstream": {"protocol": protocol}}), &[address]))
+        Self::with(|address| crate::edge::manual::shoal(json!({"upstream": {"protocol": protocol}}), &[address]))
     }
 
     fn with(start: impl FnOnce(SocketAddr) -> Proxy) -> Self {

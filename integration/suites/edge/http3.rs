@@ -1,6 +1,6 @@
 //! HTTP/3, with the client of the `h3` crate.
 
-use crate::rig::{self, CERTIFICATE, Certificate, HOST, Message, PATIENCE, Proxy};
+use crate::edge::rig::{self, CERTIFICATE, Certificate, HOST, Message, PATIENCE, Proxy};
 use bytes::{Buf, Bytes};
 use integration::eventually;
 use quinn::crypto::rustls::QuicClientConfig;

@@ -1,6 +1,6 @@
 //! A backend that the test operates itself, so that the order of all steps is fixed.
 
-use crate::rig::{self, Message, PATIENCE, Proxy};
+use crate::edge::rig::{self, Message, PATIENCE, Proxy};
 use std::io::{BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::mpsc::{Receiver, channel};

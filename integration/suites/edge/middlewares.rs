@@ -1,7 +1,7 @@
 //! Tests each middleware. The expected statuses and headers are those of Traefik 3.7, apart from
 //! the differences that docs/routes.md lists.
 
-use crate::rig::{
+use crate::edge::rig::{
     CERTIFICATE, Certificate, HOST, Message, PATIENCE, Proxy, backend, echo, exchange, get, pool, route, snapshot,
     tls_backend,
 };
@@ -125,7 +125,7 @@ fn forward_auth_can_show_the_body_to_its_server_and_redirect_to_a_sign_in_page()
     });
     let proxy = Proxy::start(&with(json!([{"forward_auth": auth}]), echo("a")));
     let post = |body: &str, trailers: &str| {
-        let head = crate::manual::post("Transfer-Encoding: chunked");
+        let head = crate::edge::manual::post("Transfer-Encoding: chunked");
         proxy.send(format!("{head}{:x}\r\n{body}\r\n0\r\n{trailers}\r\n", body.len()))
     };
     assert!(post("good", "").body.ends_with(b"good") && post("good", "X-Sum: 1\r\n").body.ends_with(b"good"));
@@ -150,7 +150,7 @@ fn forward_auth_sends_each_body_on_a_connection_of_its_own() {
     let proxy = Proxy::start(&with(json!([{"forward_auth": auth}]), echo("a")));
     // One client connection stays with one worker, and so with one pool.
     let mut client = BufReader::new(proxy.connect(80));
-    let (post, plain) = (crate::manual::post("Content-Length: 4") + "body", get("/", &[]));
+    let (post, plain) = (crate::edge::manual::post("Content-Length: 4") + "body", get("/", &[]));
     let answers = [&post, &post, &plain, &post].map(|request| exchange(&mut client, request).unwrap());
     let seen = answers.each_ref().map(|answer| values(answer, ["x-count", "x-connection"]));
     assert_eq!(seen, [["1", "close"], ["1", "close"], ["1", "-"], ["1", "close"]]);
@@ -187,7 +187,8 @@ fn statuses_beside_a_held_body<const N: usize>(bytes: usize, holder: &str, clien
     let mut config = with(json!([{"forward_auth": auth}]), echo("a"));
     config["settings"]["trusted_proxies"] = json!(["127.0.0.0/8"]);
     let proxy = Proxy::start(&config);
-    let head = |client, length| crate::manual::post(&format!("X-Forwarded-For: {client}\r\nContent-Length: {length}"));
+    let head =
+        |client, length| crate::edge::manual::post(&format!("X-Forwarded-For: {client}\r\nContent-Length: {length}"));
     let mut large = proxy.connect(80);
     large.write_all(head(holder, bytes).as_bytes()).unwrap();
     let part = "a".repeat(SMALL);

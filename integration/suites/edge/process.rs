@@ -1,6 +1,6 @@
 //! Tests the life of the proxy process: snapshots, ports, upgrades and exit.
 
-use crate::rig::{self, Message, PATIENCE, Proxy, echo, exchange, get, route, snapshot};
+use crate::edge::rig::{self, Message, PATIENCE, Proxy, echo, exchange, get, route, snapshot};
 use integration::{Cmd, binaries, eventually};
 use serde_json::{Value, json};
 use std::io::{BufReader, Read, Write};

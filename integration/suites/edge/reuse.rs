@@ -1,7 +1,7 @@
 //! Backends that close an idle connection just as the next request arrives.
 
-use crate::manual::{End, OK, shoal};
-use crate::rig::{self, CERTIFICATE, Message, PATIENCE, Proxy, get};
+use crate::edge::manual::{End, OK, shoal};
+use crate::edge::rig::{self, CERTIFICATE, Message, PATIENCE, Proxy, get};
 use integration::{binaries, eventually};
 use serde_json::json;
 use std::io::{BufReader, Read, Write};

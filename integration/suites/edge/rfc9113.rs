@@ -3,11 +3,11 @@
 //! A case plays a client of the proxy or its backend. As a backend, it starts with an unfinished
 //! request on stream 1, and `get` and `post` send responses.
 //!
-//! `cargo test -p integration --test edge rfc9113 -- --ignored` checks the cases themselves: each
+//! `cargo test -p integration --test suites rfc9113 -- --ignored` checks the cases: each
 //! must pass against HAProxy or nginx, or against nghttpx where these two deviate from the RFC.
 
-use crate::frames::*;
-use crate::rig::{self, CERTIFICATE, HOST, Message, PATIENCE, Proxy};
+use crate::edge::frames::*;
+use crate::edge::rig::{self, CERTIFICATE, HOST, Message, PATIENCE, Proxy};
 use integration::eventually;
 use std::io::{BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};

@@ -1,6 +1,6 @@
 //! Tests the answers that the proxy gives before any middleware, and the forwarding headers.
 
-use crate::rig::{CERTIFICATE, HOST, Proxy, echo, exchange, get, route, snapshot};
+use crate::edge::rig::{CERTIFICATE, HOST, Proxy, echo, exchange, get, route, snapshot};
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
 use std::io::BufReader;
@@ -128,8 +128,8 @@ fn a_client_certificate_opens_only_the_routes_that_it_was_verified_for() {
 /// Caddy 2.11.2 and HAProxy 2.6 keep the slashes of the first two paths. Traefik 3.7.1 merges them.
 #[test]
 fn kept_slashes_reach_the_backend_and_avoid_no_rule() {
-    let auth = crate::rig::backend(|stream| {
-        let mut server = crate::manual::End(BufReader::new(stream));
+    let auth = crate::edge::rig::backend(|stream| {
+        let mut server = crate::edge::manual::End(BufReader::new(stream));
         let status = if server.head().header("x-forwarded-uri") == Some("/b/private") { 401 } else { 204 };
         server.write(format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"));
     });
@@ -169,7 +169,7 @@ fn faults_redirects_and_failed_attempts_are_counted_where_they_belong() {
     ];
     let proxy = Proxy::start(&snapshot(&routes, &[([127, 0, 0, 1], 1).into(), echo("a")]));
     assert_eq!(["/faulty", "/tls", "/", "/"].map(|path| proxy.get(path, &[]).status()), [503, 308, 200, 200]);
-    integration::eventually("each request is counted", crate::rig::PATIENCE, || {
+    integration::eventually("each request is counted", crate::edge::rig::PATIENCE, || {
         let stats = proxy.control(&json!("stats"));
         let counters = ["/0/counts/errors", "/1/counts/statuses/2", "/2/backends/0/counts/errors"];
         counters.iter().all(|counter| stats["routes"].pointer(counter).unwrap() != 0).then_some(())

@@ -1,6 +1,6 @@
 //! The proxy's statistics, metrics and access log.
 
-use crate::rig::{self, HOST, PATIENCE, Proxy, echo, route, snapshot};
+use crate::edge::rig::{self, HOST, PATIENCE, Proxy, echo, route, snapshot};
 use integration::{Cmd, binaries, eventually};
 use serde_json::{Value, json};
 use std::io::{BufReader, Read, Write};

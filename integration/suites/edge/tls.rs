@@ -1,6 +1,6 @@
 //! Tests the start of a connection: TLS, client certificates, TCP routes and the PROXY protocol.
 
-use crate::rig::{self, CERTIFICATE, Certificate, HOST, Proxy, echo, exchange, get, route, snapshot};
+use crate::edge::rig::{self, CERTIFICATE, Certificate, HOST, Proxy, echo, exchange, get, route, snapshot};
 use integration::{Cmd, binaries};
 use serde_json::{Value, json};
 use std::io::{BufReader, Read, Write};

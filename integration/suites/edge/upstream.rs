@@ -1,7 +1,7 @@
 //! Faults of backends, retries, time limits, and the ways to connect to a backend.
 
-use crate::manual::{Backend, End, OK, post, shoal, standard};
-use crate::rig::{self, CERTIFICATE, HOST, Message, PATIENCE, echo, get, tls_backend};
+use crate::edge::manual::{Backend, End, OK, post, shoal, standard};
+use crate::edge::rig::{self, CERTIFICATE, HOST, Message, PATIENCE, echo, get, tls_backend};
 use integration::eventually;
 use serde_json::json;
 use std::io::BufReader;

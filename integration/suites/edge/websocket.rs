@@ -1,8 +1,8 @@
 //! The requirements of RFC 6455 that concern a proxy. The tests that start a `standard` proxy also
 //! pass with `SHOAL_PROXY=haproxy`.
 
-use crate::manual::{Backend, End, OK, shoal, standard};
-use crate::rig::{CERTIFICATE, HOST, Message, Proxy, exchange, get};
+use crate::edge::manual::{Backend, End, OK, shoal, standard};
+use crate::edge::rig::{CERTIFICATE, HOST, Message, Proxy, exchange, get};
 use serde_json::json;
 use std::io::{BufReader, Read, Write};
 

@@ -1,6 +1,6 @@
 //! Tests of `--gpus` and CDI devices, with CDI files that describe `/dev/zero` and `/dev/full`.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 
 const GPUS: &str = r#"cdiVersion: 0.7.0
 kind: acme.com/gpu
@@ -35,7 +35,7 @@ fn cdi_files_supply_gpus_and_are_read_at_each_start() {
     place.file("library", "library\n");
     let script = "ls /dev/gpu*; head -c 3 /dev/gpu0 | wc -c; cat /usr/lib/libacme.so; id -G; echo $DRIVER";
     assert_eq!(place.sh("--gpus all -u 7:7", script), "/dev/gpu0\n/dev/gpu1\n3\nlibrary\n7 44\none");
-    integration::eventually("both hooks have run", crate::case::PATIENCE, || {
+    integration::eventually("both hooks have run", crate::engine::case::PATIENCE, || {
         (std::fs::read_to_string(root.join("hooks")).ok()? == "created\nstopped\n").then_some(())
     });
     assert_eq!(place.sh("--gpus 1", "ls /dev/gpu*"), "/dev/gpu0");

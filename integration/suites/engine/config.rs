@@ -1,6 +1,6 @@
 //! Tests `config.toml`: it supplies defaults that flags override, and invalid entries are reported.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 
 #[test]
 fn flags_override_defaults_from_the_config_file() {

@@ -1,7 +1,7 @@
 //! Tests `cp`: ownership, tar streams, volumes of stopped containers, and symlink attacks on the
 //! host.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 use integration::Cmd;
 use std::os::unix::fs::MetadataExt;
 
@@ -11,7 +11,7 @@ fn cp_sets_owner_to_root_unless_archive_is_given() {
     let file = place.file("mine", "x");
     std::os::unix::fs::chown(&file, Some(1234), Some(1235)).expect("root has permission");
     let _ = place.ok("run -d --name box BB sh -c 'echo x > /own; chown 77:78 /own; sleep 1000'");
-    integration::eventually("the owner has changed", crate::case::PATIENCE, || {
+    integration::eventually("the owner has changed", crate::engine::case::PATIENCE, || {
         (place.run("exec box stat -c %u:%g /own").stdout.trim() == "77:78").then_some(())
     });
     let _ = place.ok("cp ~/mine box:/plain");

@@ -1,6 +1,6 @@
 //! Tests commands on a disk that loses power or is full.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 use integration::{Cmd, Host};
 use std::fs;
 

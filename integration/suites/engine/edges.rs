@@ -1,7 +1,7 @@
 //! Regression tests for edge cases: arguments after the image name, symlinks in volumes, early
 //! input, interrupted commands and invalid limits.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::eventually;
 use std::fs;
 use std::io::Write;

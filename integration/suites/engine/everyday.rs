@@ -3,7 +3,7 @@
 //! Each test checks one behaviour from Docker's documentation. docs/docker-cases.md lists the
 //! source pages.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::eventually;
 
 #[test]

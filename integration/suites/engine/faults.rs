@@ -1,6 +1,6 @@
 //! Fault tests: killed clients and monitors, and concurrent or conflicting commands.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -1,7 +1,7 @@
 //! Tests the `run` flags that no other test covers, by their effect on the container, its cgroup or
 //! its stored configuration.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::eventually;
 use integration::image::Builder;
 use nix::sys::signal::{Signal, kill};
@@ -204,7 +204,7 @@ fn custom_detach_keys_replace_the_default_keys() {
         &format!(
             "#!/bin/sh\nexec {} run -it --name box --detach-keys ctrl-a,x {} sh -c 'stty raw -echo; echo ready; exec cat > /typed'\n",
             integration::binaries::shoal().display(),
-            crate::case::IMAGE
+            crate::engine::case::IMAGE
         ),
     );
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))

@@ -1,6 +1,6 @@
 //! Tests the unpacked copies of layers that one-off containers mount often.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 use integration::Cmd;
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! Tests the inspection commands: `ps`, `inspect`, `top`, `stats`, `port`, `diff`, `events` and
 //! `system`.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 
 #[test]
 fn ps_prints_dockers_table_filters_and_formats() {
@@ -77,7 +77,7 @@ fn inspect_shows_configuration_and_state() {
 fn top_stats_port_and_diff_describe_the_container() {
     let place = Place::new("top");
     let _ = place.ok("run -d --name box -p 8001:80 -p 8002:53/udp BB sh -c 'touch /new; rm /etc/group; echo x >> /etc/passwd; sleep 1000'");
-    integration::eventually("the changes are made", crate::case::PATIENCE, || {
+    integration::eventually("the changes are made", crate::engine::case::PATIENCE, || {
         place.run("exec box grep -q x$ /etc/passwd").status.success().then_some(())
     });
     let top = place.ok("top box");
@@ -138,7 +138,7 @@ impl Watched {
             // receiver.
             let _ = sender.send(found);
         });
-        assert_eq!(said.recv_timeout(crate::case::PATIENCE), Ok(true), "{wanted:?} was not written");
+        assert_eq!(said.recv_timeout(crate::engine::case::PATIENCE), Ok(true), "{wanted:?} was not written");
     }
 }
 

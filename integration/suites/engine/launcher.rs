@@ -1,6 +1,6 @@
 //! Tests the division of work between the programs `shoal` and `shoal-full`.
 
-use crate::case::{IMAGE, PATIENCE, Place};
+use crate::engine::case::{IMAGE, PATIENCE, Place};
 use integration::{Cmd, binaries, eventually};
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! Container lifecycle tests: detached runs, logs, exec, stop, kill, pause, restart policies, names
 //! and removal.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::eventually;
 use std::time::{Duration, Instant};
 

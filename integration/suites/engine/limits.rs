@@ -1,7 +1,7 @@
 //! Tests that resource limits and kernel settings are applied and enforced.
 
-use crate::case::{IMAGE, PATIENCE, Place};
-use crate::faults::monitor;
+use crate::engine::case::{IMAGE, PATIENCE, Place};
+use crate::engine::faults::monitor;
 use integration::{Cmd, binaries, eventually};
 use std::fs;
 use std::path::Path;
@@ -37,7 +37,7 @@ fn oom_kill_of_a_child_is_reported_while_the_container_runs() {
     let place = Place::new("oom-live");
     let _ = place.ok("run -d --name hog -m 32m --memory-swap 32m BB sh -c 'probe hog 200; sleep 1000'");
     let told = || place.ok("events --since 1h --until 0s --filter event=oom --format '{{.Actor.Attributes.name}}'");
-    integration::eventually("the kill is reported", crate::case::PATIENCE, || {
+    integration::eventually("the kill is reported", crate::engine::case::PATIENCE, || {
         told().lines().any(|name| name == "hog").then_some(())
     });
     place.await_state("hog", "OOMKilled", "true");

@@ -3,7 +3,7 @@
 //! Both directories have mode 0700. Sensitive files also have restrictive modes of their own, in
 //! case someone relaxes the directories' modes.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::{Cmd, eventually};
 use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};

@@ -1,6 +1,6 @@
 //! Tests the common network flags. The `network` suite covers networking in depth.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 
 #[test]
 fn dns_server_must_be_an_ip_address() {
@@ -70,7 +70,9 @@ fn published_ports_work_and_conflicts_are_reported() {
     let get = |port: &str| {
         place.host.cmd("curl").args(["-s", "--max-time", "2", &format!("http://127.0.0.1:{port}/")]).run().stdout
     };
-    integration::eventually("the server answers", crate::case::PATIENCE, || (get("8080") == "hello\n").then_some(()));
+    integration::eventually("the server answers", crate::engine::case::PATIENCE, || {
+        (get("8080") == "hello\n").then_some(())
+    });
     assert_eq!(get("8081"), "hello\n");
     let ports = place.ok("port web");
     assert!(ports.contains("90/tcp -> 0.0.0.0:9000") && ports.contains("53/udp -> 0.0.0.0:5353"), "{ports}");

@@ -1,7 +1,7 @@
 //! Tests that commands preserve existing state: container files and modes, volumes, the caller's
 //! terminal and files, and a container that is being replaced.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::{eventually, scratch};
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -136,7 +136,7 @@ fn stop_handles_created_paused_and_orphaned_containers() {
     std::thread::scope(|scope| {
         let stopped = scope.spawn(|| place.ok(&format!("stop -t {} deaf", PATIENCE.as_secs())));
         let folder = place.host.root().join("run/containers").join(&id);
-        let monitor = crate::faults::monitor(&place, &id);
+        let monitor = crate::engine::faults::monitor(&place, &id);
         // Wait until the `stop` client has connected to the monitor.
         eventually("the client connects to the monitor", PATIENCE, || {
             let fds = fs::read_dir(format!("/proc/{monitor}/fd")).ok()?;

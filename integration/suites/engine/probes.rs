@@ -1,6 +1,6 @@
 //! Tests how health checks are executed and cleaned up.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::image::Builder;
 use integration::{Cmd, eventually};
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! Tests the container process: arguments, environment, user, working directory, host name,
 //! terminal and exit code.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 
 #[test]
 fn run_returns_the_containers_exit_code_or_dockers_error_codes() {
@@ -219,7 +219,7 @@ fn namespaces_can_be_shared_with_the_host_or_another_container() {
     let _ = place.ok("run -d --name joined --restart always --pid container:one BB sleep 1000");
     let _ = place.ok("restart -t 0 one");
     let space = |name: &str| place.run(&format!("exec {name} readlink /proc/self/ns/pid")).stdout;
-    integration::eventually("it is in the new namespace", crate::case::PATIENCE, || {
+    integration::eventually("it is in the new namespace", crate::engine::case::PATIENCE, || {
         (!space("one").is_empty() && space("joined") == space("one")).then_some(())
     });
 }

@@ -1,6 +1,6 @@
 //! Tests commands that coincide with a container's exit or with a signal.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::{Cmd, binaries, eventually, scratch};
 use std::os::unix::process::ExitStatusExt;
 

@@ -3,7 +3,7 @@
 //!
 //! Each test creates a temporary account and runs in its own network namespace.
 
-use crate::case::{IMAGE, PATIENCE, archive};
+use crate::engine::case::{IMAGE, PATIENCE, archive};
 use integration::host::Lan;
 use integration::user::User;
 use integration::{Cmd, Host, Outcome, binaries, eventually};
@@ -167,13 +167,13 @@ fn answers_of_the_hosts_dns_server_reach_a_container_through_pasta() {
 #[test]
 fn children_of_a_rootless_health_check_do_not_outlive_it() {
     let place = Place::new("rl-probes");
-    let probe = format!("{} sleep 1113", crate::probes::CHILDREN);
+    let probe = format!("{} sleep 1113", crate::engine::probes::CHILDREN);
     let times = ["--health-interval", "20ms", "--health-timeout", "300ms"];
     let line = ["run", "-d", "--name", "box", "--network", "none", "--health-cmd", &probe];
     let _ = place.ok(&[&line[..], &times, &[IMAGE, "sleep", "1000"]].concat());
     let log = ["inspect", "-f", "{{len .State.Health.Log}}", "box"];
     eventually("it is probed", PATIENCE, || (place.ok(&log).parse::<u32>().ok()? >= 4).then_some(()));
-    crate::probes::await_end_of_children(|| place.ok(&["top", "box", "-o", "pid,args"]));
+    crate::engine::probes::await_end_of_children(|| place.ok(&["top", "box", "-o", "pid,args"]));
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn killed_rootless_monitor_is_detected_by_another_monitor() {
         place.ok(&[&["run", "-d", "--name", name][..], &flags, &[IMAGE, "sleep", "1000"]].concat())
     };
     let (id, _) = (run("box"), run("other"));
-    let monitor = crate::faults::monitor_below(place.host.root(), &id);
+    let monitor = crate::engine::faults::monitor_below(place.host.root(), &id);
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(monitor), nix::sys::signal::Signal::SIGKILL)
         .expect("the process is running");
     eventually("it is started again", PATIENCE, || {

@@ -1,7 +1,7 @@
 //! Compares shoal's default seccomp profile with podman's, from Debian's package
 //! golang-github-containers-common.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
 //! Tests volumes, bind mounts, tmpfs, `cp`, `export` and `commit`.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 use std::os::unix::fs::PermissionsExt;
 
 #[test]

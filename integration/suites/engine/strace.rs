@@ -1,6 +1,6 @@
 //! Checks that commands avoid slow steps: helper programs, and moving a process between cgroups.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 use integration::binaries;
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Tests that container input and output arrive complete, and that nothing leaks, when clients are
 //! slow, crash or disconnect.
 
-use crate::case::{PATIENCE, Place};
+use crate::engine::case::{PATIENCE, Place};
 use integration::eventually;
 use std::fs;
 use std::io::Read;
@@ -194,7 +194,7 @@ fn details_of_run_and_exec_match_docker() {
     fs::create_dir(&comma).expect("the test has permission");
     fs::write(comma.join("file"), "kept").expect("the test has permission");
     let mount = format!("type=bind,\"src={}\",dst=/c", comma.display());
-    let said = place.cmd("run --rm --mount").arg(mount).args([crate::case::IMAGE, "cat", "/c/file"]).ok();
+    let said = place.cmd("run --rm --mount").arg(mount).args([crate::engine::case::IMAGE, "cat", "/c/file"]).ok();
     assert_eq!(said, "kept");
 }
 

@@ -1,8 +1,8 @@
 //! Tests recovery when a container's supervising `shoal-monitor` process is killed. The monitor of
 //! another container must notice this and apply the orphaned container's restart policy.
 
-use crate::case::{PATIENCE, Place};
-use crate::faults::monitor;
+use crate::engine::case::{PATIENCE, Place};
+use crate::engine::faults::monitor;
 use integration::{Cmd, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -6,15 +6,10 @@
 //! `SHOAL_CORPUS_FILES` gives a higher count, as `cargo xtask soak corpus` does.
 //! `SHOAL_CORPUS_ONLY` selects files by a part of their path.
 
-#[path = "corpus/applications.rs"]
 mod applications;
-#[path = "corpus/project.rs"]
 mod project;
-#[path = "corpus/stand_in.rs"]
 mod stand_in;
-#[path = "corpus/swarm.rs"]
 mod swarm;
-#[path = "corpus/traefik.rs"]
 mod traefik;
 
 use integration::{Cmd, Outcome};

@@ -1,7 +1,7 @@
 //! Tests that a service with a volume never loses an acknowledged write. Clients write continuously
 //! while the test causes crashes, reboots, node drains, service updates and network partitions.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{eventually, soon};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -112,7 +112,7 @@ fn put(kept: &mut Option<BufReader<TcpStream>>, node: Ipv4Addr, number: u64) -> 
 /// `None` if the connection fails or the response is cut short.
 fn read(mesh: &Mesh, node: &Node) -> Option<BTreeSet<u64>> {
     let address = node.address;
-    crate::rig::at(&mesh.client.netns_path(), move || {
+    crate::mesh::rig::at(&mesh.client.netns_path(), move || {
         let mut stream = connect(address).ok()?;
         stream.get_mut().write_all(b"all\n").ok()?;
         // A complete response ends with the line `end`. If that line is missing, the server was
@@ -210,7 +210,7 @@ fn no_acknowledged_write_is_ever_missing() {
         for node in &mesh.nodes {
             let (log, client, address) = (&log, client.clone(), node.address);
             scope.spawn(move || {
-                crate::rig::enter(&client);
+                crate::mesh::rig::enter(&client);
                 log.write(address);
             });
         }

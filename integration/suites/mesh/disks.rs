@@ -1,6 +1,6 @@
 //! Tests of nodes whose disk is full, stalled or damaged, or loses power.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
 use integration::{Cmd, Host, eventually};
 use serde_json::Value;
 use std::fs;

@@ -2,8 +2,8 @@
 //! without free memory, crash loops, and an outage of all nodes. Each test checks that services
 //! return to their desired state.
 
-use crate::homes::Store;
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, noise};
+use crate::mesh::homes::Store;
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, noise};
 use integration::{Scratch, eventually, soon};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -79,7 +79,7 @@ fn service_updated_on_both_sides_of_a_partition_converges() {
     }
     let own = third.host.netns_path();
     eventually("the far side answers with its own version", PATIENCE, || {
-        crate::rig::ask(&own, third.address, 8090).filter(|text| text.contains(" far "))
+        crate::mesh::rig::ask(&own, third.address, 8090).filter(|text| text.contains(" far "))
     });
     assert!(mesh.answers(first, 8090).contains(" near "));
 

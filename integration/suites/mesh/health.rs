@@ -1,6 +1,6 @@
 //! Tests that every status command shows the same health conditions, on every node.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, ask};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, ask};
 use integration::eventually;
 
 fn output(node: &Node, command: &str) -> String {

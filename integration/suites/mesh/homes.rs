@@ -2,7 +2,7 @@
 //! that node is down, the service must wait for it rather than start elsewhere with an empty
 //! volume.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{eventually, soon};
 use std::time::Duration;
 

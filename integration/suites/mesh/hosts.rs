@@ -1,7 +1,7 @@
 //! Tests how services interact with their hosts: port conflicts with host programs, DNS resolvers,
 //! and interrupted commands.
 
-use crate::rig::{IMAGE, Mesh, PATIENCE, SERVE, addresses_in, ask_udp, at};
+use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, SERVE, addresses_in, ask_udp, at};
 use integration::{Cmd, binaries, eventually};
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -95,7 +95,7 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
             known.contains(&second.address.to_string()).then_some(())
         });
     }
-    let _ = second.shoal(["load", "-i"]).arg(crate::rig::archive()).ok();
+    let _ = second.shoal(["load", "-i"]).arg(crate::mesh::rig::archive()).ok();
     for (port, holder) in
         [("8087:80", Some("service web")), ("0.0.0.0:53:80/udp", Some("service dns")), ("8087:80/udp", None)]
     {
@@ -144,7 +144,7 @@ fn a_container_on_a_named_bridge_and_the_mesh_resolves_and_reaches_a_service_on_
         let address: IpAddr = eventually("the name resolves", PATIENCE, || dig(["+notcp", "dns"]).parse().ok());
         assert_eq!(dig(["+tcp", "dns"]), address.to_string());
         assert_eq!(dig(["-x", &address.to_string()]), "dns.mesh.");
-        eventually("the virtual address answers", PATIENCE, || crate::rig::ask(&netns, address, 8000));
+        eventually("the virtual address answers", PATIENCE, || crate::mesh::rig::ask(&netns, address, 8000));
     }
 }
 

@@ -2,7 +2,7 @@
 //! packets. Unrelated containers, host processes and outside machines must be able to reach only a
 //! service's published ports.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, ask, at};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, ask, at};
 use integration::eventually;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};

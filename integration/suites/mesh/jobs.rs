@@ -1,6 +1,6 @@
 //! Tests jobs, and services that reserve CDI devices.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Cmd, eventually};
 use serde_json::json;
 

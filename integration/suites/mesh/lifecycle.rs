@@ -1,6 +1,6 @@
 //! Tests a mesh's lifecycle: join, run a service, lose two of three nodes, recover and leave.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, ask, at};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, ask, at};
 use integration::eventually;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -87,7 +87,7 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     }
 
     let _ = first.shoal(["mesh", "token", "create", "--api"]).ok();
-    crate::openapi::are_as_described(first);
+    crate::mesh::openapi::are_as_described(first);
 
     names_lead_to_all_instances(&mesh);
 

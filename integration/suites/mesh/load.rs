@@ -3,7 +3,7 @@
 //! Clients use both new and keep-alive connections and never retry. A reset or refused connection
 //! is a failure, and a response after more than a second counts as late.
 
-use crate::rig::{Mesh, Node, PATIENCE};
+use crate::mesh::rig::{Mesh, Node, PATIENCE};
 use integration::{Host, eventually, pace, soon, unchanged};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -165,7 +165,7 @@ fn under_load<T>(
             for (client, keep) in [(&outside, false), (&outside, true), (&inside, at % 2 == 0)] {
                 let (seen, client, address) = (&seen, client.clone(), node.address);
                 scope.spawn(move || {
-                    crate::rig::enter(&client);
+                    crate::mesh::rig::enter(&client);
                     seen.ask(address, keep, give_up);
                 });
             }
@@ -287,7 +287,7 @@ fn updates_drains_and_restarts_lose_no_request() {
         // network partition, they first have to rediscover each other's MAC addresses with ARP.
         for (node, other) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
             let (from, to) = (nodes[node].host.netns_path(), nodes[other].address);
-            eventually("the machines reach each other", PATIENCE, || crate::rig::ask(&from, to, PORT));
+            eventually("the machines reach each other", PATIENCE, || crate::mesh::rig::ask(&from, to, PORT));
         }
         let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             mesh.all_alive();
@@ -351,7 +351,7 @@ fn connections_from_one_source_port_to_several_nodes_stay_separate() {
     }
     let nodes: Vec<Ipv4Addr> = mesh.nodes.iter().map(|node| node.address).collect();
     let client = mesh.client_address;
-    let (failed, late) = crate::rig::at(&mesh.client.netns_path(), move || {
+    let (failed, late) = crate::mesh::rig::at(&mesh.client.netns_path(), move || {
         let (mut failed, mut late) = (Vec::new(), Vec::new());
         for own in 40_000..40_020 {
             for keep in [true, false] {

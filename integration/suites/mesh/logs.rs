@@ -1,7 +1,7 @@
 //! Tests logging: a deployment can be traced across nodes with one filter, secrets are never
 //! logged, and events survive a restart.
 
-use crate::rig::{IMAGE, Mesh, PATIENCE, at};
+use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, at};
 use integration::eventually;
 use serde_json::Value;
 use std::io::{Read, Write};
@@ -43,7 +43,7 @@ fn deploy_is_traceable_in_logs_and_secrets_are_not_logged() {
     let create = ["service", "create", "--name", "web", "--mode", "global", "-e", &variable, "--wait", IMAGE];
     let _ = second.shoal(create.into_iter().chain(["sleep", "1000"])).ok();
     let revision = first.json(&["service", "inspect", "web"])[0]["revision"].as_str().expect("a text").to_owned();
-    let log = |node: &crate::rig::Node| {
+    let log = |node: &crate::mesh::rig::Node| {
         std::fs::read_to_string(node.host.root().join("data/mesh/node.log")).expect("node.log exists")
     };
     for node in &mesh.nodes {

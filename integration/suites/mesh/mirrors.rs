@@ -2,7 +2,7 @@
 //! outage and a full destination disk. A tag must never appear in the destination before all of its
 //! blobs.
 
-use crate::rig::{Mesh, Node, PATIENCE, noise};
+use crate::mesh::rig::{Mesh, Node, PATIENCE, noise};
 use integration::{Cmd, Host, Scratch, eventually, unchanged};
 use std::net::Ipv4Addr;
 use std::process::{Child, Stdio};

@@ -1,6 +1,6 @@
 //! Validates the API's GET responses against its OpenAPI document, on a node with running services.
 
-use crate::rig::{IMAGE, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Node, PATIENCE};
 use serde_json::{Value, json};
 
 /// Values to substitute for path parameters.

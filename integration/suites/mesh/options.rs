@@ -1,6 +1,6 @@
 //! Tests of service options: port addresses, aliases, mounts, devices and privileges.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, addresses_in, ask, ask_udp};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, addresses_in, ask, ask_udp};
 use integration::image::Builder;
 use integration::{Cmd, Scratch, eventually};
 use serde_json::{Value, json};

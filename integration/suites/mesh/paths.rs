@@ -2,7 +2,7 @@
 //! changed addresses. Requests must be routed only to reachable nodes, and status commands must
 //! report the broken path.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, ask};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, ask};
 use integration::eventually;
 use std::net::Ipv4Addr;
 use std::time::Duration;

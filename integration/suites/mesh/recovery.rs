@@ -1,6 +1,6 @@
 //! Tests that a replica never starts without its data, and that a drain does not leave it stopped.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Cmd, Host, eventually};
 use std::fs;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Tests that bad releases fail with their cause, stop nothing early, and can be rolled back.
 
-use crate::rig::{IMAGE, Mesh, Node};
+use crate::mesh::rig::{IMAGE, Mesh, Node};
 use integration::Outcome;
 use std::time::Duration;
 

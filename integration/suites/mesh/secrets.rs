@@ -1,6 +1,6 @@
 //! Tests secrets and configs: delivery to containers, versions, confidentiality and backups.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, archive};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, archive};
 use integration::{Cmd, eventually};
 
 const FIRST: &str = "first-password-4711";

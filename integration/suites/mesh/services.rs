@@ -1,7 +1,7 @@
 //! Tests service and node operations on three nodes: placement, reservations, crashes and failed
 //! updates.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
 use integration::{Outcome, eventually};
 use serde_json::Value;
 use std::collections::BTreeMap;

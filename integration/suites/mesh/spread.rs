@@ -1,6 +1,6 @@
 //! Tests that replicas and images do not end up on a single host.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::eventually;
 
 fn create(node: &Node, name: &str, flags: &[&str]) {

@@ -1,6 +1,6 @@
 //! Tests compose stacks and cross-node networking: DNS, UDP, IPv6 and MTU.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, ask, ask_udp, at};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, ask, ask_udp, at};
 use integration::{Host, Scratch, eventually};
 use std::collections::BTreeSet;
 use std::io::Write;

@@ -1,6 +1,6 @@
 //! Tests what readers can see, and the recovery from a stolen node.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Cmd, eventually};
 
 fn shoal(node: &Node, line: &str) -> Cmd {

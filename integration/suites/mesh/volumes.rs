@@ -1,7 +1,7 @@
 //! Tests the volumes of services: `volume prune` keeps them, they can be copied between nodes, and
 //! they move with their service when a node is drained.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Scratch, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

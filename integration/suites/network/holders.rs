@@ -1,6 +1,6 @@
 //! Tests addresses, ports and interfaces that something else holds too.
 
-use crate::{PATIENCE, ask, at, host, run};
+use crate::network::{PATIENCE, ask, at, host, run};
 use integration::{Cmd, binaries, eventually};
 use std::net::{Ipv6Addr, TcpListener};
 

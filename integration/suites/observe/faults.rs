@@ -3,7 +3,7 @@
 //!
 //! `cargo xtask soak observe` runs these tests with a larger `SHOAL_OBSERVE_ROUNDS`.
 
-use crate::rig::{IMAGE, Mesh, PATIENCE, archive};
+use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, archive};
 use integration::{Cmd, Host, binaries, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

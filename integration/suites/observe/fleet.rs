@@ -1,6 +1,6 @@
 //! The API for the containers, images, logs, metrics and tasks of all nodes, on a mesh of three.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Cmd, Host, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

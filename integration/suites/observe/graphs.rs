@@ -1,6 +1,6 @@
 //! `shoal stats --since` on a host without a node.
 
-use crate::rig::{IMAGE, PATIENCE, archive};
+use crate::mesh::rig::{IMAGE, PATIENCE, archive};
 use integration::{Host, eventually};
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
 //! Tests `shoal grep` and the `--grep` of `logs` and `service logs`.
 
-use crate::rig::{IMAGE, Mesh, PATIENCE, archive};
+use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, archive};
 use integration::{Cmd, Host, eventually};
 use serde_json::Value;
 use std::fs::{self, File};

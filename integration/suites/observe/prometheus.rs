@@ -1,7 +1,7 @@
 //! `/metrics`, service discovery and scraping, judged by Debian's Prometheus and node_exporter.
 
-use crate::dashboards;
-use crate::rig::{IMAGE, Mesh, Node, archive};
+use crate::mesh::rig::{IMAGE, Mesh, Node, archive};
+use crate::observe::dashboards;
 use integration::{Cmd, Host, Scratch, binaries, eventually, soon};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

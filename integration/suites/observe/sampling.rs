@@ -1,6 +1,6 @@
 //! Tests the ring files that monitors write, and the data that outlives a container.
 
-use crate::case::Place;
+use crate::engine::case::Place;
 use integration::{Cmd, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

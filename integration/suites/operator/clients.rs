@@ -1,8 +1,8 @@
 //! Clients that use both services through every node, and record their writes and failures.
 
-use crate::plan::Service;
-use crate::postgres::Session;
-use crate::rig::{self, Mesh, PATIENCE};
+use crate::mesh::rig::{self, Mesh, PATIENCE};
+use crate::operator::plan::Service;
+use crate::operator::postgres::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};

@@ -1,9 +1,9 @@
 //! Reads `mesh doctor`, and decides whether its conditions fit a fault or a command.
 
-use crate::clients::{Client, Entry};
-use crate::plan::{Action, Command, Fault, Release, Service};
-use crate::rig::PATIENCE;
-use crate::site::{NODES, Site};
+use crate::mesh::rig::PATIENCE;
+use crate::operator::clients::{Client, Entry};
+use crate::operator::plan::{Action, Command, Fault, Release, Service};
+use crate::operator::site::{NODES, Site};
 use integration::eventually;
 use serde_json::Value;
 use std::fmt;

@@ -1,9 +1,9 @@
 //! The three hosts and their services: sets them up, and injects and repairs faults.
 
-use crate::clients::{DATABASE_PORT, ROUTE_HOST, WEB_PORT};
-use crate::plan::{Command, Fault, Release, Service};
-use crate::postgres;
-use crate::rig::{self, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{self, Mesh, Node, PATIENCE};
+use crate::operator::clients::{DATABASE_PORT, ROUTE_HOST, WEB_PORT};
+use crate::operator::plan::{Command, Fault, Release, Service};
+use crate::operator::postgres;
 use integration::{Cmd, Host, Scratch, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -1,10 +1,10 @@
 //! Runs one step: starts its actions, watches the clients, repairs the mesh and checks it.
 
-use crate::clients::{self, Client, Clients, Entry};
-use crate::diagnosis::Report;
-use crate::plan::{Action, Command, Fault, Plan, Release, Service};
-use crate::rig::PATIENCE;
-use crate::site::{LABEL, NODES, SLOW, Site};
+use crate::mesh::rig::PATIENCE;
+use crate::operator::clients::{self, Client, Clients, Entry};
+use crate::operator::diagnosis::Report;
+use crate::operator::plan::{Action, Command, Fault, Plan, Release, Service};
+use crate::operator::site::{LABEL, NODES, SLOW, Site};
 use integration::{Outcome, eventually, pace, soon};
 use std::collections::BTreeSet;
 use std::thread::JoinHandle;

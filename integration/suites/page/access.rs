@@ -1,8 +1,8 @@
 //! Tests who may use the web page and what they may do: keys, sessions, origins, roles, terminals,
 //! the audit log, and the switch to another node.
 
-use crate::client::{Client, Reply};
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, archive};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, archive};
+use crate::page::client::{Client, Reply};
 use integration::{Host, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

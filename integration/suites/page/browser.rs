@@ -3,7 +3,7 @@
 //!
 //! With `SHOAL_SCREENSHOTS=FOLDER`, the mesh test also writes the screenshots for `docs/images`.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, archive};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, archive};
 use integration::{Cmd, Host, binaries, eventually};
 use std::fs;
 use std::path::{Path, PathBuf};

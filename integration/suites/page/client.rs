@@ -1,6 +1,6 @@
 //! A small HTTP and WebSocket client that sends exactly the headers that a test chooses.
 
-use crate::rig::{PATIENCE, at};
+use crate::mesh::rig::{PATIENCE, at};
 use integration::Host;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! Tests that copying images between archives, directories, registries and the store preserves
 //! digests, and that unpacked bundles run.
 
-use crate::place::{Served, busybox, noise, shoal, upload};
+use crate::registry::place::{Served, busybox, noise, shoal, upload};
 use integration::{Cmd, Scratch, binaries};
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Runs common registry clients against docker-registry and against shoal's registry, with and
 //! without TLS and authentication.
 
-use crate::place::{Process, SOON, Served, USER, busybox, pulled, self_signed, shoal, upload};
+use crate::registry::place::{Process, SOON, Served, USER, busybox, pulled, self_signed, shoal, upload};
 use integration::{Cmd, Scratch, binaries, eventually};
 use std::path::PathBuf;
 use std::process::Stdio;

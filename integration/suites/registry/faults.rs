@@ -1,8 +1,8 @@
 //! Image transfer fault tests: dropped connections, killed processes, full disks, garbage
 //! collection during a push, and concurrent pulls.
 
-use crate::place::{Served, ballast, bytes_of, disk, noise, pulled, shoal, unfinished, upload};
-use crate::proxy::Proxy;
+use crate::registry::place::{Served, ballast, bytes_of, disk, noise, pulled, shoal, unfinished, upload};
+use crate::registry::proxy::Proxy;
 use integration::{Cmd, Scratch, eventually};
 use std::path::Path;
 use std::process::Stdio;

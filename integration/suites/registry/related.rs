@@ -1,6 +1,6 @@
 //! Tests that signatures and referrers travel with an image, on docker-registry 2.8.
 
-use crate::place::{Served, noise, shoal, upload};
+use crate::registry::place::{Served, noise, shoal, upload};
 use integration::{Cmd, Scratch};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};

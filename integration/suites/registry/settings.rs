@@ -1,6 +1,6 @@
 //! Tests that every way to a registry obeys the same settings.
 
-use crate::place::{Process, SOON, Served, USER, noise, shoal, upload};
+use crate::registry::place::{Process, SOON, Served, USER, noise, shoal, upload};
 use integration::{Cmd, Scratch, eventually};
 use std::process::Stdio;
 

@@ -1,7 +1,7 @@
 //! Tests offline verification of cosign's key-based signatures, which the tests create with
 //! openssl.
 
-use crate::place::{Served, noise, pulled, shoal, upload};
+use crate::registry::place::{Served, noise, pulled, shoal, upload};
 use integration::{Cmd, Scratch};
 use std::path::{Path, PathBuf};
 

@@ -7,7 +7,7 @@
 //! Each worker owns a repository and tracks the possible digests of each tag. After a kill there
 //! can be several, because the operation may or may not have completed.
 
-use crate::place::{Process, shoal};
+use crate::registry::place::{Process, shoal};
 use integration::image::Builder;
 use integration::{Outcome, Scratch, eventually};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! Certificates of routes: ACME against pebble, own files and the internal authority.
 
-use crate::rig::{Mesh, Node, PATIENCE};
+use crate::mesh::rig::{Mesh, Node, PATIENCE};
 use integration::{Cmd, eventually};
 use serde_json::{Value, json};
 use std::fs::File;

@@ -1,6 +1,6 @@
 //! The commands `shoal route add|ls|inspect|test|stats|logs|metrics|rm`.
 
-use crate::rig::{Mesh, Node, PATIENCE, at};
+use crate::mesh::rig::{Mesh, Node, PATIENCE, at};
 use integration::{Cmd, binaries, eventually};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -85,8 +85,9 @@ fn a_check_has_the_host_and_the_headers_of_its_route() {
     let node = &mesh.nodes[0];
     let listener = at(&node.host.netns_path(), || std::net::TcpListener::bind("0.0.0.0:8000").unwrap());
     listener.set_nonblocking(true).unwrap();
-    let _ =
-        node.shoal(["run", "--detach", "--name", "web", "--network", "host", crate::rig::IMAGE, "sleep", "1000"]).ok();
+    let _ = node
+        .shoal(["run", "--detach", "--name", "web", "--network", "host", crate::mesh::rig::IMAGE, "sleep", "1000"])
+        .ok();
     let add = "route add shop.test --service web:8000 --check /up --check-interval 100ms --request-header X-Key:1";
     for (flags, host) in [("", "shop.test"), (" --check-host inner.test:81", "inner.test:81")] {
         let _ = node.shoal(format!("{add}{flags}").split(' ')).ok();

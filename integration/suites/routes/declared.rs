@@ -1,6 +1,6 @@
 //! Routes and readiness checks that compose files declare, in stacks and with `compose up`.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::eventually;
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
 //! The node's part of routes: backends on other nodes, the proxy's lifetime, labels and ports.
 
-use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, at};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, at};
 use integration::{Cmd, binaries, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getsid};
@@ -141,7 +141,7 @@ fn labels_are_served_unless_traefik_runs_or_another_container_wants_the_port() {
     let _ = first.shoal(["compose", "--file"]).arg(&file).args(["up", "--detach"]).ok();
     await_response(&mesh, first, " labelled ");
 
-    let _ = second.shoal(["load", "-i"]).arg(crate::rig::archive()).ok();
+    let _ = second.shoal(["load", "-i"]).arg(crate::mesh::rig::archive()).ok();
     let _ = second.shoal(["tag", IMAGE, TRAEFIK]).ok();
     let _ = second.shoal(["run", "--detach", "--name", "front", TRAEFIK]).args(SERVE).ok();
     let listed = eventually("the first node knows of Traefik", PATIENCE, || {

@@ -201,7 +201,7 @@ pub(super) fn run(rounds: u32, limit: Option<Duration>, write: bool) -> Result<(
     // hours.
     let commit = commit()?;
     let suites = Suites::hold()?;
-    let known = [listed(&suites.runtime, "")?, listed(&suites.rootless, ROOTLESS)?].concat();
+    let known = [listed(&suites.runtime)?, listed(&suites.rootless)?].concat();
     let cases = || ATTACKS.iter().flat_map(|attack| attack.cases).copied();
     let mut tried: BTreeMap<&str, TestTotals> = BTreeMap::new();
     for case in cases() {
@@ -298,16 +298,16 @@ impl Suites {
                 .map_err(|error| format!("copy the suite {name} to {}: {error}", path.display()))?;
             Ok::<_, String>(path)
         };
-        Ok(Self { runtime: copy("runtime")?, rootless: copy("rootless")?, folder })
+        Ok(Self { runtime: copy("runtime")?, rootless: copy("suites")?, folder })
     }
 
     /// Runs the test `case` and adds its result to `tried`. A race-condition test repeats its
     /// attack `rounds` times.
     fn turn(&self, case: &str, rounds: u32, tried: &mut TestTotals) {
         let begun = Instant::now();
-        let (suite, test) = case.strip_prefix(ROOTLESS).map_or((&self.runtime, case), |test| (&self.rootless, test));
+        let suite = if case.starts_with(ROOTLESS) { &self.rootless } else { &self.runtime };
         let mut command = Command::new(suite);
-        command.args(["--exact", test]).env("SHOAL_ROUNDS", rounds.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
+        command.args(["--exact", case]).env("SHOAL_ROUNDS", rounds.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
         match command.output() {
             Err(error) => tried.broken = Some(format!("failed to start: {error}")),
             Ok(output) => {
@@ -330,11 +330,11 @@ impl Drop for Suites {
     }
 }
 
-/// Lists a suite's tests, prefixing each name with `before`.
-fn listed(suite: &Path, before: &str) -> Result<Vec<String>> {
+/// Lists a suite's tests.
+fn listed(suite: &Path) -> Result<Vec<String>> {
     let mut list = Command::new(suite);
     list.arg("--list").env("SHOAL_BIN_DIR", shell::bin_dir());
     let output = list.output().map_err(|error| format!("{}: {error}", suite.display()))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(|name| format!("{before}{name}")).collect())
+    Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
 }

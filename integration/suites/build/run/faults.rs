@@ -1,7 +1,7 @@
 //! Tests builds that are killed or interrupted in a step, and steps that write without end.
 
 use super::{PATIENCE, assert_says, refused};
-use crate::project::Project;
+use crate::build::project::Project;
 use integration::{Cmd, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -1,7 +1,7 @@
 //! Tests builds by an ordinary user, and inside a container without privileges.
 
 use super::{assert_says, layers};
-use crate::project::Project;
+use crate::build::project::Project;
 use integration::binaries;
 use integration::user::User;
 use std::fs;

@@ -2,7 +2,7 @@
 
 use super::generate::{BASE, IMAGE, Step};
 use super::observe::{Facts, Observer};
-use crate::app::PATIENCE;
+use crate::compose::app::PATIENCE;
 use integration::{Cmd, Dockerd, Host, binaries, eventually};
 use serde_json::Value;
 use std::io::{Read, Write};

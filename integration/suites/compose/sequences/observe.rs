@@ -2,7 +2,7 @@
 
 use super::engine::{Engine, items, text};
 use super::generate::BASE;
-use crate::app::PATIENCE;
+use crate::compose::app::PATIENCE;
 use integration::{eventually, pace};
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 
 use super::project::Project;
 use super::{Checked, check_each, entries, folder, items, json, output, stand_in, text};
-use crate::rig::PATIENCE;
+use crate::mesh::rig::PATIENCE;
 use integration::{Cmd, Host, soon};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

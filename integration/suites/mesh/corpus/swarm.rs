@@ -2,7 +2,7 @@
 
 use super::project::{NAME, PLACEHOLDER, Project};
 use super::{Checked, check_each, entries, errors, folder, items, output, stand_in, text};
-use crate::rig::{self, Mesh};
+use crate::mesh::rig::{self, Mesh};
 use integration::Host;
 use std::path::Path;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 
 use super::project::{NAME, Project};
 use super::{folder, stand_in, swarm};
-use crate::rig::{self, Mesh, PATIENCE};
+use crate::mesh::rig::{self, Mesh, PATIENCE};
 use integration::{Host, eventually};
 
 /// The password `secret` as `htpasswd -s` hashes it.

@@ -6,45 +6,25 @@
 //! `differs` list explains why not. `--table` runs all three runtimes and prints one JSON line per
 //! case, which `cargo xtask table runtime` turns into a table.
 
-#[path = "runtime/bad_input.rs"]
 mod bad_input;
-#[path = "runtime/case.rs"]
 mod case;
-#[path = "runtime/cgroups.rs"]
 mod cgroups;
-#[path = "runtime/details.rs"]
 mod details;
-#[path = "runtime/exec.rs"]
 mod exec;
-#[path = "runtime/extras.rs"]
 mod extras;
-#[path = "runtime/generated.rs"]
 mod generated;
-#[path = "runtime/hooks.rs"]
 mod hooks;
-#[path = "runtime/hostile.rs"]
 mod hostile;
-#[path = "runtime/lifecycle.rs"]
 mod lifecycle;
-#[path = "runtime/mounts.rs"]
 mod mounts;
-#[path = "runtime/namespaces.rs"]
 mod namespaces;
-#[path = "runtime/notify.rs"]
 mod notify;
-#[path = "runtime/process.rs"]
 mod process;
-#[path = "runtime/raced.rs"]
 mod raced;
-#[path = "runtime/runc_compat.rs"]
 mod runc_compat;
-#[path = "runtime/seccomp.rs"]
 mod seccomp;
-#[path = "runtime/security.rs"]
 mod security;
-#[path = "runtime/subject.rs"]
 mod subject;
-#[path = "runtime/terminal.rs"]
 mod terminal;
 
 use case::Case;

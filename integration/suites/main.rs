@@ -1,0 +1,30 @@
+//! All integration suites except `runtime`. They share one program, so that their fixtures are
+//! compiled and linked once.
+//!
+//! To run one suite: `cargo test -p integration --test suites engine::`.
+
+mod api;
+mod build;
+mod clients;
+mod compose;
+mod crash;
+mod dist;
+mod docs;
+mod doctor;
+mod dropin;
+mod edge;
+mod engine;
+mod labels;
+mod layers;
+mod membership;
+mod mesh;
+mod network;
+mod observe;
+mod operator;
+mod page;
+mod registry;
+mod remote;
+mod rootless;
+mod routes;
+mod systemd;
+mod vm;
