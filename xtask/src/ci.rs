@@ -13,16 +13,12 @@ use std::time::Instant;
 
 /// Runs all checks, tests and the demo, and prints the duration of each step.
 pub(crate) fn run() -> Result<()> {
-    shell::use_binaries(build::CHECKED);
+    shell::use_binaries("debug");
     step("fmt", || shell::cargo(&["fmt", "--all", "--check"], &[]))?;
-    // Linking the static binaries takes minutes on a single core, so they are built beside the
-    // rest. The two cargo processes use different output directories and do not block each other.
-    // The clients of the integration tests are downloaded meanwhile.
     let suites = std::thread::scope(|scope| {
         let clients = scope.spawn(|| step("install clients", clients::install));
-        let lean = scope.spawn(|| step("lean binaries", || build::lean_in(build::CHECKED)));
         let suites = step("build with clippy", compiled::all)?;
-        failures::both(joined(lean), joined(clients)).map(|()| suites)
+        joined(clients).map(|()| suites)
     })?;
     // From here on a failure stops nothing, so that one run reports all failed tests.
     let mut results = vec![step("hermetic", || unit_tests(&suites))];
@@ -36,6 +32,13 @@ pub(crate) fn run() -> Result<()> {
     results.push(step("integration", || integration_tests(&suites)));
     results.push(step("soak", || soak::run(&["runtime".to_owned(), "--ci".to_owned()])));
     results.into_iter().fold(Ok(()), failures::both)
+}
+
+/// Runs the checks that need no root: format, lints and the hermetic tests.
+pub(crate) fn quick() -> Result<()> {
+    step("fmt", || shell::cargo(&["fmt", "--all", "--check"], &[]))?;
+    let suites = step("build with clippy", compiled::all)?;
+    step("hermetic", || unit_tests(&suites))
 }
 
 fn joined(thread: ScopedJoinHandle<'_, Result<()>>) -> Result<()> {

@@ -12,8 +12,6 @@ mod dist;
 mod docs;
 mod failures;
 mod fuzz;
-mod hot;
-mod link;
 mod measure;
 mod shell;
 mod soak;
@@ -28,11 +26,9 @@ use std::process::ExitCode;
 
 const HELP: &str = "cargo xtask COMMAND
 
-  build [--debug]       release binaries and the lean static ones, into target/release; --debug: unoptimised, into target/debug;
-                        --checked: the faster build used by CI and the demo, into target/checked;
-                        --symbols: only `shoal`, with its symbol table
+  build [--debug]       the programs and the tests' probe, into target/release or target/debug
   test [FILTER…]        hermetic tests, then integration tests on the release binaries
-  ci                    format, lints, build, every test, the demo; must pass before a push
+  ci [--quick]          format, lints, build, every test, the demo; --quick: only what needs no root
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe, against other
                         tools
@@ -51,7 +47,6 @@ const HELP: &str = "cargo xtask COMMAND
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results
   fuzz [NAME --seconds N --seed S]  mutate the seeds in tests/fuzz/corpus/NAME
   vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module)
-  hot                   record the functions that `shoal run` calls, for the linker: xtask/hot-functions.txt
   measure               sizes of files and functions, documentation, unsafe blocks
   docs                  docs/cli.md from the definitions of the commands
   ui                    renew the libraries of the web page in api/web/page/vendor
@@ -70,12 +65,10 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let outcome = match args.first().map(String::as_str) {
-        _ if std::env::var_os(link::AS_LINKER).is_some() => link::run(&args),
-        Some("build") if args.iter().any(|arg| arg == "--symbols") => build::cli(build::Symbols::Keep),
         Some("build") if args.iter().any(|arg| arg == "--debug") => build::debug(),
-        Some("build") if args.iter().any(|arg| arg == "--checked") => build::tested(),
         Some("build") => build::all(),
         Some("test") => ci::test(rest),
+        Some("ci") if rest == ["--quick"] => ci::quick(),
         Some("ci") => ci::run(),
         Some("demo") => shell::run("./demo", rest),
         Some("bench") => bench::run(rest),
@@ -89,7 +82,6 @@ fn main() -> ExitCode {
         Some("docs") => docs::run(),
         Some("ui") => ui::run(),
         Some("dist") => dist::run(rest),
-        Some("hot") => hot::run(),
         Some("measure") => measure::run(),
         Some("table") => table::run(rest),
         _ => {

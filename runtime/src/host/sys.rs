@@ -5,14 +5,10 @@
 
 pub mod bpf;
 pub mod clone;
-#[cfg(all(target_arch = "x86_64", any(test, feature = "musl")))]
-mod copy;
 pub mod exe;
 pub mod landlock;
 pub mod memory;
 pub mod mount;
-#[cfg(feature = "musl")]
-mod musl;
 pub mod network;
 pub mod open;
 pub mod process;

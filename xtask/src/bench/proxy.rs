@@ -43,7 +43,7 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     }
     let wants = |name| part.is_none_or(|part| part == name);
     if std::env::var_os("SHOAL_BIN_DIR").is_none() {
-        if wants("restart") { crate::build::all() } else { crate::build::edge() }?;
+        crate::build::all()?;
     }
     let setup = Setup::new()?;
     isolate()?;

@@ -4,8 +4,8 @@
 //! commands for lints, binaries, unit tests and integration tests would therefore compile many
 //! crates several times.
 
+use crate::counts;
 use crate::shell::{self, Result};
-use crate::{build, counts};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -54,12 +54,11 @@ pub(super) fn cargo(verb: &str) -> Command {
     let mut command = shell::cargo_command();
     command.current_dir(shell::top()).env("RUSTC_WORKSPACE_WRAPPER", shell::top().join(".ci/clippy"));
     // The feature `oracle` adds the test that compares the seccomp compiler with libseccomp.
-    command.args([verb, "--workspace", "--features", "runtime/oracle"]);
+    command.args([verb, "--profile", "test", "--workspace", "--features", "runtime/oracle"]);
     command
 }
 
-/// Compiles everything, copies the dynamic binaries to `target/checked`, and returns the test
-/// executables sorted by package and name.
+/// Compiles everything, and returns the test executables sorted by package and name.
 pub(super) fn all() -> Result<Vec<Suite>> {
     let mut command = cargo("build");
     command.args(["--all-targets", "--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
@@ -69,7 +68,6 @@ pub(super) fn all() -> Result<Vec<Suite>> {
     if !output.status.success() {
         return Err(format!("{line}: {}", output.status));
     }
-    build::place_checked()?;
     let mut suites: Vec<Suite> =
         String::from_utf8_lossy(&output.stdout).lines().filter_map(Suite::from_message).collect();
     suites.sort_by(|a, b| (&a.folder, &a.name).cmp(&(&b.folder, &b.name)));

@@ -43,11 +43,11 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     Ok(())
 }
 
-/// Compiles the program with musl, whose start-up is as short as the runtime's.
+/// Compiles the program statically, like the runtime.
 fn compile(bench: &Bench) -> Result<Tool> {
     let (source, path) = (bench.bundle.path().join("bound.c"), bench.bundle.path().join("bound"));
     std::fs::write(&source, include_str!("bound.c")).map_err(|error| format!("write {}: {error}", source.display()))?;
-    shell::output("musl-gcc", &["-O2", "-static", "-o", &path.to_string_lossy(), &source.to_string_lossy()])?;
+    shell::output("cc", &["-O2", "-static", "-o", &path.to_string_lossy(), &source.to_string_lossy()])?;
     Ok(Tool { name: "bound", path })
 }
 
