@@ -31,9 +31,7 @@ case "${1:-}" in
     while IFS= read -r file; do rm -f "$DESTDIR$file"; done < "$list"
     rm -f "$list"
     # Remove shoal's own directories if they are empty.
-    for folder in share/shoal/apparmor share/shoal share/doc/shoal/docs/how-to share/doc/shoal/docs share/doc/shoal; do
-      rmdir "$DESTDIR$PREFIX/$folder" 2>/dev/null || :
-    done
+    find "$DESTDIR$PREFIX/share/shoal" "$DESTDIR$PREFIX/share/doc/shoal" -type d -empty -delete 2>/dev/null || :
     echo "removed shoal from $DESTDIR$PREFIX; configuration in $DESTDIR/etc/shoal and data in /var/lib/shoal were kept"
     exit 0 ;;
   *) sed -n '2,/^set /s/^# \{0,1\}//p' "$0" | sed '$d' >&2; exit 2 ;;

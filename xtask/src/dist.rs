@@ -60,16 +60,12 @@ fn collect(folder: &Path) -> Result<()> {
     let pages = folder.join("share/man");
     shell::output(&program("shoal"), &["man", "--output", &pages.join("man1").to_string_lossy()])?;
     write(&pages.join("man8/shoal-runtime.8"), &shell::output(&program("shoal-runtime"), &["man"])?)?;
-    for file in ["README.md", "LICENSE", "CHANGELOG.md", "CONTRIBUTING.md"] {
+    for file in ["README.md", "LICENSE", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"] {
         copy(&top.join(file), &folder.join("share/doc/shoal").join(file))?;
     }
-    for from in ["docs", "docs/how-to"] {
-        for entry in list(&top.join(from))? {
-            if entry.extension().is_some_and(|kind| kind == "md") {
-                copy(&entry, &folder.join("share/doc/shoal").join(entry.strip_prefix(top).expect("below the top")))?;
-            }
-        }
-    }
+    copy_tree(&top.join("docs"), &folder.join("share/doc/shoal/docs"))?;
+    let commands = shell::output(&program("shoal"), &["man", "--markdown"])?;
+    write(&folder.join("share/doc/shoal/commands.md"), &commands)?;
     for unit in ["shoal-boot.service", "shoal-node.service", "shoal-docker-api.service", "shoal-docker-api.socket"] {
         copy(&top.join("xtask/dist").join(unit), &folder.join("systemd").join(unit))?;
     }
@@ -125,9 +121,12 @@ fn remove(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-fn list(folder: &Path) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(folder).map_err(|error| format!("list {}: {error}", folder.display()))?;
-    Ok(entries.flatten().map(|entry| entry.path()).collect())
+fn copy_tree(from: &Path, to: &Path) -> Result<()> {
+    if !from.is_dir() {
+        return copy(from, to);
+    }
+    let entries = fs::read_dir(from).map_err(|error| format!("list {}: {error}", from.display()))?;
+    entries.flatten().try_for_each(|entry| copy_tree(&entry.path(), &to.join(entry.file_name())))
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
