@@ -5,57 +5,14 @@
 mod cycles;
 #[path = "tidy/errors.rs"]
 mod errors;
+#[path = "tidy/layers.rs"]
+mod layers;
+#[path = "tidy/names.rs"]
+mod names;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
-use std::path::{Path, PathBuf};
-
-/// For each crate directory, the workspace crates that it may list in `[dependencies]`.
-const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("kernel", &[]),
-    ("oci", &[]),
-    ("yaml", &[]),
-    ("container", &["oci"]),
-    ("ingress", &["oci"]),
-    ("edge", &["oci", "ingress", "kernel"]),
-    ("compose", &["oci", "yaml", "container", "ingress"]),
-    ("runtime", &["kernel", "oci"]),
-    ("image", &["kernel", "oci"]),
-    ("p2p", &["kernel", "oci"]),
-    ("engine", &["kernel", "oci", "yaml", "container", "image"]),
-    ("build", &["kernel", "oci", "container", "image", "engine"]),
-    ("observe", &["kernel", "oci", "container", "engine"]),
-    ("web", &[]),
-    ("scheduler", &["oci", "container", "ingress", "compose"]),
-    ("node", &["kernel", "oci", "container", "ingress", "p2p", "engine", "image", "observe", "web", "scheduler"]),
-    ("docker", &["kernel", "oci", "container", "image", "engine", "build", "observe", "scheduler", "node"]),
-    (
-        "cli",
-        &[
-            "kernel",
-            "oci",
-            "yaml",
-            "container",
-            "ingress",
-            "compose",
-            "image",
-            "engine",
-            "build",
-            "observe",
-            "p2p",
-            "scheduler",
-            "node",
-            "docker",
-        ],
-    ),
-    ("cli/runtime", &["oci", "runtime"]),
-    ("cli/monitor", &["oci", "runtime", "engine"]),
-    ("cli/edge", &["edge"]),
-    ("tests", &["oci", "container", "runtime", "image", "engine", "p2p", "scheduler", "node"]),
-    ("integration", &[]),
-    ("integration/probe", &[]),
-    ("xtask", &["yaml"]),
-];
+use std::path::Path;
 
 /// Directories that may contain `unsafe` code: the `kernel` crate, the runtime's code between fork
 /// and exec, test programs and build tooling.
@@ -67,16 +24,32 @@ fn top() -> &'static Path {
 
 /// Returns the text of every Rust file, keyed by its path relative to the workspace root.
 fn sources() -> BTreeMap<String, String> {
+    files("rs")
+}
+
+/// Returns the text of every file with this extension in the folders of the code.
+fn files(extension: &str) -> BTreeMap<String, String> {
     let mut files = BTreeMap::new();
-    for folder in ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder) {
-        collect(&top().join(folder), "rs", &mut files);
+    for folder in layers::FOLDERS {
+        collect(&top().join(folder), extension, &mut files);
     }
-    assert!(files.len() > 50, "the workspace was not found");
+    files
+}
+
+/// Returns the text of every Markdown file.
+fn documents() -> BTreeMap<String, String> {
+    let mut files = files("md");
+    for folder in ["docs", "findings"] {
+        collect(&top().join(folder), "md", &mut files);
+    }
+    for name in ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"] {
+        files.insert(name.to_owned(), fs::read_to_string(top().join(name)).expect("the document exists"));
+    }
     files
 }
 
 fn collect(folder: &Path, extension: &str, files: &mut BTreeMap<String, String>) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(folder).expect("the folder exists").flatten() {
         let path = entry.path();
         if path.is_dir() && !path.ends_with("target") {
             collect(&path, extension, files);
@@ -108,19 +81,15 @@ fn none(rule: &str, found: &[String]) {
     assert!(found.is_empty(), "{rule}\n  {}", found.join("\n  "));
 }
 
-#[test]
-fn crates_depend_only_on_allowed_crates() {
-    let ours: Vec<&str> =
-        ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder).filter(|folder| !folder.contains('/')).collect();
-    let mut found = Vec::new();
-    for (folder, allowed) in ALLOWED_DEPENDENCIES {
-        for name in declared(&manifest(folder), "[dependencies]") {
-            if ours.contains(&name) && !allowed.contains(&name) {
-                found.push(format!("{folder} imports {name}"));
-            }
-        }
-    }
-    none("docs/architecture.md \"Crate dependencies\"", &found);
+/// Returns the folder of each crate.
+fn members() -> Vec<String> {
+    let is_member = |folder: &&str| !manifest(folder).contains("[workspace]");
+    files("toml")
+        .keys()
+        .filter_map(|name| name.strip_suffix("/Cargo.toml"))
+        .filter(is_member)
+        .map(String::from)
+        .collect()
 }
 
 /// Returns the keys in one section of a manifest.
@@ -153,14 +122,13 @@ fn names_crate(text: &str, name: &str) -> bool {
 #[test]
 fn every_dependency_is_used() {
     let sources = sources();
+    let members = members();
     let member_of = |file: &str| {
-        let folders =
-            ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder).filter(|folder| Path::new(file).starts_with(folder));
-        folders.max_by_key(|folder| folder.len())
+        members.iter().filter(|folder| Path::new(file).starts_with(folder)).max_by_key(|folder| folder.len())
     };
     let mut found = Vec::new();
     let mut inherited = Vec::new();
-    for (folder, _) in ALLOWED_DEPENDENCIES {
+    for folder in &members {
         let manifest = manifest(folder);
         let files = || sources.iter().filter(|(file, _)| member_of(file) == Some(folder)).map(|(_, text)| text);
         for section in ["[dependencies]", "[dev-dependencies]", "[build-dependencies]"] {
@@ -240,15 +208,14 @@ fn every_public_item_is_used() {
 const PURE: &[&str] = &[
     "base/oci/src/",
     "base/yaml/src/",
-    "model/container/src/",
-    "model/routes/src/",
-    "model/compose/src/",
+    "base/text/src/",
+    "model/",
     "scheduler/src/",
-    "model/service/src/",
     "engine/engine/src/",
+    "network/network/src/",
 ];
-/// Path prefix of the only engine module that may call the operating system.
-const ENGINE_HOST: &str = "engine/engine/src/host";
+/// The module that may call the operating system in an otherwise pure crate.
+const HOST_MODULE: &str = "/src/host";
 
 /// Code fragments that indicate a call to the operating system.
 const SYSTEM: &[&str] = &[
@@ -294,7 +261,7 @@ const PATH_METHODS: &[&str] =
 fn pure_sources_do_not_call_the_operating_system() {
     let mut found = Vec::new();
     for (name, text) in sources() {
-        let is_pure = PURE.iter().any(|folder| name.starts_with(folder)) && !name.starts_with(ENGINE_HOST);
+        let is_pure = PURE.iter().any(|folder| name.starts_with(folder)) && !name.contains(HOST_MODULE);
         if !is_pure || is_test(&name) {
             continue;
         }
@@ -498,12 +465,7 @@ const METAPHORS: &[&str] = &["house", "room", "wall", "door", "dice", "farewell"
 #[test]
 fn sources_and_documents_use_no_metaphors() {
     let mut files = sources();
-    for folder in ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder).chain(["docs", "findings"]) {
-        collect(&top().join(folder), "md", &mut files);
-    }
-    for name in ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"] {
-        files.insert(name.to_owned(), fs::read_to_string(top().join(name)).expect("the document exists"));
-    }
+    files.extend(documents());
     let banned = |word: &str| METAPHORS.contains(&word.strip_suffix('s').unwrap_or(word));
     let exempt = |line: &str| line.starts_with("const METAPHORS") || line.contains("systemd-ask-password-wall");
     let mut found = Vec::new();
@@ -565,11 +527,8 @@ fn tests_wait_with_deadlines_and_not_with_sleeps() {
 #[test]
 fn documents_link_to_what_exists() {
     let mut found = Vec::new();
-    let mut pages: Vec<PathBuf> =
-        fs::read_dir(top().join("docs")).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    pages.push(top().join("README.md"));
-    for page in pages.iter().filter(|page| page.extension().is_some_and(|extension| extension == "md")) {
-        let Ok(text) = fs::read_to_string(page) else { continue };
+    for (name, text) in documents() {
+        let page = top().join(name);
         for (start, _) in text.match_indices("](") {
             let link = text[start + 2..].split([')', '#']).next().unwrap_or_default();
             if link.is_empty() || link.contains("://") || link.contains(' ') {

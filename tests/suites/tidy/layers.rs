@@ -1,0 +1,93 @@
+//! Checks which crates may import which, and that the front ends only translate.
+
+use super::{code, declared, is_test, manifest, members, none, shipped, sources};
+
+/// The folders of the code. A crate imports only from its own folder and from earlier ones.
+pub(super) const FOLDERS: [&str; 15] = [
+    "base",
+    "model",
+    "runtime",
+    "image",
+    "network",
+    "engine",
+    "observe",
+    "p2p",
+    "scheduler",
+    "node",
+    "api",
+    "cli",
+    "tests",
+    "integration",
+    "xtask",
+];
+
+/// Narrower rules: a crate or folder, and all the crates or folders that it may import.
+const ONLY: &[(&str, &[&str])] = &[
+    ("model", &["base/oci", "base/text", "base/yaml", "model"]),
+    ("runtime", &["base/kernel", "base/oci", "base/text"]),
+    ("image", &["base", "model/access", "image"]),
+    ("network", &["base", "model"]),
+    ("p2p", &["base"]),
+    ("scheduler", &["base/oci", "base/text", "model/container", "model/routes", "model/service"]),
+    ("api/web", &["base", "model/access"]),
+    ("api/docker", &["base", "model", "image", "network/network", "engine", "observe", "scheduler", "node/client"]),
+    ("cli/runtime", &["base", "runtime"]),
+    ("cli/monitor", &["base", "network/network", "engine/engine"]),
+    ("cli/edge", &["network/edge"]),
+    // These two run the programs as a user does.
+    ("integration", &[]),
+    ("xtask", &["base"]),
+];
+
+fn may_import(importer: &str, imported: &str) -> bool {
+    // Everything else starts containers through the program shoal-runtime.
+    if imported == "runtime" {
+        return importer == "cli/runtime" || importer.starts_with("tests");
+    }
+    match ONLY.iter().find(|(folder, _)| importer.starts_with(folder)) {
+        Some((_, allowed)) => allowed.iter().any(|folder| imported.starts_with(folder)),
+        None => layer(imported) <= layer(importer),
+    }
+}
+
+fn layer(member: &str) -> Option<usize> {
+    FOLDERS.iter().position(|folder| member.starts_with(folder))
+}
+
+#[test]
+fn crates_import_only_lower_layers() {
+    let members = members();
+    let mut found = Vec::new();
+    for importer in &members {
+        for name in declared(&manifest(importer), "[dependencies]") {
+            let header = format!("[package]\nname = \"{name}\"");
+            let imported = members.iter().find(|member| manifest(member).contains(&header));
+            if imported.is_some_and(|imported| !may_import(importer, imported)) {
+                found.push(format!("{importer} imports {name}"));
+            }
+        }
+    }
+    none("these imports break the order of FOLDERS or a rule in ONLY", &found);
+}
+
+/// Returns the places in the production code below `folders` that contain `needle`.
+fn occurrences(folders: &[&str], needle: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for (name, text) in sources() {
+        if folders.iter().any(|folder| name.starts_with(folder)) && !is_test(&name) {
+            let lines = code(shipped(&text)).filter(|(_, line)| line.contains(needle));
+            found.extend(lines.map(|(at, _)| format!("{name}:{at}")));
+        }
+    }
+    found
+}
+
+#[test]
+fn front_ends_spell_no_paths_of_the_api() {
+    none("call the node with a request from client::request", &occurrences(&["cli/", "api/docker/"], "\"/v1/"));
+}
+
+#[test]
+fn handlers_do_not_touch_the_table() {
+    none("only an operation of the node reads or writes rows", &occurrences(&["api/"], "p2p::table"));
+}
