@@ -43,8 +43,8 @@ pub use request::{
 
 use crate::Host;
 use crate::timeline::Timeline;
-use engine::host::clock::now;
 use engine::observe::Settings;
+use kernel::time::now;
 use std::time::Duration;
 use text::time::Nanos;
 

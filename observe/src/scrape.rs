@@ -64,7 +64,7 @@ impl Host {
 
     fn scrape_once(&self, container: &Container, admitted: &mut Admitted, writer: &mut HeadWriter) {
         let Some(target) = Target::of(&container.record) else { return };
-        let (began, time) = (Instant::now(), Millis::try_from(engine::host::clock::now() / 1_000_000).unwrap_or(0));
+        let (began, time) = (Instant::now(), Millis::try_from(kernel::time::now() / 1_000_000).unwrap_or(0));
         let text = target.and_then(|target| {
             let addresses = self.addresses(container);
             fetch::follow(&target.path, began + FETCH_WITHIN, || {

@@ -216,6 +216,8 @@ const PURE: &[&str] = &[
 ];
 /// The module that may call the operating system in an otherwise pure crate.
 const HOST_MODULE: &str = "/src/host";
+/// Imports of plain data types, which pure code may hold.
+const DATA_IMPORTS: &[&str] = &["use kernel::process::ProcessId;", "use kernel::file::FileError;"];
 
 /// Code fragments that indicate a call to the operating system.
 const SYSTEM: &[&str] = &[
@@ -265,7 +267,7 @@ fn pure_sources_do_not_call_the_operating_system() {
         if !is_pure || is_test(&name) {
             continue;
         }
-        for (at, line) in code(shipped(&text)) {
+        for (at, line) in code(shipped(&text)).filter(|(_, line)| !DATA_IMPORTS.contains(&line.trim())) {
             let calls = |word: &&str| {
                 line.match_indices(*word).any(|(start, _)| {
                     !line[..start].ends_with(|before: char| before.is_alphanumeric() || before == '_' || before == ':')

@@ -2,7 +2,7 @@
 
 use engine::filter::FilterError;
 use engine::host::images::ImageError;
-use engine::{EngineError, network, volume};
+use engine::{EngineError, volume};
 use hyper::StatusCode;
 use image::StoreError;
 use oci::Reference;

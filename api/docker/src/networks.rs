@@ -16,9 +16,9 @@ use crate::version::Version;
 use create::Wanted;
 use engine::filter::ListFilter;
 use engine::host::objects::prune_filter;
-use engine::network::{Error, Mode};
 use engine::{Container, EngineError};
 use hyper::StatusCode;
+use network::{Error, Mode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -12,8 +12,8 @@ use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, refuse, send};
 use container::ContainerConfig;
 use container::overlay::NETWORK;
 use engine::filter::{ListFilter, PruneFilter, Subject};
-use engine::host::{clock, random};
-use engine::network::Create;
+use kernel::random;
+use network::Create;
 use node::api::view::{KvView, ServiceView};
 
 /// The prefix of the keys that hold overlay networks. The network's name follows.
@@ -137,7 +137,7 @@ pub(crate) fn create(context: &Context, wanted: Create) -> Result<String, ApiErr
         v: VERSION,
         id,
         name: name.to_owned(),
-        created_ms: clock::now() / MS,
+        created_ms: kernel::time::now() / MS,
         labels,
         attachable,
         ipv6,

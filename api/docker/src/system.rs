@@ -93,7 +93,7 @@ fn disk_usage(context: &Context, request: &mut Request) -> Result<Response, ApiE
 fn container_usage(context: &Context, container: &engine::Container) -> Value {
     let mut document = document::container::summary(&context.engine, container);
     let (own, whole) = context.engine.sizes(container);
-    document["Status"] = container.status_text(engine::host::clock::now()).into();
+    document["Status"] = container.status_text(kernel::time::now()).into();
     document["SizeRw"] = own.into();
     document["SizeRootFs"] = whole.into();
     document

@@ -3,6 +3,10 @@
 //! The new content is written to a [`Draft`], a hidden file in the same folder, which is then
 //! renamed over the old file.
 
+mod json;
+
+pub use json::{DOCUMENT_BYTES_MAX, FileError, load, load_unsynced, read, save, sync};
+
 use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -167,6 +171,37 @@ pub fn unique_name(prefix: &str) -> String {
 /// Returns the folder of a file; `.` for a bare name.
 fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
+}
+
+/// Returns the total size of all regular files under `folder`, in bytes.
+pub fn folder_bytes(folder: &Path) -> u64 {
+    let mut sum = 0;
+    let mut open = vec![folder.to_owned()];
+    while let Some(folder) = open.pop() {
+        let Ok(entries) = std::fs::read_dir(&folder) else { continue };
+        for entry in entries.flatten() {
+            match entry.metadata() {
+                Ok(meta) if meta.is_dir() => open.push(entry.path()),
+                Ok(meta) if meta.is_file() => sum += meta.len(),
+                _ => {}
+            }
+        }
+    }
+    sum
+}
+
+/// Opens or creates a file in order to lock it. Keeps its contents.
+pub fn open_lock(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
+}
+
+/// Turns "not found" into `None`.
+pub fn absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ pub mod mount;
 pub mod netlink;
 pub mod nftables;
 pub mod process;
+pub mod random;
 pub mod readlink;
 pub mod seccomp;
 #[cfg(target_arch = "x86_64")]
@@ -19,5 +20,6 @@ pub mod sha256;
 pub mod socket;
 pub mod terminal;
 pub mod time;
+pub mod trace;
 pub mod user;
 pub mod xattr;

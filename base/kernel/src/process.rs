@@ -2,9 +2,11 @@
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 mod deferred;
+mod id;
 mod orphan;
 
 pub use deferred::DeferredSignals;
+pub use id::{ProcessId, is_exiting};
 pub use orphan::spawn_orphan;
 
 use crate::descriptor::{event_counter, owned};

@@ -33,3 +33,9 @@ pub fn clock_discipline() -> std::io::Result<(libc::timex, bool)> {
     };
     if state < 0 { Err(std::io::Error::last_os_error()) } else { Ok((values, state != libc::TIME_ERROR)) }
 }
+
+/// Returns the system time in nanoseconds since the Unix epoch.
+pub fn now() -> u64 {
+    let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}

@@ -94,3 +94,46 @@ fn change_capabilities(change: impl FnOnce([Sets; 2]) -> [Sets; 2]) -> io::Resul
     let answer = unsafe { libc::syscall(libc::SYS_capset, &raw const header, sets.as_ptr()) };
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
+
+/// Returns the user's host uid in rootless mode, even from inside the rootless user namespace.
+/// Returns `None` for real root.
+pub fn rootless() -> Option<u32> {
+    static USER: std::sync::OnceLock<Option<u32>> = std::sync::OnceLock::new();
+    *USER.get_or_init(|| {
+        let own = nix::unistd::geteuid();
+        if own.is_root() {
+            root_of(&std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default())
+        } else {
+            Some(own.as_raw())
+        }
+    })
+}
+
+/// Detects a rootless user namespace from the text of `/proc/self/uid_map`. If the first line maps
+/// uid 0, and only uid 0, to a non-root host user, returns that user's uid. Returns `None` if the
+/// line maps a range of ids, as on the host or inside a container.
+fn root_of(map: &str) -> Option<u32> {
+    let mut numbers = map.lines().next()?.split_whitespace().map(str::parse::<u32>);
+    match (numbers.next()?, numbers.next()?, numbers.next()?) {
+        (Ok(0), Ok(user), Ok(1)) if user > 0 => Some(user),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_single_user_mapped_to_root_counts_as_rootless() {
+        for (map, user) in [
+            ("         0          0 4294967295\n", None),
+            ("0 1000 1\n1 100000 65536\n", Some(1000)),
+            ("0 1000 1\n", Some(1000)),
+            ("0 100000 65536\n", None),
+            ("", None),
+        ] {
+            assert_eq!(root_of(map), user, "{map}");
+        }
+    }
+}

@@ -3,7 +3,7 @@
 //! It handles the container's terminal, log, exit code, restarts and health checks; see
 //! [`engine::host::monitor`]. The first argument can select another mode:
 //!
-//! - `resolver FOLDER`: serve DNS for one network ([`engine::host::network`]).
+//! - `resolver FOLDER`: serve DNS for one network ([`network::host`]).
 //! - `--init`: act as the init process inside a container (`run --init`).
 //! - `hold-namespaces`: keep a user namespace alive.
 //! - `hold-console`: keep the terminal of an exec open after its client has exited.
@@ -45,7 +45,7 @@ fn command(words: &[OsString]) -> u8 {
     }
     if arguments.first().is_some_and(|first| first == "resolver") {
         protect_from_oom(MONITOR_OOM_SCORE);
-        return end(engine::host::network::resolver_main(&arguments[1..]));
+        return end(network::host::resolver_main(&arguments[1..]));
     }
     if arguments.first().is_some_and(|first| first == holder::HOLD || first == holder::HOLD_MASTER) {
         return end(holder::hold());

@@ -35,7 +35,7 @@ pub(crate) fn open(global: &Global) -> Result<Engine, Error> {
 /// Enters the rootless namespaces if the user is not root. Must be called before any thread is
 /// started.
 pub(crate) fn enter_rootless(global: &Global) -> Result<(), Error> {
-    if engine::host::roots::rootless().is_none() {
+    if kernel::user::rootless().is_none() {
         return Ok(());
     }
     let roots = Roots::from_option(global.root.as_deref())?;

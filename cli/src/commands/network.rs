@@ -37,7 +37,7 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     each(&rm.networks, |name| match engine.remove_network(name) {
         Ok(_) => Ok(Some(name.to_owned())),
-        Err(engine::network::Error::NotFound { .. }) if rm.force => Ok(None),
+        Err(network::Error::NotFound { .. }) if rm.force => Ok(None),
         Err(error) => Err(error.into()),
     })
 }

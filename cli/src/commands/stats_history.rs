@@ -63,7 +63,7 @@ impl Selection {
     }
 
     fn period(&self) -> Result<Period, Error> {
-        let now = clock::now();
+        let now = kernel::time::now();
         let millis = |nanos: u64| Millis::try_from(nanos / 1_000_000).unwrap_or(Millis::MAX);
         let time = |flag: &str, text: &str| {
             clock::parse_local(text, now).map(millis).ok_or_else(|| {

@@ -4,7 +4,7 @@
 //! they come from its request. Commands must use this module for everything that is the client's.
 
 use super::protocol::Request;
-use engine::error::FileError;
+use kernel::file::FileError;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};

@@ -78,7 +78,7 @@ pub(crate) fn trust(pin: Option<String>, ca: Option<&Path>) -> Result<Option<Tru
         (Some(_), Some(_)) => Err(Error::new("a public key pin and a CA file exclude each other").code(2)),
         (Some(pin), None) if pin.starts_with(PIN_PREFIX) => Ok(Some(Trust::Pin(pin))),
         (Some(_), None) => Err(Error::new(format!("a public key pin starts with {PIN_PREFIX}")).code(2)),
-        (None, Some(path)) => Ok(Some(Trust::Ca(String::from_utf8(engine::host::file::read(path, CA_BYTES_MAX)?)?))),
+        (None, Some(path)) => Ok(Some(Trust::Ca(String::from_utf8(kernel::file::read(path, CA_BYTES_MAX)?)?))),
         (None, None) => Ok(None),
     }
 }

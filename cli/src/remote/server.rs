@@ -262,5 +262,5 @@ fn send_output(
 }
 
 fn read_id(path: &Path) -> Option<Vec<u8>> {
-    engine::host::file::read(path, BODY_BYTES_MAX as u64).ok().filter(|id| !id.is_empty())
+    kernel::file::read(path, BODY_BYTES_MAX as u64).ok().filter(|id| !id.is_empty())
 }

@@ -25,5 +25,5 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Returns the current time in seconds since 1970.
 fn now() -> i64 {
-    (engine::host::clock::now() / 1_000_000_000).cast_signed()
+    (kernel::time::now() / 1_000_000_000).cast_signed()
 }

@@ -2,8 +2,8 @@
 
 use crate::log::QueryError;
 use container::{LogError, ParseError};
+use kernel::file::FileError;
 use std::io;
-use std::path::{Path, PathBuf};
 
 /// An error from an engine command.
 #[derive(Debug, thiserror::Error)]
@@ -94,10 +94,10 @@ pub enum EngineError {
     Query(#[from] QueryError),
     /// A network operation failed.
     #[error(transparent)]
-    Network(#[from] crate::network::Error),
+    Network(#[from] network::Error),
     /// Rootless networking failed.
     #[error(transparent)]
-    Usernet(#[from] crate::network::UsernetError),
+    Usernet(#[from] network::UsernetError),
     /// A volume operation failed.
     #[cfg(feature = "client")]
     #[error(transparent)]
@@ -129,42 +129,6 @@ impl EngineError {
     pub fn io(step: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let step = step.into();
         move |source| Self::Io { step, source }
-    }
-}
-
-/// An error reading or writing one of the engine's files.
-#[derive(Debug, thiserror::Error)]
-pub enum FileError {
-    /// A file operation failed.
-    #[error("{step} {}", path.display())]
-    Io {
-        /// The operation that failed, such as `read`.
-        step: &'static str,
-        path: PathBuf,
-        source: io::Error,
-    },
-    /// The file is not JSON of the expected format.
-    #[error("read {}: it is damaged or of a newer version", path.display())]
-    Malformed { path: PathBuf, source: serde_json::Error },
-}
-
-impl FileError {
-    /// Returns a closure for `map_err` that wraps an I/O error with the failed `step` and its
-    /// `path`.
-    pub fn io(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |source| Self::Io { step, path, source }
-    }
-
-    /// Returns whether the disk is full.
-    pub fn is_full(&self) -> bool {
-        let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
-        matches!(self, Self::Io { source, .. } if full.contains(&source.kind()))
-    }
-
-    /// Returns whether the file does not exist.
-    pub fn is_missing(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 }
 

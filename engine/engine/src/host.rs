@@ -11,7 +11,6 @@ pub mod container;
 #[cfg(feature = "client")]
 pub(crate) mod copy;
 pub mod events;
-pub mod file;
 #[cfg(feature = "client")]
 pub mod images;
 pub mod init;
@@ -19,8 +18,6 @@ pub mod log;
 #[cfg(feature = "client")]
 pub mod memory;
 pub mod monitor;
-pub mod netns;
-pub mod network;
 #[cfg(feature = "client")]
 pub(crate) mod nss;
 #[cfg(feature = "client")]
@@ -31,7 +28,6 @@ pub mod parallel;
 pub mod process;
 #[cfg(feature = "client")]
 pub mod program;
-pub mod random;
 pub mod record;
 pub mod rootfs;
 #[cfg(feature = "client")]
@@ -42,7 +38,6 @@ pub mod selinux;
 #[cfg(feature = "client")]
 pub(crate) mod shift;
 pub mod terminal;
-pub(crate) mod trace;
 pub mod userns;
 #[cfg(feature = "client")]
 pub mod volume;

@@ -14,9 +14,7 @@ pub mod filter;
 pub mod host;
 pub mod log;
 pub mod monitor;
-pub mod network;
 pub mod observe;
-pub mod process;
 pub mod roots;
 #[cfg(feature = "client")]
 pub mod volume;

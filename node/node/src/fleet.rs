@@ -386,7 +386,7 @@ fn plain(text: &str) -> String {
 
 /// Returns the system time.
 pub(crate) fn now_ms() -> Millis {
-    millis(engine::host::clock::now())
+    millis(kernel::time::now())
 }
 
 /// Converts a time of the engine.

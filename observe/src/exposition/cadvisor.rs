@@ -6,8 +6,8 @@ use super::network;
 use super::write::{Exposition, Kind, label_name};
 use engine::container::record::{Record, Status};
 use engine::host::cgroup::counters::{BlockDevice, Cpu};
-use engine::host::clock::now;
 use engine::{Container, Engine, Reading};
+use kernel::time::now;
 use std::collections::{BTreeMap, BTreeSet};
 use text::time::Nanos;
 

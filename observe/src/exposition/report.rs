@@ -5,8 +5,8 @@
 
 use super::write::Exposition;
 use engine::Roots;
-use engine::process::ProcessId;
 use kernel::file::Durable;
+use kernel::process::ProcessId;
 use std::io::{self, Read as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};

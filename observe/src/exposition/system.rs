@@ -132,7 +132,7 @@ pub(super) fn entropy(files: &Files, page: &mut Exposition) -> Option<()> {
 }
 
 pub(super) fn time(files: &Files, page: &mut Exposition) -> Option<()> {
-    page.add("node_time_seconds", "Time since the Unix epoch.", &[], engine::host::clock::now() as f64 / 1e9);
+    page.add("node_time_seconds", "Time since the Unix epoch.", &[], kernel::time::now() as f64 / 1e9);
     for (file, state) in [("available_clocksource", "available"), ("current_clocksource", "current")] {
         let names = files.text(&format!("sys/devices/system/clocksource/clocksource0/{file}")).unwrap_or_default();
         for name in names.split_whitespace() {

@@ -161,7 +161,7 @@ fn damaged_records_and_endless_lines_do_not_hide_other_lines() {
 #[test]
 fn following_continues_a_search_across_rotation_removal_and_archiving() {
     let rig = Rig::new();
-    let now = engine::host::clock::now;
+    let now = kernel::time::now;
     let mut old = rig.container("old", "json-file", "1g", 1);
     old.say(rig.start - 3600 * SECOND, "line of an earlier container");
     old.remove();
@@ -198,7 +198,7 @@ fn searching_and_following_warn_of_a_file_that_rotation_could_not_hand_over() {
     fs::remove_file(&files[1]).unwrap();
     let path = files[0].with_file_name("container.json");
     let mut description: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    description["lost_until"] = (engine::host::clock::now() + SECOND).into();
+    description["lost_until"] = (kernel::time::now() + SECOND).into();
     fs::write(path, description.to_string()).unwrap();
     assert!(rig.host.search_logs("n1", &Search::default()).unwrap().warnings[0].contains("are lost"));
     assert!(rig.host.follow_logs("n1", &Search::default(), cursor.as_ref()).unwrap().warnings[0].contains("missing"));

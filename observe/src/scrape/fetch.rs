@@ -2,7 +2,7 @@
 
 use super::failure::Failure;
 use super::target::PATH_BYTES_MAX;
-use engine::process::ProcessId;
+use kernel::process::ProcessId;
 use std::fs::{self, File};
 use std::io::{self, Read, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};

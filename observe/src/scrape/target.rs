@@ -4,8 +4,8 @@ use super::failure::Failure;
 use crate::series::Labels;
 use container::Protocol;
 use engine::container::record::Record;
-use engine::network::Attachment;
 use engine::observe::SCRAPE_LABEL;
+use network::Attachment;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 

@@ -13,7 +13,7 @@ use engine::container::record::{State, Status};
 use engine::container::restart::{GOOD_RUN_MS, PAUSE_FIRST_MS, PAUSE_MAX_MS};
 use engine::monitor::core::{Action, ClientId, Config, Core, Event, Now};
 use engine::monitor::protocol::Reply;
-use engine::process::ProcessId;
+use kernel::process::ProcessId;
 use p2p::node::Rng;
 
 /// Number of steps per simulation.

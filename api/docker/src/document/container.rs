@@ -6,10 +6,10 @@ pub(crate) mod sent;
 pub(crate) mod settings;
 pub(crate) mod types;
 
+use ::network::Attachment;
 use container::MountKind;
 use engine::container::record::{State, Status};
 use engine::container::selinux::Labels;
-use engine::network::Attachment;
 use engine::{Container, Engine};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Docker's document about the host and the engine.
 
 use engine::container::record::Status;
-use engine::host::{apparmor, cgroup, clock, roots, selinux};
+use engine::host::{apparmor, cgroup, roots, selinux};
 use engine::{Engine, EngineError};
 use serde_json::{Map, Value, json};
 use std::fs;
@@ -93,7 +93,7 @@ fn host() -> Value {
         "Architecture": std::env::consts::ARCH,
         "NCPU": std::thread::available_parallelism().map_or(1, usize::from),
         "MemTotal": engine::host::memory::total(),
-        "SystemTime": text::time::rfc3339(clock::now()),
+        "SystemTime": text::time::rfc3339(kernel::time::now()),
         "IPv4Forwarding": read("/proc/sys/net/ipv4/ip_forward") == "1",
         "BridgeNfIptables": read("/proc/sys/net/bridge/bridge-nf-call-iptables") == "1",
         "BridgeNfIp6tables": read("/proc/sys/net/bridge/bridge-nf-call-ip6tables") == "1",

@@ -1,8 +1,8 @@
 //! Networks as docker presents them, which includes `host` and `none`.
 
 use engine::filter::{ListFilter, Subject};
-use engine::network::{self, Attachment, DEFAULT, Mode, Network, Subnet};
 use engine::{Engine, EngineError};
+use network::{Attachment, DEFAULT, Mode, Network, Subnet};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use text::time::{Nanos, rfc3339};

@@ -9,7 +9,7 @@ use crate::document::service::state_word;
 use crate::mesh::client::{Client, ClientError};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, members};
 use engine::event::{CLUSTER_KINDS, Event, VERSION};
-use engine::host::clock::now;
+use kernel::time::now;
 use node::api::view::{FileView, NodeView, ServiceView};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -2,7 +2,7 @@
 
 use crate::document::network::is_predefined;
 use crate::error::ApiError;
-use engine::network::{Create, Driver};
+use network::{Create, Driver};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -43,7 +43,7 @@ fn try_attach(context: &Context, request: &Request) -> Result<Response, ApiError
     let streams = Streams { stdin, stdout: request.flag("stdout"), stderr: request.flag("stderr"), size: None };
     // Attach before answering, because the client starts the container once it has the answer.
     let attaching = request.flag("stream").then(|| engine.attach_or_wait(container.id(), streams)).transpose()?;
-    let logs_until = request.flag("logs").then(engine::host::clock::now);
+    let logs_until = request.flag("logs").then(kernel::time::now);
     let (framing, input) = (Framing::of(config.tty), Input::of(stdin, !config.detach, config.tty));
     let (keys, hangup) = (if config.tty { keys } else { Vec::new() }, request.hangup());
     Ok(Response::hijack(framing.media_type(request.version), move |connection| {

@@ -317,7 +317,7 @@ impl Foreground<'_> {
 fn relay(member: &Member, launch: &mut Launch, printer: &Printer, sender: &SyncSender<Message>) -> bool {
     // Ignore write errors, such as a closed stdout, and keep reading. The container would block if
     // nobody read its output.
-    let mut print = |text: &[u8]| crate::output::write(|out| printer.write(out, engine::host::clock::now(), text));
+    let mut print = |text: &[u8]| crate::output::write(|out| printer.write(out, kernel::time::now(), text));
     let (mut stdout, mut stderr) = (Lines::default(), Lines::default());
     while let Ok(Some(received)) = launch.client.receive() {
         match received {

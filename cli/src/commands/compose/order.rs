@@ -165,9 +165,7 @@ fn observe(container: &Container) -> Observed {
     let state = &container.state;
     let phase = match state.status {
         Status::Created | Status::Paused => Phase::Idle,
-        Status::Running => {
-            Phase::Running(Duration::from_nanos(engine::host::clock::now().saturating_sub(state.started)))
-        }
+        Status::Running => Phase::Running(Duration::from_nanos(kernel::time::now().saturating_sub(state.started))),
         Status::Restarting => Phase::Restarting(state.restart_count),
         // A container that is removed before its first start has not completed.
         Status::Dead | Status::Removing if state.started == 0 => Phase::Exited(KILLED),

@@ -12,7 +12,7 @@ use crate::output::{Column, Format};
 use compose::labels;
 use engine::Engine;
 use engine::host::images::{created, size};
-use engine::network::publish::parse_exposed;
+use network::publish::parse_exposed;
 use oci::Reference;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -145,7 +145,7 @@ pub(crate) fn ps(global: &Global, args: &Ps) -> Result<ExitCode, Error> {
 /// Returns the fields of `shoal ps` and those that docker compose adds.
 fn row(engine: &Engine, member: &Member, no_trunc: bool, with_size: bool) -> Value {
     let state = &member.container.state;
-    let mut row = ps::row(engine, &member.container, no_trunc, with_size, engine::host::clock::now());
+    let mut row = ps::row(engine, &member.container, no_trunc, with_size, kernel::time::now());
     row["Name"] = member.name().into();
     row["Project"] = member.project.as_str().into();
     row["Service"] = member.service.as_str().into();

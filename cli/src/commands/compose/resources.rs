@@ -12,7 +12,7 @@ use crate::error::Error;
 use compose::graph::Graph;
 use compose::labels;
 use container::MountKind;
-use engine::{network, volume};
+use engine::volume;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 

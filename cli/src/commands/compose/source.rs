@@ -8,7 +8,6 @@ use compose::graph::Graph;
 use compose::model::{self, FileReference, FileSource, MountType};
 use compose::{Project, Report, Service};
 use container::ContainerConfig;
-use engine::network;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 

@@ -49,7 +49,7 @@ impl<'a> Template<'a> {
         container::conversion::capability::effective(config.privileged, &config.cap_add, &config.cap_drop)?;
         match session.engine.check_but_image(&config) {
             // The project's networks may not have been created yet.
-            Ok(()) | Err(EngineError::Network(engine::network::Error::NotFound { .. })) => Ok(()),
+            Ok(()) | Err(EngineError::Network(network::Error::NotFound { .. })) => Ok(()),
             Err(error) => Err(in_file_terms(explain(error), source.service(service)?)),
         }
     }
@@ -103,7 +103,7 @@ impl<'a> Template<'a> {
     /// Returns the configuration of a container for `compose run`.
     pub(super) fn one_off(&self) -> ContainerConfig {
         let mut config = self.config.clone();
-        let slug = engine::host::random::new_id();
+        let slug = kernel::random::new_id();
         config.name = format!("{}-{}-run-{}", self.session.name, self.service, &slug[..12]);
         config.labels.insert(labels::SLUG.to_owned(), slug);
         config.labels.insert(labels::ONE_OFF.to_owned(), "True".to_owned());
@@ -145,7 +145,7 @@ impl<'a> Template<'a> {
         let is_draft = remove_old.is_some() || !self.files.is_empty();
         let mut first = config.clone();
         if is_draft {
-            first.name = plan::draft_name(&config.name, u32::from_be_bytes(engine::host::random::bytes()));
+            first.name = plan::draft_name(&config.name, u32::from_be_bytes(kernel::random::bytes()));
         }
         let created = self.session.limited(|| engine.create(&first)).map_err(explain)?;
         warn(&created.warnings.iter().map(|text| format!("{}: {text}", config.name)).collect::<Vec<_>>());
@@ -174,7 +174,7 @@ impl<'a> Template<'a> {
             header.set_uid((*uid).into());
             header.set_gid((*gid).into());
             header.set_mode(*mode);
-            header.set_mtime(engine::host::clock::now() / 1_000_000_000);
+            header.set_mtime(kernel::time::now() / 1_000_000_000);
             archive.append_data(&mut header, path.trim_start_matches('/'), content.as_bytes())?;
         }
         let bytes = archive.into_inner()?;
@@ -248,7 +248,7 @@ pub(super) fn hash(value: &impl serde::Serialize) -> Result<String, Error> {
 /// Returns the container that a dry run would have created.
 fn imagined(config: ContainerConfig) -> Container {
     let record =
-        Box::new(Record { id: engine::host::random::new_id(), name: config.name.clone(), config, ..Record::default() });
+        Box::new(Record { id: kernel::random::new_id(), name: config.name.clone(), config, ..Record::default() });
     Container {
         record,
         state: State::created(),

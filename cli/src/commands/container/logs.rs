@@ -88,7 +88,7 @@ fn filter(engine: &engine::Engine, name: &str, text: &str) -> Result<(observe::l
 
 /// Parses the values of `--tail`, `--since` and `--until`.
 pub(crate) fn query(tail: &str, since: Option<&str>, until: Option<&str>) -> Result<Query, Error> {
-    let now = engine::host::clock::now();
+    let now = kernel::time::now();
     let time = |flag: &str, text: Option<&str>| match text {
         None => Ok(None),
         Some(text) => engine::host::clock::parse_local(text, now).map(Some).ok_or_else(|| {

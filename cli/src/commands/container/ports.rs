@@ -3,7 +3,7 @@
 //! As in docker, consecutive ports are merged into ranges.
 
 use container::Protocol;
-use engine::network::{PublishedPort, publish};
+use network::{PublishedPort, publish};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 

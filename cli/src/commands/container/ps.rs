@@ -6,8 +6,8 @@ use crate::error::Error;
 use crate::output::{Column, Format};
 use container::MountKind;
 use engine::container::Summary;
-use engine::network::Attachment;
 use engine::{Container, Engine, EngineError, Filter, Listed};
+use network::Attachment;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -80,7 +80,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         print!("{}", lines.concat());
         return Ok(ExitCode::SUCCESS);
     }
-    let now = engine::host::clock::now();
+    let now = kernel::time::now();
     let with_size = args.size || args.format.as_deref().is_some_and(|format| format.contains(".Size"));
     let mut columns = COLUMNS.to_vec();
     if args.size {

@@ -4,7 +4,7 @@ use super::ps;
 use crate::output::Format;
 use docker::document::container as inspect;
 use engine::Container;
-use engine::network::Attachment;
+use network::Attachment;
 use serde_json::{from_value, json};
 
 const ID: &str = "4f5c1a2b3c4d5e6f708192a3b4c5d6e7f8091a2b3c4d5e6f708192a3b4c5d6e7";

@@ -129,7 +129,7 @@ fn rows(
 
 /// Returns the time elapsed since `created`.
 pub(crate) fn age(created: Nanos) -> Duration {
-    Duration::from_nanos(engine::host::clock::now().saturating_sub(created))
+    Duration::from_nanos(kernel::time::now().saturating_sub(created))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
 use docker::mesh::client::{self, ClientError};
-use engine::process::ProcessId;
+use kernel::process::ProcessId;
 use serde::de::DeserializeOwned;
 use std::io::{BufReader, ErrorKind};
 use std::os::unix::net::UnixStream;

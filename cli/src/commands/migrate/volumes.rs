@@ -155,7 +155,7 @@ impl Copier<'_> {
         if !writers.is_empty() {
             warn(&[format!("the copy of volume {} can be inconsistent: {writers} can write to it", volume.name)]);
         }
-        let begun = engine::host::clock::now();
+        let begun = kernel::time::now();
         let (reader, writer) = io::pipe()?;
         std::thread::scope(|scope| {
             let packer = scope.spawn(move || {
@@ -188,7 +188,7 @@ fn check_readable(docker: &Info) -> Result<(), Error> {
         format!("Docker runs on another host or in a virtual machine ({})", docker.name)
     } else if docker.uses("userns") {
         "Docker shifts the owners of its files (userns-remap)".to_owned()
-    } else if docker.uses("rootless") != engine::host::roots::rootless().is_some() {
+    } else if docker.uses("rootless") != kernel::user::rootless().is_some() {
         "Docker and shoal run as different users".to_owned()
     } else {
         return Ok(());

@@ -4,7 +4,7 @@ use super::{open, pair};
 use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
-use engine::network::{self, Driver};
+use network::Driver;
 use std::net::IpAddr;
 use std::process::ExitCode;
 

@@ -95,7 +95,7 @@ pub(crate) fn print(client: Client, services: &[String], which: &LogOptions) -> 
 
 fn print_selected(client: Client, selected: Selected, which: &LogOptions) -> Result<ExitCode, Error> {
     let since = which.since.as_ref().map(|since| {
-        text::time::parse(since, engine::host::clock::now()).ok_or_else(|| {
+        text::time::parse(since, kernel::time::now()).ok_or_else(|| {
             Error::new(format!("invalid value for --since: {since:?} is not a valid time"))
                 .hint("use 2026-01-02T15:04:05, unix seconds, or a duration such as 10m")
                 .code(2)

@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::remote::caller;
 use clap::{Args, ValueEnum};
 use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol};
-use engine::network::{PortMapping, publish};
+use network::{PortMapping, publish};
 use service::{EndpointMode, FailureAction, Port, PortMode, RestartCondition, ServiceSpec, UpdateConfig, UpdateOrder};
 use std::path::Path;
 use text::quantity::{parse_bytes, parse_cpus, parse_duration_ms, parse_duration_nanos};

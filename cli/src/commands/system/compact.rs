@@ -30,7 +30,7 @@ pub(crate) fn compact(global: &Global, _args: &CompactArgs) -> Result<ExitCode, 
     let Some(_lock) = host.lock_compaction()? else { return Ok(ExitCode::SUCCESS) };
     let settings = host.engine().observe_settings().map_err(explain)?;
     for _ in 0..ROUNDS_MAX {
-        let now = engine::host::clock::now();
+        let now = kernel::time::now();
         // Each step runs even if the other fails, since it may free the space that the other lacks.
         let metrics = host.compact_metrics((now / 1_000_000).cast_signed());
         let logs = host.archive_logs(now);

@@ -69,7 +69,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         let rows: Vec<Value> =
             images.iter().flat_map(|image| image_rows(image, users(&image.id.to_string()))).collect();
         print!("Images space usage:\n\n{}", Format::Table.render(&rows, &IMAGES, &[])?);
-        let now = engine::host::clock::now();
+        let now = kernel::time::now();
         let rows: Vec<Value> =
             containers.iter().map(|container| ps::row(&engine, container, false, true, now)).collect();
         print!("\nContainers space usage:\n\n{}", Format::Table.render(&rows, &CONTAINERS, &[])?);
@@ -86,8 +86,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         .iter()
         .map(|one| Item { bytes: size(one), used: one.state.status.is_active(), row: Value::Null })
         .collect();
-    let history = engine::host::file::folder_bytes(&engine.observe_folder());
-    let tasks = engine::host::file::folder_bytes(&observe::Host::open_existing(engine.roots()).task_history_folder());
+    let history = kernel::file::folder_bytes(&engine.observe_folder());
+    let tasks = kernel::file::folder_bytes(&observe::Host::open_existing(engine.roots()).task_history_folder());
     let rows = [
         row("Images", (images.len(), used.len()), store.images_usage(&used)?),
         sum("Containers", &containers),

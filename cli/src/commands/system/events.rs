@@ -72,7 +72,7 @@ pub(crate) fn stream(
     period: &Period,
     handle: &mut dyn FnMut(&Event) -> Result<(), Error>,
 ) -> Result<ExitCode, Error> {
-    let now = engine::host::clock::now();
+    let now = kernel::time::now();
     let time = |text: &Option<String>| match text {
         None => Ok(None),
         Some(text) => engine::host::clock::parse_local(text, now)
@@ -97,7 +97,7 @@ pub(crate) fn stream(
         if crate::output::closed() {
             return Ok(ExitCode::SUCCESS);
         }
-        let left = until.map(|until| Duration::from_nanos(until.saturating_sub(engine::host::clock::now())));
+        let left = until.map(|until| Duration::from_nanos(until.saturating_sub(kernel::time::now())));
         if left.is_some_and(|left| left.is_zero()) {
             return Ok(ExitCode::SUCCESS);
         }

@@ -34,7 +34,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             .hint("set ListenStream= and SocketGroup= in the socket unit")
             .code(2));
     }
-    if args.group.is_some() && engine::host::roots::rootless().is_some() {
+    if args.group.is_some() && kernel::user::rootless().is_some() {
         return Err(Error::new("--group needs root: the host's groups do not exist in a user namespace").code(2));
     }
     let _log = global.log.begin_server()?;

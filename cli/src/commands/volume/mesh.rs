@@ -99,7 +99,7 @@ fn size(view: &VolumeView) -> String {
 fn ago(time_ms: u64) -> String {
     match time_ms {
         0 => "never".to_owned(),
-        time => show_ago(Duration::from_nanos(engine::host::clock::now().saturating_sub(time * 1_000_000))),
+        time => show_ago(Duration::from_nanos(kernel::time::now().saturating_sub(time * 1_000_000))),
     }
 }
 
@@ -165,7 +165,7 @@ pub(super) fn forget(global: &Global, volume: &str) {
 /// Copies a volume from one node to another.
 pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
     let client = Client::new(global, &copy.at)?;
-    let id = format!("{}-{}", std::process::id(), engine::host::clock::now());
+    let id = format!("{}-{}", std::process::id(), kernel::time::now());
     let node = |place: &Place| encode(place.node.as_deref().unwrap_or("self"));
     let path = format!(
         "/v1/volumes/{}/{}/copy?id={id}&to={}&name={}",

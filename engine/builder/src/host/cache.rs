@@ -10,10 +10,10 @@ use crate::error::BuildError;
 use crate::host::locks::{Lock, Locks};
 use crate::host::run::{self, cache::Measure};
 use engine::Engine;
-use engine::host::file;
 use entries::{Cleanup, Entries, Entry, mount_key};
 use image::Store;
 use image::store::built::Layer;
+use kernel::file;
 use std::time::{Duration, SystemTime};
 
 /// The size that an entry counts for beyond its layer: the blocks of its file and of its pin.

@@ -13,7 +13,7 @@ impl Prune {
         };
         match text.split_once('=').ok_or_else(refused)? {
             ("until" | "unused-for", time) => {
-                let now = engine::host::clock::now();
+                let now = kernel::time::now();
                 let time = text::time::parse(time, now).ok_or_else(refused)?;
                 self.unused_for = Some(Duration::from_nanos(now.saturating_sub(time)));
             }

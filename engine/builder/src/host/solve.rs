@@ -337,5 +337,5 @@ fn silent_task(cancel: &Cancel) -> Task<'_> {
 
 /// Returns an id that no other execution or build has.
 pub(super) fn random_id() -> Digest {
-    Digest::sha256(&engine::host::random::bytes::<32>())
+    Digest::sha256(&kernel::random::bytes::<32>())
 }

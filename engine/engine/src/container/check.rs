@@ -1,8 +1,8 @@
 //! Validation of a container's configuration, without I/O.
 
 use crate::error::EngineError;
-use crate::network::{self, Mode, publish, usernet};
 use container::{ContainerConfig, Endpoint, Limits, Ulimit};
+use network::{Mode, publish, usernet};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Component, Path};

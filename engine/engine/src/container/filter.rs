@@ -3,9 +3,9 @@
 use super::Container;
 use super::record::Status;
 use crate::error::EngineError;
-use crate::network::Attachment;
 use container::Protocol;
 use container::port::parse_exposed;
+use network::Attachment;
 use oci::Digest;
 use std::collections::HashMap;
 use text::time::Nanos;

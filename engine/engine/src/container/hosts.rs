@@ -1,8 +1,8 @@
 //! The text of a container's `/etc/hosts`.
 
 use super::link::Link;
-use crate::network::Attachment;
 use container::ContainerConfig;
+use network::Attachment;
 use std::net::IpAddr;
 
 /// The first lines of `/etc/hosts` for a container with its own network namespace.

@@ -4,8 +4,8 @@
 use super::name::distance;
 use super::record::{ImageDefaults, Record};
 use crate::error::EngineError;
-use crate::network::publish;
 use container::{ContainerConfig, HealthCheck};
+use network::publish;
 use oci::Platform;
 use oci::config::{ExecutionConfig, Healthcheck};
 use serde_json::json;

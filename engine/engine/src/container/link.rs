@@ -1,9 +1,9 @@
 //! Links on networks without DNS: their line in `/etc/hosts` and their environment variables.
 
 use super::record::Record;
-use crate::network::publish::parse_exposed;
 use container::Protocol;
 use container::conversion::environment;
+use network::publish::parse_exposed;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 

@@ -92,14 +92,6 @@ const FISH: [&str; 56] = [
     "tuna",
 ];
 
-/// Formats random bytes as a container id of 64 hexadecimal digits. Returns `None` if the first 12
-/// digits (the short id) are all decimal, because other tools would mistake that short id for a
-/// number.
-pub fn id(random: [u8; 32]) -> Option<String> {
-    let id: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-    Some(id).filter(|id| !id[..12].bytes().all(|byte| byte.is_ascii_digit()))
-}
-
 /// Returns the Levenshtein distance between two strings.
 pub fn distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();

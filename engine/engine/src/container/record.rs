@@ -11,10 +11,10 @@ use crate::container::health::Health;
 use crate::container::restart::Backoff;
 #[cfg(feature = "client")]
 use crate::error::EngineError;
-use crate::process::ProcessId;
 use container::ContainerConfig;
 #[cfg(feature = "client")]
 use container::{HealthCheck, LogNames};
+use kernel::process::ProcessId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;

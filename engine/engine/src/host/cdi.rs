@@ -1,9 +1,8 @@
 //! Reads the host's CDI files and adds their devices to containers.
 
 use crate::cdi::{CdiError, CdiFile, HostNode, Registry};
-use crate::error::FileError;
-use crate::host::file::{self, DOCUMENT_BYTES_MAX};
 use container::DeviceRequest;
+use kernel::file::{self, DOCUMENT_BYTES_MAX, FileError};
 use oci::spec::Spec;
 use std::fs;
 use std::io;

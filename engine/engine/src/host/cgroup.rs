@@ -28,7 +28,7 @@ pub(crate) fn actual(planned: &str, id: &str, pid: i32) -> String {
         let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         own_cgroup(&text, id).map(str::to_owned)
     };
-    super::roots::rootless().and_then(chosen).unwrap_or_else(|| planned.to_owned())
+    kernel::user::rootless().and_then(chosen).unwrap_or_else(|| planned.to_owned())
 }
 
 /// Finds the unified cgroup that is named after the container in the text of `/proc/PID/cgroup`.

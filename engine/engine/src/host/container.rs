@@ -56,16 +56,16 @@ use crate::container::name::distance;
 use crate::container::record::{Record, State, Status};
 use crate::error::EngineError;
 use crate::event::{self, Event};
-use crate::host::clock::now;
 use crate::host::events;
-use crate::host::file::{self, Durable};
 use crate::host::monitor::lock;
-use crate::host::network::Networks;
-use crate::host::record::is_recorded;
-use crate::network::Network;
-use crate::process::ProcessId;
+use crate::host::record::{is_recorded, lives};
 use crate::roots::Roots;
+use kernel::file::{self, Durable};
+use kernel::process::ProcessId;
+use kernel::time::now;
 use names::Names;
+use network::Network;
+use network::host::Networks;
 use nix::fcntl::{Flock, FlockArg};
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -124,7 +124,7 @@ impl Engine {
 
     /// Returns a handle for managing networks.
     pub fn networks(&self) -> Networks {
-        Networks::new(&self.roots)
+        Networks::new(&self.roots.data, &self.roots.run, lives)
     }
 
     /// Finds a container by name, id or id prefix.
@@ -338,7 +338,7 @@ impl Engine {
     }
 
     /// Appends the `connect` or `disconnect` event of a container that starts or has stopped.
-    fn attachment_event(&self, attachment: &crate::network::Attachment, action: &str) {
+    fn attachment_event(&self, attachment: &network::Attachment, action: &str) {
         let attributes = BTreeMap::from([
             ("name".to_owned(), attachment.network.clone()),
             ("type".to_owned(), attachment.driver.to_string()),

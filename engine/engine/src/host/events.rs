@@ -29,7 +29,7 @@ pub fn file(run: &Path) -> PathBuf {
 pub fn image(roots: &Roots, action: &str, id: &str, name: &str) {
     let attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
     let (kind, action, id) = ("image".to_owned(), action.to_owned(), id.to_owned());
-    let event = Event { version: VERSION, time: crate::host::clock::now(), kind, action, id, attributes };
+    let event = Event { version: VERSION, time: kernel::time::now(), kind, action, id, attributes };
     // Create the run directory if it is missing. Ignore all errors, because a lost event must not
     // fail the command.
     roots.make_private();

@@ -12,7 +12,7 @@ pub use protected::protect;
 pub use remove::{Removal, Removed};
 
 use crate::filter::FilterError;
-use crate::host::{clock, events};
+use crate::host::events;
 use crate::roots::Roots;
 use image::archive::{self, ImportOptions, Loaded};
 use image::{ImageRecord, Store, StoreError};
@@ -137,7 +137,7 @@ impl Images {
         message: String,
         platform: Option<Platform>,
     ) -> Result<Digest, StoreError> {
-        let created = Some(time::rfc3339(clock::now()));
+        let created = Some(time::rfc3339(kernel::time::now()));
         let options = ImportOptions { config, message: Some(message), created, platform };
         let target = archive::import(&self.store, archive, options)?;
         match name {

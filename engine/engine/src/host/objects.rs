@@ -2,14 +2,14 @@
 
 use crate::filter::{FilterError, ListFilter, PruneFilter, Subject};
 use crate::host::clock;
-use crate::network::{self, DEFAULT, Mode, Network};
 use crate::volume::{self, Volume};
 use crate::{Engine, EngineError};
+use network::{DEFAULT, Mode, Network};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Parses the conditions of a `prune` command. A time without a zone is in the host's time zone.
 pub fn prune_filter(texts: &[String]) -> Result<PruneFilter, FilterError> {
-    PruneFilter::parse(texts, |text| clock::parse_local(text, clock::now()))
+    PruneFilter::parse(texts, |text| clock::parse_local(text, kernel::time::now()))
 }
 
 impl Engine {

@@ -38,7 +38,7 @@ fn create_private(folder: &Path) -> std::io::Result<()> {
 
 /// Returns the system time in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
-    super::clock::now() / 1_000_000
+    kernel::time::now() / 1_000_000
 }
 
 /// Prepares a `shoal` command that runs in the background, without output.

@@ -1,8 +1,7 @@
 //! Loads and saves `record.json` and `state.json` in `data/containers/ID/`.
 
 use crate::container::record::{Record, State};
-use crate::error::FileError;
-use crate::host::file::{self, Durable};
+use kernel::file::{self, Durable, FileError};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs;
 use std::path::Path;

@@ -6,10 +6,10 @@
 //! fails, only the user's own id is mapped.
 
 use crate::error::EngineError;
-use crate::host::file::{self, Durable};
 use crate::host::userns::Holder;
-use crate::process::ProcessId;
 use crate::roots::Roots;
+use kernel::file::{self, Durable};
+use kernel::process::ProcessId;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ struct Record {
 ///
 /// Must be called before any thread is spawned.
 pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> {
-    if let Some(uid) = crate::host::roots::rootless()
+    if let Some(uid) = kernel::user::rootless()
         && roots.run.starts_with(crate::host::roots::shared_run(uid))
     {
         for folder in [&crate::host::roots::shared_run(uid), &roots.run] {
@@ -47,7 +47,7 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
     }
     let step = |step: &'static str| move |error: io::Error| EngineError::io(step)(error);
     // Read the user's uid now, before this process enters the user namespace in which it has uid 0.
-    let uid = crate::host::roots::rootless().unwrap_or_default();
+    let uid = kernel::user::rootless().unwrap_or_default();
     let mut folders = fs::DirBuilder::new();
     folders.recursive(true).mode(0o700);
     folders.create(&roots.run).map_err(EngineError::io(format!("create {}", roots.run.display())))?;

@@ -1,6 +1,7 @@
 //! Selects the calling user's data, run and configuration paths, and keeps the directories private.
 
 use crate::roots::Roots;
+use kernel::user::rootless;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -75,47 +76,4 @@ fn user_config() -> PathBuf {
     let var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let home = || var("HOME").unwrap_or_else(|| PathBuf::from("/")).join(".config");
     var("XDG_CONFIG_HOME").unwrap_or_else(home).join("shoal/config.toml")
-}
-
-/// Returns the user's host uid in rootless mode, even from inside the rootless user namespace.
-/// Returns `None` for real root.
-pub fn rootless() -> Option<u32> {
-    static USER: std::sync::OnceLock<Option<u32>> = std::sync::OnceLock::new();
-    *USER.get_or_init(|| {
-        let own = nix::unistd::geteuid();
-        if own.is_root() {
-            root_of(&std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default())
-        } else {
-            Some(own.as_raw())
-        }
-    })
-}
-
-/// Detects a rootless user namespace from the text of `/proc/self/uid_map`. If the first line maps
-/// uid 0, and only uid 0, to a non-root host user, returns that user's uid. Returns `None` if the
-/// line maps a range of ids, as on the host or inside a container.
-fn root_of(map: &str) -> Option<u32> {
-    let mut numbers = map.lines().next()?.split_whitespace().map(str::parse::<u32>);
-    match (numbers.next()?, numbers.next()?, numbers.next()?) {
-        (Ok(0), Ok(user), Ok(1)) if user > 0 => Some(user),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_single_user_mapped_to_root_counts_as_rootless() {
-        for (map, user) in [
-            ("         0          0 4294967295\n", None),
-            ("0 1000 1\n1 100000 65536\n", Some(1000)),
-            ("0 1000 1\n", Some(1000)),
-            ("0 100000 65536\n", None),
-            ("", None),
-        ] {
-            assert_eq!(root_of(map), user, "{map}");
-        }
-    }
 }

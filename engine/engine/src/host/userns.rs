@@ -4,7 +4,7 @@
 //! Callers use the namespaces through the helper's `/proc/PID/ns`. The helper exits with its parent
 //! unless [`Holder::stay`] is called.
 
-use crate::process::ProcessId;
+use kernel::process::ProcessId;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use oci::spec::LinuxIdMapping;

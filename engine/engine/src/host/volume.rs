@@ -112,7 +112,7 @@ impl Volumes {
             version: VERSION,
             name: name.to_owned(),
             driver: "local".to_owned(),
-            created: crate::host::clock::now(),
+            created: kernel::time::now(),
             labels: labels.clone(),
             options: options.clone(),
             maker: maker.to_owned(),
@@ -239,7 +239,7 @@ impl Volumes {
     /// Replaces the record of an existing volume. The caller holds the volume's lock.
     fn rewrite(&self, volume: &Volume) -> Result<(), Error> {
         let path = self.data.join(&volume.name).join("volume.json");
-        crate::host::file::save(&path, volume, crate::host::file::Durable::Named)
+        kernel::file::save(&path, volume, kernel::file::Durable::Named)
             .map_err(|error| Error::Record { path, reason: error.to_string() })
     }
 

@@ -40,7 +40,7 @@ pub use event::{Action, ClientId, Config, Durable, Event, Now};
 use super::protocol::Reply;
 use crate::container::health::Health;
 use crate::container::record::{State, Status};
-use crate::process::ProcessId;
+use kernel::process::ProcessId;
 use probing::Probing;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

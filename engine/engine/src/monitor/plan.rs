@@ -1,7 +1,7 @@
 //! `monitor.json`: the monitor's configuration, written by the command that launches it.
 
-use crate::network::{Attachment, publish, usernet};
 use container::{HealthCheck, LogConfig, RestartPolicy};
+use network::{Attachment, publish, usernet};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -62,9 +62,9 @@ pub struct Plan {
     /// Seconds after which the container is killed; 0 means never.
     pub timeout: u64,
     /// Host ports to reserve so that other programs cannot bind them.
-    pub ports: Vec<crate::network::PublishedPort>,
+    pub ports: Vec<network::PublishedPort>,
     /// Host ports that the monitor proxies to the container.
-    pub forwards: Vec<crate::network::publish::Forward>,
+    pub forwards: Vec<network::publish::Forward>,
     /// True for a one-off container, whose state need not reach the disk.
     pub is_ephemeral: bool,
     /// True for a rootless container. The host has no route to such a container, so the proxy for

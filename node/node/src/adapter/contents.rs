@@ -5,7 +5,7 @@
 
 use crate::host::traits::Content;
 use ::engine::Engine;
-use ::engine::host::file::{self, Durable};
+use kernel::file::{self, Durable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

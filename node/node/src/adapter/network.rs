@@ -3,11 +3,11 @@
 use super::Host;
 use crate::error::HostError;
 use crate::host::traits;
-use ::engine::host::network::Overlay;
-use ::engine::network::overlay::{Backend, Local, Peer, Services, Wanted};
-use ::engine::network::{Network, ServicePorts};
 use container::overlay::NETWORK;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use network::host::Overlay;
+use network::overlay::{Backend, Local, Peer, Services, Wanted};
+use network::{Network, ServicePorts};
 use scheduler::discovery::names::Names;
 use scheduler::workload::Traffic;
 use std::net::Ipv4Addr;
@@ -69,7 +69,7 @@ impl traits::Network for Host {
         let networks = self.engine.networks();
         let network = match networks.find(NETWORK) {
             Ok(network) => network,
-            Err(::engine::network::Error::NotFound { .. }) => {
+            Err(network::Error::NotFound { .. }) => {
                 let mut failed = HostError::NoSubnet;
                 let six = has_ipv6();
                 let made = candidates.iter().find_map(|(subnet, subnet6)| {
@@ -164,7 +164,7 @@ impl traits::Network for Host {
         // table can be slow, and a container's node may come back during the scan. So `is_gone`
         // checks the current state again for each connection.
         let is_gone = |container| gone.contains(&container) && !self.network_state().overlay.is_standing(container);
-        ::engine::host::network::end_connections(is_gone).map_err(HostError::of)
+        network::host::end_connections(is_gone).map_err(HostError::of)
     }
 
     fn tend(&self) -> Result<(), HostError> {

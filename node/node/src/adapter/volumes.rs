@@ -93,7 +93,7 @@ fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
         let containers: Vec<_> = users.iter().filter_map(|id| engine.load(id).ok()).collect();
         let running = containers.iter().any(|container| container.state.status.is_active());
         let ended = containers.iter().map(|container| container.state.finished.max(container.state.started)).max();
-        let used = if running { ::engine::host::clock::now() } else { ended.unwrap_or(0).max(usage.changed) };
+        let used = if running { kernel::time::now() } else { ended.unwrap_or(0).max(usage.changed) };
         all.push(VolumeSeen {
             service: volume.labels.get(SERVICE).cloned().unwrap_or_default(),
             moved_to: volume.labels.get(MOVED).cloned(),

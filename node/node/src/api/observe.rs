@@ -96,7 +96,7 @@ async fn logs(fleet: &Fleet, call: &Call) -> Answer {
 /// because it would skip the lines until then.
 fn present() -> LineId {
     let mut id = LineId::default();
-    id.time = engine::host::clock::now();
+    id.time = kernel::time::now();
     id
 }
 
@@ -176,7 +176,7 @@ fn time(call: &Call, name: &str) -> Result<Option<Nanos>, Problem> {
             "{name}: expected a duration such as 15m, seconds since 1970, or an RFC 3339 time"
         ))
     };
-    call.text(name).map(|text| text::time::parse(text, engine::host::clock::now()).ok_or_else(invalid)).transpose()
+    call.text(name).map(|text| text::time::parse(text, kernel::time::now()).ok_or_else(invalid)).transpose()
 }
 
 /// Parses a duration such as `30s`, or a number of seconds.

@@ -123,7 +123,7 @@ pub(crate) async fn search(fleet: &Fleet, search: &Search, on: Option<&str>) -> 
 
 /// Returns the latest time that a peer's line can have.
 fn latest_time() -> Nanos {
-    shifted(engine::host::clock::now(), AHEAD_MAX_MS)
+    shifted(kernel::time::now(), AHEAD_MAX_MS)
 }
 
 /// Removes the lines after `latest`, which would come before those of all other nodes.
@@ -160,7 +160,7 @@ impl Follower {
     pub(crate) async fn start(fleet: &Fleet, asked: Search, on: Option<&str>) -> Result<(Answer, Self), FleetError> {
         let permit = fleet.follower_permit()?;
         let asked = Search { follow: true, ..asked };
-        let since = asked.after.map_or_else(engine::host::clock::now, |id| id.time).max(asked.since.unwrap_or(0));
+        let since = asked.after.map_or_else(kernel::time::now, |id| id.time).max(asked.since.unwrap_or(0));
         let mut answer = search(fleet, &asked, on).await?;
         let (on, cursors) = (on.map(str::to_owned), std::mem::take(&mut answer.cursors));
         // The cursors now decide which lines are new, even if a clock is set back.

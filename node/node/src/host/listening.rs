@@ -1,8 +1,8 @@
 //! Finds listening ports and their processes by reading `/proc`. Unlike a test connection, this
 //! leaves no trace in the application's log.
 
-use ::engine::host::network::{container_ports, forwarded_ports, is_resolver};
 use container::{HostPort, Protocol};
+use network::host::{container_ports, forwarded_ports, is_resolver};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -35,7 +35,7 @@ impl Rig {
     pub(super) fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let host = Host::open(&Roots::below(folder.path())).unwrap();
-        Self { host, start: engine::host::clock::now(), _folder: folder }
+        Self { host, start: kernel::time::now(), _folder: folder }
     }
 
     /// Creates a container whose log has up to `files` files of `max_size` bytes.

@@ -5,7 +5,7 @@ use crate::document::network::built_in_id;
 use container::Protocol;
 use engine::Container;
 use engine::container::record::Record;
-use engine::network::{Attachment, DEFAULT, Mode};
+use network::{Attachment, DEFAULT, Mode};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

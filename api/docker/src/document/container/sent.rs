@@ -7,8 +7,8 @@
 
 use super::types::{Config, HostConfig};
 use engine::container::record::Record;
-use engine::host::file::{self, Durable};
 use engine::{Container, Engine, EngineError};
+use kernel::file::{self, Durable};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -56,7 +56,7 @@ impl Sent {
         let mut host_config = select(json!(host), HOST_CONFIG);
         host_config["Mounts"].as_array_mut().into_iter().flatten().for_each(omit_zeros);
         if matches!(host.network_mode.as_str(), "" | "default") {
-            host_config["NetworkMode"] = engine::network::DEFAULT.into();
+            host_config["NetworkMode"] = network::DEFAULT.into();
         }
         // These values ask for a default or name a container. `inspect` shows what they became.
         host_config.retain(|field, value| match field.as_str() {

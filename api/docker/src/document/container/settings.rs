@@ -210,7 +210,7 @@ pub(super) fn host_config(record: &Record) -> HostSettings {
 
 /// Returns `HostConfig.NetworkMode`: the first network, or a mode such as `host`.
 pub(super) fn network_mode(record: &Record) -> &str {
-    record.config.networks.first().map_or(engine::network::DEFAULT, String::as_str)
+    record.config.networks.first().map_or(network::DEFAULT, String::as_str)
 }
 
 fn limits(limits: Limits) -> Resources {

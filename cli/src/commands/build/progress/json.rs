@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use builder::error::Diagnostic;
 use builder::progress::Outcome;
-use engine::host::clock::now;
+use kernel::time::now;
 use serde_json::{Value, json};
 use std::sync::LazyLock;
 use std::time::Instant;

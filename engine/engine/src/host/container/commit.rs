@@ -5,9 +5,9 @@ use super::{Container, Engine};
 use crate::container::image::{changed, overlay};
 use crate::container::record::Status;
 use crate::error::EngineError;
-use crate::host::clock::now;
 use image::change::Changes;
 use image::layer::diff::{self, Form};
+use kernel::time::now;
 use oci::config::{ExecutionConfig, History};
 use oci::manifest::{ImageManifest, media};
 use oci::{Digest, Reference};
@@ -77,7 +77,7 @@ impl Engine {
         let thaw = match self.freeze(container.id()) {
             // Pausing the container failed. Pausing needs a cgroup, and a rootless container may
             // have none. Commit without pausing, as rootless podman does.
-            Err(EngineError::Runtime { .. }) if crate::host::roots::rootless().is_some() => {
+            Err(EngineError::Runtime { .. }) if kernel::user::rootless().is_some() => {
                 return self.commit_frozen(&container, options);
             }
             frozen => frozen?,

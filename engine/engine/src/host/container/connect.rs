@@ -5,11 +5,11 @@ use super::{Container, Engine};
 use crate::container::check::mac_address;
 use crate::error::EngineError;
 use crate::host::monitor::client::{Client, ReplyOutcome};
-use crate::host::network::Networks;
-use crate::host::network::usernet;
 use crate::monitor::protocol::{Reply, Request};
-use crate::network::{Attach, Attachment, Mode};
 use container::{Endpoint, InterfaceSettings};
+use network::host::Networks;
+use network::host::usernet;
+use network::{Attach, Attachment, Mode};
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -282,7 +282,7 @@ impl Engine {
         let step = || EngineError::io(format!("copy to container {name}"));
         // Unpack into a private staging directory first, then copy that into the container.
         sweep_drafts(&container.data);
-        let draft = container.data.join(format!("{DRAFT}{:016x}", u64::from_be_bytes(crate::host::random::bytes())));
+        let draft = container.data.join(format!("{DRAFT}{:016x}", u64::from_be_bytes(kernel::random::bytes())));
         fs::create_dir(&draft).map_err(EngineError::io(format!("create {}", draft.display())))?;
         // Lock the staging directory, because a concurrent `cp` deletes unlocked staging
         // directories as leftovers. If ours is deleted before we lock it, this copy fails with an

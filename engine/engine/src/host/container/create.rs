@@ -7,13 +7,13 @@ use crate::container::check::{self, Processors};
 use crate::container::name;
 use crate::container::record::{RECORD_VERSION, Record, State};
 use crate::error::EngineError;
-use crate::host::clock::now;
-use crate::host::file::{self, Durable};
-use crate::host::network::usernet;
-use crate::host::random;
-use crate::network::Mode;
 use container::{ContainerConfig, MountKind};
 use image::store::label::Contexts;
+use kernel::file::{self, Durable};
+use kernel::random;
+use kernel::time::now;
+use network::Mode;
+use network::host::usernet;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -118,7 +118,7 @@ impl Engine {
     ) -> Result<String, EngineError> {
         let swept =
             || EngineError::Invalid("the new container was removed by a concurrent cleanup: try again".to_owned());
-        let lock = crate::host::monitor::lock::open(&data.join("lock")).map_err(|_| swept())?;
+        let lock = kernel::file::open_lock(&data.join("lock")).map_err(|_| swept())?;
         // Hold the container's lock until `record.json` is written. Other commands treat an
         // unlocked container without that file as the leftover of a killed `create`, and may delete
         // it or reuse its name.
@@ -210,7 +210,7 @@ impl Engine {
 
 /// Validates the configuration against this host and returns warnings for the user.
 fn check(config: &ContainerConfig) -> Result<Vec<String>, EngineError> {
-    let mut warnings = check::config(config, processors, crate::host::roots::rootless().is_some())?;
+    let mut warnings = check::config(config, processors, kernel::user::rootless().is_some())?;
     for mount in &config.mounts {
         if mount.kind == MountKind::Bind {
             super::labels::may_be_relabelled(mount, Path::new(&mount.source))?;

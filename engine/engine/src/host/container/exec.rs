@@ -16,10 +16,10 @@ use crate::container::account;
 use crate::container::record::Status;
 use crate::error::EngineError;
 use crate::host::monitor::client::{Client, ReplyOutcome};
-use crate::host::random;
 use crate::host::rootfs::{Program, Rootfs};
 use crate::host::terminal::holder::Holder;
 use crate::monitor::protocol::{Reply, Request};
+use kernel::random;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use oci::spec::{Process, Spec};
 use std::fs;
@@ -44,7 +44,7 @@ impl Engine {
     }
 
     fn exec_in(&self, container: &Container, options: &ExecOptions) -> Result<i32, EngineError> {
-        let spec: Spec = crate::host::file::load(&container.run.join("config.json"))?;
+        let spec: Spec = kernel::file::load(&container.run.join("config.json"))?;
         let size = crate::host::terminal::size().filter(|_| !options.detach);
         let process = self.exec_process(container, &spec, options, size)?;
         let exec_id = random::new_id();
@@ -56,7 +56,7 @@ impl Engine {
         happened(&format!("exec_create: {command}"), &[]);
         happened(&format!("exec_start: {command}"), &[]);
         let (folder, _held) = exec_folder(&container.run).map_err(EngineError::io("create the exec directory"))?;
-        let ended = crate::host::file::save(&folder.join("process.json"), &process, crate::host::file::Durable::No)
+        let ended = kernel::file::save(&folder.join("process.json"), &process, kernel::file::Durable::No)
             .map_err(EngineError::from)
             .and_then(|()| {
                 if options.tty {

@@ -158,7 +158,7 @@ impl Engine {
                 image::store::remove_tree(&request.dir.join(name)).map_err(io)?;
             }
         }
-        if crate::host::roots::rootless().is_none() {
+        if kernel::user::rootless().is_none() {
             let userns = self.user_namespace(container)?;
             let zero =
                 |map: &[LinuxIdMapping]| map.iter().find(|one| one.container_id == 0).map_or(0, |one| one.host_id);
@@ -242,7 +242,7 @@ impl Engine {
 
     /// Returns the size of the container's writable layer in bytes.
     pub fn written_bytes(&self, container: &Container) -> u64 {
-        self.upper(container).map_or(0, |upper| crate::host::file::folder_bytes(&upper))
+        self.upper(container).map_or(0, |upper| kernel::file::folder_bytes(&upper))
     }
 
     /// Returns the size of the writable layer and the total size including the image, in bytes.

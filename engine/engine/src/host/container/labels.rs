@@ -82,7 +82,7 @@ impl Engine {
 
     /// Warns once per boot if AppArmor or SELinux is enabled but not set up for containers.
     pub(super) fn hint_at_confinement(&self, config: &ContainerConfig, warnings: &mut Vec<String>) {
-        if config.privileged || crate::host::roots::rootless().is_some() {
+        if config.privileged || kernel::user::rootless().is_some() {
             return;
         }
         let asked = |key: &str| config.security_opt.iter().any(|text| text.starts_with(key));
@@ -134,7 +134,7 @@ fn options(config: &ContainerConfig) -> Vec<&str> {
 
 /// Reads a running container's SELinux labels from its `config.json`.
 fn running(container: &Container) -> Option<Labels> {
-    let spec: Spec = crate::host::file::load(&container.run.join("config.json")).ok()?;
+    let spec: Spec = kernel::file::load(&container.run.join("config.json")).ok()?;
     Some(Labels { process: spec.process?.selinux_label, files: spec.linux?.mount_label })
 }
 

@@ -7,20 +7,20 @@ use crate::container::check::mac_address;
 use crate::container::record::{State, Status};
 use crate::container::stop::stop_signal;
 use crate::error::EngineError;
-use crate::host::file::{self, Durable};
 use crate::host::monitor::client::Client;
 use crate::host::monitor::lock;
-use crate::host::netns;
-use crate::host::network::resolver::embedded;
-use crate::host::network::{loopback, reserve, settle, usernet};
-use crate::host::trace;
 use crate::monitor::protocol::{Reply, Request};
 use crate::monitor::{Join, PLAN_VERSION, Plan};
-use crate::network::usernet::{Wanted, attachment};
-use crate::network::{self, Attach, Attachment, Mode};
-use crate::process::ProcessId;
 use container::{ContainerConfig, Endpoint, LogConfig};
+use kernel::file::{self, Durable};
+use kernel::process::ProcessId;
 use kernel::process::spawn_orphan;
+use kernel::trace;
+use network::host::netns;
+use network::host::resolver::embedded;
+use network::host::{loopback, reserve, settle, usernet};
+use network::usernet::{Wanted, attachment};
+use network::{Attach, Attachment, Mode};
 use oci::spec::Spec;
 use std::fs;
 use std::io::{self, Read};
@@ -282,7 +282,7 @@ impl Engine {
             Mode::None => &Vec::new(),
             Mode::Networks(names) => names,
         };
-        crate::host::network::ProxyPorts::request(&self.roots.run, &self.ports(container).unwrap_or_default());
+        network::host::ProxyPorts::request(&self.roots.run, &self.ports(container).unwrap_or_default());
         let file = container.run.join("netns");
         let others = super::prepare::is_in_user_namespace() || !self.id_mappings(container)?.0.is_empty();
         let groups = others.then(|| super::prepare::ids_known("gid_map"));
@@ -459,9 +459,9 @@ impl Engine {
             ports: Vec::new(),
             forwards: Vec::new(),
             is_ephemeral: record.is_ephemeral(),
-            is_users: crate::host::roots::rootless().is_some(),
+            is_users: kernel::user::rootless().is_some(),
             networks: self.roots.run.join("networks"),
-            bridges: self.networks().uplink.map(|uplink| uplink.netns()).unwrap_or_default(),
+            bridges: self.networks().rootless_netns().unwrap_or_default(),
             joins: self.joins(config)?,
             takes_over: container.state.status == Status::Restarting,
             is_orphan: false,

@@ -5,8 +5,8 @@ use super::{Container, Engine};
 use crate::container::hosts;
 use crate::container::link::Link;
 use crate::error::EngineError;
-use crate::network::{Attachment, DEFAULT, Mode, split_link};
 use container::ContainerConfig;
+use network::{Attachment, DEFAULT, Mode, split_link};
 use std::fs;
 
 /// The subdirectory of a container's data that has an empty file for each container linking to it.
@@ -42,7 +42,7 @@ impl Engine {
     pub(super) fn update_links_to(&self, target: &Container) {
         for entry in fs::read_dir(target.data.join(LINKED)).into_iter().flatten().flatten() {
             let data = self.roots.container_data(&entry.file_name().to_string_lossy());
-            let attachments: Vec<Attachment> = crate::host::file::load(&data.join("network.json")).unwrap_or_default();
+            let attachments: Vec<Attachment> = kernel::file::load(&data.join("network.json")).unwrap_or_default();
             let (Some(own), Some(text)) = (attachments.first(), held(&data.join("hosts"))) else {
                 // The container has stopped, and registers again at its next start.
                 fs::remove_file(entry.path()).ok();

@@ -6,7 +6,7 @@ use crate::container::Summary;
 use crate::container::filter::{Filter, Lookup};
 use crate::error::EngineError;
 use crate::host::parallel;
-use crate::network::Attachment;
+use network::Attachment;
 use oci::Digest;
 use std::cmp::Reverse;
 use std::collections::HashSet;

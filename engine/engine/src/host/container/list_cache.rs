@@ -10,8 +10,8 @@
 use super::{Container, Engine};
 use crate::container::Filter;
 use crate::error::EngineError;
-use crate::host::clock::now;
 use crate::host::monitor::lock;
+use kernel::time::now;
 use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -5,9 +5,8 @@
 //! command that is still creating it.
 
 use crate::container::record::Record;
-use crate::error::FileError;
-use crate::host::file;
 use crate::host::record::lives;
+use kernel::file::{self, FileError};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs;
 use std::io::{self, Write};

@@ -2,9 +2,7 @@
 
 use super::{Container, Engine};
 use crate::container::record::{Record, State};
-use crate::error::{EngineError, FileError};
-use crate::host::clock::now;
-use crate::host::file::{self, Durable};
+use crate::error::EngineError;
 use crate::host::observe::kept::{self, DESCRIPTION, REMOVED, ROTATED};
 use crate::host::observe::machine::HostSampler;
 use crate::host::observe::{FOLDER, HOST_RING, RING, compaction, now_ms, ring};
@@ -12,6 +10,8 @@ use crate::observe::ring::RING_BYTES_MAX;
 use crate::observe::schedule::Schedule;
 use crate::observe::{ContainerPoint, DESCRIPTION_VERSION, Description, HostPoint, Kept};
 use crate::observe::{SETTINGS_TABLE, Settings, Setup};
+use kernel::file::{self, Durable, FileError};
+use kernel::time::now;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

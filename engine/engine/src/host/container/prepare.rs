@@ -9,11 +9,12 @@ use crate::container::record::Record;
 use crate::container::security::Security;
 use crate::container::selinux::Labels;
 use crate::error::EngineError;
+use crate::host::process;
 use crate::host::rootfs::{Program, Rootfs};
-use crate::host::{netns, process};
-use crate::network::Mode;
 use container::Device;
 use container::conversion::{self, Namespace, Resolved, capability};
+use network::Mode;
+use network::host::netns;
 use oci::spec::{LinuxDevice, LinuxDeviceCgroup, LinuxIdMapping, Mount, Spec};
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -56,7 +57,7 @@ impl Engine {
         let root = Rootfs::open(Path::new(&prepared.rootfs))
             .map_err(EngineError::io(format!("open the root file system {}", prepared.rootfs)))?;
         let kept = config.user.is_empty() && config.userns == "keep-id";
-        let own = kept.then(crate::host::roots::rootless).flatten().map(|user| format!("{user}:{}", keep_group(user)));
+        let own = kept.then(kernel::user::rootless).flatten().map(|user| format!("{user}:{}", keep_group(user)));
         let user_text = own.as_deref().unwrap_or_else(|| record.user());
         let read = |path: &str| root.text(path).map_err(EngineError::io(format!("read the image's {path}")));
         let mut account = account::resolve(user_text, &config.group_add, &read("/etc/passwd")?, &read("/etc/group")?)?;
@@ -139,7 +140,7 @@ impl Engine {
             oom_score_adj: config.oom_score_adj.or_else(default_oom_score),
             // In rootless mode without `--cgroup-parent`, leave the cgroup path empty. The OCI
             // runtime then picks a cgroup that the user is allowed to write to.
-            cgroups_path: match crate::host::roots::rootless() {
+            cgroups_path: match kernel::user::rootless() {
                 Some(_) if config.cgroup_parent.is_empty() => String::new(),
                 _ => self.cgroup_of(&container.record),
             },
@@ -158,7 +159,7 @@ impl Engine {
             // default ones when it created the network namespace. Remove them from the runtime
             // spec, unless the user gave them with `--sysctl`.
             let given = |name: &String| config.sysctls.contains_key(name);
-            linux.sysctl.retain(|name, _| given(name) || !crate::host::netns::DEFAULTS.contains(&name.as_str()));
+            linux.sysctl.retain(|name, _| given(name) || !network::host::netns::DEFAULTS.contains(&name.as_str()));
         }
         if own_users && ids_known("gid_map") == 1 {
             // The group `tty`, which owns the terminals in `/dev/pts`, does not exist.
@@ -304,7 +305,7 @@ impl Engine {
         match mode {
             "" | "host" => Ok((Vec::new(), Vec::new())),
             "keep-id" => {
-                let Some(user) = crate::host::roots::rootless() else {
+                let Some(user) = kernel::user::rootless() else {
                     return Err(EngineError::Invalid("--userns keep-id is for users other than root".to_owned()));
                 };
                 // `--userns keep-id`: give the user the same id inside the container as on the
@@ -320,7 +321,7 @@ impl Engine {
                 let group = keep_group(user);
                 Ok((keep(user, ids_known("uid_map")), keep(group, ids_known("gid_map"))))
             }
-            "auto" if crate::host::roots::rootless().is_some() => {
+            "auto" if kernel::user::rootless().is_some() => {
                 Err(EngineError::Invalid("--userns auto needs root: in rootless mode, use keep-id or host".to_owned()))
             }
             "auto" => {
@@ -352,11 +353,7 @@ impl Engine {
     /// Returns the host id of the container's root user if the container uses id-mapped mounts, and
     /// 0 otherwise.
     pub(super) fn mapped_from(&self, container: &Container) -> u32 {
-        if crate::host::roots::rootless().is_some() || self.is_shifted(container) {
-            0
-        } else {
-            self.first_id(container)
-        }
+        if kernel::user::rootless().is_some() || self.is_shifted(container) { 0 } else { self.first_id(container) }
     }
 }
 
@@ -364,13 +361,13 @@ impl Engine {
 /// avoid the OOM killer, and the container must not inherit that score. Returns `None` in rootless
 /// mode, where the monitor cannot lower its score.
 fn default_oom_score() -> Option<i32> {
-    crate::host::roots::rootless().map_or_else(process::default_oom_score, |_| None)
+    kernel::user::rootless().map_or_else(process::default_oom_score, |_| None)
 }
 
 /// In rootless mode, removes the primary group from the supplementary groups, because `setgroups`
 /// may be denied.
 pub(super) fn own_groups(user: &mut oci::spec::User) {
-    if crate::host::roots::rootless().is_some() {
+    if kernel::user::rootless().is_some() {
         let own = user.gid;
         user.additional_gids.retain(|group| *group != own);
     }
@@ -406,7 +403,7 @@ pub(super) fn ids_known(map: &str) -> u32 {
 /// Returns true in rootless mode, and for the root user of a container with a user namespace.
 pub(super) fn is_in_user_namespace() -> bool {
     static IS_INSIDE: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-    *IS_INSIDE.get_or_init(|| crate::host::roots::rootless().is_some() || ids_known("uid_map") < u32::MAX)
+    *IS_INSIDE.get_or_init(|| kernel::user::rootless().is_some() || ids_known("uid_map") < u32::MAX)
 }
 
 /// Returns the host gid that is mapped to gid 0 in this namespace, falling back to `user`.

@@ -25,7 +25,7 @@ impl Engine {
             match filter.strip_prefix("until=") {
                 Some(text) => {
                     let invalid = || EngineError::Invalid(format!("filter until={text}: invalid time"));
-                    let time = clock::parse_local(text, clock::now()).ok_or_else(invalid)?;
+                    let time = clock::parse_local(text, kernel::time::now()).ok_or_else(invalid)?;
                     until = until.into_iter().chain([time]).min();
                 }
                 None => rest.push(filter.clone()),

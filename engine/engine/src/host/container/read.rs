@@ -60,7 +60,7 @@ impl Engine {
 
     /// Returns the host PIDs of a container's processes.
     pub fn processes(&self, container: &Container) -> Vec<i32> {
-        if crate::host::roots::rootless().is_some() {
+        if kernel::user::rootless().is_some() {
             // A rootless container may have no cgroup, so list the descendants of its init process.
             return descendants(container.state.process.pid);
         }
@@ -89,7 +89,7 @@ impl Engine {
         if locked.is_active() {
             let networks = self.networks();
             let attachments = self.attachments(&locked.container);
-            let has_names = |attachment: &&crate::network::Attachment| !crate::network::usernet::is_one(attachment);
+            let has_names = |attachment: &&network::Attachment| !network::usernet::is_one(attachment);
             attachments.iter().filter(has_names).try_for_each(|attachment| networks.rename(attachment, new))?;
         }
         if let Ok(mut client) = Client::connect(&locked.container.run) {
@@ -144,7 +144,7 @@ impl Engine {
 
     fn runtime_update(&self, container: &Container, resources: &oci::spec::LinuxResources) -> Result<(), EngineError> {
         let file = container.run.join("resources.json");
-        crate::host::file::save(&file, resources, crate::host::file::Durable::No)?;
+        kernel::file::save(&file, resources, kernel::file::Durable::No)?;
         let output = std::process::Command::new(self.runtime()?)
             .arg("--root")
             .arg(self.roots.runtime())
@@ -271,13 +271,13 @@ fn descendants(first: i32) -> Vec<i32> {
 /// file when it restarts the container, so the old limits would otherwise come back.
 fn keep_for_restarts(container: &Container, changed: oci::spec::LinuxResources) -> Result<(), EngineError> {
     let path = container.run.join("config.json");
-    let mut spec: oci::spec::Spec = crate::host::file::load(&path)?;
+    let mut spec: oci::spec::Spec = kernel::file::load(&path)?;
     let own = spec.linux.get_or_insert_default().resources.get_or_insert_default();
     own.memory = changed.memory.or_else(|| own.memory.take());
     own.cpu = changed.cpu.or_else(|| own.cpu.take());
     own.pids = changed.pids.or_else(|| own.pids.take());
     own.block_io = changed.block_io.or_else(|| own.block_io.take());
-    Ok(crate::host::file::save(&path, &spec, crate::host::file::Durable::No)?)
+    Ok(kernel::file::save(&path, &spec, kernel::file::Durable::No)?)
 }
 
 #[cfg(test)]

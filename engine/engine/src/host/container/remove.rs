@@ -4,12 +4,12 @@
 use super::{Container, Engine, Locked, mounts};
 use crate::container::record::{State, Status};
 use crate::error::EngineError;
-use crate::host::file::{self, Durable};
-use crate::host::netns;
-use crate::host::network::{absent, usernet};
 use crate::host::record::{UNSAVED, is_recorded};
-use crate::network::Mode;
 use image::store::remove_tree;
+use kernel::file::{self, Durable, absent};
+use network::Mode;
+use network::host::netns;
+use network::host::usernet;
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MntFlags, umount2};
 use std::fs;
@@ -58,7 +58,7 @@ impl Engine {
     /// Detaches the container from all its networks. If a detach fails, that network stays listed
     /// in `network.json` so that a later cleanup can retry it.
     fn disconnect_all(&self, container: &Container, keep: &mut dyn FnMut(Result<(), EngineError>)) {
-        if crate::host::roots::rootless().is_some() {
+        if kernel::user::rootless().is_some() {
             usernet::stop(&container.run);
         }
         let networks = self.networks();
@@ -66,7 +66,7 @@ impl Engine {
         let mut attachments = self.attachments(container);
         // Skip the attachment for pasta or slirp4netns (rootless networking). Stopping that helper
         // process above has already disconnected the container.
-        attachments.retain(|attachment| !crate::network::usernet::is_one(attachment));
+        attachments.retain(|attachment| !network::usernet::is_one(attachment));
         let mut left = Vec::new();
         for attachment in &attachments {
             let detached = if container.record.is_ephemeral() && !container.run.join(super::launch::JOINED).exists() {

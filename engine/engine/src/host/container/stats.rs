@@ -4,8 +4,8 @@ use super::{Container, Engine};
 use crate::host::cgroup;
 use crate::host::cgroup::counters::Counters;
 use crate::host::cgroup::limits::{Limits, Tasks};
-use crate::network::Mode;
 use crate::observe::parse;
+use network::Mode;
 use std::fs;
 use text::time::Nanos;
 
@@ -63,7 +63,7 @@ impl Engine {
         let (host_cpu_ns, host_cpus) = host_cpu(&fs::read_to_string("/proc/stat").unwrap_or_default());
         let is_on_host = matches!(Mode::parse(&container.record.config.networks), Ok(Mode::Host));
         Sample {
-            time: crate::host::clock::now(),
+            time: kernel::time::now(),
             counters: Counters::read(&self.actual_cgroup(container)),
             interfaces: if is_on_host { Vec::new() } else { interfaces_of(container) },
             host_cpu_ns,

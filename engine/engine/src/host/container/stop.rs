@@ -235,8 +235,8 @@ impl Engine {
         state.status = Status::Exited;
         state.stopped_by_hand = true;
         state.exit_code = exit_code;
-        state.finished = crate::host::clock::now();
-        state.save(&container.data, &container.run, crate::host::file::Durable::Named)?;
+        state.finished = kernel::time::now();
+        state.save(&container.data, &container.run, kernel::file::Durable::Named)?;
         Ok(())
     }
 
@@ -430,7 +430,7 @@ impl Engine {
             // dead, so save the status here.
             let status = if paused { Status::Paused } else { Status::Running };
             let state = State { status, ..container.state.clone() };
-            return Ok(state.save(&container.data, &container.run, crate::host::file::Durable::No)?);
+            return Ok(state.save(&container.data, &container.run, kernel::file::Durable::No)?);
         }
         let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         let mut client = Client::connect(&container.run).map_err(speak())?;

@@ -9,8 +9,8 @@
 //! leaves incomplete JSON, which counts as an empty cache.
 
 use crate::container::{Container, Summary};
-use crate::host::clock::now;
 use crate::roots::Roots;
+use kernel::time::now;
 use nix::fcntl::{AtFlags, Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;

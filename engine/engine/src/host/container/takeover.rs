@@ -7,8 +7,8 @@
 use super::{Engine, Locked};
 use crate::container::record::{State, Status};
 use crate::error::EngineError;
-use crate::host::clock::now;
-use crate::host::file::Durable;
+use kernel::file::Durable;
+use kernel::time::now;
 
 /// The exit code recorded for a container whose real exit code was lost because its monitor process
 /// was killed. It is non-zero, so that the `on-failure` policy restarts the container.

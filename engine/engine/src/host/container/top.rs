@@ -135,7 +135,7 @@ impl Process {
             }
             "stime" | "start" => {
                 let age = self.age(HERTZ);
-                let time = text::time::rfc3339(crate::host::clock::now().saturating_sub(age * 1_000_000_000));
+                let time = text::time::rfc3339(kernel::time::now().saturating_sub(age * 1_000_000_000));
                 time.get(11..16).unwrap_or_default().to_owned()
             }
             "tty" | "tt" => {

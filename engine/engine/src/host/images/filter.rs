@@ -37,7 +37,7 @@ impl ImageFilter {
                 "before" => filter.before = Some(created(&store.config(&store.find(value)?)?)),
                 "since" => filter.since = Some(created(&store.config(&store.find(value)?)?)),
                 "until" => {
-                    let until = clock::parse_local(value, clock::now());
+                    let until = clock::parse_local(value, kernel::time::now());
                     let until = until.ok_or_else(|| FilterError::value(key, value, TIME))?;
                     filter.before = filter.before.into_iter().chain([until]).min();
                 }

@@ -1,6 +1,5 @@
 //! The size, creation time and build history of a stored image.
 
-use crate::host::clock;
 use image::{ImageRecord, Store, StoreError};
 use oci::Digest;
 use oci::config::{History, ImageConfig};
@@ -44,5 +43,5 @@ pub fn created(config: &ImageConfig) -> Nanos {
 /// Parses the `created` field of an image config or of a build step. Returns 0 if it is missing or
 /// invalid.
 pub fn parse_created(text: Option<&str>) -> Nanos {
-    text.and_then(|text| time::parse(text, clock::now())).unwrap_or(0)
+    text.and_then(|text| time::parse(text, kernel::time::now())).unwrap_or(0)
 }

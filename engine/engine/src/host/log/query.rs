@@ -1,9 +1,9 @@
 //! `logs`: reads a container's log files oldest first, with time filters, `--tail` and `--follow`.
 
 use super::{rotate, tailing};
-use crate::host::clock::now;
 use crate::log::{Decode, Entry, Follow, Joiner, Kept, Part, Position, Query, QueryError, decoder, file};
 use container::LogConfig;
+use kernel::time::now;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};

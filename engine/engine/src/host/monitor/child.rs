@@ -2,10 +2,10 @@
 //! terminal, and reaps it.
 
 use crate::container::record::State;
-use crate::host::file;
-use crate::host::netns;
 use crate::monitor::{Join, Plan};
-use crate::process::ProcessId;
+use kernel::file;
+use kernel::process::ProcessId;
+use network::host::netns;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -186,7 +186,7 @@ fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
 /// exit code is derived from it.
 fn explain(log: &Path, stderr: Option<&OwnedFd>) -> StartError {
     let mut text = String::new();
-    if let Ok(bytes) = crate::host::file::read(log, crate::host::file::DOCUMENT_BYTES_MAX) {
+    if let Ok(bytes) = kernel::file::read(log, kernel::file::DOCUMENT_BYTES_MAX) {
         for line in bytes.split(|&byte| byte == b'\n') {
             let Ok(line) = serde_json::from_slice::<LogLine>(line) else { continue };
             if line.level == "error" || line.level == "fatal" {

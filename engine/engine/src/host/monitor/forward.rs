@@ -4,11 +4,11 @@
 //! The proxy runs on monitor threads that sleep while idle, each with its own descriptor table.
 //! Connections, UDP clients and buffers are all bounded.
 
-use crate::host::network::reserve;
-use crate::host::network::resolver::redirect::only_resolvers_have;
-use crate::network::publish::Forward;
-use crate::network::{Error, Step};
 use container::Protocol;
+use network::host::reserve;
+use network::host::resolver::redirect::only_resolvers_have;
+use network::publish::Forward;
+use network::{Error, Step};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{

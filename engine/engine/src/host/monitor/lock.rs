@@ -10,7 +10,7 @@
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,13 +21,8 @@ const LOOK: Duration = Duration::from_millis(2);
 
 /// Tries to take the monitor lock in `run`. Returns `None` if it is already held.
 pub fn take(run: &Path) -> io::Result<Option<File>> {
-    let file = open(&run.join(LOCK))?;
+    let file = kernel::file::open_lock(&run.join(LOCK))?;
     Ok(try_lock(&file)?.then_some(file))
-}
-
-/// Opens or creates a file for [`try_lock`].
-pub(crate) fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
 }
 
 /// Locks a file until its last descriptor is closed. Returns false if it is already locked.

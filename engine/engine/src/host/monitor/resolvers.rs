@@ -4,11 +4,11 @@
 //! resolver at the same time. Each waits for a different delay, so that only the first one has to
 //! restart the resolver.
 
-use crate::host::file;
-use crate::host::network::resolver;
 use crate::monitor::Plan;
-use crate::network::{Attachment, usernet};
+use kernel::file;
 use kernel::netlink::in_namespace;
+use network::host::resolver;
+use network::{Attachment, usernet};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

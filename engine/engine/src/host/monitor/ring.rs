@@ -8,11 +8,11 @@
 
 use super::lock;
 use crate::container::record::State;
-use crate::host::file;
 use crate::monitor::Plan;
 use crate::monitor::protocol::{Request, SOCKET, VERSION, put_control};
 use crate::monitor::ring::{Direction, step};
-use crate::process::ProcessId;
+use kernel::file;
+use kernel::process::ProcessId;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, UnixAddr, connect, send, socket};
 use std::fs;
 use std::io;

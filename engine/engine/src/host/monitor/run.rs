@@ -19,18 +19,18 @@ use super::resolvers::Resolvers;
 use super::ring::Ring;
 use super::sampler::{self, Sampler};
 use crate::container::record::{STATE_VERSION, State};
-use crate::host::clock::now;
 use crate::host::events;
-use crate::host::file;
 use crate::host::log::Writer;
-use crate::host::network::{Reservation, reserve, reserve_but};
 use crate::log::{Origin, Stream};
 use crate::monitor::core::{Action, ClientId, Config, Core, Durable, Event, Now};
 use crate::monitor::protocol::{Reply, Request, SOCKET};
 use crate::monitor::{PLAN_VERSION, Plan};
-use crate::network::Attachment;
-use crate::process::ProcessId;
 use execs::Execs;
+use kernel::file;
+use kernel::process::ProcessId;
+use kernel::time::now;
+use network::Attachment;
+use network::host::{Reservation, reserve, reserve_but};
 use probe::{Leftovers, Probe};
 use std::fs;
 use std::io;
@@ -61,7 +61,7 @@ pub enum MonitorError {
     },
     /// `monitor.json` or `state.json` cannot be read.
     #[error(transparent)]
-    Plan(#[from] crate::error::FileError),
+    Plan(#[from] kernel::file::FileError),
     /// `monitor.json` has an unsupported version.
     #[error("monitor.json has version {version}, this shoal-monitor supports {PLAN_VERSION}")]
     Version { version: u32 },
@@ -485,7 +485,7 @@ impl Monitor {
 
     /// Starts proxies for the ports that need them, and reserves the other published ports so that
     /// no host program binds them.
-    fn hold_ports(&self) -> Result<(Reservation, Vec<ProxyThread>), crate::network::Error> {
+    fn hold_ports(&self) -> Result<(Reservation, Vec<ProxyThread>), network::Error> {
         let carrying = forward::lead(&self.plan.forwards, self.plan.is_users.then_some(Path::new("netns")))?;
         let led = &self.plan.forwards[..self.plan.forwards.len().min(FORWARDS_MAX)];
         let held = reserve_but(&self.plan.ports, |address, port| {
@@ -497,7 +497,7 @@ impl Monitor {
 
     /// Updates port reservations and proxies after a network change. Leaves out the ports that a
     /// host program has taken, and returns their errors.
-    fn ports_anew(&mut self) -> Vec<crate::network::Error> {
+    fn ports_anew(&mut self) -> Vec<network::Error> {
         let attachments: Vec<Attachment> = file::load(&self.plan.data.join("network.json")).unwrap_or_default();
         let former = (self.plan.ports.clone(), self.plan.forwards.clone());
         self.plan.take_ports(&attachments);

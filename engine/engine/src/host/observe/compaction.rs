@@ -25,7 +25,7 @@ const NICE: i32 = 19;
 /// Never blocks. The caller must reap the returned process.
 pub(crate) fn start_if_due(setup: &Setup, added: u64) -> Option<Child> {
     let folder = setup.data.join(FOLDER);
-    let open = || lock::open(&folder.join(BACKLOG));
+    let open = || kernel::file::open_lock(&folder.join(BACKLOG));
     let file = open().or_else(|_| create_private(&folder).and_then(|()| open())).ok()?;
     let time_ms = now_ms();
     let stored = load(&file);
@@ -49,7 +49,7 @@ pub(crate) fn start_if_due(setup: &Setup, added: u64) -> Option<Child> {
 /// (`data/observe`) started.
 #[cfg(feature = "client")]
 pub(crate) fn take_backlog(folder: &std::path::Path, settings: &Settings) -> bool {
-    let Ok(file) = lock::open(&folder.join(BACKLOG)) else { return false };
+    let Ok(file) = kernel::file::open_lock(&folder.join(BACKLOG)) else { return false };
     let large = load(&file).filter(|backlog| backlog.bytes >= bytes_max(settings));
     large.map(|backlog| save(&file, Backlog { bytes: 0, ..backlog })).is_some()
 }

@@ -4,9 +4,9 @@
 //! while the disk is almost full, or while too much waits for a compaction.
 
 use super::{FOLDER, RING, compaction, create_private, machine, ring};
-use crate::host::clock::now;
-use crate::host::file::{self, Durable};
 use crate::observe::{ContainerPoint, Description, Kept, Setup};
+use kernel::file::{self, Durable};
+use kernel::time::now;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

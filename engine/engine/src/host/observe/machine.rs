@@ -98,7 +98,7 @@ impl HostSampler {
 
     fn take_over(&mut self, run: &Path) {
         if self.lock.is_none() {
-            self.lock = lock::open(&run.join(LOCK)).ok();
+            self.lock = kernel::file::open_lock(&run.join(LOCK)).ok();
         }
         if !self.lock.as_ref().is_some_and(|file| lock::try_lock(file).unwrap_or(false)) {
             return;

@@ -1,8 +1,8 @@
 //! Appends samples to a ring file and reads them back. The format is in `observe/ring.rs`.
 
-use crate::host::file;
 use crate::observe::ring::{self, RING_BYTES_MAX, SLOT_BYTES_MAX};
 use crate::observe::{Field, Point};
+use kernel::file;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;

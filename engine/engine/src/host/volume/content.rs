@@ -253,7 +253,7 @@ impl Volumes {
             return self.finish_retiring(name, to).map(|()| name.to_owned());
         }
         let lock = self.lock(name)?;
-        let day = rfc3339(crate::host::clock::now());
+        let day = rfc3339(kernel::time::now());
         let first = format!("{name}{RETIRED}{}", day.get(..10).unwrap_or("earlier"));
         let next = |number: usize| if number == 1 { first.clone() } else { format!("{first}-{number}") };
         let free = (1..=MOVES_MAX).map(next).find(|new| !self.data.join(new).exists());
@@ -271,7 +271,7 @@ impl Volumes {
         // Clear the list of containers that use this volume. They refer to it by its old name, so
         // they no longer use the renamed copy.
         let _ = fs::remove_dir_all(self.data.join(name).join("users"));
-        self.label(name, MOVED_AT, &(crate::host::clock::now() / 1_000_000).to_string())?;
+        self.label(name, MOVED_AT, &(kernel::time::now() / 1_000_000).to_string())?;
         self.label(name, MOVED, to)?;
         self.set_leaving(name, None)
     }

@@ -2,8 +2,8 @@
 
 use crate::container::health::Entry;
 use crate::monitor::protocol::Reply;
-use crate::process::ProcessId;
 use container::{HealthCheck, RestartPolicy};
+use kernel::process::ProcessId;
 use std::time::{Duration, Instant};
 use text::time::Nanos;
 

@@ -5,8 +5,8 @@
 use super::Monitor;
 use super::probe_scope::ProbeScope;
 use crate::container::health;
-use crate::host::clock::now;
 use crate::monitor::core::Event;
+use kernel::time::now;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
@@ -106,7 +106,7 @@ impl Monitor {
         command.stdin(Stdio::null()).stdout(Stdio::from(write)).stderr(Stdio::from(also));
         let child = command.args(inside.arguments(&self.plan.id, &argv).map_err(io::Error::other)?).spawn()?;
         let handle = kernel::process::pidfd_open(i32::try_from(child.id()).map_err(io::Error::other)?)?;
-        let id = crate::host::random::new_id();
+        let id = kernel::random::new_id();
         for action in ["exec_create", "exec_start"] {
             self.event(&format!("{action}: {}", argv.join(" ")), &[("execID", id.clone())]);
         }

@@ -4,11 +4,10 @@
 //! unable to create one. The probe is then given a unique `RLIMIT_LOCKS` value instead, and its
 //! descendants are recognised by having inherited that value.
 
-use crate::error::FileError;
 use crate::host::cgroup;
-use crate::host::file::{self, Durable};
 use crate::monitor::probe::{GROUP, PLAIN_V1, home, mark, marked};
-use crate::process::ProcessId;
+use kernel::file::{self, Durable, FileError};
+use kernel::process::ProcessId;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;

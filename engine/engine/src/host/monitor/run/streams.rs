@@ -2,11 +2,11 @@
 //! container. I/O is non-blocking, and a slow reader applies backpressure.
 
 use super::Monitor;
-use crate::host::clock::now;
 use crate::host::monitor::connection::Connection;
 use crate::log::{Lines, Stream};
 use crate::monitor::core::Event;
 use crate::monitor::protocol::Kind;
+use kernel::time::now;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs;
 use std::io::Write;

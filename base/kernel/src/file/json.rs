@@ -1,0 +1,107 @@
+//! JSON files with atomic replacement and size-limited reads.
+
+use super::{Durable, is_full, replace};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Maximum size of a JSON file. Records take a few kilobytes, so a larger file is corrupt or
+/// malicious.
+pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+
+/// Size of the first read. A typical record is about 2 KB.
+const FIRST_READ_BYTES: usize = 8 * 1024;
+
+/// An error reading or writing a state file.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// A file operation failed.
+    #[error("{step} {}", path.display())]
+    Io {
+        /// The operation that failed, such as `read`.
+        step: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
+    /// The file is not JSON of the expected format.
+    #[error("read {}: it is damaged or of a newer version", path.display())]
+    Malformed { path: PathBuf, source: serde_json::Error },
+}
+
+impl FileError {
+    /// Returns a closure for `map_err` that wraps an I/O error with the failed `step` and its
+    /// `path`.
+    pub fn io(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        let path = path.to_owned();
+        move |source| Self::Io { step, path, source }
+    }
+
+    /// Returns whether the disk is full.
+    pub fn is_full(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if is_full(source))
+    }
+
+    /// Returns whether the file does not exist.
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
+    }
+}
+
+/// Atomically replaces the file at `path` with `document` as JSON.
+pub fn save<T: Serialize>(path: &Path, document: &T, durable: Durable) -> Result<(), FileError> {
+    let text = serde_json::to_vec(document).map_err(|source| FileError::Malformed { path: path.to_owned(), source })?;
+    if text.len() as u64 > DOCUMENT_BYTES_MAX {
+        // Refuse to write a file that is too large for `load` to read back.
+        return Err(FileError::io("write", path)(io::Error::other(format!("larger than {DOCUMENT_BYTES_MAX} bytes"))));
+    }
+    replace(path, &text, durable).map_err(FileError::io("write", path))
+}
+
+/// Writes a file, or the entries of a directory, to the disk.
+pub fn sync(path: &Path) -> Result<(), FileError> {
+    fs::File::open(path).and_then(|file| file.sync_all()).map_err(FileError::io("sync", path))
+}
+
+/// Reads and parses a JSON file.
+pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
+    parse(path, &read(path, DOCUMENT_BYTES_MAX)?)
+}
+
+/// Like [`load`], but reports an empty file as missing. A power failure can empty a file that was
+/// saved without a sync.
+pub fn load_unsynced<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
+    let bytes = read(path, DOCUMENT_BYTES_MAX)?;
+    if bytes.is_empty() {
+        return Err(FileError::io("read", path)(io::Error::new(io::ErrorKind::NotFound, "the file is empty")));
+    }
+    parse(path, &bytes)
+}
+
+fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, FileError> {
+    serde_json::from_slice(bytes).map_err(|source| FileError::Malformed { path: path.to_owned(), source })
+}
+
+/// Reads at most `max` bytes of a file; a larger one is an error.
+pub fn read(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
+    use std::io::Read;
+    // Start with a buffer large enough to read a typical file in one system call. This speeds up
+    // `ps`, because it may read thousands of files.
+    let mut first = [0; FIRST_READ_BYTES];
+    let mut file = fs::File::open(path).map_err(FileError::io("open", path))?;
+    let count = loop {
+        match file.read(&mut first) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            other => break other.map_err(FileError::io("read", path))?,
+        }
+    };
+    let mut bytes = first[..count].to_vec();
+    if count == FIRST_READ_BYTES {
+        file.take(max + 1 - count as u64).read_to_end(&mut bytes).map_err(FileError::io("read", path))?;
+    }
+    if bytes.len() as u64 > max {
+        return Err(FileError::io("read", path)(io::Error::other("file exceeds the size limit")));
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,186 @@
+//! Manages container networks on the host: records, interfaces, addresses and firewall entries.
+//! There is no daemon; each process sets up the networks it needs.
+//!
+//! Each network's configuration is stored in `data/networks/NAME/network.json`. Runtime state is
+//! stored in `run/networks/ID` and is lost on reboot. It consists of the IP address leases, one
+//! file per attached container, and the files of the network's DNS resolver.
+
+mod addresses;
+pub(crate) mod attach;
+mod firewall;
+mod interface;
+mod ipam;
+pub mod netns;
+mod overlay;
+mod proxy;
+mod record;
+pub mod reserve;
+pub mod resolver;
+mod services;
+mod sources;
+mod uplink;
+pub mod usernet;
+
+pub use addresses::host_addresses;
+pub use attach::{Reservation, loopback, reserve, reserve_but, settle};
+pub use firewall::container_ports;
+pub use overlay::{Overlay, end_connections, forwarded_ports};
+pub use proxy::ProxyPorts;
+pub use resolver::main as resolver_main;
+pub use resolver::redirect::is_resolver;
+
+use crate::{Error, FURTHER, FURTHER_VERSION, Member, Network, ServiceNames, SharedNetworks, Step, plan};
+use kernel::file::absent;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use uplink::Uplink;
+
+/// Handle to all container networks of one engine, identified by its data and runtime directories.
+#[derive(Debug, Clone)]
+pub struct Networks {
+    pub(crate) data: PathBuf,
+    pub(crate) run: PathBuf,
+    pub(crate) containers: PathBuf,
+    /// Distinguishes the data directory of a container from the leftovers of a killed command.
+    container_exists: fn(&Path) -> bool,
+    /// Offset at which the search for a free subnet starts. It is a hash of the data directory's
+    /// path, so that two engines on one host tend to pick different subnets. It is 0 for
+    /// `/var/lib/shoal`.
+    pub(crate) salt: u64,
+    /// In rootless mode, the separate network namespace in which the networks' bridges are created.
+    /// `None` when running as root.
+    uplink: Option<Uplink>,
+}
+
+impl Networks {
+    /// Returns a handle to the networks under an engine's data and run directories, without reading
+    /// or creating any. `container_exists` receives a container's data directory.
+    pub fn new(data: &Path, run: &Path, container_exists: fn(&Path) -> bool) -> Self {
+        let salt = if data == Path::new("/var/lib/shoal") { 0 } else { plan::spread(&[&data.to_string_lossy()]) };
+        Self {
+            data: data.join("networks"),
+            run: run.join("networks"),
+            containers: data.join("containers"),
+            container_exists,
+            salt,
+            uplink: kernel::user::rootless().map(|_| Uplink::below(run)),
+        }
+    }
+
+    /// Returns the path of the network namespace that holds the bridges in rootless mode.
+    pub fn rootless_netns(&self) -> Option<PathBuf> {
+        self.uplink.as_ref().map(Uplink::netns)
+    }
+
+    /// Runs `work` in the network namespace that holds the bridges. In rootless mode, creates that
+    /// namespace if needed.
+    pub(crate) fn make<T: Send>(&self, work: impl FnOnce() -> Result<T, Error> + Send) -> Result<T, Error> {
+        let Some(uplink) = &self.uplink else { return work() };
+        let _held = uplink.open()?;
+        uplink.within(work)
+    }
+
+    /// Runs the cleanup function `work` in the network namespace that holds the bridges. If the
+    /// rootless namespace no longer exists, there is nothing to clean up and `work` is skipped.
+    pub(crate) fn undo(&self, work: impl FnOnce() -> Result<(), Error> + Send) -> Result<(), Error> {
+        match &self.uplink {
+            None => work(),
+            Some(uplink) if uplink.is_present() => uplink.within(work),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Starts the network's DNS resolver unless it is already running.
+    pub(crate) fn resolve(&self, network: &Network) -> Result<(), Error> {
+        let beyond = self.uplink.as_ref().and_then(Uplink::nameserver);
+        resolver::ensure(network, &self.run_folder(&network.id), beyond)
+    }
+
+    /// Returns a network's runtime directory. It holds the IP address leases, one file per attached
+    /// container, and the DNS resolver's state.
+    pub(crate) fn run_folder(&self, network_id: &str) -> PathBuf {
+        self.run.join(network_id)
+    }
+
+    pub(crate) fn leases(&self, network_id: &str) -> ipam::Leases {
+        ipam::Leases::new(&self.run_folder(network_id), &self.containers)
+    }
+
+    /// Returns the containers attached to a network, sorted by id.
+    pub fn members(&self, network: &Network) -> Result<Vec<Member>, Error> {
+        record::members(&self.run_folder(&network.id))
+    }
+}
+
+impl Networks {
+    /// Creates the network's bridge if it is missing, and enables forwarding for it.
+    pub fn prepare(&self, network: &Network) -> Result<(), Error> {
+        attach::make_present(network, &self.run)
+    }
+
+    /// Creates a network's bridge and starts its DNS resolver. The resolver then keeps running even
+    /// when no container is attached, until [`Networks::let_go`] is called.
+    ///
+    /// Calling this again is cheap. It restarts the resolver if the resolver has died or belongs to
+    /// a different version of shoal.
+    pub fn keep(&self, network: &Network) -> Result<(), Error> {
+        let folder = self.run_folder(&network.id);
+        // Lock the network so that it cannot be removed while we set up its bridge and DNS
+        // resolver.
+        let _held = self.hold(network)?;
+        self.prepare(network)?;
+        let write = || -> io::Result<()> {
+            fs::create_dir_all(folder.join("members"))?;
+            let kept = folder.join(resolver::KEPT);
+            if kept.exists() { Ok(()) } else { fs::write(kept, b"") }
+        };
+        write().step(|| format!("keep network {}", network.name))?;
+        resolver::end_outdated(&folder);
+        if network.has_names() { self.resolve(network) } else { Ok(()) }
+    }
+
+    /// Reverses [`Networks::keep`], so that the resolver exits once no container is attached.
+    pub fn let_go(&self, network: &Network) -> Result<(), Error> {
+        let kept = self.run_folder(&network.id).join(resolver::KEPT);
+        absent(fs::remove_file(&kept)).map(|_| ()).step(|| format!("remove {}", kept.display()))
+    }
+
+    /// Returns true if [`Networks::keep`] has told the network's DNS resolver to keep running
+    /// without containers.
+    pub fn is_kept(&self, network: &Network) -> bool {
+        self.run_folder(&network.id).join(resolver::KEPT).exists()
+    }
+
+    /// Replaces the cluster service names that a network's DNS resolver serves. The change applies
+    /// from the next query.
+    ///
+    /// `names` maps each service name to its addresses. A name with no addresses gets an empty
+    /// reply instead of NXDOMAIN.
+    ///
+    /// `stacks` maps a service name to the DNS domain of its stack. `shared` lists the services
+    /// that know each other's short names across stacks.
+    pub fn set_names(
+        &self,
+        network: &Network,
+        names: &BTreeMap<String, Vec<IpAddr>>,
+        stacks: &BTreeMap<String, String>,
+        shared: &SharedNetworks,
+    ) -> Result<(), Error> {
+        let folder = self.run_folder(&network.id);
+        let further = ServiceNames {
+            version: FURTHER_VERSION,
+            names: names.clone().into_iter().collect(),
+            stacks: stacks.clone().into_iter().collect(),
+            shared: shared.clone(),
+        };
+        let path = folder.join(FURTHER);
+        let write = || -> io::Result<()> {
+            fs::create_dir_all(&folder)?;
+            resolver::share(&self.run, &path, &serde_json::to_vec(&further)?)
+        };
+        write().step(|| format!("write the names of network {}", network.name))
+    }
+}

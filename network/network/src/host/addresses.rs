@@ -1,0 +1,79 @@
+//! Lists the addresses that this host uses to talk to other machines. Loopback, the overlay device
+//! and container bridges are excluded.
+
+use crate::overlay::DEVICE;
+use kernel::netlink::link::{self, Link};
+use kernel::netlink::route::{self, HostAddress};
+use kernel::netlink::{Family, Socket};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+
+/// Returns the addresses of the host's interfaces. Leaves out loopback and link-local addresses,
+/// the overlay's device and container bridges.
+pub fn host_addresses() -> io::Result<BTreeSet<IpAddr>> {
+    let mut socket = Socket::open(Family::Route)?;
+    let links = link::list(&mut socket)?;
+    let addresses = route::host_addresses(&mut socket)?;
+    Ok(outward(&links, &addresses).map(|(_, found)| found.address).collect())
+}
+
+/// Pairs each of the host's IP addresses with its interface. Skips the interfaces that do not lead
+/// to other machines directly: loopback, the VXLAN overlay device and container bridges.
+pub(crate) fn outward<'a>(
+    links: &'a [Link],
+    addresses: &'a [HostAddress],
+) -> impl Iterator<Item = (&'a Link, &'a HostAddress)> + use<'a> {
+    let leads_out = |link: &&Link| link.name != DEVICE && !is_container_bridge(link, links);
+    addresses
+        .iter()
+        .filter(|found| !found.address.is_loopback())
+        .filter_map(move |found| Some((links.iter().find(|link| link.index == found.interface)?, found)))
+        .filter(move |(link, _)| leads_out(link))
+}
+
+/// Returns true if the link is a bridge whose ports all belong to containers or virtual machines
+/// (`veth`, `tun`). Such a bridge leads to no other machine.
+fn is_container_bridge(link: &Link, links: &[Link]) -> bool {
+    let mut ports = links.iter().filter(|port| port.master == link.index);
+    link.kind == "bridge" && ports.all(|port| ["veth", "tun"].contains(&port.kind.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(index: u32, name: &str, kind: &str, master: u32) -> Link {
+        let (name, kind) = (name.to_owned(), kind.to_owned());
+        Link { index, name, kind, master, address: Vec::new(), mtu: 1500, up: true }
+    }
+
+    fn address(interface: u32, address: &str) -> HostAddress {
+        HostAddress { interface, address: address.parse().expect("an address"), permanent: true }
+    }
+
+    #[test]
+    fn addresses_of_container_bridges_and_of_the_overlay_are_left_out() {
+        let links = [
+            link(1, "lo", "", 0),
+            link(2, "eth0", "", 0),
+            link(3, "docker0", "bridge", 0),
+            link(4, "veth1", "veth", 3),
+            link(5, "vmbr0", "bridge", 0),
+            link(6, "eth1", "", 5),
+            link(7, "tap0", "tun", 5),
+            link(8, "sh-vxlan", "vxlan", 0),
+        ];
+        let addresses = [
+            address(1, "::1"),
+            address(2, "192.0.2.1"),
+            address(2, "2001:db8::1"),
+            address(3, "172.17.0.1"),
+            address(5, "192.0.2.9"),
+            address(8, "10.208.1.0"),
+            address(9, "192.0.2.10"),
+        ];
+        let found: Vec<String> = outward(&links, &addresses).map(|(_, found)| found.address.to_string()).collect();
+        assert_eq!(found, ["192.0.2.1", "2001:db8::1", "192.0.2.9"]);
+    }
+}

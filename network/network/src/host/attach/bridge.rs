@@ -1,0 +1,246 @@
+//! Creates and removes a network's bridge, with its addresses, firewall elements and sysctls.
+
+use super::super::firewall::table::{ForeignInterfaces, NetworkRules};
+use super::super::firewall::{Firewall, ForeignDrop};
+use super::super::interface::{BRIDGE_GROUP, disable_router_advertisements, is, set};
+use crate::{Driver, Error, Network, Step, plan};
+use ipnet::{IpNet, Ipv6Net};
+use kernel::netlink::{Family, Socket, link, route};
+use kernel::nftables::ifname;
+use nix::fcntl::{Flock, FlockArg};
+use std::fs;
+use std::io;
+use std::net::Ipv6Addr;
+use std::path::{Path, PathBuf};
+
+/// Link-local address of every IPv6-enabled bridge. Matches docker.
+const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1), 64);
+/// Fallback MTU if the host has no default route.
+const MTU: u32 = 1500;
+
+/// Creates a network's bridge and its entries in the nftables sets if they are missing, and returns
+/// the bridge.
+pub(super) fn build(
+    network: &Network,
+    run: &Path,
+    host: &mut Socket,
+    warnings: &mut Vec<String>,
+) -> Result<link::Link, Error> {
+    let name = &network.bridge;
+    let (mut bridge, mtu) = match link::find(host, name).step(|| format!("look up bridge {name}"))? {
+        Some(bridge) => (ours(network, bridge)?, network.mtu),
+        None => make_bridge(network, host)?,
+    };
+    if let Some(mtu) = mtu.filter(|mtu| *mtu != bridge.mtu) {
+        link::mtu(host, bridge.index, mtu).step(|| format!("set the MTU of bridge {name} to {mtu}"))?;
+        bridge.mtu = mtu;
+    }
+    if !name.starts_with(plan::BRIDGE_PREFIX) {
+        link::set_group(host, name, BRIDGE_GROUP).step(|| format!("set the group of bridge {name}"))?;
+    }
+    // Assign the gateway addresses even if the bridge already existed. Another process may have
+    // just created it and not assigned them yet.
+    for subnet in &network.subnets {
+        let address = IpNet::new(subnet.gateway, subnet.subnet.prefix_len()).expect("the prefix fits its own family");
+        route::address_add(host, bridge.index, address).step(|| format!("give bridge {name} the address {address}"))?;
+    }
+    if network.ipv6 {
+        // Assign a link-local address explicitly. The kernel's automatic one only becomes valid
+        // after about a second, and the bridge could not do IPv6 neighbour discovery until then.
+        route::address_add(host, bridge.index, LINK_LOCAL.into())
+            .step(|| format!("give bridge {name} the address {LINK_LOCAL}"))?;
+    }
+    let mut firewall = Firewall::open().step(|| "open nf_tables".to_owned())?;
+    keep_apart_again(run, &mut firewall).step(|| "block forwarding between host interfaces".to_owned())?;
+    firewall.network_add(&rules(network)).step(|| format!("add network {} to table inet shoal", network.name))?;
+    forwarding(network, run, host, &mut firewall).step(|| format!("enable forwarding for bridge {name}"))?;
+    let asked = network.has_names() || super::super::resolver::only_the_host_can_ask();
+    if let Ok(drops) = firewall.foreign_drops(plan::BRIDGE_PREFIX, asked) {
+        warnings.extend(drops.iter().map(warning));
+    }
+    Ok(bridge)
+}
+
+/// Creates a network's bridge if it is missing.
+pub(crate) fn make_present(network: &Network, run: &Path) -> Result<(), Error> {
+    if network.driver != Driver::Bridge || Path::new("/sys/class/net").join(&network.bridge).exists() {
+        return Ok(());
+    }
+    let mut host = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
+    build(network, run, &mut host, &mut Vec::new()).map(drop)
+}
+
+fn warning(drop: &ForeignDrop) -> String {
+    let commands = drop.remedy(plan::BRIDGE_PREFIX).join("; ");
+    if drop.input {
+        return format!(
+            "chain {} of table {} {} drops incoming packets, so DNS queries from containers may fail; to allow them, run: {commands}",
+            drop.chain, drop.family, drop.table
+        );
+    }
+    format!(
+        "chain {} of table {} {} drops forwarded packets, so containers may have no connectivity; to let them through, run: {commands}",
+        drop.chain, drop.family, drop.table
+    )
+}
+
+/// Creates the network's bridge. Returns the bridge and the MTU that the caller should set on it.
+fn make_bridge(network: &Network, host: &mut Socket) -> Result<(link::Link, Option<u32>), Error> {
+    let name = &network.bridge;
+    let mtu = match network.mtu {
+        Some(mtu) => mtu,
+        None => default_mtu(host).step(|| "read the MTU of the default route".to_owned())?,
+    };
+    match link::apply(host, &link::bridge_request(name, plan::bridge_mac(&network.id))) {
+        Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {}
+        other => other.step(|| format!("create bridge {name}"))?,
+    }
+    let made = link::find(host, name).step(|| format!("look up bridge {name}"))?;
+    let made = ours(network, made.ok_or_else(|| Error::NotFound { name: name.clone() })?)?;
+    Ok((made, Some(mtu)))
+}
+
+/// Returns true if `link` is the bridge created for this network, rather than a host interface with
+/// the same name. The bridge is recognized by its MAC address.
+fn is_ours(network: &Network, link: &link::Link) -> bool {
+    link.address == plan::bridge_mac(&network.id)
+}
+
+fn ours(network: &Network, link: link::Link) -> Result<link::Link, Error> {
+    if is_ours(network, &link) {
+        return Ok(link);
+    }
+    Err(Error::Invalid {
+        reason: format!(
+            "interface {} already exists and was not created for network {}: choose another bridge name",
+            link.name, network.name
+        ),
+    })
+}
+
+fn default_mtu(host: &mut Socket) -> io::Result<u32> {
+    let Some(index) = route::default_interface(host)? else { return Ok(MTU) };
+    Ok(link::list(host)?.into_iter().find(|link| link.index == index).map_or(MTU, |link| link.mtu))
+}
+
+/// Removes a network's bridge and its entries in the nftables sets, if they exist.
+pub(crate) fn dismantle(network: &Network) -> Result<(), Error> {
+    if network.driver != Driver::Bridge {
+        return Ok(());
+    }
+    let mut host = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
+    let found = link::find(&mut host, &network.bridge).step(|| format!("look up bridge {}", network.bridge))?;
+    if found.is_some_and(|link| is_ours(network, &link)) {
+        link::remove(&mut host, &network.bridge).step(|| format!("remove bridge {}", network.bridge))?;
+    }
+    // Remove the network's nftables entries even if the bridge is already gone. Otherwise they
+    // would apply to a future bridge with the same name.
+    let step = || format!("remove network {} from table inet shoal", network.name);
+    match Firewall::present().step(step)? {
+        Some(mut firewall) => firewall.network_remove(&rules(network)).step(step),
+        None => Ok(()),
+    }
+}
+
+fn rules(network: &Network) -> NetworkRules {
+    NetworkRules {
+        bridge: network.bridge.clone(),
+        subnets: network.subnets.iter().map(|subnet| subnet.subnet).collect(),
+        internal: network.internal,
+        masquerade: network.masquerades(),
+        routed: network.routed(),
+    }
+}
+
+/// Enables IP forwarding for the network's address families, if it is off.
+///
+/// The forwarding sysctl is global and would turn the host into a router between all of its
+/// interfaces. To prevent that, this function first adds firewall entries that block forwarding
+/// between the host's existing interfaces.
+fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut Firewall) -> io::Result<()> {
+    let bridge = &network.bridge;
+    let families = [(false, FORWARD4), (true, FORWARD6)];
+    for (ipv6, switch) in families.into_iter().filter(|(ipv6, switch)| (!ipv6 || network.ipv6) && !is(switch, "1")) {
+        fs::create_dir_all(run)?;
+        let lock = Flock::lock(fs::File::create(run.with_file_name("apart.lock"))?, FlockArg::LockExclusive);
+        let _lock = lock.map_err(|(_, errno)| io::Error::from(errno))?;
+        // Check again under the lock, because another shoal process may have just enabled IP
+        // forwarding. `keep_apart` must run only while forwarding is still off. It assumes that any
+        // interface with forwarding on was configured by the administrator, and does not block it.
+        if !is(switch, "1") {
+            keep_apart(run, host, firewall, ipv6)?;
+            if ipv6 {
+                keep_router_advertisements()?;
+            }
+            set(switch, "1")?;
+        }
+    }
+    // Enable `route_localnet` so that ports published on 127.0.0.1 work. Such packets still have a
+    // loopback source address when they are routed to the bridge, and the kernel would otherwise
+    // drop them.
+    set(&format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")?;
+    disable_router_advertisements(bridge, network.ipv6)
+}
+
+const FORWARD4: &str = "/proc/sys/net/ipv4/ip_forward";
+const FORWARD6: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
+
+/// Returns the path of the file that lists the host interfaces between which shoal blocks
+/// forwarding. The file is used to restore the block after the firewall has been flushed.
+fn record(run: &Path, ipv6: bool) -> PathBuf {
+    run.with_file_name(if ipv6 { "apart6.json" } else { "apart4.json" })
+}
+
+fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool) -> io::Result<()> {
+    let bridges: Vec<Vec<u8>> = firewall.keys("bridges")?;
+    let ours = |name: &str| name.starts_with(plan::BRIDGE_PREFIX) || bridges.contains(&ifname(name));
+    // Detect interfaces on which the administrator has already enabled forwarding. Traffic from
+    // those interfaces must not be blocked.
+    let leads = |name: &str| {
+        let switch = if ipv6 { "ipv6/conf/NAME/force_forwarding" } else { "ipv4/conf/NAME/forwarding" };
+        is(&format!("/proc/sys/net/{}", switch.replace("NAME", name)), "1")
+    };
+    let links = link::list(host)?.into_iter().map(|link| link.name);
+    let all: Vec<String> = links.filter(|name| name != "lo" && !ours(name)).collect();
+    let apart = ForeignInterfaces { from: all.iter().filter(|name| !leads(name)).cloned().collect(), all };
+    let boot_id = kernel::boot::id().unwrap_or_default();
+    fs::write(record(run, ipv6), serde_json::to_vec(&(boot_id, &apart))?)?;
+    firewall.keep_apart(&apart, ipv6)
+}
+
+/// Restores the firewall entries that block forwarding between the host's own interfaces, if the
+/// nftables table was deleted and recreated. Otherwise leaves the entries alone, so that an
+/// administrator can lift the block by deleting them.
+fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
+    let boot_id = kernel::boot::id().unwrap_or_default();
+    let known = [false, true].map(|ipv6| {
+        let text = fs::read(record(run, ipv6)).unwrap_or_default();
+        let known: Option<(String, ForeignInterfaces)> = serde_json::from_slice(&text).ok();
+        (ipv6, known.filter(|(boot, _)| boot == boot_id).map(|(_, apart)| apart).unwrap_or_default())
+    });
+    match known.iter().find_map(|(_, apart)| apart.all.first()) {
+        Some(first) if !firewall.knows_apart(first)? => {
+            known.iter().try_for_each(|(ipv6, apart)| firewall.keep_apart(apart, *ipv6))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Changes `accept_ra` from 1 to 2 on all interfaces. Otherwise a forwarding host ignores router
+/// advertisements and loses its default route.
+fn keep_router_advertisements() -> io::Result<()> {
+    for entry in fs::read_dir("/proc/sys/net/ipv6/conf")? {
+        let path = entry?.path().join("accept_ra");
+        let path = path.to_string_lossy();
+        if is(&path, "1") {
+            set(&path, "2")?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if br_netfilter passes the frames of all bridges in this namespace to the packet
+/// filter.
+pub(super) fn frames_are_filtered() -> bool {
+    is("/proc/sys/net/bridge/bridge-nf-call-iptables", "1")
+}

@@ -1,0 +1,611 @@
+//! Applies the desired overlay state ([`Wanted`]) to the kernel: the VXLAN device, neighbour
+//! entries, routes, routing rules and the table `shoal-mesh`.
+//!
+//! Applying is idempotent. The first call also removes obsolete state left by an earlier process.
+
+mod guard;
+mod ports;
+mod services;
+
+pub use ports::forwarded_ports;
+
+use super::firewall::conntrack;
+use super::interface::BRIDGE_GROUP;
+use super::sources::{LEASE, Sources};
+use crate::overlay::{
+    DEVICE, Local, MARK, MARK_MASK, OpenPort, Peer, RULE_PRIORITY, TABLE, TABLE_BASE, Wanted, device_address,
+    device_address6, mac, slot, source_towards_home,
+};
+use crate::plan::BRIDGE_PREFIX;
+use crate::{Error, Step};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use kernel::netlink::link;
+use kernel::netlink::message::Buffer;
+use kernel::netlink::route::{self, Route, Via};
+use kernel::netlink::{Family, Socket};
+use kernel::nftables::{
+    Batch, Element, Hook, INET, IPV4, IPV6, Kind, R1, R2, R32, Rule, SUBSYSTEM, Type, Verdict, ct, ifname, meta, octets,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
+
+/// Time after which a port opened by [`Overlay::open`] is closed again if it has not appeared in
+/// the state passed to [`Overlay::apply`]. Without this limit, the port of a container that exits
+/// immediately would stay open forever.
+const OPENED_MAX: Duration = Duration::from_secs(30);
+
+/// The overlay state that this process last applied.
+#[derive(Debug, Default)]
+pub struct Overlay {
+    applied: Option<Wanted>,
+    /// Container ports that [`Overlay::open`] has opened in the firewall but that have not yet been
+    /// passed to [`Overlay::apply`], each with the time at which it was opened.
+    opened: BTreeMap<OpenPort, Instant>,
+    /// Addresses of removed containers whose TCP connections still have to be terminated with
+    /// [`end_connections`].
+    gone: BTreeSet<IpAddr>,
+    sources: Sources,
+    /// True if the kernel has rejected nftables rules that use conntrack zones, so that the rules
+    /// are now built without them.
+    unzoned: bool,
+}
+
+impl Overlay {
+    /// Creates an empty state. The first [`Overlay::apply`] reconciles with the kernel.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Applies the desired state. After a failure, the next call reconciles with the kernel again.
+    ///
+    /// If the kernel rejects a peer, the other peers are still configured and the error is returned
+    /// at the end.
+    pub fn apply(&mut self, wanted: &Wanted) -> Result<(), Error> {
+        self.opened.retain(|port, since| !wanted.published.contains(port) && since.elapsed() < OPENED_MAX);
+        let mut wanted = wanted.clone();
+        wanted.published.extend(self.opened.keys());
+        self.make(&wanted)
+    }
+
+    /// Opens the firewall for the ports of a container that has just started. This cannot wait for
+    /// the next [`Self::apply`], because other nodes may already be sending connections to the
+    /// container.
+    pub fn open(&mut self, ports: &BTreeSet<OpenPort>) -> Result<(), Error> {
+        let now = Instant::now();
+        self.opened.extend(ports.iter().map(|port| (*port, now)));
+        if self.applied.is_none() || ports.is_empty() {
+            return Ok(());
+        }
+        let mut batch = Batch::new(TABLE);
+        guard::open(&mut batch, ports);
+        commit(batch, "open ports of a container in table inet shoal-mesh")
+    }
+
+    /// Returns true if the service container with this address still exists and may have open
+    /// connections, according to the state last passed to [`Self::apply`].
+    pub fn is_standing(&self, container: IpAddr) -> bool {
+        self.applied.as_ref().is_some_and(|applied| applied.standing.contains(&container))
+    }
+
+    /// Returns the addresses of the containers that were removed since the last call. The caller
+    /// should terminate their TCP connections with [`end_connections`].
+    pub fn take_gone(&mut self) -> BTreeSet<IpAddr> {
+        std::mem::take(&mut self.gone)
+    }
+
+    fn make(&mut self, wanted: &Wanted) -> Result<(), Error> {
+        let before = self.applied.take();
+        let same_node = before.as_ref().is_some_and(|before| before.local == wanted.local);
+        let before = before.filter(|_| same_node);
+        let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
+        let device = device(&mut socket, &wanted.local)?;
+        let known: BTreeSet<Peer> = before.as_ref().map(|before| before.peers.clone()).unwrap_or_default();
+        let mut refused = None;
+        // Add the routes to new peer nodes before updating the firewall, and remove old routes only
+        // afterwards. This way the firewall never forwards a connection to a container that has no
+        // route.
+        for peer in wanted.peers.difference(&known) {
+            if let Err(error) = add_peer(&mut socket, &wanted.local, device, peer) {
+                refused.get_or_insert(error);
+            }
+        }
+        services::close_routes(&mut socket, &wanted.services)?;
+        if before.is_none() {
+            self.sources.rewrite();
+        }
+        let changed = firewall(before.as_ref(), wanted, !self.unzoned);
+        if changed.is_err() && before.is_none() && !self.unzoned {
+            firewall(None, wanted, false)?;
+            self.unzoned = true;
+        } else {
+            changed?;
+        }
+        if before.is_none() {
+            loopback().step(|| format!("enable route_localnet on {DEVICE}"))?;
+        }
+        if refused.is_none() {
+            self.applied = Some(wanted.clone());
+        }
+        // The new routes and firewall rules are now in effect. Remove the obsolete routes and
+        // conntrack entries. If that fails, return the error, but do not undo the new
+        // configuration.
+        let cleaned = self.clean_up(&mut socket, device, before.as_ref(), wanted);
+        refused.map_or(cleaned, Err)
+    }
+
+    /// Removes the routes to nodes that are no longer peers, and the UDP conntrack entries of
+    /// removed containers. Runs every step and returns the first error.
+    ///
+    /// On the first call (`before` is `None`), this also terminates TCP connections to removed
+    /// containers. Later calls only add those containers to `self.gone`, and the caller terminates
+    /// the connections.
+    fn clean_up(
+        &mut self,
+        socket: &mut Socket,
+        device: u32,
+        before: Option<&Wanted>,
+        wanted: &Wanted,
+    ) -> Result<(), Error> {
+        let (routes, ended) = match before {
+            Some(before) => {
+                self.gone.extend(before.standing.difference(&wanted.standing));
+                self.gone.retain(|address| !wanted.standing.contains(address));
+                let mut left = before.peers.difference(&wanted.peers);
+                (left.try_for_each(|peer| remove_peer(socket, &wanted.local, device, peer, wanted)), Ok(()))
+            }
+            None => (remove_stale_routes(socket, &wanted.local, device, &wanted.peers), end_lost(wanted)),
+        };
+        let flows = ports::forget_gone(before.map(|before| &before.ports), &wanted.ports);
+        let services = services::forget_gone(before.map(|before| &before.services), &wanted.services);
+        routes.and(ended).and(flows).and(services)
+    }
+
+    /// Performs periodic maintenance of the overlay's nftables table.
+    ///
+    /// If the table is missing, for example because a firewall restart flushed it, this recreates
+    /// the table and returns true. Otherwise it refreshes the expiring map entries that select the
+    /// SNAT address for outgoing container traffic.
+    pub fn tend(&mut self) -> Result<bool, Error> {
+        let Some(wanted) = self.applied.clone() else { return Ok(false) };
+        if is_present().step(|| format!("look up table inet {TABLE}"))? {
+            // Ignore a failure to refresh the SNAT addresses. Their map entries then expire, and
+            // outgoing traffic falls back to `masquerade` until a later refresh succeeds.
+            let _ = self.sources.tend();
+            return Ok(false);
+        }
+        self.applied = None;
+        let done = self.make(&wanted);
+        // If `make` failed, `self.applied` is still `None`. Put the desired state back, so that the
+        // next call of this function tries again to recreate the nftables table.
+        self.applied.get_or_insert(wanted);
+        done.map(|()| true)
+    }
+
+    /// Removes the overlay's device, routes and table when the node leaves the mesh.
+    pub fn remove(&mut self, local: &Local) -> Result<(), Error> {
+        self.applied = None;
+        let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
+        if let Some(device) = link::find(&mut socket, DEVICE).step(|| format!("look up {DEVICE}"))? {
+            remove_stale_routes(&mut socket, local, device.index, &BTreeSet::new())?;
+            link::remove(&mut socket, DEVICE).step(|| format!("remove {DEVICE}"))?;
+        }
+        route::refuse_no_more(&mut socket).step(|| "remove the routes that refuse unused addresses".to_owned())?;
+        let mut batch = Batch::new(TABLE);
+        batch.table(false).table_remove();
+        commit(batch, "remove table inet shoal-mesh")
+    }
+}
+
+/// Ensures that the overlay device exists and returns its index. Replaces the device if the node's
+/// subnet has changed.
+fn device(socket: &mut Socket, local: &Local) -> Result<u32, Error> {
+    let step = || format!("create device {DEVICE}");
+    let found = link::find(socket, DEVICE).step(step)?;
+    if let Some(found) = found {
+        if found.address == mac(local.subnet) {
+            return Ok(found.index);
+        }
+        link::remove(socket, DEVICE).step(|| format!("replace device {DEVICE}"))?;
+    }
+    link::apply(socket, &link::vxlan_request(DEVICE, mac(local.subnet), local.port, local.inner_mtu()))
+        .step(|| format!("create device {DEVICE} on UDP port {} (is another vxlan on that port?)", local.port))?;
+    let made = link::find(socket, DEVICE).step(step)?.ok_or_else(|| Error::NotFound { name: DEVICE.to_owned() })?;
+    let address = Ipv4Net::new(device_address(local.subnet), 32).expect("32 is a prefix length of IPv4");
+    route::address_add(socket, made.index, IpNet::V4(address))
+        .step(|| format!("give {DEVICE} the address {address}"))?;
+    settings().step(|| format!("set up {DEVICE}"))?;
+    if local.subnet6.is_some() {
+        settings6().step(|| format!("set up {DEVICE} for IPv6"))?;
+    }
+    Ok(made.index)
+}
+
+/// Enables IPv6 on the overlay device, without autoconfiguration or duplicate address detection.
+/// The overlay has no routers to discover, and per-node subnets keep addresses unique.
+fn settings6() -> io::Result<()> {
+    for (name, value) in [("disable_ipv6", "0"), ("accept_ra", "0"), ("autoconf", "0"), ("accept_dad", "0")] {
+        fs::write(format!("/proc/sys/net/ipv6/conf/{DEVICE}/{name}"), value)?;
+    }
+    Ok(())
+}
+
+/// Enables IP forwarding and relaxes reverse path filtering on the overlay device. Strict filtering
+/// would drop packets that other nodes forward from external clients, because this host's route to
+/// those clients uses a different interface.
+fn settings() -> io::Result<()> {
+    let read = |name: &str| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).unwrap_or_default();
+    // For reverse path filtering, the kernel uses the higher of `all/rp_filter` and the device's
+    // own value. If `all` is 0, the filter can be turned off for the overlay device. Otherwise
+    // loose mode (2) is the most permissive setting available.
+    let value = if read("all").trim() == "0" { "0" } else { "2" };
+    fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/rp_filter"), value)?;
+    fs::write("/proc/sys/net/ipv4/ip_forward", "1")
+}
+
+/// Enables `route_localnet` on the overlay device. This lets host programs reach a published port
+/// through 127.0.0.1 even if the container runs on another node.
+///
+/// Call this only after the firewall rules are installed. Without them, the setting would expose
+/// the host's loopback addresses to the overlay.
+fn loopback() -> io::Result<()> {
+    fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/route_localnet"), "1")
+}
+
+/// Returns the routes through the VXLAN tunnel to one peer node. There are two per IP version:
+/// - A route to the peer's container subnet, in the main routing table.
+/// - A default route, in a separate routing table for this peer (see [`back_rules`]).
+fn routes(local: &Local, device: u32, peer: &Peer) -> Vec<Route> {
+    let via = |gateway| Via::Tunnel { id: u64::from(local.vni), remote: peer.underlay, local: peer.local, gateway };
+    let via4 = via(IpAddr::V4(device_address(peer.subnet)));
+    let anywhere = Ipv4Net::new(Ipv4Addr::UNSPECIFIED, 0).expect("0 is a prefix length");
+    let anywhere6 = Ipv6Net::new(Ipv6Addr::UNSPECIFIED, 0).expect("0 is a prefix length");
+    let back = Some(TABLE_BASE + slot(peer.subnet));
+    let mut routes = vec![
+        Route { destination: IpNet::V4(peer.subnet), via: via4, interface: device, table: None },
+        Route { destination: IpNet::V4(anywhere), via: via4, interface: device, table: back },
+    ];
+    if let Some(subnet) = peer.subnet6 {
+        let via6 = via(IpAddr::V6(device_address6(peer.subnet)));
+        routes.extend([
+            Route { destination: IpNet::V6(subnet), via: via6, interface: device, table: None },
+            Route { destination: IpNet::V6(anywhere6), via: via6, interface: device, table: back },
+        ]);
+    }
+    routes
+}
+
+/// Returns the addresses of a peer's overlay device, one per address family in use.
+fn gateways(peer: &Peer) -> impl Iterator<Item = IpAddr> {
+    let six = peer.subnet6.map(|_| IpAddr::V6(device_address6(peer.subnet)));
+    std::iter::once(IpAddr::V4(device_address(peer.subnet))).chain(six)
+}
+
+/// Returns the policy routing rules that send replies back through `peer`, one per IP version.
+///
+/// A connection that `peer` forwarded to a local container gets a mark that identifies `peer`.
+/// These rules match the container's replies by that mark. They select a routing table whose
+/// default route leads to `peer`.
+fn back_rules<'a>(local: &'a Local, peer: &Peer) -> impl Iterator<Item = route::Rule<'a>> + use<'a> {
+    let slot = slot(peer.subnet);
+    let families = if peer.subnet6.is_some() { &[false, true][..] } else { &[false] };
+    families.iter().map(move |ipv6| route::Rule {
+        ipv6: *ipv6,
+        interface: &local.bridge,
+        mark: MARK | slot,
+        mask: MARK_MASK,
+        table: TABLE_BASE + slot,
+        priority: RULE_PRIORITY,
+    })
+}
+
+fn add_peer(socket: &mut Socket, local: &Local, device: u32, peer: &Peer) -> Result<(), Error> {
+    let step = || format!("add the route to {} via {}", peer.subnet, peer.underlay);
+    for gateway in gateways(peer) {
+        route::neighbour_add(socket, device, gateway, mac(peer.subnet)).step(step)?;
+    }
+    for entry in routes(local, device, peer) {
+        route::route_add(socket, &entry).step(step)?;
+    }
+    back_rules(local, peer).try_for_each(|rule| route::rule_add(socket, &rule).step(step))
+}
+
+fn remove_peer(socket: &mut Socket, local: &Local, device: u32, peer: &Peer, wanted: &Wanted) -> Result<(), Error> {
+    // Keep the routes if a current peer has the same subnet. This happens when a node changes its
+    // host address, and `add_peer` has then already updated the routes.
+    if wanted.peers.iter().any(|other| other.subnet == peer.subnet) {
+        return Ok(());
+    }
+    let step = || format!("remove the route to {}", peer.subnet);
+    back_rules(local, peer).try_for_each(|rule| route::rule_remove(socket, &rule).step(step))?;
+    for entry in routes(local, device, peer) {
+        route::route_remove(socket, &entry).step(step)?;
+    }
+    gateways(peer).try_for_each(|gateway| route::neighbour_remove(socket, device, gateway).step(step))
+}
+
+/// Removes routes and rules that an earlier process added for nodes that are no longer peers.
+fn remove_stale_routes(socket: &mut Socket, local: &Local, device: u32, peers: &BTreeSet<Peer>) -> Result<(), Error> {
+    let step = || "remove obsolete overlay routes".to_owned();
+    let keep: BTreeSet<Ipv4Net> = peers.iter().map(|peer| peer.subnet).collect();
+    let keep6: BTreeSet<Ipv6Net> = peers.iter().filter_map(|peer| peer.subnet6).collect();
+    for (table, destination) in route::by_interface(socket, device).step(step)? {
+        let is_back = table & 0xff00_0000 == TABLE_BASE;
+        let wanted = match destination {
+            _ if is_back => keep.iter().any(|net| TABLE_BASE + slot(*net) == table),
+            IpNet::V4(subnet) => keep.contains(&subnet) || subnet.prefix_len() == 32,
+            // Keep the IPv6 routes to current peers. Also keep routes outside the unique local
+            // range (fc00::/7), such as the link-local route, because the kernel added those
+            // itself.
+            IpNet::V6(subnet) => keep6.contains(&subnet) || !subnet.network().is_unique_local(),
+        };
+        if !wanted {
+            let table = is_back.then_some(table);
+            let entry = Route { destination, via: Via::Link, interface: device, table };
+            route::route_remove_any(socket, &entry).step(step)?;
+        }
+    }
+    for (ipv6, mark, table) in route::rules_at(socket, RULE_PRIORITY).step(step)? {
+        if !keep.iter().any(|net| MARK | slot(*net) == mark) {
+            let (interface, mask) = (local.bridge.as_str(), MARK_MASK);
+            let rule = route::Rule { ipv6, interface, mark, mask, table, priority: RULE_PRIORITY };
+            route::rule_remove(socket, &rule).step(step)?;
+        }
+    }
+    Ok(())
+}
+
+fn commit(batch: Batch<'_>, what: &str) -> Result<(), Error> {
+    let committed = Socket::open(Family::Netfilter).and_then(|mut socket| super::firewall::commit(&mut socket, batch));
+    committed.step(|| what.to_owned())
+}
+
+fn is_present() -> io::Result<bool> {
+    const GETTABLE: u16 = SUBSYSTEM | 1;
+    let mut b = Buffer::message(GETTABLE, 0, &[INET, 0, 0, 0]);
+    b.text(1, TABLE);
+    match Socket::open(Family::Netfilter)?.query(&b) {
+        Ok(_) => Ok(true),
+        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the
+/// whole table, using conntrack zones if `zones` is set.
+fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(), Error> {
+    let mut batch = Batch::new(TABLE);
+    match before {
+        None => {
+            // Create the table so that deleting it cannot fail, then delete and recreate it. The
+            // transaction is atomic, so packets never see a missing table.
+            batch.table(false).table_remove().table(true);
+            frame(&mut batch, &wanted.local, zones);
+            services::frame(&mut batch, &wanted.local);
+            services::change(&mut batch, None, &wanted.services);
+            guard::frame(&mut batch, &wanted.local);
+            guard::fill(&mut batch, None, wanted);
+            peers(&mut batch, &wanted.peers);
+            homes(&mut batch, wanted);
+            ports::change(&mut batch, &BTreeMap::new(), &wanted.ports);
+        }
+        Some(before) => {
+            let same_homes = before.members == wanted.members && before.peers == wanted.peers;
+            let same_ports = before.ports == wanted.ports && before.published == wanted.published;
+            if same_homes && same_ports && before.services == wanted.services {
+                return Ok(());
+            }
+            guard::fill(&mut batch, Some(before), wanted);
+            if !same_homes {
+                batch.set_flush("homes4").set_flush("homes6");
+                homes(&mut batch, wanted);
+            }
+            services::change(&mut batch, Some(&before.services), &wanted.services);
+            if before.peers != wanted.peers {
+                batch.set_flush("peers");
+                peers(&mut batch, &wanted.peers);
+            }
+            ports::change(&mut batch, &before.ports, &wanted.ports);
+        }
+    }
+    commit(batch, "change the ports of table inet shoal-mesh")?;
+    if before.is_none() {
+        let mut batch = Batch::new(TABLE);
+        services::refuse(&mut batch, &wanted.local, &wanted.services);
+        // Ignore a failure, because Linux before 5.9 does not support these reject rules. On those
+        // kernels, `unreachable` routes reject connections to unused service addresses instead.
+        let _ = commit(batch, "refuse connections to unused addresses");
+    }
+    Ok(())
+}
+
+fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
+    let hook = |kind, number, priority| Some(Hook { kind, number, priority });
+    batch
+        .set(ports::ON_ALL, Type::concat(&[Type::PROTOCOL, Type::PORT]), Kind::VerdictMap)
+        .set("peers", Type::ETHER_ADDR, Kind::Map(Type::MARK))
+        .set("homes4", Type::concat(&[Type::IPV4_ADDR, Type::IPV4_ADDR]), Kind::Set)
+        .set("homes6", Type::concat(&[Type::IPV6_ADDR, Type::IPV6_ADDR]), Kind::Set)
+        .set("sources4", Type::IFNAME, Kind::Leased(Type::IPV4_ADDR, LEASE))
+        .set("sources6", Type::IFNAME, Kind::Leased(Type::IPV6_ADDR, LEASE))
+        .chain("mark", hook("filter", 0, -150))
+        .chain("prerouting", hook("nat", 0, -101))
+        .chain("output", hook("nat", 3, -101))
+        .chain("postrouting", hook("nat", 4, 99));
+    let (device, bridge) = (ifname(DEVICE), ifname(&local.bridge));
+    let from = |name: &[u8]| Rule::new().meta(meta::IIFNAME, R1).equals(R1, name);
+    const NEW: u32 = 8;
+    if zones {
+        // Keep the connections from each peer node in a separate conntrack zone, identified by the
+        // low 16 bits of the peer's packet mark.
+        //
+        // A client may connect to two nodes from the same source port, and both may forward it to
+        // the same container here. Without zones, conntrack would treat the two connections as one.
+        // With zones, it tracks both and gives the second a different source port.
+        batch
+            .chain("zone", hook("filter", 0, -300))
+            .rule("zone", &from(&device).link_header(6, 6, R1).map("peers", R1, R1).ct_zone_of_origin(R1));
+    }
+    batch
+        .rule(
+            "mark",
+            &from(&device).ct_any(ct::STATE, NEW).link_header(6, 6, R1).map("peers", R1, R1).ct_set(ct::MARK, R1),
+        )
+        .rule(
+            "mark",
+            &from(&bridge)
+                .ct(ct::MARK, R1)
+                .mask(R1, &0xff00_0000_u32.to_ne_bytes())
+                .equals(R1, &MARK.to_ne_bytes())
+                .ct(ct::MARK, R1)
+                .meta_set(meta::MARK, R1),
+        );
+    // Add the rules for ports published on one specific host address first. They then take
+    // precedence over the rules added by `questions`, which exempt local DNS queries from port
+    // forwarding.
+    ports::frame(batch, local);
+    questions(batch, local);
+    for chain in ["prerouting", "output"] {
+        let to_port =
+            |rule: Rule| rule.meta(meta::L4PROTO, R32).transport_header(2, 2, R32 + 1).map(ports::ON_ALL, R1, 0);
+        batch.rule(chain, &to_port(Rule::new().family(IPV4).destined_here()));
+        if local.subnet6.is_some() {
+            let six = || Rule::new().family(IPV6);
+            // Skip DNAT for packets from a link-local address (fe80::/10) and for packets to ::1,
+            // because a container's replies could not be routed back.
+            let of_link = six().network_header(8, 2, R1).mask(R1, &[0xff, 0xc0]).equals(R1, &[0xfe, 0x80]);
+            let loopback = six().network_header(24, 16, R1).equals(R1, &Ipv6Addr::LOCALHOST.octets());
+            batch
+                .rule(chain, &of_link.verdict(Verdict::Return))
+                .rule(chain, &loopback.verdict(Verdict::Return))
+                .rule(chain, &to_port(six().destined_here()));
+        }
+    }
+    homeward(batch, local);
+    // Masquerade packets that enter the overlay with a loopback source address, because the remote
+    // container could not reply to it. This happens when the host connects to a published port on
+    // 127.0.0.1.
+    let loopback =
+        |rule: Rule| rule.family(IPV4).network_header(12, 4, R1).mask(R1, &[255, 0, 0, 0]).equals(R1, &[127, 0, 0, 0]);
+    batch.rule("postrouting", &loopback(Rule::new().meta(meta::OIFNAME, R1).equals(R1, &device)).masquerade());
+    // Apply source NAT only to container traffic that leaves the cluster. `leaves` excludes packets
+    // to the overlay device or the local bridge, which go to other containers.
+    let leaves =
+        |rule: Rule| rule.meta(meta::OIFNAME, R1).differs(R1, &device).meta(meta::OIFNAME, R1).differs(R1, &bridge);
+    let mut out = |family, (offset, length), subnet: IpNet, sources| {
+        let from = || {
+            let source = Rule::new().family(family).network_header(offset, length, R1);
+            leaves(source.mask(R1, &octets(subnet.netmask())).equals(R1, &octets(subnet.network())))
+        };
+        batch
+            .rule("postrouting", &from().map(sources, R1, R1).snat(family, R1))
+            .rule("postrouting", &from().masquerade());
+    };
+    out(IPV4, (12, 4), IpNet::V4(local.subnet), "sources4");
+    if let Some(subnet) = local.subnet6 {
+        out(IPV6, (8, 16), IpNet::V6(subnet), "sources6");
+    }
+}
+
+/// Keeps local DNS working when a service publishes port 53.
+///
+/// These DNS queries are not forwarded to the service:
+/// - Queries from a container to its gateway.
+/// - Queries from the host to this node's container subnet.
+/// - Queries from the host to loopback addresses other than 127.0.0.1, such as systemd-resolved's
+///   127.0.0.53.
+fn questions(batch: &mut Batch<'_>, local: &Local) {
+    let question = || Rule::new().transport_header(2, 2, R1).equals(R1, &53_u16.to_be_bytes());
+    let to = |bits: u8, network: Ipv4Addr| {
+        let mask = u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0).to_be_bytes();
+        question().family(IPV4).network_header(16, 4, R1).mask(R1, &mask).equals(R1, &network.octets())
+    };
+    let of_container = question().meta(meta::IIFNAME, R1).equals(R1, BRIDGE_PREFIX.as_bytes());
+    let of_named_bridge = question().meta(meta::IIFGROUP, R1).equals(R1, &BRIDGE_GROUP.to_ne_bytes());
+    let own = to(8, Ipv4Addr::new(127, 0, 0, 0)).network_header(16, 4, R1).differs(R1, &Ipv4Addr::LOCALHOST.octets());
+    batch
+        .rule("prerouting", &of_named_bridge.destined_to_its_interface().verdict(Verdict::Return))
+        .rule("prerouting", &of_container.destined_to_its_interface().verdict(Verdict::Return))
+        .rule("output", &to(local.subnet.prefix_len(), local.subnet.network()).verdict(Verdict::Return))
+        .rule("output", &own.verdict(Verdict::Return));
+}
+
+/// Adds SNAT rules for connections that are forwarded back to the host they came from.
+///
+/// This happens when host A connects to a published port on this node, and the chosen container
+/// runs on A. Without SNAT, A would receive packets with its own address as the source and drop
+/// them.
+fn homeward(batch: &mut Batch<'_>, local: &Local) {
+    let device = ifname(DEVICE);
+    let leaves = || Rule::new().meta(meta::OIFNAME, R1).equals(R1, &device);
+    if let Some(source) = source_towards_home(local, true) {
+        let subnet = local.subnet.netmask().octets();
+        let rule = leaves().family(IPV4).network_header(12, 4, R32).network_header(16, 4, R32 + 1);
+        batch.rule(
+            "postrouting",
+            &rule.mask(R32 + 1, &subnet).in_set("homes4", R32).load(&octets(source), R1).snat(IPV4, R1),
+        );
+    }
+    if let (Some(source), Some(subnet)) = (source_towards_home(local, false), local.subnet6) {
+        let rule = leaves().family(IPV6).network_header(8, 16, R1).network_header(24, 16, R2);
+        batch.rule(
+            "postrouting",
+            &rule.mask(R2, &subnet.netmask().octets()).in_set("homes6", R1).load(&octets(source), R1).snat(IPV6, R1),
+        );
+    }
+}
+
+/// Fills the nftables sets `homes4` and `homes6`. Each entry pairs a node's host address with that
+/// node's container subnet. The rules use them to detect connections that are forwarded back to the
+/// host they came from.
+fn homes(batch: &mut Batch<'_>, wanted: &Wanted) {
+    let (mut homes4, mut homes6) = (Vec::new(), Vec::new());
+    for (address, subnet) in &wanted.members {
+        match address {
+            IpAddr::V4(_) => homes4.push(Element::key([octets(*address), octets(subnet.network().into())].concat())),
+            IpAddr::V6(_) => {
+                let peer = wanted.peers.iter().find(|peer| peer.subnet == *subnet);
+                let Some(subnet6) = peer.and_then(|peer| peer.subnet6) else { continue };
+                homes6.push(Element::key([octets(*address), octets(subnet6.network().into())].concat()));
+            }
+        }
+    }
+    for (set, elements) in [("homes4", homes4), ("homes6", homes6)] {
+        for some in elements.chunks(ELEMENTS_MAX) {
+            batch.add(set, some, false);
+        }
+    }
+}
+
+fn peers(batch: &mut Batch<'_>, peers: &BTreeSet<Peer>) {
+    let elements: Vec<Element> = peers
+        .iter()
+        .map(|peer| Element::value(mac(peer.subnet).to_vec(), (MARK | slot(peer.subnet)).to_ne_bytes().to_vec()))
+        .collect();
+    for some in elements.chunks(ELEMENTS_MAX) {
+        batch.add("peers", some, false);
+    }
+}
+
+/// Maximum number of nftables set elements in one netlink message. The elements share one nested
+/// attribute, and netlink limits an attribute to 64 KiB.
+const ELEMENTS_MAX: usize = 500;
+
+/// Ends the TCP connections to containers that disappeared before this process started.
+fn end_lost(wanted: &Wanted) -> Result<(), Error> {
+    end_tcp(|port, container| wanted.has_lost(None, port, container))
+}
+
+/// Terminates TCP connections from published ports to removed containers, so that clients
+/// reconnect. This reads the whole conntrack table, so keep it off latency-sensitive paths.
+pub fn end_connections(is_gone: impl Fn(IpAddr) -> bool) -> Result<(), Error> {
+    end_tcp(|_, container| is_gone(container))
+}
+
+fn end_tcp(is_lost: impl Fn(u16, IpAddr) -> bool) -> Result<(), Error> {
+    conntrack::forget_tcp(is_lost)
+        .map(|_| ())
+        .step(|| "delete conntrack entries of containers that are gone".to_owned())
+}

@@ -1,0 +1,308 @@
+//! Packet filters that protect the VXLAN overlay, in the nftables table `shoal-mesh`. They accept
+//! VXLAN packets only from cluster members, and restrict which connections other hosts may open to
+//! containers.
+//!
+//! The chains are:
+//! - `wrapped` checks incoming VXLAN packets. It accepts them only from cluster members, and never
+//!   from a container bridge.
+//! - `unwrapped` checks the packets after decapsulation. Containers of the sending node may reach
+//!   every container on this node. All other sources may reach only published ports.
+//! - `between` drops forwarded connections to cluster containers, unless they come from the overlay
+//!   device, from the cluster network's bridge or through a published port.
+//! - `shadow` drops packets to members if their source port after NAT is the VXLAN port. Otherwise
+//!   conntrack would mistake incoming VXLAN traffic for replies and deliver it to a container.
+//! - `outgoing` stops programs on this host from sending forged VXLAN packets to members.
+
+use super::ELEMENTS_MAX;
+use crate::overlay::{DEVICE, Local, MARK, OpenPort, Wanted, device_address, mac, mesh};
+use crate::plan::BRIDGE_PREFIX;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use kernel::nftables::{Batch, Element, Hook, IPV4, IPV6, Kind, R1, R32, Rule, Type, Verdict, ct, meta, octets, part};
+use std::collections::BTreeSet;
+use std::net::Ipv6Addr;
+
+/// Name of the nftables set that holds the host addresses of all cluster members.
+const MEMBERS: &str = "members";
+/// Name of the nftables set of allowed VXLAN senders. Each entry pairs a cluster member's host
+/// address with the MAC address of its overlay device.
+const SENDERS: &str = "senders";
+
+/// Packet priority that tags locally generated packets as they enter the overlay device. The tag
+/// lets the firewall tell real VXLAN packets from ones that a local program has forged.
+/// Unprivileged programs cannot set this priority themselves.
+const OWN: u32 = 0x7368_6f76;
+
+/// `IPPROTO_UDP`.
+const UDP: u8 = 17;
+/// IP protocol number and message type of an echo request (ping), for ICMP and for ICMPv6.
+const ECHO: [(u8, u8); 2] = [(1, 8), (58, 128)];
+/// Offset of the source address in an Ethernet header.
+const LINK_SOURCE: u32 = 6;
+/// Offsets of the VXLAN network identifier and of the inner source MAC address, from the start of
+/// the UDP header.
+const NETWORK_NUMBER: u32 = 12;
+const INNER_SOURCE: u32 = 22;
+
+/// Header offsets and set names of one IP version.
+struct Version {
+    family: u8,
+    /// Offsets of the source and destination address in the IP header.
+    source: u32,
+    destination: u32,
+    /// Length of an address in bytes.
+    length: u32,
+    /// Name of the nftables set that pairs each peer node's overlay MAC address with its container
+    /// subnet.
+    origins: &'static str,
+    /// Set of (container address, protocol, port) for the service ports published on this node.
+    published: &'static str,
+}
+
+const V4: Version =
+    Version { family: IPV4, source: 12, destination: 16, length: 4, origins: "origins4", published: "published4" };
+const V6: Version =
+    Version { family: IPV6, source: 8, destination: 24, length: 16, origins: "origins6", published: "published6" };
+
+/// Extends `rule` to load the packet's source MAC address and source subnet into registers.
+/// Together they form the lookup key for the `origins` set, which records the subnet that each node
+/// may send from.
+fn origin(rule: Rule, version: &Version, subnet: IpNet) -> Rule {
+    rule.link_header(LINK_SOURCE, 6, R32)
+        .network_header(version.source, version.length, R32 + 2)
+        .mask(R32 + 2, &octets(subnet.netmask()))
+}
+
+/// Creates the nftables sets and chains that filter overlay traffic. The sets start empty, so all
+/// incoming VXLAN packets are dropped until `fill` adds the cluster members.
+pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
+    let hook = |number, priority| Some(Hook { kind: "filter", number, priority });
+    let port = |address| Type::concat(&[address, Type::PROTOCOL, Type::PORT]);
+    batch
+        .set(MEMBERS, Type::IPV4_ADDR, Kind::Set)
+        .set(SENDERS, Type::concat(&[Type::IPV4_ADDR, Type::ETHER_ADDR]), Kind::Set)
+        .set(V4.origins, Type::concat(&[Type::ETHER_ADDR, Type::IPV4_ADDR]), Kind::Set)
+        .set(V6.origins, Type::concat(&[Type::ETHER_ADDR, Type::IPV6_ADDR]), Kind::Set)
+        .set(V4.published, port(Type::IPV4_ADDR), Kind::Set)
+        .set(V6.published, port(Type::IPV6_ADDR), Kind::Set)
+        .chain("wrapped", hook(1, -300))
+        // Priority -140 makes this chain run after connection tracking (-200) but before DNAT
+        // (-101), so it sees a packet's connection state and its original destination.
+        .chain("unwrapped", hook(0, -140))
+        .chain("between", hook(2, -5))
+        // Priority 151 on the postrouting hook (4) makes this chain run after all NAT chains, so it
+        // sees a packet's final source port.
+        .chain("shadow", hook(4, 151))
+        .chain("outgoing", hook(3, -300));
+    for chain in ["sender", "relay", "program", "inner", "host", "container", "isolated"] {
+        batch.chain(chain, None);
+    }
+    wrapped(batch, local);
+    outgoing(batch, local);
+    unwrapped(batch, local);
+    between(batch, local);
+}
+
+/// Offsets of the source and destination port in a UDP header.
+const FROM_PORT: u32 = 0;
+const TO_PORT: u32 = 2;
+
+/// Starts a rule that matches UDP packets on the overlay's VXLAN port. `offset` selects whether the
+/// source port (`FROM_PORT`) or the destination port (`TO_PORT`) is compared.
+fn on_port(local: &Local, offset: u32) -> Rule {
+    Rule::new()
+        .meta(meta::L4PROTO, R1)
+        .equals(R1, &[UDP])
+        .transport_header(offset, 2, R1)
+        .equals(R1, &local.port.to_be_bytes())
+}
+
+fn to_member(rule: Rule) -> Rule {
+    rule.family(IPV4).network_header(V4.destination, 4, R1).in_set(MEMBERS, R1)
+}
+
+/// Adds rules that stop local programs from sending forged VXLAN packets to other nodes.
+///
+/// Dropping every VXLAN packet that belongs to a local socket would not work, because a real VXLAN
+/// packet still belongs to the socket that sent its inner packet. Packets are therefore tagged with
+/// the priority `OWN` when they enter the overlay device, and tagged packets are allowed.
+fn outgoing(batch: &mut Batch<'_>, local: &Local) {
+    let own = Rule::new().meta(meta::PRIORITY, R1).equals(R1, &OWN.to_ne_bytes());
+    batch
+        .rule(
+            "shadow",
+            &Rule::new().interface(meta::OIFNAME, DEVICE).meta(meta::SKUID, R1).meta_set_value(meta::PRIORITY, OWN),
+        )
+        .rule("outgoing", &to_member(on_port(local, TO_PORT)).verdict(Verdict::Jump("program")))
+        .rule("program", &own.meta_set_value(meta::PRIORITY, 0).verdict(Verdict::Accept))
+        .rule("program", &Rule::new().meta(meta::SKUID, R1).verdict(Verdict::Drop));
+}
+
+fn wrapped(batch: &mut Batch<'_>, local: &Local) {
+    let from_containers = || Rule::new().meta(meta::IIFNAME, R1).equals(R1, BRIDGE_PREFIX.as_bytes());
+    let [_, number @ ..] = local.vni.to_be_bytes();
+    batch
+        .rule("wrapped", &on_port(local, TO_PORT).verdict(Verdict::Jump("sender")))
+        .rule("sender", &from_containers().verdict(Verdict::Drop))
+        // Drop packets from any bridge that fail the reverse path check. A container of another
+        // engine, such as docker, could otherwise spoof the address of a cluster member.
+        .rule("sender", &Rule::new().interface(meta::IIFKIND, "bridge").fails_reverse_path().verdict(Verdict::Drop))
+        .rule(
+            "sender",
+            &Rule::new()
+                .family(IPV4)
+                .transport_header(NETWORK_NUMBER, 3, R1)
+                .equals(R1, &number)
+                .network_header(V4.source, 4, R32)
+                .transport_header(INNER_SOURCE, 6, R32 + 1)
+                .in_set(SENDERS, R1)
+                .verdict(Verdict::Accept),
+        )
+        .rule("sender", &Rule::new().verdict(Verdict::Drop));
+    // Do not forward packets from containers to the VXLAN port of a cluster member. Masquerading
+    // would give them this host's source address, so the member would trust them as overlay
+    // traffic.
+    batch
+        .rule("between", &to_member(on_port(local, TO_PORT)).verdict(Verdict::Jump("relay")))
+        .rule("relay", &from_containers().verdict(Verdict::Drop))
+        .rule("relay", &Rule::new().network_header(V4.source, 4, R1).not_in_set(MEMBERS, R1).verdict(Verdict::Drop))
+        .rule("relay", &Rule::new().fails_reverse_path().verdict(Verdict::Drop))
+        .rule("shadow", &to_member(on_port(local, FROM_PORT)).verdict(Verdict::Drop));
+}
+
+fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
+    let known = || Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED);
+    let versions = || std::iter::once((&V4, IpNet::V4(local.subnet))).chain(local.subnet6.map(|net| (&V6, net.into())));
+
+    // Filter packets from the VXLAN device in the chain `inner`. First accept two kinds of
+    // established traffic: connections that a peer forwarded here, which carry shoal's conntrack
+    // mark, and (in the loop) replies from containers on other nodes.
+    batch.rule("unwrapped", &Rule::new().interface(meta::IIFNAME, DEVICE).verdict(Verdict::Jump("inner"))).rule(
+        "inner",
+        &known()
+            .ct(ct::MARK, R1)
+            .mask(R1, &0xff00_0000_u32.to_ne_bytes())
+            .equals(R1, &MARK.to_ne_bytes())
+            .verdict(Verdict::Accept),
+    );
+    for (version, subnet) in versions() {
+        let answers = known().family(version.family).within(version.source, mesh(subnet));
+        batch.rule("inner", &answers.verdict(Verdict::Accept));
+    }
+
+    batch
+        .rule("inner", &Rule::new().claims_this_host().verdict(Verdict::Drop))
+        .rule("inner", &Rule::new().taken_here().verdict(Verdict::Jump("host")));
+    for (version, subnet) in versions() {
+        let of_family = || Rule::new().family(version.family);
+        let to_container = of_family().within(version.destination, subnet);
+        batch.rule("inner", &to_container.verdict(Verdict::Jump("container")));
+
+        // Match packets sent by a container on another node, but not packets sent by that node's
+        // own programs, which may reach only published ports. The source address tells them apart:
+        // a node sends from the first address of its container subnet (all host bits zero).
+        let of_host = octets(subnet.hostmask());
+        let container = of_family()
+            .network_header(version.source, version.length, R1)
+            .mask(R1, &of_host)
+            .differs(R1, &vec![0; of_host.len()]);
+        let forged = origin(of_family().within(version.source, mesh(subnet)), version, subnet);
+        // The lookup key is (address, protocol, port) in consecutive 4-byte registers. `next` is
+        // the register for the protocol, directly after the address.
+        let next = R32 + version.length / 4;
+        let client = of_family()
+            .network_header(version.destination, version.length, R1)
+            .meta(meta::L4PROTO, next)
+            .transport_header(2, 2, next + 1);
+        batch
+            .rule("container", &origin(container, version, subnet).in_set(version.origins, R1).verdict(Verdict::Accept))
+            .rule("container", &forged.not_in_set(version.origins, R1).verdict(Verdict::Drop))
+            .rule("container", &client.in_set(version.published, R1).verdict(Verdict::Accept));
+    }
+    // Allow the pings with which nodes check connectivity. A node pings a peer's overlay device,
+    // and pings one of the peer's containers if the device does not reply.
+    let echo = |rule: Rule, (protocol, kind): (u8, u8)| {
+        rule.meta(meta::L4PROTO, R1).equals(R1, &[protocol]).transport_header(0, 1, R1).equals(R1, &[kind])
+    };
+    let of_member = || origin(echo(Rule::new().family(IPV4), ECHO[0]), &V4, local.subnet.into()).in_set(V4.origins, R1);
+    let to_device = of_member().within(V4.destination, IpNet::V4(device_address(local.subnet).into()));
+    let link_local: IpNet = Ipv6Net::new(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10).expect("10 fits IPv6").into();
+    let on_link = Rule::new().family(IPV6).within(V6.source, link_local).within(V6.destination, link_local);
+    batch
+        .rule("container", &of_member().verdict(Verdict::Accept))
+        .rule("container", &Rule::new().verdict(Verdict::Drop))
+        .rule("inner", &Rule::new().verdict(Verdict::Drop))
+        .rule("host", &to_device.verdict(Verdict::Accept))
+        .rule("host", &echo(on_link, ECHO[1]).verdict(Verdict::Accept))
+        .rule("host", &Rule::new().verdict(Verdict::Drop));
+}
+
+fn between(batch: &mut Batch<'_>, local: &Local) {
+    batch.rule("between", &Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED).verdict(Verdict::Accept));
+    for name in [DEVICE, &local.bridge] {
+        batch
+            .rule("between", &Rule::new().interface(meta::OIFNAME, name).verdict(Verdict::Jump("isolated")))
+            .rule("isolated", &Rule::new().interface(meta::IIFNAME, name).verdict(Verdict::Accept));
+    }
+    // Accept connections that went through DNAT, which means that they arrived on a published port.
+    batch
+        .rule("isolated", &Rule::new().ct_any(ct::STATUS, ct::DNAT).verdict(Verdict::Accept))
+        .rule("isolated", &Rule::new().verdict(Verdict::Drop));
+}
+
+/// Writes the cluster members and published ports of `wanted` into the nftables sets. If the
+/// previous state is given in `before`, unchanged sets are skipped.
+pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Wanted) {
+    let (old, new) = (before.map(elements), elements(wanted));
+    for (at, (set, list)) in new.iter().enumerate() {
+        let had = old.as_ref().map(|old| &old[at].1);
+        if had == Some(list) {
+            continue;
+        }
+        if had.is_some() {
+            batch.set_flush(set);
+        }
+        for some in list.chunks(ELEMENTS_MAX) {
+            batch.add(set, some, false);
+        }
+    }
+}
+
+/// Returns the name of each nftables set of the overlay filter, with the entries that it should
+/// contain.
+fn elements(wanted: &Wanted) -> [(&'static str, Vec<Element>); 6] {
+    let padded = |subnet: Ipv4Net| part(&mac(subnet));
+    let members = || wanted.members.iter().filter(|(address, _)| address.is_ipv4());
+    let senders = members().map(|(address, subnet)| [octets(*address), padded(*subnet)].concat());
+    let origins4 = wanted.peers.iter().map(|peer| [padded(peer.subnet), octets(peer.subnet.network().into())].concat());
+    let origins6 = wanted.peers.iter().filter_map(|peer| {
+        peer.subnet6.map(|subnet6| [padded(peer.subnet), octets(subnet6.network().into())].concat())
+    });
+    [
+        (MEMBERS, members().map(|(address, _)| Element::key(octets(*address))).collect()),
+        (SENDERS, senders.map(Element::key).collect()),
+        (V4.origins, origins4.map(Element::key).collect()),
+        (V6.origins, origins6.map(Element::key).collect()),
+        (V4.published, opened(&wanted.published, true)),
+        (V6.published, opened(&wanted.published, false)),
+    ]
+}
+
+/// Adds ports of local containers to the nftables sets of published ports, without removing
+/// existing entries.
+pub(super) fn open(batch: &mut Batch<'_>, ports: &BTreeSet<OpenPort>) {
+    for (set, ipv4) in [(V4.published, true), (V6.published, false)] {
+        let elements = opened(ports, ipv4);
+        if !elements.is_empty() {
+            batch.add(set, &elements, false);
+        }
+    }
+}
+
+/// Returns the set elements for the ports of one address family.
+fn opened(ports: &BTreeSet<OpenPort>, ipv4: bool) -> Vec<Element> {
+    let of_family = ports.iter().filter(|(address, ..)| address.is_ipv4() == ipv4);
+    let key = |(address, protocol, port): &OpenPort| {
+        [octets(*address), part(&[protocol.number()]), part(&port.to_be_bytes())].concat()
+    };
+    of_family.map(|port| Element::key(key(port))).collect()
+}

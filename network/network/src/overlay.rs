@@ -1,0 +1,305 @@
+//! The desired state of the overlay network between hosts: one VXLAN device, a route per peer, and
+//! ports published on every node. The caller chooses the peers and backends. Traffic is not
+//! encrypted.
+//!
+//! Containers see the real client address. When a client connects to a published port on node A, A
+//! rewrites only the destination and forwards the packets to a container on node B. B recognizes A
+//! by the source MAC address of the inner frame and records this in the conntrack mark. B uses the
+//! mark to route replies back through A, and A reverses the DNAT.
+
+use crate::{Create, Driver};
+use container::{HostPort, Protocol};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// Name of the network that connects the containers of a mesh.
+pub(crate) const NETWORK: &str = "mesh";
+/// Interface name of the overlay's VXLAN device.
+pub const DEVICE: &str = "sh-vxlan";
+/// The nf_tables table's name; the family is inet.
+pub const TABLE: &str = "shoal-mesh";
+/// Per-packet overhead of VXLAN over IPv4, in bytes.
+pub const OVERHEAD_BYTES: u32 = 50;
+/// Base value of the conntrack mark that records which peer node forwarded a connection. The top
+/// byte identifies the mark as shoal's. The low 12 bits hold the index of the peer's subnet.
+pub(crate) const MARK: u32 = 0x5a00_0000;
+/// The bits of a conntrack or packet mark that shoal uses: the top byte and the low 12 bits.
+pub(crate) const MARK_MASK: u32 = 0xff00_0fff;
+/// Base id of the routing tables that send replies back through the peer node that forwarded a
+/// connection. A peer's table id is this value plus the index of the peer's subnet.
+pub(crate) const TABLE_BASE: u32 = 0x5a00_0000;
+/// Priority of shoal's routing rules, ahead of `main` (32766).
+pub(crate) const RULE_PRIORITY: u32 = 5270;
+
+/// Prefix length of the IPv4 network that contains the subnets of all nodes.
+const MESH_PREFIX: u8 = 12;
+/// Prefix length of the IPv6 network that contains the subnets of all nodes.
+const MESH_PREFIX6: u8 = 48;
+
+/// The overlay network settings of the local node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Local {
+    /// The host address at which peers reach this node.
+    pub underlay: Ipv4Addr,
+    /// The addresses of this node's containers.
+    pub subnet: Ipv4Net,
+    /// The IPv6 subnet of this node's containers, if IPv6 is enabled.
+    pub subnet6: Option<Ipv6Net>,
+    /// Name of the bridge that connects this node's containers.
+    pub bridge: String,
+    /// The VXLAN network identifier, below 2^24.
+    pub vni: u32,
+    /// The UDP port of the VXLAN tunnels.
+    pub port: u16,
+    /// The MTU of the physical network between the hosts, in bytes.
+    pub mtu: u32,
+}
+
+/// The overlay network addresses of another cluster node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Peer {
+    /// The IPv4 subnet of the peer's containers.
+    pub subnet: Ipv4Net,
+    /// The IPv6 subnet of the peer's containers, if IPv6 is also enabled on this node.
+    pub subnet6: Option<Ipv6Net>,
+    /// The peer's host address.
+    pub underlay: Ipv4Addr,
+    /// Source address of this host's packets to the peer.
+    pub local: Ipv4Addr,
+}
+
+/// A container that serves a published port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Backend {
+    /// The container's address, on any node. It serves only clients of the same address family.
+    pub address: IpAddr,
+    pub port: u16,
+    /// Relative share of new connections, clamped between 1 and [`WEIGHT_MAX`].
+    pub weight: u32,
+}
+
+/// Maximum load-balancing weight of a backend. It is limited because a backend with weight N takes
+/// N entries in an nftables map.
+pub const WEIGHT_MAX: u32 = 100;
+
+/// A container port open to clients, as (container address, protocol, container port).
+pub type OpenPort = (IpAddr, Protocol, u16);
+
+/// The complete desired state of the overlay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Wanted {
+    /// The overlay network settings of this node.
+    pub local: Local,
+    /// The other nodes that are alive.
+    pub peers: BTreeSet<Peer>,
+    /// Maps each host address of the other cluster nodes to that node's container subnet. A node
+    /// may have several host addresses.
+    pub members: BTreeMap<IpAddr, Ipv4Net>,
+    /// The backends that accept new connections, by published port. Traffic to a port without
+    /// backends is left untranslated.
+    pub ports: BTreeMap<HostPort, BTreeSet<Backend>>,
+    /// Addresses of all service containers that may still have open connections. This includes
+    /// containers that are stopping and accept no new ones. When a container leaves this set, its
+    /// connections through published ports are terminated.
+    pub standing: BTreeSet<IpAddr>,
+    /// The ports of local containers that their services publish. The firewall blocks external
+    /// clients from all other container ports.
+    pub published: BTreeSet<OpenPort>,
+    /// Virtual addresses of services.
+    pub services: Services,
+}
+
+impl Wanted {
+    /// Returns true if a TCP connection to the published `port` should be terminated because its
+    /// target, `container`, has been removed. `before` is the previously applied state, if there is
+    /// one.
+    pub(crate) fn has_lost(&self, before: Option<&Self>, port: u16, container: IpAddr) -> bool {
+        let was_there = || match before {
+            Some(before) => before.standing.contains(&container),
+            // With no previous state, infer from the address whether this was a service container.
+            // An address in another node's subnet always counts. A local address could belong to a
+            // standalone container, so it counts only if a service publishes the port.
+            None if self.local.owns(container) => {
+                self.ports.keys().any(|own| own.overlaps(&HostPort::any(port, Protocol::Tcp)))
+            }
+            None => self.local.shares_mesh_with(container),
+        };
+        !self.standing.contains(&container) && was_there()
+    }
+}
+
+/// Virtual addresses of services. A connection from a container of this node to such an address
+/// goes to a random container of the service, on any port.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Services {
+    /// The subnets from which virtual IPs are allocated. Connections to an address in them are
+    /// refused if no container serves that address.
+    pub subnets: Vec<IpNet>,
+    /// Maps each virtual IP to the addresses of the containers that accept new connections for it.
+    /// These are of the same IP family as the virtual IP.
+    pub addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+}
+
+impl Local {
+    /// Returns true if the address lies in a subnet of this node's containers.
+    fn owns(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(address) => self.subnet.contains(&address),
+            IpAddr::V6(address) => self.subnet6.is_some_and(|subnet| subnet.contains(&address)),
+        }
+    }
+
+    /// Returns true if the address lies in the network that contains the subnets of all nodes: a
+    /// /12 for IPv4, a /48 for IPv6.
+    fn shares_mesh_with(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(address) => {
+                Ipv4Net::new(self.subnet.addr(), MESH_PREFIX).is_ok_and(|mesh| mesh.contains(&address))
+            }
+            IpAddr::V6(address) => {
+                let mesh = self.subnet6.and_then(|subnet| Ipv6Net::new(subnet.addr(), MESH_PREFIX6).ok());
+                mesh.is_some_and(|mesh| mesh.contains(&address))
+            }
+        }
+    }
+
+    /// Returns the request that creates this node's local bridge network for the overlay.
+    pub fn network(&self, name: &str) -> Create {
+        let option = |key: &str, value: String| (key.to_owned(), value);
+        Create {
+            name: name.to_owned(),
+            driver: Driver::Bridge,
+            subnets: std::iter::once(IpNet::V4(self.subnet)).chain(self.subnet6.map(IpNet::V6)).collect(),
+            options: [
+                option("com.docker.network.bridge.gateway_mode_ipv4", "routed".to_owned()),
+                option("com.docker.network.driver.mtu", self.inner_mtu().to_string()),
+            ]
+            .into(),
+            ..Create::default()
+        }
+    }
+
+    /// Returns the MTU inside the overlay.
+    pub fn inner_mtu(&self) -> u32 {
+        self.mtu.saturating_sub(OVERHEAD_BYTES)
+    }
+}
+
+/// Returns the network that contains `subnet`, those of all other nodes and the virtual addresses.
+pub(crate) fn mesh(subnet: IpNet) -> IpNet {
+    IpNet::new_assert(subnet.addr(), if subnet.addr().is_ipv4() { MESH_PREFIX } else { MESH_PREFIX6 }).trunc()
+}
+
+/// Returns the index of a node's /24 subnet within the mesh's /12.
+pub(crate) fn slot(subnet: Ipv4Net) -> u32 {
+    (u32::from(subnet.network()) >> 8) & 0xfff
+}
+
+/// Returns the MAC address of a node's overlay device. It is derived from the subnet, so nodes need
+/// not exchange it.
+pub(crate) fn mac(subnet: Ipv4Net) -> [u8; 6] {
+    let [a, b, c, d] = subnet.network().octets();
+    [0x02, 0x76, a, b, c, d]
+}
+
+/// Returns the IPv4 address of a node's overlay device: the subnet's network address, which is
+/// never given to a container.
+pub(crate) fn device_address(subnet: Ipv4Net) -> Ipv4Addr {
+    subnet.network()
+}
+
+/// Returns the SNAT address for a connection that this node forwards back to the host it came from.
+/// This happens when host A connects to a published port here and the chosen container runs on A.
+/// The result is this node's own overlay address, because every peer can route replies to it.
+pub(crate) fn source_towards_home(local: &Local, ipv4: bool) -> Option<IpAddr> {
+    if ipv4 {
+        return Some(device_address(local.subnet).into());
+    }
+    // For IPv6, use the network address of this node's subnet as the SNAT address. No interface has
+    // that address, but none needs it: conntrack restores the original address in replies before
+    // they are routed.
+    local.subnet6.map(|subnet| subnet.network().into())
+}
+
+/// Returns the link-local IPv6 address used as the next hop towards a node. It need not be assigned
+/// to any interface.
+pub(crate) fn device_address6(subnet: Ipv4Net) -> Ipv6Addr {
+    let [a, b, c, d] = subnet.network().octets();
+    Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x76, u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]))
+}
+
+/// Returns the backends of one address family, each repeated according to its weight, for random
+/// selection.
+pub(crate) fn spread(backends: &BTreeSet<Backend>, ipv4: bool) -> Vec<Backend> {
+    let of_family: Vec<&Backend> = backends.iter().filter(|backend| backend.address.is_ipv4() == ipv4).collect();
+    let even = of_family.iter().all(|backend| backend.weight == of_family[0].weight);
+    of_family
+        .into_iter()
+        .flat_map(|backend| {
+            let times = if even { 1 } else { backend.weight.clamp(1, WEIGHT_MAX) };
+            std::iter::repeat_n(*backend, times as usize)
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn net(text: &str) -> Ipv4Net {
+        text.parse().expect("a network")
+    }
+
+    #[test]
+    fn slots_and_macs_are_unique_within_the_mesh_prefix() {
+        let slots: BTreeSet<u32> = (0..4096u32)
+            .map(|n| slot(Ipv4Net::new(Ipv4Addr::from(0x0ad0_0000 + (n << 8)), 24).expect("a /24")))
+            .collect();
+        assert_eq!(slots.len(), 4096);
+        assert_ne!(mac(net("10.208.1.0/24")), mac(net("10.208.2.0/24")));
+    }
+
+    #[test]
+    fn connections_end_when_their_container_is_gone_and_not_while_it_stops() {
+        let [old, new, plain] =
+            ["10.208.1.2", "10.208.2.2", "10.208.1.9"].map(|text| text.parse().expect("an address"));
+        let wanted = |standing: &[IpAddr]| Wanted {
+            local: Local {
+                underlay: Ipv4Addr::new(192, 0, 2, 1),
+                subnet: net("10.208.1.0/24"),
+                subnet6: None,
+                bridge: String::new(),
+                vni: 1,
+                port: 4790,
+                mtu: 1500,
+            },
+            peers: BTreeSet::new(),
+            members: BTreeMap::new(),
+            ports: BTreeMap::from([(HostPort::any(80, Protocol::Tcp), BTreeSet::new())]),
+            standing: standing.iter().copied().collect(),
+            published: BTreeSet::new(),
+            services: Services::default(),
+        };
+        let (both, after) = (wanted(&[old, new]), wanted(&[new]));
+        assert!(!both.has_lost(Some(&both), 80, old), "a stopping container keeps its connections");
+        assert!(after.has_lost(Some(&both), 80, old));
+        assert!(!after.has_lost(Some(&both), 80, new) && !after.has_lost(Some(&both), 81, plain));
+        // Pass `None` as the previous state, as happens after the node process restarts.
+        assert!(after.has_lost(None, 80, old) && wanted(&[old]).has_lost(None, 81, new));
+        assert!(!after.has_lost(None, 81, plain), "not a service container");
+        assert!(!after.has_lost(None, 80, "172.17.0.2".parse().expect("an address")), "not a mesh container");
+    }
+
+    #[test]
+    fn equal_weights_need_one_element_each() {
+        let backend = |last, weight| Backend { address: Ipv4Addr::new(10, 208, 0, last).into(), port: 80, weight };
+        let six = Backend { address: "fd00::1".parse().expect("an address"), port: 80, weight: 9 };
+        let count = |backends: [Backend; 2]| spread(&BTreeSet::from(backends), true).len();
+        assert_eq!(count([backend(1, 5), backend(2, 5)]), 2);
+        assert_eq!(count([backend(1, 3), backend(2, 1)]), 4);
+        assert_eq!(count([backend(1, 0), backend(2, 4_000_000_000)]), 101);
+        assert_eq!(count([backend(1, 3), six]), 1, "families are weighted separately");
+        assert!(spread(&BTreeSet::from([backend(1, 1)]), false).is_empty());
+    }
+}
