@@ -33,9 +33,8 @@ const HELP: &str = "cargo xtask COMMAND
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe, against other
                         tools
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
-                        (engine run|ps|data and image pull|mount|unpack|serve run one part; image
-                        --without-sha hashes without SHA instructions; SHOAL_BASELINE=DIR
-                        adds an older build to runtime, engine and observe)
+                        (engine run|ps|data and image pull|mount|unpack|serve run one part;
+                        SHOAL_BASELINE=DIR adds an older build to runtime, engine and observe)
                         (build --only CASE,… runs some cases)
                         (observe cpu|memory|disk|search runs one part; --quick shrinks the load)
                         (proxy cpu|latency|memory|restart runs one part)

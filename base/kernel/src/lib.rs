@@ -15,8 +15,6 @@ pub mod process;
 pub mod random;
 pub mod readlink;
 pub mod seccomp;
-#[cfg(target_arch = "x86_64")]
-pub mod sha256;
 pub mod socket;
 pub mod terminal;
 pub mod time;

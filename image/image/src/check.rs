@@ -3,12 +3,11 @@
 //! Verifies that blobs and layers match their digests, and that no tagged image or registry
 //! manifest refers to a missing blob. The only write is the mark on a built layer that has changed.
 
-use crate::hash::Hasher;
 use crate::store::built::SEAL_SUFFIX;
 use crate::store::layers::Form;
 use crate::store::record::{layer_name, names};
 use crate::store::{Store, StoreError};
-use oci::digest::Algorithm;
+use oci::digest::{Algorithm, Hasher};
 use oci::manifest::media;
 use oci::{Descriptor, Digest};
 use std::collections::HashSet;

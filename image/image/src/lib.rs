@@ -8,7 +8,6 @@ pub mod change;
 mod check;
 pub mod compress;
 pub mod gc;
-mod hash;
 pub mod layer;
 pub mod progress;
 pub mod store;

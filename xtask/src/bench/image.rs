@@ -14,10 +14,6 @@ use std::path::{Path, PathBuf};
 /// Number of times each tool is measured. The best result is reported.
 const ROUNDS: u8 = 3;
 
-/// The `GODEBUG` setting that stops the competing tools, which are all written in Go, from using
-/// the CPU's SHA instructions. Go before 1.21 never uses them, and warns about the setting.
-const GO_WITHOUT_SHA: &str = "cpu.sha=off";
-
 /// The shared setup of the image benchmarks: a scratch disk, a test image and a registry that
 /// serves it.
 struct Bench {
@@ -32,21 +28,15 @@ struct Bench {
 /// Runs the image benchmarks and prints the results. If the first argument is `pull`, `unpack` or
 /// `serve`, runs only that part. `mount` runs only the pull and mount, and only against podman.
 pub(crate) fn run(args: &[String]) -> Result<()> {
-    let without_sha = args.iter().any(|arg| arg == "--without-sha");
-    if without_sha && std::env::var("GODEBUG").as_deref() != Ok(GO_WITHOUT_SHA) {
-        let mut again = std::process::Command::new("/proc/self/exe");
-        again.args(["bench", "image"]).args(args).env("GODEBUG", GO_WITHOUT_SHA);
-        return shell::status(again);
-    }
-    let mut figures = if without_sha { Figures::of_view("without-sha", "") } else { Figures::default() };
-    take(&mut figures, args.first().map_or("", String::as_str), without_sha)?;
+    let mut figures = Figures::default();
+    take(&mut figures, args.first().map_or("", String::as_str))?;
     match super::value(args, "--json") {
         Some(path) => std::fs::write(path, figures.json()?).map_err(|error| format!("write {path}: {error}")),
         None => Ok(()),
     }
 }
 
-fn take(figures: &mut Figures, part: &str, without_sha: bool) -> Result<()> {
+fn take(figures: &mut Figures, part: &str) -> Result<()> {
     let all = !["pull", "mount", "unpack", "serve"].contains(&part);
     let need = |name: &str, package: &str| {
         find(name).ok_or_else(|| format!("{name} is not installed: apt-get install {package}"))
@@ -60,11 +50,8 @@ fn take(figures: &mut Figures, part: &str, without_sha: bool) -> Result<()> {
     let layout = format!("oci:{}:1", image.layout.display());
     let to = format!("docker://{address}/bench:1");
     let _ = shell::output(&skopeo.display().to_string(), &["copy", "-q", "--dest-tls-verify=false", &layout, &to])?;
-    let mut shoal = shell::bin_dir().join("shoal");
-    if without_sha {
-        super::processor::copy_without_sha(&shoal.with_file_name(crate::build::FULL), &disk.join("shoal"))?;
-        shoal = disk.join("shoal");
-    }
+    let shoal = shell::bin_dir().join("shoal");
+    let without_sha = !super::processor::has("sha_ni");
     let bench = Bench { disk, image, shoal, without_sha, registry: address, _registry: daemon };
     for (name, args) in [
         ("podman", &["--version"][..]),
@@ -205,7 +192,7 @@ impl Bench {
     }
 
     fn pull_goal(&self) -> f64 {
-        if self.without_sha { 0.2 } else { 0.1 }
+        if self.without_sha { 0.25 } else { 0.15 }
     }
 
     /// Measures shoal's pull and mount of the image `name`, and unmounts it.

@@ -3,12 +3,11 @@
 //! The tar is stored unchanged, except that bzip2 and xz are recompressed with gzip because no
 //! layer media type exists for them.
 
-use crate::hash::Hasher;
 use crate::layer::compression::{self, Compression};
 use crate::layer::tar::Reader;
 use crate::store::{Store, StoreError};
 use oci::config::{ExecutionConfig, History, ImageConfig, RootFs};
-use oci::digest::Algorithm;
+use oci::digest::{Algorithm, Hasher};
 use oci::manifest::{ImageManifest, media};
 use oci::{Descriptor, Digest, Platform};
 use std::io::{self, Read, Write};

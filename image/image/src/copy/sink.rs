@@ -4,13 +4,13 @@
 use super::source::{Staging, place_error};
 use super::{CopyError, CopyOptions, Place};
 use crate::archive::Format;
-use crate::hash::Hasher;
 use crate::progress::{Event, Progress};
 use crate::remote::client::{Repository, as_referrer};
 use crate::store::{Layout, Store, StoreError};
 use kernel::file::{Draft, Durable};
 use oci::descriptor::{ANNOTATION_REF_NAME, Descriptor};
 use oci::digest::Digest;
+use oci::digest::Hasher;
 use oci::manifest::Manifest;
 use oci::platform::Platform;
 use oci::reference::Reference;

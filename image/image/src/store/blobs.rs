@@ -3,11 +3,11 @@
 //! Such a tar is generated for each reader and verified. It is written to `blobs/` only for a
 //! reader that needs random access, and on request.
 
-use crate::hash::Hasher;
 use crate::store::built::{Generated, SEAL_SUFFIX};
 use crate::store::layers::LayerOnDisk;
 use crate::store::{ImageRecord, Store, StoreError, layout};
 use oci::Digest;
+use oci::digest::Hasher;
 use std::fs::File;
 use std::io::{self, Read, Seek};
 

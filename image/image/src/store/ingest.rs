@@ -3,10 +3,9 @@
 //! Data goes to a locked temporary file, which is checked against the expected digest and size,
 //! synced and renamed. If the writer dies, garbage collection removes the file.
 
-use crate::hash::Hasher;
 use crate::store::{Store, StoreError};
 use crate::sys;
-use oci::digest::Algorithm;
+use oci::digest::{Algorithm, Hasher};
 use oci::{Descriptor, Digest};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use std::fs::File;

@@ -12,7 +12,6 @@
 //! A layer that was made on this host is a directory too (`layers/ALG-HEX.t/fs/`), but has a random
 //! name and no blob. [`built`](super::built) describes it.
 
-use crate::hash::Hasher;
 use crate::layer::compression::{self, Compression};
 use crate::layer::extract::{ExtractError, Extractor, Options, Whiteouts};
 use crate::layer::tar::Reader;
@@ -24,6 +23,7 @@ use crate::store::{BlobReader, Store, StoreError, TemporaryDir, layout};
 use crate::sys;
 use kernel::boot;
 use kernel::file::{self, Durable};
+use oci::digest::Hasher;
 use oci::{Descriptor, Digest};
 use std::fs::File;
 use std::io::{self, Read};

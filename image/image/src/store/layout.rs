@@ -3,12 +3,11 @@
 //! Used for the store and for layouts written by other tools. Blobs must be regular files, so an
 //! untrusted layout cannot expose host files through symlinks.
 
-use crate::hash::Hasher;
 use crate::store::{StoreError, spare};
 use crate::sys;
 use kernel::file::{self, Durable};
 use oci::Digest;
-use oci::digest::Algorithm;
+use oci::digest::{Algorithm, Hasher};
 use oci::manifest::{ImageIndex, MANIFEST_BYTES_MAX, Manifest};
 use std::fs::File;
 use std::io::Read;

@@ -5,10 +5,10 @@
 //! `partial/ALG-HEX.journal`. On resume, only ranges with a matching CRC are kept. The complete
 //! blob is verified against its digest.
 
-use crate::hash::Hasher;
 use crate::store::ingest::publish;
 use crate::store::{Store, StoreError};
 use oci::Digest;
+use oci::digest::Hasher;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;

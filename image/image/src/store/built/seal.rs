@@ -8,14 +8,13 @@
 //! no cache hit, but containers that depend on it still start.
 
 use super::{Layer, Sealed};
-use crate::hash::Hasher;
 use crate::store::layers::{Form, LayerMeta, LayerOnDisk};
 use crate::store::layout::Turn;
 use crate::store::record::{layer_name, names, read_record};
 use crate::store::{Store, StoreError};
 use kernel::boot;
 use kernel::file::{self, Durable};
-use oci::digest::Algorithm;
+use oci::digest::{Algorithm, Hasher};
 use oci::manifest::media;
 use oci::{Descriptor, Digest};
 use std::path::{Path, PathBuf};
