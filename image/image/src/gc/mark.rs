@@ -1,0 +1,128 @@
+//! The mark phase: finds the content that tags, containers and the registry keep.
+
+use crate::store::{Store, StoreError, rootfs};
+use oci::config::ImageConfig;
+use oci::manifest::media;
+use oci::{Descriptor, Digest};
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
+
+/// The garbage collector's cache of parsed manifests and image configs. Entries never go stale,
+/// because blobs are immutable. A manifest's key includes its media type, because the type affects
+/// how it is parsed.
+#[derive(Default)]
+pub(super) struct Known {
+    children: HashMap<(Digest, String), Vec<Descriptor>>,
+    diff_ids: HashMap<Digest, Vec<Digest>>,
+    /// The digests referenced by each manifest that was pushed to the built-in registry. Full
+    /// descriptors are not cached, to save memory.
+    pushed: HashMap<(Digest, Option<String>), Vec<Digest>>,
+}
+
+/// Returns the digests of all blobs and layers reachable from tags, containers and the registry.
+pub(super) fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError> {
+    let mut needed = HashSet::new();
+    // The descriptors still to visit, each with a flag. The flag is `false` for a GC root, such as
+    // a tagged image, and `true` for a descriptor found inside another manifest. It matters when a
+    // supposed manifest does not parse: that is an error for a root, but any other descriptor is
+    // just kept as a plain blob.
+    let mut todo: Vec<(Descriptor, bool)> =
+        store.layout().index()?.manifests.into_iter().map(|entry| (entry, false)).collect();
+    for (_, used) in rootfs::uses(store, true)? {
+        needed.extend(oci::config::chain_ids(&used.diff_ids));
+        needed.extend(used.diff_ids);
+        todo.push((Descriptor::new("", used.manifest, 0), false));
+        todo.push((Descriptor::new(media::OCI_CONFIG, used.config, 0), false));
+    }
+    needed.extend(walk(store, known, todo)?);
+    add_pushed(store, known, &mut needed)?;
+    Ok(needed)
+}
+
+/// Returns the digests that are reachable from `todo`, which [`mark`] describes.
+pub(super) fn walk(
+    store: &Store,
+    known: &mut Known,
+    mut todo: Vec<(Descriptor, bool)>,
+) -> Result<HashSet<Digest>, StoreError> {
+    let mut needed = HashSet::new();
+    // Track visited manifests and configs in their own sets instead of using `needed`. A malicious
+    // image can list a victim image's manifest as a layer, which adds the manifest's digest to
+    // `needed` without reading it. If `needed` meant "visited", the victim's manifest would be
+    // skipped and its layers would be deleted.
+    let (mut documents, mut configs) = (HashSet::new(), HashSet::new());
+    while let Some((target, within)) = todo.pop() {
+        needed.insert(target.digest);
+        let is_document = target.media_type.is_empty() || media::is_document(&target.media_type);
+        if is_document && documents.insert((target.digest, target.media_type.clone(), within)) {
+            todo.extend(known.children(store, &target, within)?.iter().map(|child| (child.clone(), true)));
+        } else if media::is_image_config(&target.media_type) && configs.insert(target.digest) {
+            let diff_ids = known.diff_ids(store, &target.digest)?;
+            needed.extend(oci::config::chain_ids(&diff_ids));
+            needed.extend(diff_ids);
+        }
+    }
+    Ok(needed)
+}
+
+/// Adds the blobs that the repositories of the built-in registry keep.
+pub(super) fn add_pushed(store: &Store, known: &mut Known, needed: &mut HashSet<Digest>) -> Result<(), StoreError> {
+    let registry = store.path().join("registry");
+    needed
+        .extend(crate::repositories::roots(&registry, &mut |digest, declared| known.pushed(store, digest, declared))?);
+    Ok(())
+}
+
+impl Known {
+    /// Returns the descriptors that a manifest or index refers to.
+    ///
+    /// An unreadable manifest is an error, because the collector could otherwise delete blobs that
+    /// it still needs. `within` means that `target` was listed by another manifest. In that case,
+    /// an intact blob that is not a manifest is accepted and has no children.
+    fn children(&mut self, store: &Store, target: &Descriptor, within: bool) -> Result<&[Descriptor], StoreError> {
+        match self.children.entry((target.digest, target.media_type.clone())) {
+            Entry::Occupied(place) => Ok(place.into_mut()),
+            Entry::Vacant(place) => {
+                let declared = Some(target.media_type.as_str()).filter(|text| !text.is_empty());
+                match store.manifest(&target.digest, declared) {
+                    Ok(manifest) => Ok(place.insert(manifest.children().cloned().collect())),
+                    // A missing manifest is not an error, because a pull usually fetches only one
+                    // of the platforms that an index lists.
+                    Err(StoreError::Missing { .. }) => Ok(&[]),
+                    Err(error) if within && error.is_no_manifest() => Ok(&[]),
+                    Err(error) => Err(StoreError::Unknown { digest: target.digest, source: Box::new(error) }),
+                }
+            }
+        }
+    }
+
+    /// Returns the children of a manifest in the registry, or an empty list if its blob is missing.
+    fn pushed(&mut self, store: &Store, digest: &Digest, declared: Option<&str>) -> Result<Vec<Digest>, StoreError> {
+        let key = (*digest, declared.map(str::to_owned));
+        if let Some(known) = self.pushed.get(&key) {
+            return Ok(known.clone());
+        }
+        let children: Vec<Digest> = match store.manifest(digest, declared) {
+            Ok(manifest) => manifest.children().map(|child| child.digest).collect(),
+            Err(StoreError::Missing { .. }) => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        self.pushed.insert(key, children.clone());
+        Ok(children)
+    }
+
+    pub(super) fn diff_ids(&mut self, store: &Store, config: &Digest) -> Result<Vec<Digest>, StoreError> {
+        if let Some(known) = self.diff_ids.get(config) {
+            return Ok(known.clone());
+        }
+        let diff_ids = match store.read_blob(config, oci::config::CONFIG_BYTES_MAX) {
+            // Treat a config that does not parse as having no layers. It can belong to a non-image
+            // artifact that uses the image config media type.
+            Ok(raw) => ImageConfig::parse(&raw).map(|config| config.rootfs.diff_ids).unwrap_or_default(),
+            Err(StoreError::Missing { .. }) => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        self.diff_ids.insert(*config, diff_ids.clone());
+        Ok(diff_ids)
+    }
+}
