@@ -12,7 +12,6 @@ mod edges;
 mod everyday;
 mod faults;
 mod flags;
-mod hot;
 mod inspection;
 mod launcher;
 mod lifecycle;

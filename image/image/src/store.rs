@@ -18,7 +18,6 @@ mod blobs;
 pub mod built;
 mod erofs;
 mod error;
-pub(crate) mod hot;
 mod index;
 mod ingest;
 pub mod label;

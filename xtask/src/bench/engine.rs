@@ -48,8 +48,6 @@ const IMAGE: &str = "localhost/bench:1";
 const SMALL_IMAGE: &str = "localhost/bench:small";
 /// Number of timed rounds of `run --rm`, which is short and varies widely.
 const RUN_ROUNDS: usize = 31;
-/// Maximum number of runs that wait for the unpacked copy of a layer.
-const HEAT_RUNS_MAX: usize = 500;
 
 /// Runs the engine benchmarks and prints the results.
 pub(super) fn run(args: &[String]) -> Result<()> {
@@ -214,9 +212,7 @@ impl Bench {
         let all = !["run", "ps", "data"].contains(&part);
         if all || part == "run" {
             self.one_at_a_time(figures, "run-rm-small", SMALL_IMAGE)?;
-            self.one_at_a_time(figures, "run-rm-mounted", IMAGE)?;
-            self.heat()?;
-            let elapsed_ms = self.one_at_a_time(figures, "run-rm-hot", IMAGE)?;
+            let elapsed_ms = self.one_at_a_time(figures, "run-rm-mounted", IMAGE)?;
             self.many_at_once(figures, elapsed_ms);
         }
         if all {
@@ -271,35 +267,6 @@ impl Bench {
             }
         }
         Ok(elapsed.1)
-    }
-
-    /// Runs [`IMAGE`] until shoal has an unpacked copy of its layer, and prints the extra cost.
-    /// Fails if the copy exists already, because the runs before did not all mount the layer then.
-    fn heat(&self) -> Result<()> {
-        let layers = fs::read_dir(self.folder.join("shoal/data/images/layers")).into_iter().flatten().flatten();
-        let Some(index) = layers.map(|entry| entry.path()).find(|path| path.join("index").exists()) else {
-            println!("this host mounts no layers, so run-rm-mounted and run-rm-hot are the same case");
-            return Ok(());
-        };
-        let has_copy = || {
-            let mut entries = fs::read_dir(&index).into_iter().flatten().flatten();
-            entries.any(|entry| entry.file_name().to_string_lossy().starts_with("copy-"))
-        };
-        if has_copy() {
-            return Err("the layer was unpacked during run-rm-mounted: enlarge FILE_BYTES".to_owned());
-        }
-        for run in 1..=HEAT_RUNS_MAX {
-            let cost = whole_cost(&self.ours.line(&["run", "--rm", IMAGE, "true"]))?;
-            if has_copy() {
-                println!(
-                    "shoal unpacked the layer in run {}, which took {:.0} ms of CPU",
-                    RUN_ROUNDS + 2 + run,
-                    cost.cpu_ms
-                );
-                return Ok(());
-            }
-        }
-        Err(format!("shoal did not unpack the layer in {HEAT_RUNS_MAX} more runs: free some disk space"))
     }
 
     /// Times 16 concurrent runs of `run --rm IMAGE true`. `alone_ms` is shoal's time for one.

@@ -71,10 +71,8 @@ pub(crate) struct GcArgs {
 
 pub(crate) fn gc(global: &Global, args: &GcArgs) -> Result<ExitCode, Error> {
     let store = super::open_store(global)?;
-    let report = image::gc::run(
-        &store,
-        image::gc::Options { partial: args.partial, hot_copies: true, retained: true, dry_run: args.dry_run },
-    )?;
+    let report =
+        image::gc::run(&store, image::gc::Options { partial: args.partial, retained: true, dry_run: args.dry_run })?;
     if !args.dry_run {
         crate::commands::build::cache::enforce_limit(global);
     }

@@ -427,13 +427,6 @@ fn file_type(content: &Content) -> u8 {
     }
 }
 
-/// Reads the number of inodes from the superblock of an image.
-pub(crate) fn inodes(image: &std::fs::File) -> io::Result<u64> {
-    let mut count = [0; 8];
-    std::os::unix::fs::FileExt::read_exact_at(image, &mut count, SUPER_OFFSET + 16)?;
-    Ok(u64::from_le_bytes(count))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -41,7 +41,7 @@ pub(crate) struct Indexed {
 }
 
 /// Returns true if the user wants an index even for layers that are faster when unpacked.
-pub(crate) fn is_required() -> bool {
+fn is_required() -> bool {
     std::env::var(FORM_VARIABLE).is_ok_and(|form| form == "index")
 }
 

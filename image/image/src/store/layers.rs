@@ -2,8 +2,7 @@
 //!
 //! A layer is either unpacked (`layers/ALG-HEX.d/fs/`) or kept as a `tar` with an EROFS `index`
 //! (`layers/ALG-HEX.i/`). Both forms have a `meta.json`. One process at a time builds a layer in
-//! `tmp/`, verifies its `diff_id` and renames it into place. An index may later get an unpacked
-//! copy beside it; see `hot.rs`.
+//! `tmp/`, verifies its `diff_id` and renames it into place.
 //!
 //! Layers are built independently. A few depend on lower layers, for example through a hard link.
 //! `meta.json` records this, and [`stack`](super::stack) then unpacks them together with the lower
@@ -331,27 +330,16 @@ impl Store {
     /// Stores the layer that was just indexed in `indexed` as a directory instead.
     fn unpack_small(&self, diff_id: &Digest, indexed: &Path, plain: u64) -> Result<LayerOnDisk, StoreError> {
         self.make_once(diff_id, Form::Directory, |path| {
-            let (temporary, meta) = self.unpack_indexed(diff_id, indexed, plain)?;
+            let temporary = self.temporary_dir("layer")?;
+            let tar = indexed.join("tar");
+            let file = File::open(&tar).map_err(StoreError::io("open", &tar))?;
+            let failed = |source| StoreError::Layer { digest: diff_id.to_string(), source: Box::new(source) };
+            let meta = self.make_directory(temporary.path(), |extract| {
+                extract(&mut io::BufReader::new(file)).map(|()| plain).map_err(failed)
+            })?;
             // A sync would also wait for the large layers that the same pull is writing.
             self.name_layer(temporary, diff_id, path, LayerMeta { boot: boot::id().map(str::to_owned), ..meta })
         })
-    }
-
-    /// Unpacks the tar of `plain` bytes that [`Store::make_index`] wrote into `indexed`. The files
-    /// are in `fs/` of the returned directory.
-    pub(crate) fn unpack_indexed(
-        &self,
-        diff_id: &Digest,
-        indexed: &Path,
-        plain: u64,
-    ) -> Result<(TemporaryDir, LayerMeta), StoreError> {
-        let (temporary, tar) = (self.temporary_dir("layer")?, indexed.join("tar"));
-        let file = File::open(&tar).map_err(StoreError::io("open", &tar))?;
-        let failed = |source| StoreError::Layer { digest: diff_id.to_string(), source: Box::new(source) };
-        let meta = self.make_directory(temporary.path(), |extract| {
-            extract(&mut io::BufReader::new(file)).map(|()| plain).map_err(failed)
-        })?;
-        Ok((temporary, meta))
     }
 
     /// Unpacks a layer into `dir`. `read` must pass the tar to its argument, and return its size.

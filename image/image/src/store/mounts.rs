@@ -23,29 +23,14 @@ pub(crate) struct Holder<'a> {
     /// The directory of the shared layer mounts.
     pub(crate) layers: &'a Path,
     pub(crate) id: &'a str,
-    pub(crate) kind: HolderKind,
-}
-
-/// The kind of a [`Holder`], which decides how its layers are read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HolderKind {
-    /// A container that may run for long.
-    Container,
-    /// A one-off container. It uses the unpacked copy of a hot layer.
-    OneOff,
-    /// A build. It uses no such copy, so the order of directory entries does not change over time.
-    Build,
-}
-
-/// Returns true if a container or build has the layer mounted below `layers`.
-pub(crate) fn is_held(layers: &Path, diff_id: &Digest) -> bool {
-    layers.join(HELD).join(name(diff_id)).exists()
+    /// True for a build or a one-off container.
+    pub(crate) is_short_lived: bool,
 }
 
 /// Mounts a layer if it is not mounted yet, and returns the mount point. Records the requesting
 /// container as a user, so the layer stays mounted until that container calls [`release`].
 pub(crate) fn hold(holder: Holder<'_>, layer: &LayerOnDisk) -> Result<PathBuf, StoreError> {
-    let Holder { layers, id, kind } = holder;
+    let Holder { layers, id, is_short_lived } = holder;
     let name = name(&layer.diff_id);
     let target = layers.join(&name);
     let held = layers.join(HELD).join(&name);
@@ -60,7 +45,7 @@ pub(crate) fn hold(holder: Holder<'_>, layer: &LayerOnDisk) -> Result<PathBuf, S
         // file data twice, for the tar and for the EROFS mount. For a short-lived container, let
         // the kernel cache the tar as well. The mount's cache is lost when the layer is unmounted,
         // whereas the tar's cache survives and speeds up the next run.
-        let direct = kind == HolderKind::Container && supports_direct_io(&layer.tar());
+        let direct = !is_short_lived && supports_direct_io(&layer.tar());
         mount_index(&layer.index(), &layer.tar(), &target, direct)?;
     }
     Ok(target)

@@ -34,7 +34,7 @@ pub struct RootfsRequest {
     pub label: Option<String>,
     /// True for a one-off container whose changes are deleted when it exits. Its overlay is mounted
     /// with `volatile`, which skips syncing to disk. That option is not used for an idmapped
-    /// rootfs, or on old kernels that need mount(2). It also uses the copies of hot layers.
+    /// rootfs, or on old kernels that need mount(2).
     pub ephemeral: bool,
     /// A directory that shows where no layer has a file. It is left out if the kernel refuses it.
     pub bottom: Option<PathBuf>,
@@ -80,7 +80,7 @@ pub(crate) struct Use {
     /// The layers, base first.
     pub(crate) diff_ids: Vec<Digest>,
     pub(crate) form: Form,
-    /// True if the container is not one-off, and therefore uses no copy of a hot layer.
+    /// True if the container is not one-off.
     #[serde(default)]
     pub(crate) is_persistent: bool,
 }
@@ -137,8 +137,7 @@ fn make(
     let store = &store.using(&diff_ids);
     let layers: Vec<Layer> =
         image.layers.iter().cloned().zip(diff_ids).map(|(blob, id)| Layer::blob(blob, id)).collect();
-    let kind = if request.ephemeral { mounts::HolderKind::OneOff } else { mounts::HolderKind::Container };
-    let holder = mounts::Holder { layers: &request.layers, id: &request.id, kind };
+    let holder = mounts::Holder { layers: &request.layers, id: &request.id, is_short_lived: request.ephemeral };
     let stack = stack::make(store, &layers, holder, progress)?;
     let lower = or_empty(stack::top_first(&stack.dirs), &request.dir)?;
     let upper = request.dir.join("upper");

@@ -13,7 +13,7 @@ use crate::progress::{Event, Progress};
 use crate::store::built::Layer;
 use crate::store::layers::{Below, Form, LayerMeta, LayerOnDisk};
 use crate::store::mounts::{self, Holder};
-use crate::store::{Store, StoreError, hot};
+use crate::store::{Store, StoreError};
 use crate::sys;
 use oci::Digest;
 use rustix::fs::{Mode, OFlags};
@@ -60,7 +60,6 @@ pub(crate) fn make(
     {
         merged = Some((last, ensure_merged(store, &wanted[..=last], progress)?));
     }
-    hot::count_and_unpack(store, holder, &layers[merged.as_ref().map_or(0, |(last, _)| last + 1)..]);
     // Try to use each layer as a separate overlay directory. If a layer turns out to depend on the
     // layers below it, unpack it and all those layers into one directory and try again. Each retry
     // merges more layers, so the loop ends.
@@ -139,7 +138,7 @@ fn mount(holder: Holder<'_>, merged: Option<&LayerOnDisk>, layers: &[LayerOnDisk
             return Ok(Found::Needs(place));
         }
         dirs.push(match layer.meta.form {
-            Form::Index => hot::copy(holder, layer).map_or_else(|| mounts::hold(holder, layer), Ok)?,
+            Form::Index => mounts::hold(holder, layer)?,
             Form::Directory | Form::Merged | Form::Tree => layer.tree(),
         });
     }

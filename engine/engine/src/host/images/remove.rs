@@ -90,7 +90,7 @@ impl Images {
     /// Removes the unused images that match `filter`: those without a name, or all of them if `all`
     /// is set. Then collects garbage, and returns the effects and the number of bytes freed.
     pub fn prune(&self, all: bool, filter: &ImageFilter) -> Result<(Vec<Removed>, u64), StoreError> {
-        let options = image::gc::Options { hot_copies: true, retained: true, ..Default::default() };
+        let options = image::gc::Options { retained: true, ..Default::default() };
         let mut removed = Vec::new();
         let mut bytes = 0;
         let protected = self.protected();

@@ -41,7 +41,7 @@ impl Stacker {
     pub fn stack(&self, layers: &[Layer], progress: &dyn Progress) -> Result<Stack, StoreError> {
         layers.iter().flat_map(Layer::digests).try_for_each(|digest| self.store.hold(&digest))?;
         let id = holder_id(self.dir.path());
-        let holder = Holder { layers: &self.mounts, id: &id, kind: mounts::HolderKind::Build };
+        let holder = Holder { layers: &self.mounts, id: &id, is_short_lived: true };
         let made = stack::make(&self.store, layers, holder, progress)?;
         Ok(Stack { lower: stack::top_first(&made.dirs), root: made.root })
     }
