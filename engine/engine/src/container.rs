@@ -32,9 +32,9 @@ pub mod security;
 #[cfg(feature = "client")]
 pub mod selinux;
 #[cfg(feature = "client")]
-pub mod stop;
+mod status;
 #[cfg(feature = "client")]
-mod summary;
+pub mod stop;
 
 #[cfg(feature = "client")]
 pub use detach::{Keys, detach_keys};
@@ -42,8 +42,6 @@ pub use detach::{Keys, detach_keys};
 pub use exec::ExecOptions;
 #[cfg(feature = "client")]
 pub use filter::Filter;
-#[cfg(feature = "client")]
-pub use summary::{Condition, Summary};
 
 use crate::error::EngineError;
 use record::{Record, State};

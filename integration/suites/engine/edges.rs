@@ -160,41 +160,28 @@ fn one_off_containers_share_mount_points_but_not_what_they_write_beside_them() {
 }
 
 #[test]
-fn ps_of_many_containers_shows_every_change_despite_its_cache() {
+fn ps_of_many_containers_shows_every_change() {
     let place = Place::new("summaries");
     let ids: Vec<String> = (0..60).map(|at| place.ok(&format!("create --name box{at} BB sleep 1000"))).collect();
-    let cache = place.host.root().join("run/summaries.json");
     let row = |at: usize| place.ok("ps -a").lines().find(|row| row.starts_with(&ids[at][..12])).map(str::to_owned);
     let shows = |at: usize, text: &str| row(at).is_some_and(|row| row.contains(text));
-    let cached = |text: &str| {
-        eventually("the cache has the entry", PATIENCE, || {
-            let _ = place.ok("ps -a");
-            fs::read_to_string(&cache).ok().filter(|cache| cache.contains(text))
-        })
-    };
-    let whole = cached("box59");
-    fs::write(&cache, whole.replace("box59", "proof")).expect("the test has permission");
-    assert!(shows(59, "proof"), "the cache is used");
-    fs::write(&cache, &whole[..whole.len() / 2]).expect("the test has permission");
-    assert!(shows(59, "box59"), "the file of a killed writer is ignored");
-
+    assert!(shows(59, "box59"));
     let _ = place.ok("rename box0 new0");
     assert!(shows(0, "new0"));
     let _ = place.ok("start box1");
     assert!(shows(1, "Up "));
     let _ = place.ok("rm box2");
     assert_eq!(row(2), None);
-    // No listing sees these changes while they are recent. The edit keeps the inode and the size.
     let _ = (place.ok("start box3"), place.ok("stop -t 0 box3"));
     let record = place.host.root().join("data/containers").join(&ids[4]).join("record.json");
     let edited = fs::read_to_string(&record).expect("a record").replace("1000\"", "2000\"");
     fs::write(&record, edited).expect("the test has permission");
-    let since = std::time::Instant::now();
-    eventually("the changes are old enough to be cached", PATIENCE, || {
-        (since.elapsed().as_millis() > 200).then_some(())
-    });
     assert!(shows(3, "Exited (") && shows(4, "sleep 2000"));
-    assert!(!cached("sleep 2000").contains(&ids[2]), "a removed container leaves the cache");
+
+    let old_cache = place.host.root().join("run/summaries.json");
+    fs::write(&old_cache, "{}").expect("the test has permission");
+    let _ = place.ok("system prune -f");
+    assert!(!old_cache.exists());
 }
 
 #[test]

@@ -5,8 +5,7 @@ use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format};
 use container::MountKind;
-use engine::container::Summary;
-use engine::{Container, Engine, EngineError, Filter, Listed};
+use engine::{Container, Engine, Filter, Listed};
 use network::Attachment;
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -71,9 +70,13 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         _ => None,
     };
     let filter = Filter::parse(&args.filter).map_err(explain)?;
+    let Listed { containers, damaged } = engine.list(args.all, last, &filter).map_err(explain)?;
+    for reason in damaged {
+        eprintln!("WARNING: container {reason}");
+    }
     if args.quiet {
-        let line = |summary: &Summary, _: Option<&Container>| format!("{}\n", id(summary, args.no_trunc));
-        let lines = readable(engine.list_summaries(args.all, last, &filter, line))?;
+        let lines: Vec<String> =
+            containers.iter().map(|container| format!("{}\n", id(container, args.no_trunc))).collect();
         if args.format.is_some() {
             eprintln!("WARNING: Ignoring custom format, because both --format and --quiet are set.");
         }
@@ -90,31 +93,20 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         // Build the default table directly from strings. The other formats build a JSON object per
         // container first, and that dominates the run time when there are many containers.
         Format::Table if !args.size => {
-            let row = |summary: &Summary, running: Option<&Container>| {
-                let ports = running.map(|container| ports_text(container, &engine.attachments(container)));
-                Vec::from(cells(summary, ports.unwrap_or_default(), args.no_trunc, now))
-            };
-            let mut table = readable(engine.list_summaries(args.all, last, &filter, row))?;
+            let mut table = engine::host::parallel::over(&containers, |container| {
+                let ports = ports_text(container, &attachments(&engine, container));
+                Vec::from(cells(container, ports, args.no_trunc, now))
+            });
             table.insert(0, columns.iter().map(|column| column.heading.to_owned()).collect());
             crate::output::table::aligned(&table)
         }
         format => {
-            let containers = readable(engine.list(args.all, last, &filter))?;
             let row = |container: &Container| row(&engine, container, args.no_trunc, with_size, now);
             format.render(&engine::host::parallel::over(&containers, row), &columns, &MORE)?
         }
     };
     print!("{text}");
     Ok(ExitCode::SUCCESS)
-}
-
-/// Returns the readable containers of a list, and prints a warning for each damaged one.
-fn readable<T>(listed: Result<Listed<T>, EngineError>) -> Result<Vec<T>, Error> {
-    let listed = listed.map_err(explain)?;
-    for damaged in &listed.damaged {
-        eprintln!("WARNING: container {damaged}");
-    }
-    Ok(listed.containers)
 }
 
 /// Returns the `docker ps` fields of a container.
@@ -133,7 +125,7 @@ pub(super) fn fields(
 ) -> Value {
     let record = &container.record;
     let [id, image, command, age, status, ports, name] =
-        cells(&container.summary(), ports_text(container, attachments), no_trunc, now);
+        cells(container, ports_text(container, attachments), no_trunc, now);
     let labels = record.labels();
     let mounts: Vec<String> = record
         .config
@@ -169,20 +161,23 @@ pub(super) fn fields(
 }
 
 /// Returns a container's values for [`COLUMNS`].
-fn cells(summary: &Summary, ports: String, no_trunc: bool, now: u64) -> [String; 7] {
+fn cells(container: &Container, ports: String, no_trunc: bool, now: u64) -> [String; 7] {
+    let record = &container.record;
+    let (entrypoint, arguments) = record.command();
+    let command = [entrypoint, arguments].concat().join(" ");
     [
-        id(summary, no_trunc).to_owned(),
-        if no_trunc { summary.image.clone() } else { short_image(&summary.image) },
-        if no_trunc { quoted(&summary.command) } else { quoted(&shortened(&summary.command, 20)) },
-        show_ago(Duration::from_nanos(now.saturating_sub(summary.created))),
-        summary.condition.text(now),
+        id(container, no_trunc).to_owned(),
+        if no_trunc { record.image.clone() } else { short_image(&record.image) },
+        if no_trunc { quoted(&command) } else { quoted(&shortened(&command, 20)) },
+        show_ago(Duration::from_nanos(now.saturating_sub(record.created))),
+        container.status_text(now),
         ports,
-        summary.name.clone(),
+        record.name.clone(),
     ]
 }
 
-fn id(summary: &Summary, no_trunc: bool) -> &str {
-    summary.id.get(..12).filter(|_| !no_trunc).unwrap_or(&summary.id)
+fn id(container: &Container, no_trunc: bool) -> &str {
+    if no_trunc { container.id() } else { container.short_id() }
 }
 
 /// Returns the PORTS column.

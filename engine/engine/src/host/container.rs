@@ -28,7 +28,6 @@ mod security;
 mod slots;
 mod stats;
 mod stop;
-mod summaries;
 mod takeover;
 mod template;
 mod top;

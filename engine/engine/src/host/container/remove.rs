@@ -287,6 +287,8 @@ impl Engine {
     /// and are not locked. Returns the number removed.
     pub fn sweep_folders(&self) -> Result<usize, EngineError> {
         self.sweep_sandboxes();
+        // Older versions cached the rows of `ps` in this file.
+        fs::remove_file(self.roots.run.join("summaries.json")).ok();
         let mut swept = 0;
         for id in self.ids()? {
             let data = self.roots.container_data(&id);
