@@ -10,14 +10,11 @@
 
 #![cfg_attr(not(test), no_main)]
 
-use engine::host::monitor::OwnRuntime;
 use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
 use engine::host::terminal::holder;
-use runtime::host::state::Root;
 #[cfg(not(test))]
 use runtime::host::sys::{memory::FewThreads, process::RawArgv};
 use std::ffi::OsString;
-use std::path::Path;
 
 /// musl's allocator would map and unmap pages all the time.
 #[cfg(not(test))]
@@ -39,7 +36,7 @@ fn main() {
 }
 
 fn command(words: &[OsString]) -> u8 {
-    let Some((program, arguments)) = words.split_first() else { return FAILED };
+    let Some(arguments) = words.get(1..) else { return FAILED };
     if arguments.first().is_some_and(|first| first == "--init" || first == "--") {
         return engine::host::init::main(&arguments[1..]);
     }
@@ -54,19 +51,7 @@ fn command(words: &[OsString]) -> u8 {
         return end(engine::host::userns::main(&arguments[1..]));
     }
     protect_from_oom(MONITOR_OOM_SCORE);
-    end(engine::host::monitor::main(arguments, own_runtime(Path::new(program))))
-}
-
-/// Describes the `shoal-runtime` that is installed with the monitor at the path `monitor`.
-fn own_runtime(monitor: &Path) -> OwnRuntime {
-    OwnRuntime {
-        program: monitor.with_file_name("shoal-runtime"),
-        pid: |root, id| Some(Root::new(root.to_owned()).record(&id.parse().ok()?).ok()?.pid),
-        delete_exited: |root, id| {
-            let delete = |id| runtime::host::delete::delete_exited(&Root::new(root.to_owned()), &id);
-            id.parse().is_ok_and(|id| delete(id).unwrap_or(false))
-        },
-    }
+    end(engine::host::monitor::main(arguments))
 }
 
 /// The exit code after an error.

@@ -47,22 +47,6 @@ pub fn delete(root: &Root, id: &ContainerId, force: bool) -> Result<Vec<Error>> 
     destroy(directory, &record)
 }
 
-/// Deletes a container that has left no process behind and needs no hooks. Returns `false`, and
-/// changes nothing, for a container that needs [`delete`].
-///
-/// This function starts no process, so a program with threads and children of its own can call it.
-pub fn delete_exited(root: &Root, id: &ContainerId) -> Result<bool> {
-    let directory = root.open(id)?;
-    let record = directory.record()?;
-    if !record.own_pids || record.poststop || record.rdt.is_some() || is_alive(&record) {
-        return Ok(false);
-    }
-    if let Some(state) = &record.cgroup {
-        Cgroup::open(state)?.delete()?;
-    }
-    directory.remove().map(|()| true)
-}
-
 /// Kills the container's remaining processes, removes its cgroup and state, and runs the poststop
 /// hooks.
 pub fn destroy(directory: Directory, record: &Record) -> Result<Vec<Error>> {

@@ -20,7 +20,6 @@ mod ring;
 mod run;
 mod sampler;
 
-pub use child::OwnRuntime;
 #[cfg(feature = "client")]
 pub(crate) use child::code_of_errno;
 pub use run::{MonitorError, main};

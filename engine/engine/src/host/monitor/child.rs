@@ -6,25 +6,12 @@ use crate::monitor::{Join, Plan};
 use kernel::file;
 use kernel::process::ProcessId;
 use network::host::netns;
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-
-/// The `shoal-runtime` that is installed with this monitor, and the parts of it that the monitor
-/// links. They save a process and two files per container. Both functions take the runtime's
-/// state directory and a container id.
-#[derive(Debug)]
-pub struct OwnRuntime {
-    pub program: PathBuf,
-    /// Returns the PID of the container's first process.
-    pub pid: fn(&Path, &str) -> Option<i32>,
-    /// Deletes an exited container. Returns false if `shoal-runtime delete` must do that.
-    pub delete_exited: fn(&Path, &str) -> bool,
-}
 
 /// A running container.
 #[derive(Debug)]
@@ -83,21 +70,13 @@ pub(super) fn join_anew(plan: &Plan) -> Result<(), StartError> {
 
 /// Starts the container with `runtime run --detach` and opens a pidfd for it. The working directory
 /// must be the container's run directory.
-pub(super) fn start(plan: &Plan, own: Option<&OwnRuntime>) -> Result<Child, StartError> {
-    // shoal's runtime inherits a log in memory, and closes it before the container's program runs.
-    let memory = own.and_then(|_| memfd_create(LOG, MFdFlags::empty()).ok());
-    let log = memory.as_ref().map_or_else(|| LOG.to_owned(), |log| format!("/proc/self/fd/{}", log.as_raw_fd()));
-    if memory.is_none() {
-        for left in [LOG, PID_FILE] {
-            fs::remove_file(left).ok();
-        }
+pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
+    for stale in [LOG, PID_FILE] {
+        fs::remove_file(stale).ok();
     }
     let mut command = Command::new(&plan.runtime);
-    command.arg("--root").arg(&plan.runtime_root).args(["--log", &log, "--log-format", "json"]);
-    command.args(["run", "--detach", "--bundle", "."]);
-    if own.is_none() {
-        command.args(["--pid-file", PID_FILE]);
-    }
+    command.arg("--root").arg(&plan.runtime_root).args(["--log", LOG, "--log-format", "json"]);
+    command.args(["run", "--detach", "--bundle", ".", "--pid-file", PID_FILE]);
     // Unset `NOTIFY_SOCKET`, because it makes the runtime wait until the container reports
     // readiness. That could deadlock, since we do not read the container's output until the runtime
     // has exited. Check first, because any change makes `spawn` copy the whole environment.
@@ -139,14 +118,11 @@ pub(super) fn start(plan: &Plan, own: Option<&OwnRuntime>) -> Result<Child, Star
         .map_err(|error| StartError { code: 125, message: format!("run {}: {error}", plan.runtime.display()) })?;
     if !status.success() {
         let stderr = diagnosis.as_ref().or(ends.stderr.as_ref());
-        let error = explain(log.as_ref(), stderr);
+        let error = explain(stderr);
         force_delete(plan);
         return Err(error);
     }
-    let pid = match own {
-        Some(own) => (own.pid)(&plan.runtime_root, &plan.id),
-        None => fs::read_to_string(PID_FILE)?.trim().parse().ok(),
-    };
+    let pid = fs::read_to_string(PID_FILE)?.trim().parse().ok();
     let pid = pid.ok_or_else(|| StartError { code: 125, message: "the runtime wrote no PID".into() })?;
     // Opening the container's process by PID is safe. The monitor is a subreaper and has become its
     // parent, so the PID cannot be reused until the monitor reaps it.
@@ -184,9 +160,9 @@ fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
 /// Builds the error for a failed container start. The message comes from the runtime's log file, or
 /// from its stderr if no error was logged. If the log contains the errno of a failed `execve`, the
 /// exit code is derived from it.
-fn explain(log: &Path, stderr: Option<&OwnedFd>) -> StartError {
+fn explain(stderr: Option<&OwnedFd>) -> StartError {
     let mut text = String::new();
-    if let Ok(bytes) = kernel::file::read(log, kernel::file::DOCUMENT_BYTES_MAX) {
+    if let Ok(bytes) = file::read(Path::new(LOG), file::DOCUMENT_BYTES_MAX) {
         for line in bytes.split(|&byte| byte == b'\n') {
             let Ok(line) = serde_json::from_slice::<LogLine>(line) else { continue };
             if line.level == "error" || line.level == "fatal" {

@@ -11,7 +11,7 @@ mod probe_scope;
 mod ready;
 mod streams;
 
-use super::child::{self, Child, OwnRuntime, StartError};
+use super::child::{self, Child, StartError};
 use super::connection::{Connection, Incoming};
 use super::forward::{self, FORWARDS_MAX, ProxyThread};
 use super::oom::Oom;
@@ -74,7 +74,7 @@ fn step(step: &'static str) -> impl FnOnce(io::Error) -> MonitorError {
 /// Runs the monitor process. File descriptor 0 must be a socket connected to the shoal command that
 /// launched it. File descriptor 1 must be the already locked `monitor.lock` file (see
 /// [`super::lock`]).
-pub fn main(arguments: &[std::ffi::OsString], own: OwnRuntime) -> Result<(), MonitorError> {
+pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
     let [folder] = arguments else { return Err(MonitorError::Usage) };
     kernel::descriptor::close_inherited();
     std::env::set_current_dir(folder).map_err(step("enter the run folder"))?;
@@ -99,8 +99,7 @@ pub fn main(arguments: &[std::ffi::OsString], own: OwnRuntime) -> Result<(), Mon
     fs::remove_file(SOCKET).ok();
     let listener = UnixListener::bind(SOCKET).map_err(step("listen"))?;
     listener.set_nonblocking(true).map_err(step("listen"))?;
-    let own = Some(own).filter(|own| own.program == plan.runtime);
-    let cleanup = Monitor::new(plan, own, listener, UnixStream::from(launcher))?.run(lock);
+    let cleanup = Monitor::new(plan, listener, UnixStream::from(launcher))?.run(lock);
     if let Some((program, arguments)) = cleanup.as_deref().and_then(<[String]>::split_first) {
         // The monitor has nothing left to do, so replace this process with the cleanup command
         // instead of spawning a child.
@@ -112,8 +111,6 @@ pub fn main(arguments: &[std::ffi::OsString], own: OwnRuntime) -> Result<(), Mon
 /// The monitor's state and open resources.
 struct Monitor {
     plan: Plan,
-    /// `None` if the container uses another OCI runtime.
-    own: Option<OwnRuntime>,
     core: Core,
     listener: UnixListener,
     connections: Vec<Connection>,
@@ -140,12 +137,7 @@ struct Monitor {
 }
 
 impl Monitor {
-    fn new(
-        plan: Plan,
-        own: Option<OwnRuntime>,
-        listener: UnixListener,
-        launcher: UnixStream,
-    ) -> Result<Self, MonitorError> {
+    fn new(plan: Plan, listener: UnixListener, launcher: UnixStream) -> Result<Self, MonitorError> {
         let former = if plan.takes_over { State::load(&plan.data, Path::new("."))? } else { State::default() };
         let boot_id = kernel::boot::id().unwrap_or_default().to_owned();
         let earlier_oom_kills = plan.earlier_oom_kills;
@@ -159,7 +151,6 @@ impl Monitor {
         };
         let mut monitor = Self {
             plan,
-            own,
             core: Core::new(config, state),
             listener,
             connections: Vec::new(),
@@ -469,10 +460,8 @@ impl Monitor {
         // start, the command that launched this monitor has already done so.
         if self.core.state().started > 0 {
             child::join_anew(&self.plan)?;
-            // The runtime may have been upgraded since this monitor started.
-            return child::start(&self.plan, None);
         }
-        child::start(&self.plan, self.own.as_ref())
+        child::start(&self.plan)
     }
 
     fn open_log(&self) -> Result<Writer, String> {
@@ -537,9 +526,7 @@ impl Monitor {
         }
         self.oom = None;
         self.sampler.exited();
-        if !self.own.as_ref().is_some_and(|own| (own.delete_exited)(&self.plan.runtime_root, &self.plan.id)) {
-            child::force_delete(&self.plan);
-        }
+        child::force_delete(&self.plan);
         self.execs_progress(true);
         self.orphans = !child::reap_orphans(&[]);
         self.tell(Event::Exited { code });
