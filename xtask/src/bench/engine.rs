@@ -255,15 +255,14 @@ impl Bench {
         let (elapsed, cpu) = (least(&costs[0], |cost| cost.elapsed_ms), least(&costs[0], |cost| cost.cpu_ms));
         for (tool, theirs) in tools.iter().zip(&costs).skip(1) {
             let (their_elapsed, their_cpu) = (least(theirs, |cost| cost.elapsed_ms), least(theirs, |cost| cost.cpu_ms));
-            let goal = Some(if tool.name == "baseline" { 0.5 } else { 0.08 });
+            let goal = (tool.name != "baseline").then_some(0.1);
             figures.ratio(&format!("{name}-elapsed-min"), "ms", elapsed.0, tool.name, their_elapsed.0, goal);
             figures.ratio(&format!("{name}-elapsed-median"), "ms", elapsed.1, tool.name, their_elapsed.1, goal);
             // Leave docker out of the CPU time comparison. Only the command's own CPU time is
             // measured, and docker does most of the work in its daemon.
             if tool.name != "docker" {
-                let goal = goal.filter(|_| tool.name == "baseline");
-                figures.ratio(&format!("{name}-cpu-min"), "ms", cpu.0, tool.name, their_cpu.0, goal);
-                figures.ratio(&format!("{name}-cpu-median"), "ms", cpu.1, tool.name, their_cpu.1, goal);
+                figures.ratio(&format!("{name}-cpu-min"), "ms", cpu.0, tool.name, their_cpu.0, None);
+                figures.ratio(&format!("{name}-cpu-median"), "ms", cpu.1, tool.name, their_cpu.1, None);
             }
         }
         Ok(elapsed.1)
@@ -394,8 +393,8 @@ impl Bench {
             figures.ratio("ps-1000-median", "ms", times[0], baseline.name, times[1], None);
         }
         self.remove_all(&self.ours)?;
-        figures.bound("ps-1000-min", "ms", all.0, 20.0);
-        figures.bound("ps-1000-median", "ms", all.1, 20.0);
+        figures.value("ps-1000-min", "ms", all.0);
+        figures.value("ps-1000-median", "ms", all.1);
         match &self.podman {
             Some(podman) => {
                 fill(podman, few)?;

@@ -56,6 +56,12 @@ impl Figures {
         self.push(name, unit, Some(ours), "", None, Some(goal), None);
     }
 
+    /// Records and prints a result that has no goal.
+    pub(crate) fn value(&mut self, name: &str, unit: &'static str, ours: f64) {
+        self.line(name, &format!("ours={ours:.3}{unit} {}", verdict(ours, None)));
+        self.push(name, unit, Some(ours), "", None, None, None);
+    }
+
     /// Records and prints the reason why a result is missing.
     pub(crate) fn unmeasured(&mut self, name: &str, reason: &str) {
         self.line(name, &format!("unmeasured: {reason}"));

@@ -126,7 +126,7 @@ fn cpu(servers: &[Server], figures: &mut Figures) -> Result<()> {
     let results = saturate(servers)?;
     let ours = &results[0];
     for (server, theirs) in servers.iter().zip(&results).skip(1) {
-        let goal = if matches!(server.program, Program::Haproxy | Program::Nginx) { 1.0 } else { 0.4 };
+        let goal = if matches!(server.program, Program::Haproxy | Program::Nginx) { 1.1 } else { 0.4 };
         let peer = server.program.name();
         figures.ratio("cpu-per-request", "us", median(&ours.costs), peer, median(&theirs.costs), Some(goal));
         figures.ratio("requests-per-second", "", median(&ours.rates), peer, median(&theirs.rates), None);

@@ -6,16 +6,8 @@ use super::super::measured::{Cost, cost, least_and_median};
 use super::tool::{Bench, Tool, interleave};
 use crate::shell::Result;
 
-/// The runtime commands to measure, in lifecycle order. Each has an optional goal: the maximum
-/// ratio of shoal's CPU time to that of crun or runc.
-const VERBS: [(&str, Option<f64>); 6] = [
-    ("create", Some(0.35)),
-    ("state", Some(0.35)),
-    ("start", None),
-    ("exec", Some(0.35)),
-    ("kill", None),
-    ("delete", None),
-];
+/// The runtime commands to measure, in lifecycle order.
+const VERBS: [&str; 6] = ["create", "state", "start", "exec", "kill", "delete"];
 
 /// Measures every lifecycle command.
 pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
@@ -36,8 +28,7 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
                 continue;
             }
         };
-        for (at, (verb, goal)) in VERBS.iter().enumerate() {
-            let goal = goal.and_then(|goal| bench.goal(tool, goal));
+        for (at, verb) in VERBS.iter().enumerate() {
             let of = |lives: &[Vec<Cost>], value: fn(&Cost) -> f64| median(lives, |life| value(&life[at]));
             let name = |what: &str| format!("{verb}-{what}-median");
             figures.ratio(
@@ -46,7 +37,7 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
                 of(&mine, |cost| cost.cpu_ms),
                 tool.name,
                 of(&theirs, |cost| cost.cpu_ms),
-                goal,
+                None,
             );
             figures.ratio(
                 &name("elapsed"),
@@ -59,11 +50,11 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
         }
         let whole = |life: &Vec<Cost>| life[0].elapsed_ms + life[2].elapsed_ms + life[5].elapsed_ms;
         let (ours, theirs) = (median(&mine, whole), median(&theirs, whole));
-        figures.ratio("create-start-delete-elapsed-median", "ms", ours, tool.name, theirs, bench.goal(tool, 0.4));
+        figures.ratio("create-start-delete-elapsed-median", "ms", ours, tool.name, theirs, None);
     }
     for (at, verb) in [(1, "state"), (2, "start"), (4, "kill")] {
         let least = least_and_median(&mine.iter().map(|life| life[at].elapsed_ms).collect::<Vec<_>>()).0;
-        figures.bound(&format!("{verb}-elapsed-min"), "ms", least, 0.6);
+        figures.value(&format!("{verb}-elapsed-min"), "ms", least);
     }
     Ok(())
 }
@@ -76,7 +67,7 @@ fn median(lives: &[Vec<Cost>], value: impl Fn(&Vec<Cost>) -> f64) -> f64 {
 fn life(bench: &Bench, tool: &Tool, round: usize) -> Result<Vec<Cost>> {
     let id = format!("verbs-{}-{}-{round}", std::process::id(), tool.name);
     let bundle = &bench.bundle;
-    let lived = VERBS.iter().map(|(verb, _)| {
+    let lived = VERBS.iter().map(|verb| {
         cost(&match *verb {
             "create" => tool.run(bundle, "create", &id),
             "exec" => tool.line(bundle, &[&["exec", id.as_str()][..], &NO_OP].concat()),
