@@ -3,6 +3,7 @@
 
 mod hostile;
 mod odd;
+mod verify;
 
 use integration::{Cmd, Scratch, image::Builder};
 use std::collections::BTreeMap;

@@ -1,17 +1,20 @@
 //! Integrity check of a store.
 //!
 //! Verifies that blobs and layers match their digests, and that no tagged image or registry
-//! manifest refers to a missing blob. The only write is the mark on a built layer that has changed.
+//! manifest refers to a missing blob. Besides temporary files, the only write is the mark on a
+//! built layer that has changed.
+
+mod layer;
 
 use crate::store::built::SEAL_SUFFIX;
 use crate::store::layers::Form;
 use crate::store::record::{layer_name, names};
-use crate::store::{Store, StoreError};
-use oci::digest::{Algorithm, Hasher};
+use crate::store::{Store, StoreError, rootfs};
+use layer::{Sources, Verdict};
+use oci::digest::Algorithm;
 use oci::manifest::media;
 use oci::{Descriptor, Digest};
 use std::collections::HashSet;
-use std::io::Read;
 
 /// The result of [`Store::check`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,6 +25,10 @@ pub struct Checked {
     pub layers: usize,
     /// A one-line description of each problem found.
     pub problems: Vec<String>,
+    /// A line for each layer that could not be verified, for example because the disk is full.
+    pub skipped: Vec<String>,
+    /// Number of layers that were not checked, because no image says what they should hold.
+    pub unused: usize,
 }
 
 impl Store {
@@ -59,8 +66,13 @@ impl Store {
             }
             self.check_tree(&entry, &name, &mut seen, &mut checked, true);
         }
-        self.check_layers(&mut checked)?;
-        self.check_built(&mut checked)?;
+        // A container keeps its image after the last name is gone.
+        match rootfs::uses(self, false) {
+            Ok(uses) => seen.extend(uses.into_iter().map(|(_, used)| used.manifest)),
+            Err(error) => checked.problems.push(error.to_string()),
+        }
+        let hashed = self.check_built(&mut checked)?;
+        self.check_layers(&layer::sources(self, &seen), &hashed, &mut checked)?;
         let registry = self.path().join("registry");
         let read = |digest: &Digest| match self.read_blob(digest, oci::manifest::MANIFEST_BYTES_MAX) {
             Err(StoreError::Missing { .. }) => Ok(None),
@@ -114,7 +126,9 @@ impl Store {
     }
 
     /// Verifies that the directory of each built layer still gives the tar that was hashed.
-    fn check_built(&self, checked: &mut Checked) -> Result<(), StoreError> {
+    /// Returns the ids of those directories.
+    fn check_built(&self, checked: &mut Checked) -> Result<HashSet<Digest>, StoreError> {
+        let mut hashed = HashSet::new();
         for (_, name) in names(&self.path().join("layers"))? {
             let Some((digest, SEAL_SUFFIX)) = layer_name(&name) else { continue };
             let store = self.leased();
@@ -122,48 +136,50 @@ impl Store {
             // A layer that is lost altogether is reported for the images that need it.
             let Some((seal, tree)) = store.recorded_tree(&digest)? else { continue };
             checked.layers += 1;
+            hashed.insert(seal.tree);
             match seal.matches(&tree) {
                 Ok(true) => {}
                 Ok(false) => checked.problems.push(StoreError::Changed { digest }.to_string()),
                 Err(error) => checked.problems.push(format!("layer {digest}: {error}")),
             }
         }
-        Ok(())
+        Ok(hashed)
     }
 
-    /// Verifies the digest of each layer that is stored as a tar file. Layers that were unpacked
-    /// into directories are skipped, because a directory cannot be compared with a tar digest.
-    fn check_layers(&self, checked: &mut Checked) -> Result<(), StoreError> {
-        let dir = self.path().join("layers");
-        for entry in std::fs::read_dir(&dir).map_err(StoreError::io("read the directory", &dir))? {
-            let name = entry.map_err(StoreError::io("read the directory", &dir))?.file_name();
-            let name = name.to_string_lossy();
-            let Some(digest) = name.strip_suffix(".i").and_then(|stem| stem.replacen('-', ":", 1).parse().ok()) else {
-                continue;
-            };
-            let digest: Digest = digest;
-            if self.is_of_another_boot(&digest, Form::Index) {
-                // Skip a layer that was not synced to disk before the last reboot. It may be
-                // corrupt, but it will be rebuilt before its next use anyway.
+    /// Verifies every layer directory but the built ones in `hashed`.
+    fn check_layers(
+        &self,
+        sources: &Sources,
+        hashed: &HashSet<Digest>,
+        checked: &mut Checked,
+    ) -> Result<(), StoreError> {
+        for (path, name) in names(&self.path().join("layers"))? {
+            let Some((id, suffix)) = layer_name(&name) else { continue };
+            let Some(form) = Form::from_suffix(suffix) else { continue };
+            let store = self.leased();
+            store.hold(&id)?;
+            // A layer that was not synced before the last reboot is rebuilt before its next use.
+            if hashed.contains(&id) || !path.exists() || store.is_of_another_boot(&id, form) {
                 continue;
             }
-            let Some(layer) = self.layer(&digest, Form::Index)? else {
+            let Some(layer) = store.unchecked_layer(&id, form)? else {
                 checked.problems.push(format!("layer {name} has no readable meta.json"));
                 continue;
             };
-            if layer.meta.below.needs.is_some() {
-                // This layer depends on its lower layers, so it is only ever unpacked together with
-                // them, into a separate directory. Its own directory holds just metadata, so there
-                // is no tar to verify.
+            // The files of a layer that depends on lower layers exist only in a merged directory.
+            if form != Form::Tree && layer.meta.below.needs.is_some() {
                 continue;
             }
-            checked.layers += 1;
-            let path = layer.tar();
-            let mut hasher = Hasher::new(digest.algorithm());
-            let file = std::fs::File::open(&path).map_err(StoreError::io("open", &path))?;
-            std::io::copy(&mut file.take(layer.meta.plain), &mut hasher).map_err(StoreError::io("read", &path))?;
-            if hasher.finish() != digest {
-                checked.problems.push(format!("layer {name} is damaged: remove its directory to have it rebuilt"));
+            match layer::verify(&store, &layer, sources) {
+                Verdict::Intact => checked.layers += 1,
+                Verdict::Damaged(reason) => {
+                    checked.layers += 1;
+                    checked
+                        .problems
+                        .push(format!("layer {name} is damaged: {reason}; remove its directory to have it rebuilt"));
+                }
+                Verdict::Unknown(reason) => checked.skipped.push(format!("layer {name} was not verified: {reason}")),
+                Verdict::Unused => checked.unused += 1,
             }
         }
         Ok(())

@@ -16,7 +16,7 @@
 mod adopt;
 mod blobs;
 pub mod built;
-mod erofs;
+pub(crate) mod erofs;
 mod error;
 mod index;
 mod ingest;
@@ -31,7 +31,7 @@ pub(crate) mod record;
 pub mod rootfs;
 pub(crate) mod sending;
 mod spare;
-mod stack;
+pub(crate) mod stack;
 mod uncached;
 mod unpack;
 pub(crate) mod usage;

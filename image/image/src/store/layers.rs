@@ -62,6 +62,11 @@ pub enum Form {
 }
 
 impl Form {
+    /// Returns the form whose directories in `layers/` end with `suffix`.
+    pub(crate) fn from_suffix(suffix: &str) -> Option<Self> {
+        [Self::Directory, Self::Index, Self::Merged, Self::Tree].into_iter().find(|form| form.suffix() == suffix)
+    }
+
     fn suffix(self) -> &'static str {
         match self {
             Self::Directory => "d",
@@ -343,7 +348,7 @@ impl Store {
     }
 
     /// Unpacks a layer into `dir`. `read` must pass the tar to its argument, and return its size.
-    fn make_directory(
+    pub(crate) fn make_directory(
         &self,
         dir: &Path,
         read: impl FnOnce(&mut dyn FnMut(&mut dyn Read) -> Result<(), LayerError>) -> Result<u64, StoreError>,

@@ -22,7 +22,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 use std::collections::HashSet;
 use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Maximum number of lower directories. Overlayfs accepts 500, but each one slows down the lookup
 /// of a missing file and the mount itself.
@@ -226,26 +226,36 @@ fn ensure_merged(store: &Store, layers: &[Layer], progress: &dyn Progress) -> Re
     progress.event(Event::Message(&format!("layer {short} is unpacked together with the lower layers it depends on")));
     store.make_once(&chain_id, Form::Merged, |path| {
         let temporary = store.temporary_dir("merged")?;
-        let tree = store.empty_tree(temporary.path())?;
-        let root = sys::open_dir(&tree).map_err(StoreError::io("open", &tree))?;
-        let owners = sys::keeps_owners();
-        let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::Merge, owners });
-        let mut plain = 0;
-        let mut unpack = |tar: &mut dyn Read| -> Result<(), LayerError> {
-            let mut reader = Reader::new(tar);
-            extractor.layer(&mut reader)?;
-            Ok(reader.drain()?)
-        };
-        for layer in layers {
-            match layer {
-                Layer::Blob(sealed) => {
-                    plain += store.read_layer(&sealed.blob, &sealed.diff_id, progress, |tar| unpack(tar))?
-                }
-                Layer::Tree(id) => unpack(&mut store.existing_tree(id)?.generate(None)?)
-                    .map_err(|source| StoreError::Layer { digest: id.to_string(), source: Box::new(source) })?,
-            }
-        }
-        let meta = LayerMeta::new(Form::Merged, plain, extractor.root_entry(), Below::default());
+        let meta = merge(store, layers, temporary.path(), progress)?;
         store.name_layer(temporary, &chain_id, path, meta)
     })
+}
+
+/// Unpacks `layers` on top of each other into `fs/` of `dir`.
+pub(crate) fn merge(
+    store: &Store,
+    layers: &[Layer],
+    dir: &Path,
+    progress: &dyn Progress,
+) -> Result<LayerMeta, StoreError> {
+    let tree = store.empty_tree(dir)?;
+    let root = sys::open_dir(&tree).map_err(StoreError::io("open", &tree))?;
+    let owners = sys::keeps_owners();
+    let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::Merge, owners });
+    let mut plain = 0;
+    let mut unpack = |tar: &mut dyn Read| -> Result<(), LayerError> {
+        let mut reader = Reader::new(tar);
+        extractor.layer(&mut reader)?;
+        Ok(reader.drain()?)
+    };
+    for layer in layers {
+        match layer {
+            Layer::Blob(sealed) => {
+                plain += store.read_layer(&sealed.blob, &sealed.diff_id, progress, |tar| unpack(tar))?
+            }
+            Layer::Tree(id) => unpack(&mut store.existing_tree(id)?.generate(None)?)
+                .map_err(|source| StoreError::Layer { digest: id.to_string(), source: Box::new(source) })?,
+        }
+    }
+    Ok(LayerMeta::new(Form::Merged, plain, extractor.root_entry(), Below::default()))
 }
