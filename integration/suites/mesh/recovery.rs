@@ -176,7 +176,9 @@ fn a_failed_import_does_not_end_the_wait_for_a_volume() {
     );
     let _ = Cmd::new("sh").args(["-ec", &script]).arg(&data).arg(root).ok();
     assert!(!shoal(node, "volume import data").arg(root.join("cut")).run().status.success());
-    assert!(data.join(ROW).exists(), "the import has left a file");
+    assert!(!data.join(ROW).exists(), "a failed import leaves no file");
+    // An import that is killed while it moves the files into place leaves some of them.
+    fs::write(data.join(ROW), "row").expect("the test has permission");
     node.up(None);
     expect_wait(node, "volume data is missing on node n1");
     let _ = shoal(node, "volume import data").arg(root.join("whole")).ok();

@@ -30,7 +30,7 @@ const REPLACE_MAX: usize = 8;
 /// of each file, but also waits for the writes of other programs.
 const SYNCS_MAX: usize = 64;
 /// Flags that open a directory, but not a symlink to one.
-const DIRECTORY: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
+pub(crate) const DIRECTORY: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
 /// Maps a source file's (uid, gid) to the owner of its copy.
 pub(crate) type Owners<'a> = &'a (dyn Fn(u32, u32) -> (u32, u32) + Sync);
@@ -44,6 +44,11 @@ pub(crate) fn tree(from: BorrowedFd<'_>, to: BorrowedFd<'_>, owners: Owners<'_>,
     let mut copier = Copier::new(to, owners, true, false)?;
     copier.directory(from, to, &mut Vec::new(), true)?;
     if is_durable && !copier.written.is_empty() { copier.sync() } else { Ok(()) }
+}
+
+/// Gives `to` the extended attributes of `from`, and the owner, mode and times in `stat`.
+pub(crate) fn metadata(from: BorrowedFd<'_>, to: BorrowedFd<'_>, stat: &FileStat) -> io::Result<()> {
+    Copier::new(to, SAME, true, false)?.finish(from, to, stat)
 }
 
 /// Options for copying into an existing tree.

@@ -6,6 +6,7 @@
 mod content;
 pub mod local;
 mod mount;
+mod unpack;
 
 pub use content::Usage;
 
@@ -297,6 +298,7 @@ impl Volumes {
             let (draft, old) =
                 (name.as_encoded_bytes().starts_with(b".new-"), name.as_encoded_bytes().starts_with(b".old-"));
             if !draft && !old {
+                Self::sweep_import(&entry.path())?;
                 continue;
             }
             let path = entry.path();

@@ -1,16 +1,15 @@
 //! Exports and imports volume content as tar archives, and moves volumes between hosts. Input
-//! streams are untrusted. A failed [`Volumes::install`] leaves no volume; a failed
-//! [`Volumes::import`] leaves the files unpacked so far.
+//! streams are untrusted. A failed [`Volumes::install`] leaves no volume, and
+//! [`Volumes::import`] changes no file before it has unpacked the whole archive.
 //!
 //! Two marker files in a volume's directory track a move. `leaving` exists on the source node
 //! during the move and prevents containers from starting with the volume. `arrived` exists on the
 //! destination node until a container first uses the volume.
 
-use super::Volumes;
+use super::{Volumes, unpack};
 use crate::volume::options::{self, Source};
 use crate::volume::{Error, MOVED, MOVED_AT, RETIRED, Step, Volume, check_name, is_name};
-use image::layer::extract::{Extractor, Options, Whiteouts};
-use image::layer::{compression, diff, tar};
+use image::layer::diff;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -39,8 +38,6 @@ const ENTRIES_MAX: usize = 100_000;
 /// Upper limit for `N` in `NAME.moved-DATE-N`, the name given to the old local copy of a volume
 /// after it has moved to another node.
 const MOVES_MAX: usize = 1_000;
-/// Size of a block of a tar, in bytes.
-const TAR_BLOCK_BYTES: usize = 512;
 /// File in a volume's directory that is locked during an import.
 const IMPORTING: &str = "importing";
 
@@ -79,7 +76,7 @@ impl Volumes {
     /// Unpacks a tar archive, optionally compressed, into a volume. Files in the archive replace
     /// existing ones, and all other files are kept. Fails if the volume is being moved to another
     /// node, because the imported files would not be transferred.
-    pub fn import(&self, name: &str, input: impl Read + Send) -> Result<(), Error> {
+    pub fn import(&self, name: &str, mut input: impl Read + Send) -> Result<(), Error> {
         let volume = self.find(name)?;
         let path = self.data.join(name).join(IMPORTING);
         let mark = File::create(&path).step(|| format!("create {}", path.display()))?;
@@ -93,12 +90,23 @@ impl Volumes {
             kernel::file::replace(&self.data.join(name).join(PARTIAL), b"", kernel::file::Durable::Yes)
                 .step(|| format!("record the import into volume {name}"))?;
         }
-        let unpacked = unpack(&path, input)
-            .and_then(|()| Ok(nix::unistd::syncfs(File::open(&path)?)?))
-            .step(|| format!("unpack the archive into volume {name}, which may now hold a part of it"));
+        let unpacked = unpack::import(&path, &self.data.join(name), &mut input)
+            .step(|| format!("unpack the archive into volume {name}"));
         self.unmount_unused(&volume)?;
         unpacked?;
         self.remove_marker(name, PARTIAL)
+    }
+
+    /// Removes the staging directory that a killed import left in a volume's `folder`.
+    pub(super) fn sweep_import(folder: &Path) -> Result<(), Error> {
+        let staging = folder.join(unpack::STAGING);
+        if staging.exists()
+            && let Ok(lock) = File::open(folder.join(IMPORTING))
+            && lock.try_lock().is_ok()
+        {
+            image::store::remove_tree(&staging).step(|| format!("remove {}", staging.display()))?;
+        }
+        Ok(())
     }
 
     /// Returns true if an import into the empty volume has not succeeded, and no container has
@@ -151,12 +159,12 @@ impl Volumes {
         name: &str,
         labels: &BTreeMap<String, String>,
         mark: &str,
-        input: impl Read + Send,
+        mut input: impl Read + Send,
     ) -> Result<Volume, Error> {
         check_name(name)?;
         let volume = self.described(name, labels, &BTreeMap::new(), "");
         self.write_new(&volume, |draft| {
-            unpack(&draft.join("_data"), input)?;
+            unpack::unpack(File::open(draft.join("_data"))?.into(), &mut input)?;
             fs::write(draft.join(ARRIVED), mark)?;
             File::open(draft.join(ARRIVED))?.sync_all()?;
             // Flush the unpacked files to disk with one `syncfs`, because that is faster than an
@@ -351,49 +359,10 @@ pub(super) fn importing(name: &str) -> Error {
     Error::Invalid { reason: format!("content is being unpacked into volume {name}: wait until that has ended") }
 }
 
-/// Unpacks a tar archive into `folder`. The kernel confines path resolution to that directory, so
-/// entries cannot escape it.
-fn unpack(folder: &Path, input: impl Read + Send) -> io::Result<()> {
-    let root = OwnedFd::from(File::open(folder)?);
-    let options = Options { whiteouts: Whiteouts::Keep, owners: nix::unistd::geteuid().is_root() };
-    let (plain, _) = compression::plain(input)?;
-    let mut reader = tar::Reader::new(Tail { inner: plain, zeros: 0 });
-    Extractor::new(root, options).layer(&mut reader).map_err(|error| {
-        let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
-        io::Error::other(format!("{error}{cause}"))
-    })?;
-    // Read to the end of the stream even though the tar archive is complete. `input` may verify a
-    // checksum, and can report corrupt data only at its end.
-    let mut tail = reader.into_inner();
-    let _ = io::copy(&mut tail, &mut io::sink())?;
-    if tail.zeros < TAR_BLOCK_BYTES {
-        return Err(io::Error::new(
-            io::ErrorKind::UnexpectedEof,
-            "the archive is empty or was cut short: its end marker is missing",
-        ));
-    }
-    Ok(())
-}
-
-/// A reader that counts the zero bytes at the end of a stream. It is used to detect truncation,
-/// because a complete tar archive ends with blocks of zeros.
-struct Tail<R> {
-    inner: R,
-    zeros: usize,
-}
-
-impl<R: Read> Read for Tail<R> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let count = self.inner.read(out)?;
-        let zeros = out[..count].iter().rev().take_while(|byte| **byte == 0).count();
-        self.zeros = if zeros == count { self.zeros + zeros } else { zeros };
-        Ok(count)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::{make, scratch};
+    use super::unpack::TAR_BLOCK_BYTES;
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
@@ -497,5 +466,39 @@ mod tests {
         volumes.acquire(&copy, "c1").expect("writable");
         assert_eq!(volumes.arrived("copy"), None);
         fs::remove_dir_all(root).expect("removable");
+    }
+
+    #[test]
+    fn an_import_merges_the_whole_archive_or_nothing() {
+        let (root, volumes) = scratch("staged");
+        let fill = |name: &str, files: [&str; 4]| {
+            let folder = volumes.path(&make(&volumes, name));
+            for file in files.map(|file| folder.join(file)) {
+                fs::create_dir_all(file.parent().unwrap()).unwrap();
+                fs::write(file, name).unwrap();
+            }
+            folder
+        };
+        let files = ["both/file", "link/file", "was-directory", "was-file/file"];
+        fill("new", files);
+        let content = fill("old", ["both/file", "both/own", "was-directory/file", "was-file"]);
+        std::os::unix::fs::symlink(&root, content.join("link")).unwrap();
+        let tar = volumes.export("new", Vec::new()).unwrap();
+        let snapshot = || diff::write(&content, diff::Form::Whole, Vec::new()).unwrap();
+        let before = snapshot();
+        let end = tar.iter().rposition(|byte| *byte != 0).unwrap();
+        assert!(volumes.import("old", &tar[..end]).is_err());
+        assert!(snapshot() == before && !content.with_file_name(unpack::STAGING).exists());
+
+        volumes.import("old", tar.as_slice()).unwrap();
+        assert_eq!(files.map(|file| fs::read_to_string(content.join(file)).unwrap()), ["new"; 4]);
+        assert_eq!(fs::read_to_string(content.join("both/own")).unwrap(), "old");
+        assert!(!root.join("file").exists(), "the symlink is replaced, not followed");
+
+        let killed = content.with_file_name(unpack::STAGING);
+        fs::create_dir(&killed).unwrap();
+        volumes.sweep().unwrap();
+        assert!(!killed.exists());
+        fs::remove_dir_all(root).unwrap();
     }
 }
