@@ -7,6 +7,7 @@ mod json;
 
 pub use json::{DOCUMENT_BYTES_MAX, FileError, load, load_unsynced, read, save, sync};
 
+use nix::fcntl::{Flock, FlockArg};
 use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -202,6 +203,16 @@ pub fn absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Locks a file with flock(2) until the result is dropped.
+pub fn flock(file: File, how: FlockArg) -> io::Result<Flock<File>> {
+    Flock::lock(file, how).map_err(|(_, errno)| errno.into())
+}
+
+/// Removes a file. Succeeds if it does not exist.
+pub fn remove(path: &Path) -> io::Result<()> {
+    absent(std::fs::remove_file(path)).map(drop)
 }
 
 #[cfg(test)]

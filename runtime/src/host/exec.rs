@@ -144,17 +144,15 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
 pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) -> Result<Launched> {
     // In a PID namespace whose init exits, `fork` fails with ENOMEM and new processes are killed.
     // Both look like a lack of memory.
-    create_process(request, prepared, relay).map_err(|error| match is_exiting(prepared.record.pid) {
+    create_process(request, prepared, relay).map_err(|error| match has_stopped(prepared.record.pid) {
         true => Error::state("cannot exec in a stopped container"),
         false => error,
     })
 }
 
-/// Returns true if a process is gone or has the flag `PF_EXITING`, in field 9 of its `stat`.
-fn is_exiting(pid: i32) -> bool {
-    const PF_EXITING: u32 = 4;
-    let flags = |stat: String| stat.rsplit_once(") ")?.1.split(' ').nth(6)?.parse::<u32>().ok();
-    super::procfs::stat_line(pid).ok().and_then(flags).is_none_or(|flags| flags & PF_EXITING != 0)
+/// Returns true if a process is gone, is exiting or has been killed.
+fn has_stopped(pid: i32) -> bool {
+    super::procfs::stat_line(pid).ok().is_none_or(|stat| kernel::process::is_exiting(stat.as_bytes()))
 }
 
 fn create_process(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) -> Result<Launched> {

@@ -388,7 +388,7 @@ impl Locked {
 
 fn lock_file(folder: &Path) -> io::Result<Flock<fs::File>> {
     let file = fs::OpenOptions::new().read(true).write(true).open(folder.join("lock"))?;
-    Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, error)| error.into())
+    kernel::file::flock(file, FlockArg::LockExclusive)
 }
 
 /// Locates a helper program: first by the environment variable, then next to this executable, then

@@ -6,7 +6,7 @@
 
 use crate::event::{Event, LINE_BYTES_MAX, VERSION, short};
 use crate::roots::Roots;
-use nix::fcntl::{Flock, FlockArg};
+use nix::fcntl::FlockArg;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
 use std::fs;
@@ -59,8 +59,7 @@ pub fn append(file: &Path, event: &Event) -> io::Result<()> {
 /// Renames the event log `file` to `.1`. Does nothing if `file` is no longer the inode that
 /// `handle` has open, because another process has then already rotated the log.
 fn rotate(file: &Path, handle: &fs::File) -> io::Result<()> {
-    let _lock =
-        Flock::lock(handle.try_clone()?, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
+    let _lock = kernel::file::flock(handle.try_clone()?, FlockArg::LockExclusive)?;
     match fs::metadata(file) {
         Ok(meta) if meta.ino() == handle.metadata()?.ino() => fs::rename(file, older(file)),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

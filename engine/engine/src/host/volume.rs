@@ -79,7 +79,7 @@ impl Volumes {
         let mut labels = labels.clone();
         let name = if name.is_empty() {
             labels.insert(ANONYMOUS.to_owned(), String::new());
-            random_name().step(|| "read random bytes for the volume's name".to_owned())?
+            kernel::random::new_id()
         } else {
             check_name(name)?;
             name.to_owned()
@@ -124,14 +124,14 @@ impl Volumes {
     /// Creates a volume atomically: builds its directory under a temporary name, calls `fill` to
     /// add content, and renames the directory into place.
     fn write_new(&self, volume: &Volume, fill: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), Error> {
-        let tail = random_name().step(|| "read random bytes".to_owned())?;
+        let tail = kernel::random::new_id();
         let draft = self.data.join(format!(".new-{tail}"));
         let write = || -> io::Result<()> {
             fs::create_dir_all(&draft)?;
             // Hold the lock until the rename, because `sweep` removes unlocked temporary
             // directories.
             let lock = File::create(draft.join("lock"))?;
-            let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
+            let _lock = kernel::file::flock(lock, FlockArg::LockExclusive)?;
             if !volume.maker.is_empty() {
                 // Record the container for which this volume is created as one of its users, before
                 // the volume becomes visible. If this command is killed, `forget` can then find the
@@ -252,12 +252,7 @@ impl Volumes {
             other => other?,
         };
         let note = self.data.join(name).join("users").join(container);
-        match fs::remove_file(&note) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(Error::Io { step: format!("remove {}", note.display()), source: error });
-            }
-            _ => {}
-        }
+        kernel::file::remove(&note).step(|| format!("remove {}", note.display()))?;
         if self.users(name)?.is_empty() { self.unmount(&volume) } else { Ok(()) }
     }
 
@@ -401,7 +396,7 @@ impl Volumes {
         }
         let _ = fs::remove_file(self.markers.join(name));
         self.unmount(&volume)?;
-        let gone = self.data.join(format!(".old-{}", random_name().step(|| "read random bytes".to_owned())?));
+        let gone = self.data.join(format!(".old-{}", kernel::random::new_id()));
         let folder = self.data.join(name);
         let removed = match fs::rename(&folder, &gone) {
             // The new name may need a block, which a full disk does not have.
@@ -463,8 +458,8 @@ impl Volumes {
                 }
                 other => other.step(|| format!("create {}", path.display()))?,
             };
-            let lock = Flock::lock(file, FlockArg::LockExclusive)
-                .map_err(|(_, errno)| Error::Io { step: format!("lock {}", path.display()), source: errno.into() })?;
+            let lock =
+                kernel::file::flock(file, FlockArg::LockExclusive).step(|| format!("lock {}", path.display()))?;
             let inode = |meta: fs::Metadata| (meta.dev(), meta.ino());
             if fs::metadata(&path).map(inode).ok() == lock.metadata().map(inode).ok() {
                 return Ok(lock);
@@ -511,16 +506,6 @@ fn move_in(whole: &Path, to: &Path) -> io::Result<()> {
     clear_tree(whole)?;
     copy::tree(File::open(whole)?.as_fd(), File::open(to)?.as_fd(), copy::SAME, false)?;
     fs::remove_dir(whole)
-}
-
-fn random_name() -> io::Result<String> {
-    use std::fmt::Write;
-    let mut bytes = [0; 32];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    }))
 }
 
 #[cfg(test)]

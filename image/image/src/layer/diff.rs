@@ -228,19 +228,11 @@ impl<'a> Walk<'a> {
 
 fn described(path: &[u8], stat: &Stat) -> Entry {
     Entry {
-        path: path.to_vec(),
-        kind: Kind::File,
-        link: Vec::new(),
         mode: stat.st_mode & 0o7777,
         uid: stat.st_uid,
         gid: stat.st_gid,
-        size: 0,
         mtime: (stat.st_mtime, u32::try_from(stat.st_mtime_nsec).unwrap_or(0)),
-        device: (0, 0),
-        xattrs: Vec::new(),
-        data_offset: 0,
-        stored: 0,
-        sparse: None,
+        ..plain(path.to_vec())
     }
 }
 

@@ -219,13 +219,7 @@ pub fn blob_name(digest: &Digest) -> String {
 
 /// Opens a lock file, creating it if needed.
 pub(crate) fn open_lock(path: &Path) -> Result<File, StoreError> {
-    File::options()
-        .create(true)
-        .truncate(false)
-        .read(true)
-        .write(true)
-        .open(path)
-        .map_err(StoreError::io("open the lock", path))
+    file::open_lock(path).map_err(StoreError::io("open the lock", path))
 }
 
 /// Creates and exclusively locks the lock file at `path`. The previous holder may delete the file

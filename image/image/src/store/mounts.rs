@@ -101,8 +101,8 @@ pub(crate) fn release(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<()
         let name = name(diff_id);
         let held = layers.join(HELD).join(&name);
         let hold = held.join(id);
-        unless_missing(std::fs::remove_file(&hold)).map_err(StoreError::io("remove", &hold))?;
-        match unless_missing(std::fs::remove_dir(&held)) {
+        kernel::file::remove(&hold).map_err(StoreError::io("remove", &hold))?;
+        match kernel::file::absent(std::fs::remove_dir(&held)).map(drop) {
             Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => continue,
             other => other.map_err(StoreError::io("remove", &held))?,
         }
@@ -136,13 +136,6 @@ fn lock(layers: &Path) -> Result<std::fs::File, StoreError> {
     let lock = layout::open_lock(&path)?;
     lock.lock().map_err(StoreError::io("lock", &path))?;
     Ok(lock)
-}
-
-fn unless_missing(result: std::io::Result<()>) -> std::io::Result<()> {
-    match result {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
 }
 
 #[cfg(test)]

@@ -200,10 +200,7 @@ pub fn remove(store: &Path, request: &RootfsRequest) -> Result<(), StoreError> {
         crate::tree::remove_tree(&path).map_err(StoreError::io("remove", &path))?;
     }
     let path = use_path(store, &request.id);
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(StoreError::io("remove", &path)(error)),
-        _ => Ok(()),
-    }
+    file::remove(&path).map_err(StoreError::io("remove", &path))
 }
 
 /// Removes the files that a `volatile` mount leaves in its work directory. Removing them by name is

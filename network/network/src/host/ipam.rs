@@ -6,7 +6,7 @@
 use crate::plan;
 use ipnet::IpNet;
 use kernel::file::absent;
-use nix::fcntl::{Flock, FlockArg};
+use nix::fcntl::FlockArg;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -122,7 +122,7 @@ impl Leases {
     /// file lock prevents two processes from taking over the same lease.
     fn reclaim(&self, draft: &Path, container: &str, address: IpAddr) -> io::Result<bool> {
         let lock = File::create(self.folder.with_file_name("reclaim.lock"))?;
-        let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
+        let _lock = kernel::file::flock(lock, FlockArg::LockExclusive)?;
         match self.holder(address)? {
             Some(holder) if holder == container => return Ok(true),
             // This IP address is leased to a container that no longer exists, since its directory

@@ -29,8 +29,7 @@ impl Networks {
     fn lock(&self) -> Result<Flock<File>, Error> {
         let path = self.data.join(".lock");
         let file = File::create(&path).step(|| format!("create {}", path.display()))?;
-        Flock::lock(file, FlockArg::LockExclusive)
-            .map_err(|(_, errno)| Error::Io { step: format!("lock {}", path.display()), source: errno.into() })
+        kernel::file::flock(file, FlockArg::LockExclusive).step(|| format!("lock {}", path.display()))
     }
 
     /// Takes a shared lock that prevents removal of the network while a container is being
@@ -54,8 +53,7 @@ impl Networks {
         let missing = || Error::NotFound { name: network.name.clone() };
         let file = kernel::file::open_lock(&path);
         let file = absent(file).step(|| format!("create {}", path.display()))?.ok_or_else(missing)?;
-        let lock = Flock::lock(file, how)
-            .map_err(|(_, errno)| Error::Io { step: format!("lock {}", path.display()), source: errno.into() })?;
+        let lock = kernel::file::flock(file, how).step(|| format!("lock {}", path.display()))?;
         // The network may have been removed or recreated while we waited for the lock.
         let same = read(&folder)?.is_some_and(|now| now.id == network.id);
         if same { Ok(lock) } else { Err(missing()) }
@@ -65,7 +63,7 @@ impl Networks {
         if self.data.join(&request.name).exists() {
             return Err(Error::Exists { name: request.name.clone() });
         }
-        let id = new_id().step(|| "read random bytes for the network's id".to_owned())?;
+        let id = kernel::random::new_id();
         let taken = self.taken()?;
         let network = build_record(request, &id, &taken, self.salt, kernel::time::now())?;
         self.check_bridge(&network)?;
@@ -195,16 +193,6 @@ impl Networks {
         clear().step(|| format!("remove the record of network {}", network.name))?;
         Ok(network)
     }
-}
-
-fn new_id() -> std::io::Result<String> {
-    use std::fmt::Write;
-    let mut bytes = [0; 32];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    }))
 }
 
 fn read(folder: &Path) -> Result<Option<Network>, Error> {

@@ -108,6 +108,6 @@ impl Uplink {
 
     fn lock(&self, how: FlockArg) -> std::io::Result<Flock<File>> {
         let file = File::options().create(true).append(true).open(self.folder.join("lock"))?;
-        Flock::lock(file, how).map_err(|(_, error)| error.into())
+        kernel::file::flock(file, how)
     }
 }

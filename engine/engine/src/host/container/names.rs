@@ -7,7 +7,7 @@
 use crate::container::record::Record;
 use crate::host::record::lives;
 use kernel::file::{self, FileError};
-use nix::fcntl::{Flock, FlockArg};
+use nix::fcntl::FlockArg;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -64,14 +64,11 @@ impl Names {
         // lock before replacing such a stale name file. Without the lock, two commands could both
         // find it stale, and the second would delete the file that the first has just created.
         let lock = fs::File::create(self.folder.join(TAKEOVER))?;
-        let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
+        let _lock = kernel::file::flock(lock, FlockArg::LockExclusive)?;
         loop {
             match self.holder(name).map_err(io::Error::other)? {
                 Some(holder) if self.is_alive(&holder) => return Ok(Claim::Taken(holder)),
-                Some(_) => match fs::remove_file(path) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                    _ => {}
-                },
+                Some(_) => kernel::file::remove(path)?,
                 None => {}
             }
             let again = fs::hard_link(temporary, path);
@@ -110,7 +107,7 @@ impl Names {
             // The name looked stale. Take the lock and check again before removing it, because a
             // new container may have claimed the name in the meantime.
             let lock = fs::File::create(self.folder.join(TAKEOVER))?;
-            let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
+            let _lock = kernel::file::flock(lock, FlockArg::LockExclusive)?;
             match is_dead().map_err(io::Error::other)? {
                 true => fs::remove_file(&path),
                 false => Ok(()),
@@ -123,12 +120,7 @@ impl Names {
     pub(crate) fn release(&self, name: &str, id: &str) -> Result<(), FileError> {
         if self.holder(name)?.as_deref() == Some(id) {
             let path = self.folder.join(name);
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(FileError::io("remove", &path)(error));
-                }
-                _ => {}
-            }
+            kernel::file::remove(&path).map_err(FileError::io("remove", &path))?;
         }
         Ok(())
     }

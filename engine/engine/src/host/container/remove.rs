@@ -298,7 +298,7 @@ impl Engine {
             // This container directory has no `record.json`. Either a killed command left it
             // behind, or a running `create` or `rm` is working on it and holds its lock. Skip the
             // directory unless we can take that lock.
-            let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(data.join("lock"));
+            let file = kernel::file::open_lock(&data.join("lock"));
             let Ok(file) = file else { continue };
             let Ok(_lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { continue };
             if !is_recorded(&data) {
@@ -343,12 +343,7 @@ pub(super) fn remove_data(data: &Path) -> Result<(), EngineError> {
     }
     for name in ["record.json", "lock"] {
         let path = data.join(name);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(EngineError::io(format!("remove {}", path.display()))(error));
-            }
-            _ => {}
-        }
+        kernel::file::remove(&path).map_err(EngineError::io(format!("remove {}", path.display())))?;
     }
     let mut removed = remove_tree(data);
     for _ in 1..REMOVALS_MAX {
@@ -405,7 +400,7 @@ mod tests {
                 scope.spawn(|| {
                     while data.join("record.json").exists() {}
                     for _ in 0..8 {
-                        let _ = fs::OpenOptions::new().write(true).create(true).truncate(false).open(data.join("lock"));
+                        let _ = kernel::file::open_lock(&data.join("lock"));
                     }
                 });
                 remove_data(&data).unwrap();

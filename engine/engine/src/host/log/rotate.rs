@@ -107,10 +107,7 @@ impl File {
             }
         } else {
             for number in (1..self.max_file - 1).rev() {
-                match fs::rename(numbered(&self.path, number), numbered(&self.path, number + 1)) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                    _ => {}
-                }
+                kernel::file::absent(fs::rename(numbered(&self.path, number), numbered(&self.path, number + 1)))?;
             }
             fs::rename(&self.path, numbered(&self.path, 1))?;
         }

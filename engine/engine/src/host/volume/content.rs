@@ -243,12 +243,8 @@ impl Volumes {
 
     fn remove_marker(&self, name: &str, marker: &str) -> Result<(), Error> {
         let folder = self.data.join(name);
-        match fs::remove_file(folder.join(marker)).and_then(|()| kernel::file::sync_folder(&folder)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(Error::Io { step: format!("record that volume {name} is used"), source: error })
-            }
-            _ => Ok(()),
-        }
+        let removed = fs::remove_file(folder.join(marker)).and_then(|()| kernel::file::sync_folder(&folder));
+        kernel::file::absent(removed).map(drop).step(|| format!("record that volume {name} is used"))
     }
 
     /// Renames the local copy of a volume after its data has moved to the node `to`, and returns

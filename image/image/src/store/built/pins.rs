@@ -47,10 +47,7 @@ impl Store {
     /// Removes a pin, if it exists. The next [`crate::gc::run`] frees its layers.
     pub fn unpin(&self, name: &str) -> Result<(), StoreError> {
         let path = self.pin_path(name)?;
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(StoreError::io("remove", &path)(error)),
-            _ => Ok(()),
-        }
+        kernel::file::remove(&path).map_err(StoreError::io("remove", &path))
     }
 
     /// Lists the names of the pins that [`Store::pin`] made.
