@@ -10,13 +10,13 @@ pub fn runs_32_bit() -> bool {
         // programs.
         "x86_64" => Path::new("/proc/sys/abi/vsyscall32").exists(),
         "aarch64" => {
-            const ASK: libc::c_ulong = 0xffff_ffff;
+            const QUERY: libc::c_ulong = 0xffff_ffff;
             const LINUX32: libc::c_ulong = 0x0008;
             // SAFETY: personality(2) takes only an integer and affects only this thread. The block
             // tests for 32-bit support by switching to the 32-bit personality, and then restores
             // the original one.
             unsafe {
-                let before = libc::personality(ASK);
+                let before = libc::personality(QUERY);
                 let is_able = libc::personality(LINUX32) >= 0;
                 libc::personality(libc::c_ulong::from(before.unsigned_abs()));
                 is_able

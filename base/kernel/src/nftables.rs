@@ -603,7 +603,7 @@ impl<'a> Batch<'a> {
     /// would overflow the socket buffer. The kernel still reports errors for the other messages.
     pub fn finish(mut self) -> (Buffer, u32) {
         let last = self.buffer.count();
-        self.buffer.ask_acknowledgement();
+        self.buffer.request_acknowledgement();
         self.buffer.begin(BATCH_END, 0, &frame());
         (self.buffer, last)
     }

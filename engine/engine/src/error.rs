@@ -121,8 +121,8 @@ impl EngineError {
     pub(crate) fn runtime(step: String, stderr: &[u8]) -> Self {
         let text = String::from_utf8_lossy(stderr);
         let last = text.trim().lines().last().unwrap_or_default();
-        let said = last.split_once(" msg=").and_then(|(_, quoted)| serde_json::from_str(quoted).ok());
-        Self::Runtime { step, message: said.unwrap_or_else(|| text.trim().to_owned()) }
+        let message = last.split_once(" msg=").and_then(|(_, quoted)| serde_json::from_str(quoted).ok());
+        Self::Runtime { step, message: message.unwrap_or_else(|| text.trim().to_owned()) }
     }
 
     /// Returns a closure for `map_err` that wraps an I/O error with the failed `step`.

@@ -38,8 +38,8 @@ pub fn pause(attempt: u32, random: u64, retry_after: Option<Duration>) -> Option
     // went down to zero would let clients hammer a failing server.
     let own = Duration::from_millis(millis / 2 + random % (millis / 2 + 1));
     match retry_after {
-        Some(asked) if asked > RETRY_AFTER_MAX => None,
-        Some(asked) => Some(asked.max(own)),
+        Some(requested) if requested > RETRY_AFTER_MAX => None,
+        Some(requested) => Some(requested.max(own)),
         None => Some(own),
     }
 }
@@ -197,9 +197,9 @@ mod tests {
             let have: Vec<_> = have.into_iter().map(|(at, len)| at..at + len).collect();
             let pieces: Vec<_> = cut(&missing(size, &have), piece).collect();
             for byte in 0..size {
-                let there = have.iter().any(|r| r.contains(&byte));
-                let asked = pieces.iter().filter(|r| r.contains(&byte)).count();
-                prop_assert_eq!(asked, usize::from(!there));
+                let is_present = have.iter().any(|r| r.contains(&byte));
+                let requested = pieces.iter().filter(|r| r.contains(&byte)).count();
+                prop_assert_eq!(requested, usize::from(!is_present));
             }
             prop_assert!(pieces.iter().all(|r| r.end <= size && r.end - r.start <= piece));
         }

@@ -487,7 +487,7 @@ mod tests {
         let random = ring::rand::SystemRandom::new();
         let digest = Digest::sha256(b"image");
         let reference: Reference = "r.example/a/b:1".parse().unwrap();
-        let said = payload(&digest, "r.example/a/b");
+        let claim = payload(&digest, "r.example/a/b");
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &random).unwrap();
         let ecdsa = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8.as_ref(), &random).unwrap();
         let prefix = [
@@ -495,7 +495,7 @@ mod tests {
             0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
         ];
         let key = pem(&prefix, ecdsa.public_key().as_ref());
-        let good = Signature { payload: said.clone(), bytes: ecdsa.sign(&random, &said).unwrap().as_ref().to_vec() };
+        let good = Signature { payload: claim.clone(), bytes: ecdsa.sign(&random, &claim).unwrap().as_ref().to_vec() };
         let judge =
             |rule: &Requirement, digest: &Digest, all: &[Signature]| rule.judge(&reference, digest, all).unwrap();
         let rule = requirement(&key, REPOSITORY);
@@ -517,7 +517,7 @@ mod tests {
         let ed = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).unwrap();
         let key =
             pem(&[0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00], ed.public_key().as_ref());
-        let signed = Signature { payload: said.clone(), bytes: ed.sign(&said).as_ref().to_vec() };
+        let signed = Signature { payload: claim.clone(), bytes: ed.sign(&claim).as_ref().to_vec() };
         assert_eq!(judge(&requirement(&key, REPOSITORY), &digest, &[good, signed]), Ok(()));
     }
 
@@ -540,7 +540,7 @@ mod tests {
         let identity: Identity =
             serde_json::from_str(r#"{"type":"remapIdentity","prefix":"mirror.example/x","signedPrefix":"r.example"}"#)
                 .unwrap();
-        let fits = |asked: &str, signed: &str| identity_fits(Some(&identity), &asked.parse().unwrap(), signed);
+        let fits = |requested: &str, signed: &str| identity_fits(Some(&identity), &requested.parse().unwrap(), signed);
         assert!(fits("mirror.example/x/a:2", "r.example/a:2"));
         assert!(!fits("mirror.example/x/a:2", "r.example/a:1"), "an old tag's signature");
         assert!(!fits("mirror.example/x/a:2", "r.example/a"));

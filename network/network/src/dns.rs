@@ -345,11 +345,12 @@ mod tests {
 
     #[test]
     fn parses_reverse_lookup_names() {
-        let ask = |name: &str| parse(&query(1, name, kind::PTR)).expect("a query").reverse().map(|ip| ip.to_string());
-        assert_eq!(ask("4.3.2.1.in-addr.arpa").as_deref(), Some("1.2.3.4"));
-        assert_eq!(ask("3.2.1.in-addr.arpa"), None);
-        assert_eq!(ask(&format!("2.{}d.f.ip6.arpa", "0.".repeat(29))).as_deref(), Some("fd00::2"));
-        assert_eq!(ask("x.ip6.arpa"), None);
+        let reverse =
+            |name: &str| parse(&query(1, name, kind::PTR)).expect("a query").reverse().map(|ip| ip.to_string());
+        assert_eq!(reverse("4.3.2.1.in-addr.arpa").as_deref(), Some("1.2.3.4"));
+        assert_eq!(reverse("3.2.1.in-addr.arpa"), None);
+        assert_eq!(reverse(&format!("2.{}d.f.ip6.arpa", "0.".repeat(29))).as_deref(), Some("fd00::2"));
+        assert_eq!(reverse("x.ip6.arpa"), None);
     }
 
     #[test]

@@ -22,14 +22,16 @@ mod uplink;
 pub mod usernet;
 
 pub use addresses::host_addresses;
-pub use attach::{Reservation, loopback, reserve, reserve_but, settle};
+pub use attach::{Reservation, loopback, reserve, reserve_except, settle};
 pub use firewall::container_ports;
 pub use overlay::{Overlay, end_connections, forwarded_ports};
 pub use proxy::ProxyPorts;
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;
 
-use crate::{Error, FURTHER, FURTHER_VERSION, Member, Network, ServiceNames, SharedNetworks, Step, plan};
+use crate::{
+    Error, Member, Network, SERVICE_NAMES_FILE, SERVICE_NAMES_VERSION, ServiceNames, SharedNetworks, Step, plan,
+};
 use kernel::file::absent;
 use std::collections::BTreeMap;
 use std::fs;
@@ -95,8 +97,8 @@ impl Networks {
 
     /// Starts the network's DNS resolver unless it is already running.
     pub(crate) fn resolve(&self, network: &Network) -> Result<(), Error> {
-        let beyond = self.uplink.as_ref().and_then(Uplink::nameserver);
-        resolver::ensure(network, &self.run_folder(&network.id), beyond)
+        let upstream = self.uplink.as_ref().and_then(Uplink::nameserver);
+        resolver::ensure(network, &self.run_folder(&network.id), upstream)
     }
 
     /// Returns a network's runtime directory. It holds the IP address leases, one file per attached
@@ -122,7 +124,7 @@ impl Networks {
     }
 
     /// Creates a network's bridge and starts its DNS resolver. The resolver then keeps running even
-    /// when no container is attached, until [`Networks::let_go`] is called.
+    /// when no container is attached, until [`Networks::release`] is called.
     ///
     /// Calling this again is cheap. It restarts the resolver if the resolver has died or belongs to
     /// a different version of shoal.
@@ -143,7 +145,7 @@ impl Networks {
     }
 
     /// Reverses [`Networks::keep`], so that the resolver exits once no container is attached.
-    pub fn let_go(&self, network: &Network) -> Result<(), Error> {
+    pub fn release(&self, network: &Network) -> Result<(), Error> {
         let kept = self.run_folder(&network.id).join(resolver::KEPT);
         absent(fs::remove_file(&kept)).map(|_| ()).step(|| format!("remove {}", kept.display()))
     }
@@ -170,16 +172,16 @@ impl Networks {
         shared: &SharedNetworks,
     ) -> Result<(), Error> {
         let folder = self.run_folder(&network.id);
-        let further = ServiceNames {
-            version: FURTHER_VERSION,
+        let service_names = ServiceNames {
+            version: SERVICE_NAMES_VERSION,
             names: names.clone().into_iter().collect(),
             stacks: stacks.clone().into_iter().collect(),
             shared: shared.clone(),
         };
-        let path = folder.join(FURTHER);
+        let path = folder.join(SERVICE_NAMES_FILE);
         let write = || -> io::Result<()> {
             fs::create_dir_all(&folder)?;
-            resolver::share(&self.run, &path, &serde_json::to_vec(&further)?)
+            resolver::share(&self.run, &path, &serde_json::to_vec(&service_names)?)
         };
         write().step(|| format!("write the names of network {}", network.name))
     }

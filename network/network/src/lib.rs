@@ -272,7 +272,7 @@ pub const ATTACHMENT_VERSION: u32 = 1;
 impl Attachment {
     /// Returns true if container names resolve on the network. See [`Network::has_names`].
     pub fn has_names(&self) -> bool {
-        self.network != DEFAULT && self.driver == Driver::Bridge && !usernet::is_one(self)
+        self.network != DEFAULT && self.driver == Driver::Bridge && !usernet::is_usernet(self)
     }
 
     /// Returns the first IPv4 address.
@@ -293,9 +293,9 @@ impl Attachment {
 }
 
 /// File in a network's runtime directory that holds the DNS names of mesh services.
-pub(crate) const FURTHER: &str = "names.json";
+pub(crate) const SERVICE_NAMES_FILE: &str = "names.json";
 /// Format version of `names.json`.
-pub(crate) const FURTHER_VERSION: u32 = 1;
+pub(crate) const SERVICE_NAMES_VERSION: u32 = 1;
 
 /// The contents of `names.json`: DNS names of mesh services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

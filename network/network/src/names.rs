@@ -205,19 +205,19 @@ impl Names {
 
     /// Replaces the DNS names of cluster services on a network. Pass `None` for an ordinary
     /// network, which has no cluster services.
-    pub(crate) fn set_further(&mut self, network_id: &str, further: Option<ServiceNames>) {
-        let services = further.map(|further| {
+    pub(crate) fn set_service_names(&mut self, network_id: &str, service_names: Option<ServiceNames>) {
+        let services = service_names.map(|service_names| {
             let lower = |text: String| text.to_ascii_lowercase();
             let stacks: HashMap<String, String> =
-                further.stacks.into_iter().map(|(name, stack)| (lower(name), lower(stack))).collect();
+                service_names.stacks.into_iter().map(|(name, stack)| (lower(name), lower(stack))).collect();
             let domains: HashSet<&String> = stacks.values().collect();
             let unscoped = stacks.iter().filter(|(_, stack)| stack.is_empty());
             let implied = unscoped.filter_map(|(name, _)| Some(format!("{}{MESH}", name.split_once('_')?.0)));
             let stackless = implied.filter(|domain| !domains.contains(domain)).collect();
             Services {
-                addresses: further.names.into_iter().map(|(name, addresses)| (lower(name), addresses)).collect(),
+                addresses: service_names.names.into_iter().map(|(name, addresses)| (lower(name), addresses)).collect(),
                 stackless,
-                shared: further.shared,
+                shared: service_names.shared,
                 stacks,
             }
         });
@@ -247,7 +247,7 @@ impl Names {
 
     /// Resolves a DNS query from `client`. `home` is the id of the network on which the query
     /// arrived. `random` is the seed for shuffling the returned addresses.
-    pub(crate) fn ask(&self, home: &str, subnets: &[IpNet], client: IpAddr, query: &Query, random: u64) -> Outcome {
+    pub(crate) fn resolve(&self, home: &str, subnets: &[IpNet], client: IpAddr, query: &Query, random: u64) -> Outcome {
         if query.class != 1 && query.class != 255 {
             return Outcome::Unknown;
         }
@@ -256,15 +256,15 @@ impl Names {
         {
             return self.reverse(home, subnets, client, address);
         }
-        let look = |name: &str| match self.linked(home, client, name).or_else(|| self.first(home, client, name)) {
+        let lookup = |name: &str| match self.linked(home, client, name).or_else(|| self.first(home, client, name)) {
             Some(addresses) => Some((addresses, true)),
             None => Some((self.last(home, client, name)?, false)),
         };
         // The plain service name resolves to a virtual IP that only containers can connect to. If
         // the query comes from the host instead, try `tasks.NAME` first, which resolves to the
         // addresses of the service's containers.
-        let instances = if self.knows(home, client) { None } else { look(&format!("{TASKS}{}", query.name)) };
-        let Some((addresses, is_first)) = instances.or_else(|| look(&query.name)) else { return Outcome::Unknown };
+        let instances = if self.knows(home, client) { None } else { lookup(&format!("{TASKS}{}", query.name)) };
+        let Some((addresses, is_first)) = instances.or_else(|| lookup(&query.name)) else { return Outcome::Unknown };
         let outcome = if is_first { Outcome::Answer } else { Outcome::Fallback };
         let mut fitting: Vec<IpAddr> = addresses
             .into_iter()
@@ -446,10 +446,10 @@ mod tests {
         names
     }
 
-    fn ask(names: &Names, client: &str, name: &str, kind: u16) -> Outcome {
+    fn resolve(names: &Names, client: &str, name: &str, kind: u16) -> Outcome {
         let query = dns::parse(&dns::query(1, name, kind)).expect("a query");
         let subnets = ["10.0.0.0/24".parse().expect("a network")];
-        names.ask("front", &subnets, client.parse().expect("an address"), &query, 3)
+        names.resolve("front", &subnets, client.parse().expect("an address"), &query, 3)
     }
 
     fn addresses(outcome: Outcome) -> Vec<String> {
@@ -466,32 +466,32 @@ mod tests {
     fn names_aliases_ids_and_the_network_as_suffix_resolve() {
         let names = names();
         for name in ["web", "WEB", "web.front", "aaaaaaaaaaaa"] {
-            assert_eq!(addresses(ask(&names, "10.0.0.3", name, kind::A)), ["10.0.0.2"], "{name}");
+            assert_eq!(addresses(resolve(&names, "10.0.0.3", name, kind::A)), ["10.0.0.2"], "{name}");
         }
-        assert_eq!(addresses(ask(&names, "10.0.0.3", "api", kind::A)), ["10.0.0.2", "10.0.0.3"]);
-        assert_eq!(addresses(ask(&names, "10.0.0.3", "web", kind::AAAA)), ["fd00::2"]);
+        assert_eq!(addresses(resolve(&names, "10.0.0.3", "api", kind::A)), ["10.0.0.2", "10.0.0.3"]);
+        assert_eq!(addresses(resolve(&names, "10.0.0.3", "web", kind::AAAA)), ["fd00::2"]);
     }
 
     #[test]
     fn missing_type_is_nodata_and_missing_name_is_unknown() {
         let names = names();
         let nodata = Outcome::Answer(Answer::Negative(Code::NoError));
-        assert_eq!(ask(&names, "10.0.0.2", "web2", kind::AAAA), nodata);
-        assert_eq!(ask(&names, "10.0.0.2", "web2", 15), nodata);
-        assert_eq!(ask(&names, "10.0.0.2", "nobody", kind::A), Outcome::Unknown);
+        assert_eq!(resolve(&names, "10.0.0.2", "web2", kind::AAAA), nodata);
+        assert_eq!(resolve(&names, "10.0.0.2", "web2", 15), nodata);
+        assert_eq!(resolve(&names, "10.0.0.2", "nobody", kind::A), Outcome::Unknown);
     }
 
     #[test]
     fn client_sees_only_its_own_networks() {
         let names = names();
-        assert_eq!(addresses(ask(&names, "10.0.0.3", "db", kind::A)), ["10.0.1.4"]);
-        assert_eq!(ask(&names, "10.0.0.2", "db", kind::A), Outcome::Unknown);
-        assert_eq!(addresses(ask(&names, "10.0.0.3", "web2", kind::A)), ["10.0.0.3"]);
+        assert_eq!(addresses(resolve(&names, "10.0.0.3", "db", kind::A)), ["10.0.1.4"]);
+        assert_eq!(resolve(&names, "10.0.0.2", "db", kind::A), Outcome::Unknown);
+        assert_eq!(addresses(resolve(&names, "10.0.0.3", "web2", kind::A)), ["10.0.0.3"]);
     }
 
     /// Builds service names from (name, addresses, stack) tuples. The stack `-` marks a global
     /// name.
-    fn further(all: &[(&str, &str, &str)]) -> Option<ServiceNames> {
+    fn service_names(all: &[(&str, &str, &str)]) -> Option<ServiceNames> {
         let addresses = |text: &str| text.split_whitespace().map(|text| text.parse().expect("an address")).collect();
         Some(ServiceNames {
             version: 1,
@@ -509,9 +509,9 @@ mod tests {
     /// and one without a stack that is also on a user-defined network.
     fn stacks() -> Names {
         let mut names = Names::default();
-        names.set_further(
+        names.set_service_names(
             "front",
-            further(&[
+            service_names(&[
                 ("shop_db", "10.9.0.2", "shop.mesh"),
                 ("db.shop.mesh", "10.9.0.2", "-"),
                 ("blog_db", "10.9.0.3", "blog.mesh"),
@@ -559,38 +559,42 @@ mod tests {
             (tool, "host-c", "10.0.0.4"),
             (tool, "cache", "10.0.1.3"),
         ] {
-            assert_eq!(addresses(ask(&names, client, name, kind::A)), [address], "{client} asks {name}");
+            assert_eq!(addresses(resolve(&names, client, name, kind::A)), [address], "{client} asks {name}");
         }
-        assert_eq!(addresses(ask(&names, tool, "api", kind::A)), ["10.9.0.5", "10.9.0.6"], "both are without a stack");
-        assert_eq!(fallback(ask(&names, shop, "blog_db", kind::A)), ["10.9.0.3"]);
+        assert_eq!(
+            addresses(resolve(&names, tool, "api", kind::A)),
+            ["10.9.0.5", "10.9.0.6"],
+            "both are without a stack"
+        );
+        assert_eq!(fallback(resolve(&names, shop, "blog_db", kind::A)), ["10.9.0.3"]);
         for name in ["cache", "host-b", "host-b.front", "api", "tasks.api", "tool"] {
-            assert_eq!(ask(&names, shop, name, kind::A), Outcome::Unknown, "{name} is outside the stack");
+            assert_eq!(resolve(&names, shop, name, kind::A), Outcome::Unknown, "{name} is outside the stack");
         }
         let host = "10.0.0.1";
-        assert_eq!(addresses(ask(&names, host, "api", kind::A)), ["10.208.1.2"], "the host gets the instances");
-        assert_eq!(fallback(ask(&names, host, "shop_db", kind::A)), ["10.9.0.2"]);
-        assert_eq!(ask(&names, shop, "api.stripe.com", kind::A), Outcome::Unknown);
+        assert_eq!(addresses(resolve(&names, host, "api", kind::A)), ["10.208.1.2"], "the host gets the instances");
+        assert_eq!(fallback(resolve(&names, host, "shop_db", kind::A)), ["10.9.0.2"]);
+        assert_eq!(resolve(&names, shop, "api.stripe.com", kind::A), Outcome::Unknown);
     }
 
     #[test]
     fn reverse_questions_name_the_container() {
         let names = names();
         let name = Outcome::Answer(Answer::Name("Web.front".to_owned()));
-        assert_eq!(ask(&names, "10.0.0.3", "2.0.0.10.in-addr.arpa", kind::PTR), name);
+        assert_eq!(resolve(&names, "10.0.0.3", "2.0.0.10.in-addr.arpa", kind::PTR), name);
         let nothing = Outcome::Answer(Answer::Negative(Code::NxDomain));
-        assert_eq!(ask(&names, "10.0.0.3", "9.0.0.10.in-addr.arpa", kind::PTR), nothing);
-        assert_eq!(ask(&names, "10.0.0.3", "1.1.1.1.in-addr.arpa", kind::PTR), Outcome::Unknown);
+        assert_eq!(resolve(&names, "10.0.0.3", "9.0.0.10.in-addr.arpa", kind::PTR), nothing);
+        assert_eq!(resolve(&names, "10.0.0.3", "1.1.1.1.in-addr.arpa", kind::PTR), Outcome::Unknown);
     }
 
     #[test]
     fn removing_a_member_removes_its_names() {
         let mut names = names();
         names.remove("front", &"a".repeat(12));
-        assert_eq!(ask(&names, "10.0.0.3", "web", kind::A), Outcome::Unknown);
-        assert_eq!(addresses(ask(&names, "10.0.0.3", "api", kind::A)), ["10.0.0.3"]);
+        assert_eq!(resolve(&names, "10.0.0.3", "web", kind::A), Outcome::Unknown);
+        assert_eq!(addresses(resolve(&names, "10.0.0.3", "api", kind::A)), ["10.0.0.3"]);
         names.remove_network("front");
         assert_eq!(names.count("front"), 0);
-        assert_eq!(ask(&names, "10.0.0.3", "db", kind::A), Outcome::Unknown);
+        assert_eq!(resolve(&names, "10.0.0.3", "db", kind::A), Outcome::Unknown);
     }
 
     #[test]
@@ -610,12 +614,12 @@ mod tests {
 
     #[test]
     fn handles_services_without_addresses_and_files_without_stacks() {
-        assert_eq!(ask(&stacks(), "10.0.0.4", "down", kind::A), Outcome::Answer(Answer::Negative(Code::NoError)));
+        assert_eq!(resolve(&stacks(), "10.0.0.4", "down", kind::A), Outcome::Answer(Answer::Negative(Code::NoError)));
         let mut names = names();
         let old: ServiceNames = serde_json::from_str(r#"{"version":1,"names":{"shop":["10.9.0.1"]}}"#).expect("a file");
-        names.set_further("front", Some(old));
-        assert_eq!(addresses(ask(&names, "10.0.0.2", "shop", kind::A)), ["10.9.0.1"]);
-        assert_eq!(addresses(ask(&names, "10.0.0.2", "api", kind::A)), ["10.0.0.2", "10.0.0.3"]);
+        names.set_service_names("front", Some(old));
+        assert_eq!(addresses(resolve(&names, "10.0.0.2", "shop", kind::A)), ["10.9.0.1"]);
+        assert_eq!(addresses(resolve(&names, "10.0.0.2", "api", kind::A)), ["10.0.0.2", "10.0.0.3"]);
     }
 
     #[test]

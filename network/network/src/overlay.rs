@@ -115,7 +115,7 @@ impl Wanted {
     /// target, `container`, has been removed. `before` is the previously applied state, if there is
     /// one.
     pub(crate) fn has_lost(&self, before: Option<&Self>, port: u16, container: IpAddr) -> bool {
-        let was_there = || match before {
+        let existed = || match before {
             Some(before) => before.standing.contains(&container),
             // With no previous state, infer from the address whether this was a service container.
             // An address in another node's subnet always counts. A local address could belong to a
@@ -125,7 +125,7 @@ impl Wanted {
             }
             None => self.local.shares_mesh_with(container),
         };
-        !self.standing.contains(&container) && was_there()
+        !self.standing.contains(&container) && existed()
     }
 }
 

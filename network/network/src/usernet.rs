@@ -28,11 +28,11 @@ pub enum UsernetError {
     #[error("failed to {step}: {source}")]
     Io { step: String, source: io::Error },
     /// pasta or slirp4netns exited unexpectedly or rejected a request.
-    #[error("{program}: {said}")]
+    #[error("{program}: {message}")]
     Refused {
         program: &'static str,
         /// The error message from pasta or slirp4netns.
-        said: String,
+        message: String,
     },
     /// The `--network` value is invalid.
     #[error("--network {text}: {reason}")]
@@ -80,17 +80,17 @@ impl Wanted {
 /// Returns the pasta or slirp4netns settings that these `--network` values select, or `None` if
 /// they name ordinary networks.
 ///
-/// `is_users` is true when shoal runs rootless. In that case, pasta or slirp4netns is used when no
+/// `is_rootless` is true when shoal runs rootless. In that case, pasta or slirp4netns is used when no
 /// network is given.
-pub fn wanted(networks: &[String], is_users: bool) -> Result<Option<Wanted>, UsernetError> {
+pub fn wanted(networks: &[String], is_rootless: bool) -> Result<Option<Wanted>, UsernetError> {
     let invalid =
         |text: &str, reason: &str| Err(UsernetError::Invalid { text: text.to_owned(), reason: reason.to_owned() });
     match networks {
-        [] => Ok(is_users.then(Wanted::default)),
-        [only] if only == "default" => Ok(is_users.then(Wanted::default)),
+        [] => Ok(is_rootless.then(Wanted::default)),
+        [only] if only == "default" => Ok(is_rootless.then(Wanted::default)),
         several => match several.iter().find_map(|text| Some((text, Wanted::parse(text)?))) {
             None => Ok(None),
-            Some((text, _)) if !is_users => invalid(text, "requires rootless mode: as root, use a bridge network"),
+            Some((text, _)) if !is_rootless => invalid(text, "requires rootless mode: as root, use a bridge network"),
             Some((text, _)) if several.len() > 1 => invalid(text, "cannot be combined with other networks"),
             Some((_, wanted)) => Ok(Some(wanted)),
         },
@@ -135,7 +135,7 @@ pub fn attachment(container: &str, connected: Connected, ports: Vec<PublishedPor
 }
 
 /// Returns true if the attachment uses pasta or slirp4netns rather than a shoal network.
-pub fn is_one(attachment: &Attachment) -> bool {
+pub fn is_usernet(attachment: &Attachment) -> bool {
     program_of(attachment).is_some()
 }
 

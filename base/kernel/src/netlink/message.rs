@@ -64,12 +64,12 @@ impl Buffer {
     }
 
     /// Requests an acknowledgement for the current message.
-    pub fn ask_acknowledgement(&mut self) {
+    pub fn request_acknowledgement(&mut self) {
         // In the netlink header, the 16-bit flags are at offset 6, after the 32-bit length and the
         // 16-bit type.
         if let Some(flags) = self.bytes.get_mut(self.start + 6..self.start + 8) {
-            let asked = u16::from_ne_bytes([flags[0], flags[1]]) | ACK;
-            flags.copy_from_slice(&asked.to_ne_bytes());
+            let requested = u16::from_ne_bytes([flags[0], flags[1]]) | ACK;
+            flags.copy_from_slice(&requested.to_ne_bytes());
         }
     }
 

@@ -47,7 +47,7 @@ impl<'a> Template<'a> {
         // Validate the capability names now. The engine would reject an unknown one only when the
         // container starts.
         container::conversion::capability::effective(config.privileged, &config.cap_add, &config.cap_drop)?;
-        match session.engine.check_but_image(&config) {
+        match session.engine.check_without_image(&config) {
             // The project's networks may not have been created yet.
             Ok(()) | Err(EngineError::Network(network::Error::NotFound { .. })) => Ok(()),
             Err(error) => Err(in_file_terms(explain(error), source.service(service)?)),

@@ -84,7 +84,7 @@ pub(crate) fn create(
         }
         let here = !config.rootfs && pull != "always" && engine.has_image(config).map_err(fail)?;
         if !config.rootfs && !here && pull != "never" {
-            engine.check_but_image(config).map_err(fail)?;
+            engine.check_without_image(config).map_err(fail)?;
             if !how.replace
                 && !config.name.is_empty()
                 && let Ok(holder) = engine.find(&config.name)

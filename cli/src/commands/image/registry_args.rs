@@ -56,7 +56,7 @@ impl RegistryArgs {
             None => identity.files = auth::default_files(self.authfile.as_deref(), environment),
         }
         identity.explicit = self.creds.as_deref().map(Credentials::from_pair);
-        limits.tell = Some(|text| eprintln!("shoal: {}", plain(text)));
+        limits.on_delay = Some(|text| eprintln!("shoal: {}", plain(text)));
         Ok(Settings { config, identity, limits })
     }
 }

@@ -86,9 +86,9 @@ fn edits_of_the_file_apply_once_and_before_those_of_its_devices() {
 
 #[test]
 fn a_later_folder_wins_and_a_conflict_affects_only_its_device() {
-    let says = |name: &str, text: &str| file(name, &json!({"env": [format!("A={text}")]}));
-    let early = vec![says("a", "early"), says("a", "twice"), says("b", "early"), Err("broken".to_owned())];
-    let registry = registry(vec![early, vec![says("a", "late"), says("b", "late"), says("b", "twice")]]);
+    let with_env = |name: &str, text: &str| file(name, &json!({"env": [format!("A={text}")]}));
+    let early = vec![with_env("a", "early"), with_env("a", "twice"), with_env("b", "early"), Err("broken".to_owned())];
+    let registry = registry(vec![early, vec![with_env("a", "late"), with_env("b", "late"), with_env("b", "twice")]]);
     assert_eq!(applied(&registry, "device=a").unwrap()["process"]["env"][1], "A=late");
     let error = applied(&registry, "device=b").unwrap_err();
     assert!(

@@ -35,9 +35,9 @@ impl Default {
 /// with `--security-opt` takes precedence. Without that option, unprivileged containers get the
 /// host's default profile and privileged containers get none.
 pub fn profile(config: &ContainerConfig, default: Default) -> Option<String> {
-    let asked = |text: &String| Some(text.strip_prefix("apparmor")?.strip_prefix(['=', ':'])?.to_owned());
-    match (config.security_opt.iter().rev().find_map(asked), default) {
-        (Some(asked), _) => Some(asked).filter(|profile| profile != "unconfined"),
+    let requested = |text: &String| Some(text.strip_prefix("apparmor")?.strip_prefix(['=', ':'])?.to_owned());
+    match (config.security_opt.iter().rev().find_map(requested), default) {
+        (Some(requested), _) => Some(requested).filter(|profile| profile != "unconfined"),
         (None, Default::Loaded(profile)) if !config.privileged => Some(profile),
         _ => None,
     }

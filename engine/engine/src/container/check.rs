@@ -36,8 +36,8 @@ pub(crate) fn limits(limits: &Limits, host: impl Fn() -> Processors) -> Result<(
     }
     if limits.cpu_nanos != 0 {
         let cpus = host().count;
-        let most = u64::try_from(cpus).unwrap_or(u64::MAX).saturating_mul(1_000_000_000);
-        if !(10_000_000..=most).contains(&limits.cpu_nanos) {
+        let nanos_max = u64::try_from(cpus).unwrap_or(u64::MAX).saturating_mul(1_000_000_000);
+        if !(10_000_000..=nanos_max).contains(&limits.cpu_nanos) {
             return Err(EngineError::Invalid(format!(
                 "--cpus: must be from 0.01 to {cpus}, as this host has {cpus} CPUs"
             )));
@@ -66,14 +66,14 @@ fn last_cpu(list: &str) -> Option<u32> {
 /// Rejects options that set the container's address or network aliases. Call this for network
 /// modes, such as `host`, in which the container has no address of its own.
 fn reject_address_options(config: &ContainerConfig) -> Result<(), EngineError> {
-    let said = |given: fn(&Endpoint) -> bool| config.endpoints.values().any(given);
+    let any_endpoint = |given: fn(&Endpoint) -> bool| config.endpoints.values().any(given);
     let given = [
-        ("--ip", config.ip.is_some() || said(|endpoint| endpoint.ip.is_some())),
-        ("--ip6", config.ip6.is_some() || said(|endpoint| endpoint.ip6.is_some())),
-        ("--mac-address", config.mac.is_some() || said(|endpoint| endpoint.mac.is_some())),
-        ("link-local-ip=", said(|endpoint| !endpoint.link_local.is_empty())),
-        ("driver-opt=", said(|endpoint| !endpoint.driver_options.is_empty())),
-        ("alias=", said(|endpoint| !endpoint.aliases.is_empty())),
+        ("--ip", config.ip.is_some() || any_endpoint(|endpoint| endpoint.ip.is_some())),
+        ("--ip6", config.ip6.is_some() || any_endpoint(|endpoint| endpoint.ip6.is_some())),
+        ("--mac-address", config.mac.is_some() || any_endpoint(|endpoint| endpoint.mac.is_some())),
+        ("link-local-ip=", any_endpoint(|endpoint| !endpoint.link_local.is_empty())),
+        ("driver-opt=", any_endpoint(|endpoint| !endpoint.driver_options.is_empty())),
+        ("alias=", any_endpoint(|endpoint| !endpoint.aliases.is_empty())),
     ];
     match given.iter().find(|(_, given)| *given) {
         None => Ok(()),
@@ -85,11 +85,11 @@ fn reject_address_options(config: &ContainerConfig) -> Result<(), EngineError> {
 }
 
 /// Validates a container's configuration and returns warnings to show to the user. Pass
-/// `is_users = true` when shoal runs rootless (as an unprivileged user).
+/// `is_rootless = true` when shoal runs rootless (as an unprivileged user).
 pub(crate) fn config(
     config: &ContainerConfig,
     host: impl Fn() -> Processors,
-    is_users: bool,
+    is_rootless: bool,
 ) -> Result<Vec<String>, EngineError> {
     let invalid = |text: &str| Err(EngineError::Invalid(text.to_owned()));
     config.logging.check()?;
@@ -125,7 +125,7 @@ pub(crate) fn config(
         return invalid("-h: a host name has at most 64 characters");
     }
     let mode = Mode::parse(&config.networks)?;
-    if !matches!(mode, Mode::Networks(_)) || usernet::wanted(&config.networks, is_users)?.is_some() {
+    if !matches!(mode, Mode::Networks(_)) || usernet::wanted(&config.networks, is_rootless)?.is_some() {
         reject_address_options(config)?;
     }
     if matches!(mode, Mode::Container(_)) && !(config.hostname.is_empty() && config.hosts.is_empty()) {

@@ -23,10 +23,10 @@ pub(crate) enum Place {
 pub(crate) fn place(
     source_is_directory: bool,
     content: bool,
-    there: TargetKind,
+    existing: TargetKind,
     as_directory: bool,
 ) -> Result<Place, &'static str> {
-    match (source_is_directory, there) {
+    match (source_is_directory, existing) {
         (false, TargetKind::Nothing) if as_directory => Err("no such directory"),
         (false, TargetKind::File) if as_directory => Err("not a directory"),
         (true, TargetKind::File) => Err("cannot copy a directory over a file"),
@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn destination_follows_the_rules_of_docker_cp() {
         use TargetKind::{Directory, File, Nothing};
-        for (directory, content, there, as_directory, wanted) in [
+        for (directory, content, existing, as_directory, wanted) in [
             (false, false, Nothing, false, Some(Place::As)),
             (false, false, Nothing, true, None),
             (false, false, File, false, Some(Place::As)),
@@ -56,8 +56,8 @@ mod tests {
             (true, true, Directory, false, Some(Place::Content)),
             (true, true, Nothing, false, Some(Place::As)),
         ] {
-            let got = place(directory, content, there, as_directory).ok();
-            assert_eq!(got, wanted, "{directory} {content} {there:?} {as_directory}");
+            let got = place(directory, content, existing, as_directory).ok();
+            assert_eq!(got, wanted, "{directory} {content} {existing:?} {as_directory}");
         }
     }
 }

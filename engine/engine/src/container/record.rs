@@ -205,10 +205,10 @@ impl State {
     /// Corrects a saved state that is out of date because the host rebooted or the container's
     /// monitor (its supervising process) died.
     ///
-    /// `monitored` is true if the monitor is alive. `lives` checks whether the container's init
+    /// `monitored` is true if the monitor is alive. `is_alive` checks whether the container's init
     /// process is alive.
     #[must_use]
-    pub fn reconciled(mut self, boot_id: &str, monitored: bool, lives: impl FnOnce(ProcessId) -> bool) -> Self {
+    pub fn reconciled(mut self, boot_id: &str, monitored: bool, is_alive: impl FnOnce(ProcessId) -> bool) -> Self {
         if !self.status.is_active() {
             return self;
         }
@@ -216,7 +216,7 @@ impl State {
         if same_boot && monitored {
             return self;
         }
-        if same_boot && lives(self.process) {
+        if same_boot && is_alive(self.process) {
             "its monitor was killed: restart it with `shoal restart`".clone_into(&mut self.error);
             // Clear the health status. The monitor process ran the health checks, so the status has
             // not been updated since that process died.
@@ -225,12 +225,12 @@ impl State {
         }
         // The container is no longer running. If it was waiting to restart after an error, keep
         // that error message, because it says more than the generic one set below.
-        let is_told = same_boot && self.status == Status::Restarting && !self.error.is_empty();
+        let has_error = same_boot && self.status == Status::Restarting && !self.error.is_empty();
         self.status = Status::Exited;
         if self.exit_code == 0 {
             self.exit_code = 255;
         }
-        if !is_told {
+        if !has_error {
             (if same_boot { "its monitor was killed and its exit code lost" } else { Self::HOST_RESTARTED })
                 .clone_into(&mut self.error);
         }

@@ -57,7 +57,7 @@ use crate::error::EngineError;
 use crate::event::{self, Event};
 use crate::host::events;
 use crate::host::monitor::lock;
-use crate::host::record::{is_recorded, lives};
+use crate::host::record::{container_exists, is_recorded};
 use crate::roots::Roots;
 use kernel::file::{self, Durable};
 use kernel::process::ProcessId;
@@ -123,7 +123,7 @@ impl Engine {
 
     /// Returns a handle for managing networks.
     pub fn networks(&self) -> Networks {
-        Networks::new(&self.roots.data, &self.roots.run, lives)
+        Networks::new(&self.roots.data, &self.roots.run, container_exists)
     }
 
     /// Finds a container by name, id or id prefix.

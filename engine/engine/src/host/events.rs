@@ -98,8 +98,8 @@ impl Watcher {
             Ok(_) | Err(nix::Error::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
-        let mut told = [0u8; 4096];
-        while nix::unistd::read(&self.watch, &mut told).is_ok_and(|count| count > 0) {}
+        let mut discarded = [0u8; 4096];
+        while nix::unistd::read(&self.watch, &mut discarded).is_ok_and(|count| count > 0) {}
         Ok(())
     }
 }

@@ -57,7 +57,7 @@ pub fn is_recorded(folder: &Path) -> bool {
 
 /// Returns true if the data directory belongs to a container that exists or is being created, and
 /// false for leftovers of a killed command.
-pub fn lives(folder: &Path) -> bool {
+pub fn container_exists(folder: &Path) -> bool {
     if is_recorded(folder) {
         return true;
     }

@@ -35,7 +35,7 @@ impl Holder {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let to = child.stdin.take();
         let mut holder = Self { child, to };
-        holder.hear()?;
+        holder.wait_ready()?;
         Ok(holder)
     }
 
@@ -72,12 +72,12 @@ impl Holder {
     pub fn stay(mut self) -> io::Result<ProcessId> {
         let mut to = self.to.take().ok_or_else(gone)?;
         to.write_all(&[READY])?;
-        self.hear()?;
+        self.wait_ready()?;
         let pid = i32::try_from(self.pid()).map_err(io::Error::other)?;
         ProcessId::of(pid).ok_or_else(gone)
     }
 
-    fn hear(&mut self) -> io::Result<()> {
+    fn wait_ready(&mut self) -> io::Result<()> {
         let mut word = [0];
         match self.child.stdout.as_mut().ok_or_else(gone)?.read(&mut word)? {
             1 if word == [READY] => Ok(()),

@@ -12,7 +12,7 @@ pub use content::Usage;
 
 use crate::container::record::Record;
 use crate::host::copy;
-use crate::host::record::lives;
+use crate::host::record::container_exists;
 use crate::host::rootfs::Rootfs;
 use crate::roots::Roots;
 use crate::volume::options::{self, Source};
@@ -266,7 +266,7 @@ impl Volumes {
             }
             let Some(volume) = self.read(&name)? else { continue };
             if volume.is_anonymous() && volume.maker == container {
-                match self.remove_but(&name, container) {
+                match self.remove_ignoring(&name, container) {
                     Ok(_) | Err(Error::NotFound { .. }) => continue,
                     Err(Error::InUse { .. }) => {}
                     Err(error) => return Err(error),
@@ -322,7 +322,7 @@ impl Volumes {
         let mut users: Vec<String> = entries
             .flatten()
             .filter_map(|entry| entry.file_name().into_string().ok())
-            .filter(|id| lives(&self.containers.join(id)))
+            .filter(|id| container_exists(&self.containers.join(id)))
             .collect();
         users.sort();
         Ok(users)
@@ -378,11 +378,11 @@ impl Volumes {
 
     /// Removes a volume that no container uses.
     pub fn remove(&self, name: &str) -> Result<Volume, Error> {
-        self.remove_but(name, "")
+        self.remove_ignoring(name, "")
     }
 
     /// Removes a volume that no container other than `user` uses.
-    fn remove_but(&self, name: &str, user: &str) -> Result<Volume, Error> {
+    fn remove_ignoring(&self, name: &str, user: &str) -> Result<Volume, Error> {
         let volume = self.find(name)?;
         let lock = self.lock(name)?;
         let mut users = self.users(name)?;

@@ -60,7 +60,7 @@ pub struct Core {
     /// they all disconnect, the monitor resumes the container.
     freezers: Vec<ClientId>,
     /// Clients that are waiting for the result of a health probe.
-    askers: Vec<ClientId>,
+    probe_clients: Vec<ClientId>,
     actions: VecDeque<Action>,
 }
 
@@ -106,7 +106,7 @@ impl Core {
             life: RunState::Created,
             state,
             freezers: Vec::new(),
-            askers: Vec::new(),
+            probe_clients: Vec::new(),
             actions: VecDeque::new(),
         }
     }
@@ -138,7 +138,7 @@ impl Core {
                     self.emit("unpause", &[]);
                 }
             }
-            Event::Probe { client } => self.probe_asked(now, client),
+            Event::Probe { client } => self.probe_requested(now, client),
             Event::ProbeEnded { id, entry } => self.probe_ended(now, id, entry),
             Event::ClientLeft { client, remaining } => self.client_left(client, remaining),
             Event::OomKill => {
@@ -378,7 +378,7 @@ impl Core {
     }
 
     fn client_left(&mut self, client: ClientId, remaining: usize) {
-        self.askers.retain(|asker| *asker != client);
+        self.probe_clients.retain(|waiter| *waiter != client);
         if let Some(at) = self.freezers.iter().position(|freezer| *freezer == client) {
             self.freezers.remove(at);
             if self.freezers.is_empty() && matches!(self.life, RunState::Alive(_)) {

@@ -69,7 +69,8 @@ pub struct Plan {
     pub is_ephemeral: bool,
     /// True for a rootless container. The host has no route to such a container, so the proxy for
     /// published ports must connect to it from inside the container's network namespace.
-    pub is_users: bool,
+    #[serde(rename = "is_users")]
+    pub is_rootless: bool,
     /// The directory `run/networks`, in which the monitor finds the DNS resolver of each network.
     /// If the path is empty, the monitor supervises no resolvers.
     pub networks: PathBuf,
@@ -106,9 +107,9 @@ impl Plan {
     pub fn take_ports(&mut self, attachments: &[Attachment]) {
         // Leave out the ports of an attachment that uses pasta or slirp4netns (rootless
         // networking). That program binds the host ports itself, so the monitor must not.
-        let held = attachments.iter().filter(|one| !usernet::is_one(one));
+        let held = attachments.iter().filter(|one| !usernet::is_usernet(one));
         self.ports = held.flat_map(|one| one.ports.clone()).collect();
-        let forwards = |one: &Attachment| match self.is_users {
+        let forwards = |one: &Attachment| match self.is_rootless {
             true => usernet::forwards(one),
             false => publish::forwards(&one.ports, one.ipv4(), one.ipv6()),
         };

@@ -273,8 +273,8 @@ impl Extractor {
     ) -> Result<bool, ExtractError> {
         let io = |step: &'static str| move |errno: Errno| failed(step, &entry.path)(errno.into());
         let Some(stat) = sys::stat_at(parent, name).map_err(io("stat"))? else { return Ok(false) };
-        let there = FileType::from_raw_mode(stat.st_mode);
-        if self.options.whiteouts.is_overlay() && there == FileType::CharacterDevice && stat.st_rdev == 0 {
+        let existing = FileType::from_raw_mode(stat.st_mode);
+        if self.options.whiteouts.is_overlay() && existing == FileType::CharacterDevice && stat.st_rdev == 0 {
             // An earlier entry of this layer deleted this path with a whiteout, and this entry
             // creates it again, so remove the whiteout. If the new entry is a directory, mark it
             // opaque so that overlayfs still hides the deleted contents of the lower layers.
@@ -287,7 +287,7 @@ impl Extractor {
             }
             return Ok(false);
         }
-        if there == FileType::Directory {
+        if existing == FileType::Directory {
             if entry.kind == Kind::Directory {
                 return Ok(true);
             }
@@ -340,8 +340,8 @@ impl Extractor {
         if FileType::from_raw_mode(source.st_mode) == FileType::Directory {
             return Err(refused(entry, "a hard link to a directory"));
         }
-        if let Some(there) = sys::stat_at(parent, name).map_err(io("stat"))? {
-            if there.st_ino == source.st_ino && there.st_dev == source.st_dev {
+        if let Some(existing) = sys::stat_at(parent, name).map_err(io("stat"))? {
+            if existing.st_ino == source.st_ino && existing.st_dev == source.st_dev {
                 return Ok(());
             }
             let inode = inode(parent, entry)?;
@@ -359,10 +359,10 @@ impl Extractor {
     fn white_out(&mut self, parent: &OwnedFd, target: &[u8], entry: &Entry) -> Result<(), ExtractError> {
         let io = |step: &'static str| move |errno: Errno| failed(step, &entry.path)(errno.into());
         let inode = inode(parent, entry)?;
-        let there = sys::stat_at(parent, target).map_err(io("stat"))?;
+        let existing = sys::stat_at(parent, target).map_err(io("stat"))?;
         let place = (inode, target.to_vec());
         if self.options.whiteouts.apply() {
-            match there {
+            match existing {
                 None => {}
                 // This layer contains both a directory and a whiteout (deletion marker) for the
                 // same path. A whiteout deletes only content of lower layers. So keep the
@@ -381,7 +381,7 @@ impl Extractor {
             }
             return Ok(());
         }
-        match there.map(|stat| FileType::from_raw_mode(stat.st_mode)) {
+        match existing.map(|stat| FileType::from_raw_mode(stat.st_mode)) {
             Some(FileType::Directory) => {
                 let fd = open_directory(parent, target).map_err(io("open"))?;
                 self.set_opaque(fd.as_fd(), entry)

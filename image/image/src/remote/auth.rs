@@ -153,7 +153,7 @@ fn from_document(
     if let Some(helpers) = document.get("credHelpers").and_then(Value::as_object)
         && let Some(helper) = keys.iter().find_map(|key| text(helpers.get(key)))
     {
-        return ask_helper(&helper, registry);
+        return query_helper(&helper, registry);
     }
     if let Some(auths) = document.get("auths").and_then(Value::as_object) {
         let entry = keys.iter().find_map(|key| {
@@ -167,7 +167,7 @@ fn from_document(
         }
     }
     match text(document.get("credsStore")) {
-        Some(helper) => ask_helper(&helper, registry),
+        Some(helper) => query_helper(&helper, registry),
         None => Ok(Credentials::Anonymous),
     }
 }
@@ -211,7 +211,7 @@ fn normal_key(key: &str) -> &str {
     rest.split('/').next().unwrap_or(rest)
 }
 
-fn ask_helper(helper: &str, registry: &str) -> Result<Credentials, AuthError> {
+fn query_helper(helper: &str, registry: &str) -> Result<Credentials, AuthError> {
     let server = if registry == "docker.io" { HUB_KEY } else { registry };
     let answer = match run_helper(helper, "get", registry, server.as_bytes()) {
         Ok(answer) => answer,
@@ -259,8 +259,8 @@ fn run_helper(helper: &str, verb: &str, registry: &str, input: &[u8]) -> Result<
     if output.status.success() {
         return Ok(output.stdout);
     }
-    let said = if output.stdout.is_empty() { output.stderr } else { output.stdout };
-    Err(fail(String::from_utf8_lossy(&said).trim().chars().take(300).collect()))
+    let message = if output.stdout.is_empty() { output.stderr } else { output.stdout };
+    Err(fail(String::from_utf8_lossy(&message).trim().chars().take(300).collect()))
 }
 
 /// A registry credentials file, as modified by the `login` and `logout` commands.

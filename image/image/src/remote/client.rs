@@ -86,12 +86,16 @@ impl Repository {
 
     /// Runs a request against each mirror and then the registry itself, until one succeeds. Mirrors
     /// that failed recently are tried last, and only if the registry is unreachable.
-    async fn ask<'a, T>(&'a self, for_tag: bool, ask: impl Fn(&'a Endpoint) -> BoxFuture<'a, Result<T>>) -> Result<T> {
+    async fn try_endpoints<'a, T>(
+        &'a self,
+        for_tag: bool,
+        attempt: impl Fn(&'a Endpoint) -> BoxFuture<'a, Result<T>>,
+    ) -> Result<T> {
         let sources = self.sources.iter().filter(|endpoint| endpoint.resolves_tags || !for_tag);
         let (failed, usable): (Vec<_>, Vec<_>) = sources.partition(|endpoint| self.is_skipped(endpoint));
         let mut last = None;
         for endpoint in usable {
-            match ask(endpoint).await {
+            match attempt(endpoint).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
                     self.note_failure(endpoint, &error);
@@ -101,7 +105,7 @@ impl Repository {
         }
         if last.as_ref().is_none_or(Error::is_outage) {
             for endpoint in failed {
-                match ask(endpoint).await {
+                match attempt(endpoint).await {
                     Ok(answer) => return Ok(answer),
                     // If the registry itself already failed, keep its error. It is more useful to
                     // the user than the error of a mirror.
@@ -117,15 +121,15 @@ impl Repository {
 
     /// Requests a listing from the registry itself, because a mirror may know only a part of it.
     /// The mirrors are asked if the registry is unreachable.
-    async fn list<'a, T>(&'a self, ask: impl Fn(&'a Endpoint) -> BoxFuture<'a, Result<T>>) -> Result<T> {
-        let outage = match ask(self.sources.last().unwrap_or(&self.target)).await {
+    async fn list<'a, T>(&'a self, attempt: impl Fn(&'a Endpoint) -> BoxFuture<'a, Result<T>>) -> Result<T> {
+        let outage = match attempt(self.sources.last().unwrap_or(&self.target)).await {
             Err(error) if error.is_outage() => error,
             answer => return answer,
         };
         for endpoint in &self.sources {
             if endpoint.mirror
                 && endpoint.resolves_tags
-                && let Ok(answer) = ask(endpoint).await
+                && let Ok(answer) = attempt(endpoint).await
             {
                 return Ok(answer);
             }
@@ -150,7 +154,7 @@ impl Repository {
     /// Fetches a manifest by tag or digest from the first source that has it, and verifies it.
     pub async fn manifest(&self, name: &str) -> Result<Manifest> {
         let digest: Option<Digest> = name.parse().ok();
-        self.ask(digest.is_none(), |endpoint| self.manifest_from(endpoint, name, digest).boxed()).await
+        self.try_endpoints(digest.is_none(), |endpoint| self.manifest_from(endpoint, name, digest).boxed()).await
     }
 
     async fn manifest_from(&self, endpoint: &Endpoint, name: &str, digest: Option<Digest>) -> Result<Manifest> {
@@ -184,15 +188,15 @@ impl Repository {
 
     /// Resolves a tag to a digest. Downloads the manifest if `HEAD` does not return the digest.
     pub async fn resolve(&self, tag: &str) -> Result<Digest> {
-        self.ask(true, |endpoint| self.resolve_at(endpoint, tag).boxed()).await
+        self.try_endpoints(true, |endpoint| self.resolve_at(endpoint, tag).boxed()).await
     }
 
     async fn resolve_at(&self, endpoint: &Endpoint, tag: &str) -> Result<Digest> {
         let request =
             self.request(endpoint, Method::HEAD, &format!("/manifests/{tag}")).header(ACCEPT, MANIFEST_ACCEPT);
         let response = self.transport.send(endpoint, &request).await?;
-        let told = header(&response, &HeaderName::from_static("docker-content-digest"));
-        match (response.status(), told.and_then(|text| text.parse().ok())) {
+        let declared = header(&response, &HeaderName::from_static("docker-content-digest"));
+        match (response.status(), declared.and_then(|text| text.parse().ok())) {
             (StatusCode::OK, Some(digest)) => Ok(digest),
             (StatusCode::OK, None) => Ok(*self.manifest_from(endpoint, tag, None).await?.digest()),
             _ => Err(transport::refused(&Method::HEAD, response).await),
@@ -229,7 +233,7 @@ impl Repository {
     /// Fetches a small blob (a config, a signature's payload) of at most `max` bytes and verifies
     /// it.
     pub async fn small_blob(&self, blob: &Descriptor, max: u64) -> Result<Bytes> {
-        self.ask(false, |endpoint| self.small_blob_from(endpoint, blob, max).boxed()).await
+        self.try_endpoints(false, |endpoint| self.small_blob_from(endpoint, blob, max).boxed()).await
     }
 
     async fn small_blob_from(&self, endpoint: &Endpoint, blob: &Descriptor, max: u64) -> Result<Bytes> {

@@ -22,7 +22,7 @@ pub(super) fn registered_domain(host: &str) -> Option<&str> {
 fn public_labels(host: &str) -> usize {
     let below = |name: &str| host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
     let labels = |name: &str| name.split('.').count();
-    let mut most = 1;
+    let mut longest = 1;
     for rule in RULES.lines() {
         if let Some(name) = rule.strip_prefix('!') {
             if host == name || below(name) {
@@ -30,13 +30,13 @@ fn public_labels(host: &str) -> usize {
             }
         } else if let Some(name) = rule.strip_prefix("*.") {
             if below(name) {
-                most = most.max(labels(name) + 1);
+                longest = longest.max(labels(name) + 1);
             }
         } else if host == rule || below(rule) {
-            most = most.max(labels(rule));
+            longest = longest.max(labels(rule));
         }
     }
-    most
+    longest
 }
 
 #[cfg(test)]

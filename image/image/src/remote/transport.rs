@@ -61,7 +61,7 @@ pub struct Limits {
     pub bandwidth: Option<u64>,
     /// Callback that shows the user why a transfer is delayed. It is called on the first retry and
     /// once for each mirror that is skipped.
-    pub tell: Option<fn(&str)>,
+    pub on_delay: Option<fn(&str)>,
 }
 
 impl Default for Limits {
@@ -73,7 +73,7 @@ impl Default for Limits {
             mirror_connect: Duration::from_secs(2),
             mirror_answer: Duration::from_secs(10),
             bandwidth: None,
-            tell: None,
+            on_delay: None,
         }
     }
 }
@@ -153,7 +153,7 @@ pub struct Transport {
     /// then reuse the token instead of each requesting their own.
     granting: tokio::sync::Mutex<()>,
     /// Set once the user has been notified of a retry, so that the notice is shown only once.
-    told: std::sync::atomic::AtomicBool,
+    retry_reported: std::sync::atomic::AtomicBool,
     /// Enforces [`Limits::bandwidth`].
     pub(crate) throttle: Arc<Throttle>,
 }
@@ -175,7 +175,7 @@ impl Transport {
             mirrors: Mirrors::default(),
             tokens: Mutex::default(),
             granting: tokio::sync::Mutex::default(),
-            told: std::sync::atomic::AtomicBool::new(false),
+            retry_reported: std::sync::atomic::AtomicBool::new(false),
             throttle: Arc::new(Throttle::new(limits.bandwidth)),
         }
     }
@@ -249,19 +249,19 @@ impl Transport {
                 return outcome;
             }
             if let Err(error) = &outcome {
-                self.tell_retry(error);
+                self.report_retry(error);
             }
             tokio::time::sleep(pause).await;
         }
     }
 
     /// Logs a retry. The first one is also reported to the user.
-    pub(crate) fn tell_retry(&self, error: &Error) {
+    pub(crate) fn report_retry(&self, error: &Error) {
         warn!("{error}: trying again");
-        if let Some(tell) = self.limits.tell
-            && !self.told.swap(true, std::sync::atomic::Ordering::Relaxed)
+        if let Some(on_delay) = self.limits.on_delay
+            && !self.retry_reported.swap(true, std::sync::atomic::Ordering::Relaxed)
         {
-            tell(&format!("{error}: trying again"));
+            on_delay(&format!("{error}: trying again"));
         }
     }
 
@@ -279,7 +279,7 @@ impl Transport {
     pub(crate) fn mirror_failed(&self, endpoint: &Endpoint, reason: &str) {
         warn!(mirror = endpoint.registry, "skipping the mirror: {reason}");
         self.mirrors.failed(&endpoint.base, reason);
-        self.tell_skipped(endpoint, mirrors::SKIPPED_FOR, reason);
+        self.report_skipped(endpoint, mirrors::SKIPPED_FOR, reason);
     }
 
     /// Returns `true` if `endpoint` is a mirror that failed recently. Notifies the user once.
@@ -288,16 +288,16 @@ impl Transport {
             return false;
         }
         let Some((failure, left)) = self.mirrors.failure(&endpoint.base) else { return false };
-        self.tell_skipped(endpoint, left, &failure.reason);
+        self.report_skipped(endpoint, left, &failure.reason);
         true
     }
 
-    fn tell_skipped(&self, endpoint: &Endpoint, left: Duration, reason: &str) {
-        let Some(tell) = self.limits.tell else { return };
-        if self.mirrors.tells(&endpoint.base) {
+    fn report_skipped(&self, endpoint: &Endpoint, left: Duration, reason: &str) {
+        let Some(on_delay) = self.limits.on_delay else { return };
+        if self.mirrors.should_report(&endpoint.base) {
             let minutes = left.as_secs().div_ceil(60);
             let unit = if minutes == 1 { "minute" } else { "minutes" };
-            tell(&format!("skipping the mirror {} for {minutes} {unit}: {reason}", endpoint.registry));
+            on_delay(&format!("skipping the mirror {} for {minutes} {unit}: {reason}", endpoint.registry));
         }
     }
 

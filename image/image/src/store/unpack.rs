@@ -15,8 +15,8 @@ impl Store {
     /// belong to the current user and device nodes are skipped.
     pub fn unpack(&self, image: &ImageRecord, root: &Path, progress: &dyn Progress) -> Result<(), StoreError> {
         let diff_ids = self.diff_ids(image)?;
-        let there = root.exists();
-        if there {
+        let existed = root.exists();
+        if existed {
             let mut entries = std::fs::read_dir(root).map_err(StoreError::io("read the directory", root))?;
             if entries.next().is_some() {
                 let source = std::io::Error::from(std::io::ErrorKind::DirectoryNotEmpty);
@@ -28,7 +28,7 @@ impl Store {
         if unpacked.is_err() {
             // Unpacking failed, so remove the files unpacked so far. Keep the destination directory
             // itself if it existed before.
-            let _ = if there { super::clear_tree(root) } else { super::remove_tree(root) };
+            let _ = if existed { super::clear_tree(root) } else { super::remove_tree(root) };
         }
         unpacked
     }

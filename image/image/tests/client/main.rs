@@ -24,19 +24,22 @@ use std::time::{Duration, Instant};
 
 #[tokio::test]
 async fn connection_retries_are_reported_once() {
-    static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    static NOTICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
     // Bind and drop a listener to get a port that refuses connections.
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut options = options();
     options.limits.attempts = 3;
     // On a busy machine, a refusal must not look like a timeout.
     options.limits.connect = Duration::from_secs(60);
-    options.limits.tell = Some(|text| TOLD.lock().unwrap().push(text.to_owned()));
+    options.limits.on_delay = Some(|text| NOTICES.lock().unwrap().push(text.to_owned()));
     let (_folder, store) = store();
     let reference: Reference = format!("{address}/a/b:1").parse().unwrap();
     assert!(pull(&store, &reference, &options, &Silent).await.is_err());
-    let told = TOLD.lock().unwrap();
-    assert!(told.len() == 1 && told[0].contains(&address.to_string()) && told[0].ends_with("trying again"), "{told:?}");
+    let notices = NOTICES.lock().unwrap();
+    assert!(
+        notices.len() == 1 && notices[0].contains(&address.to_string()) && notices[0].ends_with("trying again"),
+        "{notices:?}"
+    );
 }
 
 /// Asserts that a failed pull stored neither an image nor its layer.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 
 /// Returns pull options that configure `mirror` for `registry`.
-fn mirrored(registry: SocketAddr, mirror: SocketAddr, tell: fn(&str)) -> PullOptions {
+fn mirrored(registry: SocketAddr, mirror: SocketAddr, on_delay: fn(&str)) -> PullOptions {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("registries.conf");
     let rule = format!("[[registry]]\nlocation='{registry}'\n[[registry.mirror]]\nlocation='{mirror}'\n");
@@ -20,7 +20,7 @@ fn mirrored(registry: SocketAddr, mirror: SocketAddr, tell: fn(&str)) -> PullOpt
     options.config.read(&path).unwrap();
     // Use a timeout long enough that working servers do not hit it on a busy machine.
     let patience = Duration::from_secs(2);
-    options.limits = Limits { mirror_answer: patience, stall: patience, tell: Some(tell), ..options.limits };
+    options.limits = Limits { mirror_answer: patience, stall: patience, on_delay: Some(on_delay), ..options.limits };
     options
 }
 
@@ -50,57 +50,57 @@ impl Closed {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreachable_mirror_is_reported_and_skipped_by_later_pulls() {
-    static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    static NOTICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let (one, other) = (Image::new(1000), Image::new(2000));
     let (registry, second, closed) = (honest(&one), honest(&other), Closed::new());
     let mirror = closed.address();
-    let tell = |text: &str| TOLD.lock().unwrap().push(text.to_owned());
+    let on_delay = |text: &str| NOTICES.lock().unwrap().push(text.to_owned());
     let (folder, store) = store();
-    pull(&store, &registry.reference("a:1"), &mirrored(registry.address, mirror, tell), &Silent).await.unwrap();
+    pull(&store, &registry.reference("a:1"), &mirrored(registry.address, mirror, on_delay), &Silent).await.unwrap();
     // The mirror is up again, but a new process reads the recorded failure and skips it.
     let back = closed.open();
     let later = Store::open(&folder.path().join("images")).unwrap();
-    pull(&later, &second.reference("a:1"), &mirrored(second.address, mirror, tell), &Silent).await.unwrap();
+    pull(&later, &second.reference("a:1"), &mirrored(second.address, mirror, on_delay), &Silent).await.unwrap();
     assert!(back.accept().is_err(), "the mirror was asked");
-    let told = TOLD.lock().unwrap();
+    let notices = NOTICES.lock().unwrap();
     let line = format!("skipping the mirror {mirror} for 5 minutes: failed to connect to {mirror}: ");
-    assert!(told.len() == 2 && told.iter().all(|told| told.starts_with(&line)), "{told:?}");
+    assert!(notices.len() == 2 && notices.iter().all(|notices| notices.starts_with(&line)), "{notices:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unresponsive_mirror_times_out_only_once() {
-    static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    static NOTICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let image = Image::new(1000);
     let registry = honest(&image);
     // Simulate a hung mirror with a listener that never serves its connections. The kernel
     // completes the TCP handshake, but no response is ever sent.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     silent.set_nonblocking(true).unwrap();
-    let tell = |text: &str| TOLD.lock().unwrap().push(text.to_owned());
-    let options = mirrored(registry.address, silent.local_addr().unwrap(), tell);
+    let on_delay = |text: &str| NOTICES.lock().unwrap().push(text.to_owned());
+    let options = mirrored(registry.address, silent.local_addr().unwrap(), on_delay);
     let (_folder, store) = store();
     pull(&store, &registry.reference("a:1"), &options, &Silent).await.unwrap();
     assert!(silent.accept().is_ok() && silent.accept().is_err(), "it is asked once");
-    let told = TOLD.lock().unwrap();
-    assert!(told.len() == 1 && told[0].contains("no byte arrived"), "{told:?}");
+    let notices = NOTICES.lock().unwrap();
+    assert!(notices.len() == 1 && notices[0].contains("no byte arrived"), "{notices:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_that_stalls_during_a_blob_is_skipped() {
-    static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    static NOTICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let image = Image::new(200 << 20 >> 10);
     let registry = honest(&image);
     let mirror = FakeRegistry::start({
         let image = image.clone();
         move |seen| Reply { stall: seen.path.contains("/blobs/"), ..image.answer(seen) }
     });
-    let tell = |text: &str| TOLD.lock().unwrap().push(text.to_owned());
+    let on_delay = |text: &str| NOTICES.lock().unwrap().push(text.to_owned());
     let (_folder, store) = store();
-    let options = mirrored(registry.address, mirror.address, tell);
+    let options = mirrored(registry.address, mirror.address, on_delay);
     pull(&store, &registry.reference("a:1"), &options, &Silent).await.unwrap();
     assert_eq!((registry.count("/manifests/"), mirror.count("/manifests/")), (0, 1));
-    let told = TOLD.lock().unwrap();
-    assert!(told.len() == 1 && told[0].contains("no byte arrived"), "{told:?}");
+    let notices = NOTICES.lock().unwrap();
+    assert!(notices.len() == 1 && notices[0].contains("no byte arrived"), "{notices:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -124,20 +124,21 @@ async fn a_failed_mirror_is_retried_if_the_registry_is_unreachable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_that_trickles_is_skipped() {
-    static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    static NOTICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let trickling = async |part: &'static str| {
         let image = Image::new(1000);
         let registry = honest(&image);
         let mirror = FakeRegistry::start(move |seen| Reply { trickle: seen.path.contains(part), ..image.answer(seen) });
-        let mut options = mirrored(registry.address, mirror.address, |text| TOLD.lock().unwrap().push(text.to_owned()));
+        let mut options =
+            mirrored(registry.address, mirror.address, |text| NOTICES.lock().unwrap().push(text.to_owned()));
         options.limits.mirror_answer = Duration::from_secs(60);
         let (_folder, store) = store();
         pull(&store, &registry.reference("a:1"), &options, &Silent).await.unwrap();
     };
     trickling("/manifests/").await;
     trickling("/blobs/").await;
-    let told = TOLD.lock().unwrap();
-    assert!(told.len() == 2 && told.iter().all(|told| told.contains("sends too slowly")), "{told:?}");
+    let notices = NOTICES.lock().unwrap();
+    assert!(notices.len() == 2 && notices.iter().all(|notices| notices.contains("sends too slowly")), "{notices:?}");
 }
 
 /// dockerd 28.5.2 gives up after one timeout of 15 s.
@@ -149,7 +150,7 @@ async fn a_registry_that_drops_packets_is_tried_once() {
     let _queued = std::net::TcpStream::connect(address).unwrap();
     let mut options = options();
     options.limits =
-        Limits { connect: Duration::from_millis(300), tell: Some(|retry| panic!("{retry}")), ..options.limits };
+        Limits { connect: Duration::from_millis(300), on_delay: Some(|retry| panic!("{retry}")), ..options.limits };
     let (_folder, store) = store();
     let error = pull(&store, &format!("{address}/a:1").parse().unwrap(), &options, &Silent).await.unwrap_err();
     assert!(crate::fake::text(&error).contains("no answer within the time limit"), "{error:?}");

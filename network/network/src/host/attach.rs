@@ -10,7 +10,7 @@ mod ports;
 
 pub(crate) use bridge::{dismantle, make_present};
 pub use ports::settle;
-pub use ports::{Reservation, reserve, reserve_but};
+pub use ports::{Reservation, reserve, reserve_except};
 
 use super::firewall::Firewall;
 use super::interface::{self, disable_router_advertisements};
@@ -127,7 +127,7 @@ impl Networks {
         // case, point the container at shoal's resolver, which runs on the host and can forward the
         // queries.
         let stands_in = network.driver == Driver::Bridge && !network.internal && request.dns.is_empty();
-        let stands_in = stands_in && !network.has_names() && resolver::only_the_host_can_ask();
+        let stands_in = stands_in && !network.has_names() && resolver::host_dns_is_loopback();
         if network.has_names() || stands_in {
             out.nameservers = network.subnets.iter().map(|subnet| subnet.gateway).collect();
         }
@@ -321,7 +321,7 @@ impl Networks {
     /// resolver has died and no container is attached.
     fn forget_resolver(&self, network: &Network) -> Result<(), Error> {
         let run = self.run_folder(&network.id);
-        if !resolver::redirect::is_left(&run) || resolver::lives(&run) || !self.members(network)?.is_empty() {
+        if !resolver::redirect::is_left(&run) || resolver::is_running(&run) || !self.members(network)?.is_empty() {
             return Ok(());
         }
         // Keep the firewall's DNS redirect if another process holds the network's lock. That

@@ -168,12 +168,12 @@ impl Overlay {
     /// If the table is missing, for example because a firewall restart flushed it, this recreates
     /// the table and returns true. Otherwise it refreshes the expiring map entries that select the
     /// SNAT address for outgoing container traffic.
-    pub fn tend(&mut self) -> Result<bool, Error> {
+    pub fn maintain(&mut self) -> Result<bool, Error> {
         let Some(wanted) = self.applied.clone() else { return Ok(false) };
         if is_present().step(|| format!("look up table inet {TABLE}"))? {
             // Ignore a failure to refresh the SNAT addresses. Their map entries then expire, and
             // outgoing traffic falls back to `masquerade` until a later refresh succeeds.
-            let _ = self.sources.tend();
+            let _ = self.sources.maintain();
             return Ok(false);
         }
         self.applied = None;

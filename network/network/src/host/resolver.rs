@@ -66,8 +66,8 @@ struct Config {
     names: bool,
     /// DNS servers to forward queries to instead of the host's. Set when the host's servers cannot
     /// be reached from the network namespace in which the resolver runs.
-    #[serde(default)]
-    beyond: Vec<IpAddr>,
+    #[serde(default, rename = "beyond")]
+    upstreams: Vec<IpAddr>,
 }
 
 fn yes() -> bool {
@@ -85,9 +85,9 @@ const PROCESS: &str = "resolver.pid";
 const VERSION: u32 = 1;
 
 /// Starts the network's DNS resolver unless one is running, and waits until it is ready. If
-/// `beyond` is set, the resolver forwards queries to that address instead of to the host's DNS
+/// `upstream` is set, the resolver forwards queries to that address instead of to the host's DNS
 /// servers.
-pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -> Result<(), Error> {
+pub(crate) fn ensure(network: &Network, folder: &Path, upstream: Option<IpAddr>) -> Result<(), Error> {
     let config = Config {
         version: VERSION,
         network: network.name.clone(),
@@ -95,7 +95,7 @@ pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -
         listen: network.subnets.iter().map(|subnet| subnet.gateway).collect(),
         subnets: network.subnets.iter().map(|subnet| subnet.subnet).collect(),
         names: network.has_names(),
-        beyond: beyond.into_iter().collect(),
+        upstreams: upstream.into_iter().collect(),
     };
     let what = || format!("start the resolver of network {}", network.name);
     match lock(folder, FlockArg::LockExclusiveNonblock).step(what)? {
@@ -142,7 +142,7 @@ pub fn revive(folder: &Path) -> io::Result<Option<OwnedFd>> {
 }
 
 /// Returns true if the network's resolver is running.
-pub(crate) fn lives(folder: &Path) -> bool {
+pub(crate) fn is_running(folder: &Path) -> bool {
     matches!(lock(folder, FlockArg::LockExclusiveNonblock), Ok(None))
 }
 
@@ -153,7 +153,7 @@ pub(crate) fn end(folder: &Path) {
     process.end(TIMEOUT);
     // Its parent holds the lock a moment longer, which would keep a new resolver from starting.
     let deadline = Instant::now() + TIMEOUT;
-    while lives(folder) && recorded() == Some(process) && Instant::now() < deadline {
+    while is_running(folder) && recorded() == Some(process) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -177,7 +177,7 @@ fn are_different(one: &Path, other: &Path) -> bool {
 
 /// Returns true if all of the host's DNS servers are on loopback, where containers cannot reach
 /// them.
-pub(crate) fn only_the_host_can_ask() -> bool {
+pub(crate) fn host_dns_is_loopback() -> bool {
     let servers = |path: &str| fs::read_to_string(path).map(|text| resolv::parse(&text).servers).unwrap_or_default();
     hidden(&servers(forward::RESOLV_CONF), &servers(forward::SYSTEMD_CONF))
 }
@@ -363,12 +363,12 @@ impl Shared {
             // network.
             return (Next::Reply(dns::failure(message, &query, Code::Refused)), Some(query));
         }
-        let asked = match self.config.names {
-            true => names.ask(&self.config.network_id, &self.config.subnets, client, &query, random),
+        let outcome = match self.config.names {
+            true => names.resolve(&self.config.network_id, &self.config.subnets, client, &query, random),
             false => Outcome::Unknown,
         };
         let reply = |answer: &Answer| dns::reply(message, &query, answer, bytes.unwrap_or_else(|| query.udp_bytes()));
-        let fallback = match asked {
+        let fallback = match outcome {
             Outcome::Answer(answer) => return (Next::Reply(reply(&answer)), Some(query)),
             Outcome::Fallback(answer) => Some(reply(&answer)),
             Outcome::Unknown => None,
@@ -379,7 +379,7 @@ impl Shared {
             Next::Reply(fallback.unwrap_or_else(|| dns::failure(message, &query, Code::Refused)))
         } else {
             match names.upstreams(&self.config.network_id, client) {
-                Some(servers) if servers.is_empty() => Next::Forward(self.config.beyond.clone(), fallback),
+                Some(servers) if servers.is_empty() => Next::Forward(self.config.upstreams.clone(), fallback),
                 Some(servers) => Next::Forward(servers, fallback),
                 None => Next::Reply(fallback.unwrap_or_else(|| {
                     dns::reply(message, &query, &Answer::Negative(Code::NxDomain), dns::PLAIN_BYTES)
@@ -557,11 +557,11 @@ mod tests {
             listen: vec![ip("10.0.0.1")],
             subnets: vec!["10.0.0.0/24".parse().expect("a network")],
             names,
-            beyond: Vec::new(),
+            upstreams: Vec::new(),
         };
         let mut names = Names::default();
-        let further = r#"{"version":1,"names":{"shop":["10.9.0.1"]},"stacks":{"shop":""}}"#;
-        names.set_further("web", serde_json::from_str(further).ok());
+        let service_names = r#"{"version":1,"names":{"shop":["10.9.0.1"]},"stacks":{"shop":""}}"#;
+        names.set_service_names("web", serde_json::from_str(service_names).ok());
         let mut shared = Shared { config: config(true), names: RwLock::new(names) };
         let code = |shared: &Shared, client: &str| match shared.decide(&dns::query(1, "shop", 1), ip(client), None, 1) {
             (Next::Reply(reply), _) => reply[3] & 15,

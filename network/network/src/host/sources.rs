@@ -38,7 +38,7 @@ pub(crate) struct Sources {
 impl Sources {
     /// Writes the SNAT addresses to nftables if they have changed or are due for renewal. Also
     /// deletes the conntrack entries of connections that use an address the host no longer has.
-    pub(crate) fn tend(&mut self) -> Result<(), Error> {
+    pub(crate) fn maintain(&mut self) -> Result<(), Error> {
         let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
         let links = link::list(&mut socket).step(|| "list links".to_owned())?;
         let addresses = route::host_addresses(&mut socket).step(|| "list addresses".to_owned())?;
@@ -58,7 +58,7 @@ impl Sources {
         Ok(())
     }
 
-    /// Forces the next [`Self::tend`] to write the SNAT addresses even if they are unchanged. Call
+    /// Forces the next [`Self::maintain`] to write the SNAT addresses even if they are unchanged. Call
     /// this after the nftables table has been recreated.
     pub(crate) fn rewrite(&mut self) {
         self.written = None;
@@ -75,8 +75,8 @@ fn fixed(before: &Fixed, links: &[Link], addresses: &[HostAddress]) -> Fixed {
     for (link, address) in outward(links, addresses) {
         found.entry((link.name.clone(), address.address.is_ipv4())).or_default().push(address);
     }
-    let is_there = |name: &str| links.iter().any(|link| link.name == name);
-    let kept = before.iter().filter(|(key, _)| !found.contains_key(key) && is_there(&key.0));
+    let exists = |name: &str| links.iter().any(|link| link.name == name);
+    let kept = before.iter().filter(|(key, _)| !found.contains_key(key) && exists(&key.0));
     let kept: Fixed = kept.map(|(key, address)| (key.clone(), *address)).collect();
     let alone = found.into_iter().filter_map(|(key, addresses)| match addresses[..] {
         [one] if one.permanent => Some((key, one.address)),

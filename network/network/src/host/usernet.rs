@@ -72,8 +72,8 @@ impl Wanted {
 pub fn start(wanted: &Wanted, folder: &Path, netns: &Path, ports: &[PublishedPort]) -> Result<Connected, UsernetError> {
     let (program, path) = wanted.choose()?;
     if let Some(port) = ports.iter().find(|port| port.protocol == container::Protocol::Sctp) {
-        let said = format!("can publish only tcp and udp, not {}/sctp", port.container_port);
-        return Err(UsernetError::Refused { program: program.name(), said });
+        let message = format!("can publish only tcp and udp, not {}/sctp", port.container_port);
+        return Err(UsernetError::Refused { program: program.name(), message });
     }
     match program {
         Program::Pasta => pasta::start(&path, &wanted.options, folder, netns, ports),
@@ -90,7 +90,7 @@ struct Record {
     nameserver: Option<IpAddr>,
 }
 
-fn write_down(
+fn record_process(
     program: Program,
     folder: &Path,
     process: ProcessId,
@@ -131,11 +131,11 @@ pub fn stop(folder: &Path) {
 }
 
 /// Builds a one-line error from the log files of pasta or slirp4netns.
-fn said(program: Program, files: &[PathBuf]) -> UsernetError {
+fn logged_error(program: Program, files: &[PathBuf]) -> UsernetError {
     let text: String = files.iter().filter_map(|path| fs::read_to_string(path).ok()).collect();
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let said = if lines.is_empty() { "exited without an error message".to_owned() } else { lines.join("; ") };
-    UsernetError::Refused { program: program.name(), said }
+    let message = if lines.is_empty() { "exited without an error message".to_owned() } else { lines.join("; ") };
+    UsernetError::Refused { program: program.name(), message }
 }
 
 /// Returns the addresses and gateways of an interface in a namespace.
@@ -162,7 +162,7 @@ mod tests {
         fs::create_dir(&folder).unwrap();
         let own = ProcessId::own();
         // Simulate PID reuse: record this test's PID with a different start time.
-        write_down(Program::Pasta, &folder, ProcessId { start: own.start + 1, ..own }, None).unwrap();
+        record_process(Program::Pasta, &folder, ProcessId { start: own.start + 1, ..own }, None).unwrap();
         assert!(!runs(&folder));
         stop(&folder);
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);

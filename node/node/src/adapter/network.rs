@@ -174,7 +174,7 @@ impl traits::Network for Host {
             let mut network_state = self.network_state();
             // If the overlay's nftables rules were flushed, assume that the rules of this host's
             // other container networks were flushed too and need restoring.
-            network_state.flushed |= network_state.overlay.tend().map_err(HostError::of)?;
+            network_state.flushed |= network_state.overlay.maintain().map_err(HostError::of)?;
             network_state.flushed
         };
         if flushed {
@@ -188,7 +188,7 @@ impl traits::Network for Host {
         if let Some(network) = &self.network_state().network {
             // Let the network's DNS resolver exit once no container uses it. Ignore errors; at
             // worst, an idle resolver process keeps running.
-            let _ = self.engine.networks().let_go(network);
+            let _ = self.engine.networks().release(network);
         }
     }
 

@@ -185,8 +185,8 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
             Ok(_) | Err(nix::Error::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
-        let said = |fd: &PollFd<'_>| fd.revents().is_some_and(|events| events.intersects(!PollFlags::POLLOUT));
-        let ready: Vec<bool> = polled.iter().map(said).collect();
+        let is_readable = |fd: &PollFd<'_>| fd.revents().is_some_and(|events| events.intersects(!PollFlags::POLLOUT));
+        let ready: Vec<bool> = polled.iter().map(is_readable).collect();
         drop(polled);
         if ready[1] {
             while let Ok(Some(info)) = signals.read_signal() {

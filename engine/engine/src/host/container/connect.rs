@@ -101,7 +101,7 @@ impl Engine {
             config.endpoints.insert(network.name.clone(), wanted.clone());
         }
         locked.save_record()?;
-        warnings.extend(tell(&locked.container));
+        warnings.extend(notify_monitor(&locked.container));
         self.network_event(&network, "connect", Some(locked.container.id()));
         Ok(warnings)
     }
@@ -148,7 +148,7 @@ impl Engine {
         locked.container.record.config.networks = names;
         locked.container.record.config.endpoints.remove(&network.name);
         locked.save_record()?;
-        let warnings = tell(&locked.container).into_iter().collect();
+        let warnings = notify_monitor(&locked.container).into_iter().collect();
         self.network_event(&network, "disconnect", Some(locked.container.id()));
         // Rewrite the container's `hosts` and `resolv.conf` last. If that fails, the disconnect has
         // already been completed and saved.
@@ -214,7 +214,7 @@ fn own_networks(container: &Container) -> Result<Vec<String>, EngineError> {
 /// Notifies the container's monitor process that the container joined or left a network. The
 /// monitor needs to know because it supervises the DNS resolver of each of the container's
 /// networks. Returns a warning if the monitor could not reserve a published port.
-fn tell(container: &Container) -> Option<String> {
+fn notify_monitor(container: &Container) -> Option<String> {
     let mut client = Client::connect(&container.run).ok()?;
     match client.send(&Request::NetworksChanged).and_then(|()| client.reply_within(ACK_TIMEOUT)) {
         Ok(ReplyOutcome::Received(Reply::Refused { message })) => {

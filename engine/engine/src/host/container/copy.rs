@@ -86,7 +86,7 @@ impl ResolvedPath {
         self.stat.is_some_and(|stat| SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT == kind)
     }
 
-    fn there(&self) -> TargetKind {
+    fn target_kind(&self) -> TargetKind {
         match &self.stat {
             None => TargetKind::Nothing,
             Some(_) if self.is(SFlag::S_IFDIR) => TargetKind::Directory,
@@ -163,7 +163,7 @@ fn copy(from: &End<'_>, to: &End<'_>, follow: bool, merge: Merge<'_>) -> io::Res
     let target = to.spot(true).map_err(|error| of(to, error))?;
     let content = from.is_content() || from.name().is_none();
     let placed =
-        place(is_directory, content, target.there(), to.is_directory()).map_err(|reason| refuse(to, reason))?;
+        place(is_directory, content, target.target_kind(), to.is_directory()).map_err(|reason| refuse(to, reason))?;
     let copied = match placed {
         Place::Content => merge.content(source.directory()?.as_fd(), target.directory()?.as_fd()),
         Place::Into => {
@@ -186,7 +186,7 @@ impl Engine {
         let (user, group) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
         let own = move |_: u32, _: u32| (user, group);
         let to = absolute(to).map_err(EngineError::io("find the working directory"))?;
-        if fs::metadata(&to).is_ok_and(|there| !there.is_file() && !there.is_dir()) {
+        if fs::metadata(&to).is_ok_and(|target_kind| !target_kind.is_file() && !target_kind.is_dir()) {
             // Reject a special file such as `/dev/null` as the destination, because the copy would
             // replace it with a regular file.
             return Err(EngineError::Invalid(format!(
@@ -294,7 +294,7 @@ impl Engine {
                 let to = End { root, path };
                 let of = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
                 let spot = to.spot(true).map_err(of)?;
-                if spot.there() != TargetKind::Directory {
+                if spot.target_kind() != TargetKind::Directory {
                     return Err(of(Errno::ENOTDIR.into()));
                 }
                 let owner = if options.as_user { user_of(&container, root)? } else { None };
@@ -380,12 +380,12 @@ impl Engine {
         let userns = (owner > 0).then(|| self.user_namespace(container)).transpose()?;
         let read_only = container.record.config.read_only;
         let failed = step();
-        let look = move || {
+        let in_thread = move || {
             let root = view(&path, read_only, &binds, userns.as_ref())?;
             let _until_written = writes.then_some(locked);
             Ok(work(&root))
         };
-        let done = std::thread::scope(|scope| scope.spawn(look).join());
+        let done = std::thread::scope(|scope| scope.spawn(in_thread).join());
         done.unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked"))).map_err(failed)
     }
 

@@ -33,14 +33,14 @@ pub struct Created {
 impl Engine {
     /// Validates a configuration and its image without creating a container.
     pub fn check(&self, config: &ContainerConfig) -> Result<(), EngineError> {
-        self.check_but_image(config)?;
+        self.check_without_image(config)?;
         self.check_links(config)?;
         self.image_of(config).map(drop)
     }
 
     /// Runs the configuration checks that do not need the image, so that mistakes can be reported
     /// before a slow pull.
-    pub fn check_but_image(&self, config: &ContainerConfig) -> Result<(), EngineError> {
+    pub fn check_without_image(&self, config: &ContainerConfig) -> Result<(), EngineError> {
         check(config)?;
         if let Mode::Networks(names) = Mode::parse(&config.networks)?
             && usernet::wanted(&config.networks)?.is_none()

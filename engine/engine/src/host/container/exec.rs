@@ -154,11 +154,11 @@ impl Engine {
     /// With `tty`, the runtime sends the pty master to the Unix socket `console` in `folder`.
     fn exec_detached(&self, container: &Container, folder: &Path, tty: bool, id: &str) -> Result<(), EngineError> {
         let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let asked = Client::connect(&container.run).and_then(|mut client| {
+        let response = Client::connect(&container.run).and_then(|mut client| {
             client.send(&Request::Exec { folder: name, id: id.to_owned(), tty })?;
             client.reply_within(EXEC_ANSWER)
         });
-        match asked {
+        match response {
             Ok(ReplyOutcome::Received(Reply::Done)) => Ok(()),
             Ok(ReplyOutcome::Received(Reply::Failed { .. })) => {
                 Err(EngineError::Start { code: 0, message: String::new() })

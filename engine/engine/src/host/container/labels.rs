@@ -85,7 +85,7 @@ impl Engine {
         if config.privileged || kernel::user::rootless().is_some() {
             return;
         }
-        let asked = |key: &str| config.security_opt.iter().any(|text| text.starts_with(key));
+        let is_requested = |key: &str| config.security_opt.iter().any(|text| text.starts_with(key));
         let hints = [("apparmor", apparmor::for_containers().hint()), ("label", crate::host::selinux::hint())];
         for (name, hint) in hints.into_iter().filter_map(|(name, hint)| Some((name, hint?))) {
             let folder = self.roots.run.join(HINTS);
@@ -93,7 +93,7 @@ impl Engine {
             // written, stay silent, because the hint would otherwise appear at every container
             // start.
             let first = || fs::create_dir_all(&folder).and_then(|()| fs::File::create_new(folder.join(name))).is_ok();
-            if !asked(name) && first() {
+            if !is_requested(name) && first() {
                 warnings.push(hint.to_owned());
             }
         }

@@ -459,7 +459,7 @@ impl Engine {
             ports: Vec::new(),
             forwards: Vec::new(),
             is_ephemeral: record.is_ephemeral(),
-            is_users: kernel::user::rootless().is_some(),
+            is_rootless: kernel::user::rootless().is_some(),
             networks: self.roots.run.join("networks"),
             bridges: self.networks().rootless_netns().unwrap_or_default(),
             joins: self.joins(config)?,
@@ -494,14 +494,14 @@ impl Engine {
         kernel::file::ensure_folder(&self.roots.runtime())
             .map_err(EngineError::io("create the runtime's state directory"))?;
         let mut client = Client::over(ours).map_err(EngineError::io("connect to the monitor"))?;
-        let mut ask =
+        let mut send_request =
             |request: &Request| client.send(request).map_err(EngineError::io("send a request to the monitor"));
         if let Some(streams) = streams {
-            ask(&Request::Attach { stdin: streams.stdin, stdout: streams.stdout, stderr: streams.stderr })?;
-            ask(&Request::CleanupIsMine)?;
+            send_request(&Request::Attach { stdin: streams.stdin, stdout: streams.stdout, stderr: streams.stderr })?;
+            send_request(&Request::CleanupIsMine)?;
         }
         if waiting.is_empty() {
-            ask(&Request::Start)?;
+            send_request(&Request::Start)?;
         }
         // A container counts as monitored while its `monitor.lock` is held. Take that lock now and
         // let the new monitor process inherit it. The lock is then held during the monitor's

@@ -5,7 +5,7 @@
 //! command that is still creating it.
 
 use crate::container::record::Record;
-use crate::host::record::lives;
+use crate::host::record::container_exists;
 use kernel::file::{self, FileError};
 use nix::fcntl::FlockArg;
 use std::fs;
@@ -154,7 +154,7 @@ impl Names {
     }
 
     fn is_alive(&self, id: &str) -> bool {
-        lives(&self.containers.join(id))
+        container_exists(&self.containers.join(id))
     }
 }
 

@@ -89,7 +89,7 @@ impl Engine {
         if locked.is_active() {
             let networks = self.networks();
             let attachments = self.attachments(&locked.container);
-            let has_names = |attachment: &&network::Attachment| !network::usernet::is_one(attachment);
+            let has_names = |attachment: &&network::Attachment| !network::usernet::is_usernet(attachment);
             attachments.iter().filter(has_names).try_for_each(|attachment| networks.rename(attachment, new))?;
         }
         if let Ok(mut client) = Client::connect(&locked.container.run) {
@@ -132,9 +132,9 @@ impl Engine {
             keep_for_restarts(container, resources)?;
             if let (Some(policy), Ok(mut client)) = (restart, Client::connect(&container.run)) {
                 let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
-                let told =
+                let notified =
                     client.send(&Request::Restart { policy }).and_then(|()| client.reply_within(super::stop::ANSWER));
-                ignore_exit(container, told.map_err(speak()))?;
+                ignore_exit(container, notified.map_err(speak()))?;
             }
         }
         locked.save_record()?;

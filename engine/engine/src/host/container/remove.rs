@@ -66,7 +66,7 @@ impl Engine {
         let mut attachments = self.attachments(container);
         // Skip the attachment for pasta or slirp4netns (rootless networking). Stopping that helper
         // process above has already disconnected the container.
-        attachments.retain(|attachment| !network::usernet::is_one(attachment));
+        attachments.retain(|attachment| !network::usernet::is_usernet(attachment));
         let mut left = Vec::new();
         for attachment in &attachments {
             let detached = if container.record.is_ephemeral() && !container.run.join(super::launch::JOINED).exists() {

@@ -46,11 +46,11 @@ impl Engine {
         if container.monitored && container.state.status.is_active() {
             // Do not hold the container's lock while waiting for it to stop, so that a second
             // `stop` with a shorter timeout is not blocked.
-            let heard = self.asked(&container, signal, timeout)?;
-            if heard.is_some() {
+            let response = self.request_stop(&container, signal, timeout)?;
+            if response.is_some() {
                 self.settle(&container);
             }
-            answered = Some(heard);
+            answered = Some(response);
         }
         let mut locked = match self.lock(container.id()) {
             // Another command, such as the `--rm` cleanup, removed the container after it stopped.
@@ -103,7 +103,7 @@ impl Engine {
         signal: Option<i32>,
         timeout_ms: Option<u64>,
     ) -> Result<Option<CleanupGuard>, EngineError> {
-        let promise = self.asked(container, signal, timeout_ms)?;
+        let promise = self.request_stop(container, signal, timeout_ms)?;
         if promise.is_some() {
             self.settle(container);
         }
@@ -123,7 +123,7 @@ impl Engine {
 
     /// Asks the container's monitor process to stop the container, and waits until the container
     /// has exited. Returns `None` if the monitor is unreachable, hangs or is killed.
-    fn asked(
+    fn request_stop(
         &self,
         container: &Container,
         signal: Option<i32>,
@@ -131,11 +131,11 @@ impl Engine {
     ) -> Result<Option<CleanupGuard>, EngineError> {
         let Some(mut client) = reach(container) else { return Ok(None) };
         let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
-        let asked =
+        let requested =
             client.send(&Request::CleanupIsMine).and_then(|()| client.send(&Request::Stop { signal, timeout_ms }));
         // Sending the stop request fails if the monitor process is already exiting. Ignore that
         // error, because the monitor's last replies can still be read from the socket.
-        unless_gone(asked).map_err(speak())?;
+        unless_gone(requested).map_err(speak())?;
         if container.state.status == Status::Paused {
             // The container is paused. Resume it, because frozen processes cannot handle the stop
             // signal.
@@ -229,8 +229,8 @@ impl Engine {
         // If the monitor process was already dead, stop the container gracefully. If the monitor
         // was hung instead, the stop timeout has already been spent waiting for it, so send SIGKILL
         // right away.
-        let asked = !now.monitored && timeout_ms != Some(0);
-        let exit_code = 128 + self.end_process(&now, asked, signal, timeout_ms)?;
+        let is_graceful = !now.monitored && timeout_ms != Some(0);
+        let exit_code = 128 + self.end_process(&now, is_graceful, signal, timeout_ms)?;
         let mut state = now.state;
         state.status = Status::Exited;
         state.stopped_by_hand = true;
@@ -241,12 +241,12 @@ impl Engine {
     }
 
     /// Terminates the init process of a container that has no monitor, and returns the last signal
-    /// sent. If `asked` is true, the stop is graceful: the stop signal comes first, and SIGKILL
+    /// sent. If `is_graceful` is true, the stop is graceful: the stop signal comes first, and SIGKILL
     /// follows after `timeout_ms`. Otherwise SIGKILL is sent immediately.
     pub(super) fn end_process(
         &self,
         container: &Container,
-        asked: bool,
+        is_graceful: bool,
         signal: Option<i32>,
         timeout_ms: Option<u64>,
     ) -> Result<i32, EngineError> {
@@ -254,7 +254,7 @@ impl Engine {
         let ended = |patience: PollTimeout| {
             poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], patience).is_ok_and(|count| count > 0)
         };
-        if asked {
+        if is_graceful {
             if container.state.status == Status::Paused {
                 self.runtime_command(container, "resume")?;
             }
@@ -286,7 +286,7 @@ impl Engine {
         if !container.state.status.is_active() || container.state.status == Status::Restarting {
             return Err(container.state_error("is not running"));
         }
-        let heard = match Client::connect(&container.run) {
+        let response = match Client::connect(&container.run) {
             Ok(mut client) => {
                 client.send(&Request::Signal { signal }).and_then(|()| client.reply_within(ANSWER)).and_then(|word| {
                     match word {
@@ -308,7 +308,7 @@ impl Engine {
             }
             Err(_) => container.state.process.signal(signal).map(|()| true),
         };
-        match heard {
+        match response {
             Ok(true) => {}
             Err(error) if !is_gone(&error) => {
                 return Err(EngineError::io(format!("signal container {}", container.name()))(error));
@@ -354,7 +354,7 @@ impl Engine {
             _ => return Err(locked.container.state_error("is not running")),
         }
         self.runtime_command(&locked.container, "pause")
-            .and_then(|()| self.tell_paused(&locked.container, true))
+            .and_then(|()| self.notify_paused(&locked.container, true))
             .map_err(|error| explain_exit(&locked.container, error))?;
         self.event(&locked.container.record, "pause", &[]);
         Ok(())
@@ -403,8 +403,8 @@ impl Engine {
         }
         ignore_exit(&locked.container, self.runtime_command(&locked.container, "resume"))?;
         let speak = || EngineError::io(format!("send a request to the monitor of {}", locked.container.name()));
-        let told = client.send(&Request::Paused { paused: false }).and_then(|()| client.reply_within(ANSWER));
-        ignore_exit(&locked.container, told.map_err(speak()))?;
+        let notified = client.send(&Request::Paused { paused: false }).and_then(|()| client.reply_within(ANSWER));
+        ignore_exit(&locked.container, notified.map_err(speak()))?;
         self.event(&locked.container.record, "unpause", &[]);
         Ok(())
     }
@@ -419,12 +419,12 @@ impl Engine {
             (Status::Paused, Err(error)) => return Err(explain_exit(&locked.container, error)),
             _ => return Err(locked.container.state_error("is not paused")),
         }
-        ignore_exit(&locked.container, self.tell_paused(&locked.container, false))?;
+        ignore_exit(&locked.container, self.notify_paused(&locked.container, false))?;
         self.event(&locked.container.record, "unpause", &[]);
         Ok(())
     }
 
-    fn tell_paused(&self, container: &Container, paused: bool) -> Result<(), EngineError> {
+    fn notify_paused(&self, container: &Container, paused: bool) -> Result<(), EngineError> {
         if !container.monitored {
             // The container's monitor process normally saves the status in `state.json`. It is
             // dead, so save the status here.

@@ -43,10 +43,10 @@ impl Writer {
                 packet
             };
             let line = piece.strip_suffix(b"\n").unwrap_or(piece);
-            let told = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
+            let loss_notice = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
             // If sending this line to journald fails, remember the error but continue with the
             // remaining lines.
-            let sent = self.sender.send(&packet(priority, line), told);
+            let sent = self.sender.send(&packet(priority, line), loss_notice);
             done = done.and(sent);
         }
         done

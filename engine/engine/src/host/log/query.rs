@@ -24,8 +24,8 @@ const PIECES_SPARE: usize = 64;
 const PIECE_WAIT_NANOS: Nanos = 1_000_000_000;
 /// Polling interval and maximum number of polls while waiting for the rest of a partially logged
 /// line. The limit on polls ensures that the wait ends even if the system clock jumps backwards.
-const PIECE_LOOK: Duration = Duration::from_millis(20);
-const PIECE_LOOKS_MAX: usize = 50;
+const PIECE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PIECE_POLLS_MAX: usize = 50;
 
 impl Query {
     /// Passes every existing entry that matches the query to `out`, oldest first.
@@ -304,11 +304,11 @@ fn finish(
     decode: Decode,
     take: &mut dyn FnMut(&mut Entry) -> io::Result<bool>,
 ) -> io::Result<()> {
-    for _ in 0..PIECE_LOOKS_MAX {
+    for _ in 0..PIECE_POLLS_MAX {
         if !joiner.waits_since(now().saturating_sub(PIECE_WAIT_NANOS)) {
             break;
         }
-        std::thread::sleep(PIECE_LOOK);
+        std::thread::sleep(PIECE_POLL_INTERVAL);
         // The last line read is incomplete. Read more log records until it is complete, but no
         // further. One read may not be enough: a stderr record can lie between two pieces of a
         // stdout line, and vice versa.

@@ -42,10 +42,10 @@ impl Writer {
             };
             // Builds the warning that tells the syslog daemon how many lines were dropped while it
             // was unavailable.
-            let told = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
+            let loss_notice = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
             // If sending this line to syslog fails, remember the error but continue with the
             // remaining lines.
-            let sent = self.sender.send(&packet(severity, line), told);
+            let sent = self.sender.send(&packet(severity, line), loss_notice);
             done = done.and(sent);
         }
         done

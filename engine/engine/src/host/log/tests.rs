@@ -252,8 +252,8 @@ fn stuck_syslog_drops_lines_and_gets_the_count_on_recovery() {
         more.is_ok()
     } {}
     writer.write(Stream::Stdout, T0, b"again\n").unwrap();
-    let told = received(&daemon);
-    assert!(told.starts_with("<28>t: ") && told.ends_with("lines were lost"), "{told}");
+    let notice = received(&daemon);
+    assert!(notice.starts_with("<28>t: ") && notice.ends_with("lines were lost"), "{notice}");
     assert_eq!(received(&daemon), "<30>t: again");
     // Simulate a restart of the logging daemon by closing and recreating its socket.
     drop(daemon);

@@ -55,7 +55,7 @@ const CONSOLE: &str = "console.sock";
 
 /// Renews the bind mounts of the PID and IPC namespaces that this container joins with
 /// `container:NAME`. The containers that own them may have restarted and now have new namespaces.
-pub(super) fn join_anew(plan: &Plan) -> Result<(), StartError> {
+pub(super) fn rejoin_namespaces(plan: &Plan) -> Result<(), StartError> {
     for Join { kind, state } in &plan.joins {
         let held = PathBuf::from(format!("ns-{kind}"));
         let other: State = file::load(state).unwrap_or_default();

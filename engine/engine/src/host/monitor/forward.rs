@@ -141,18 +141,18 @@ impl ProxyThread {
         let step = || "start the thread that forwards ports".to_owned();
         let (over, stop) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).map_err(io::Error::from).step(step)?;
         let over = Arc::new(over);
-        let (tell, hear) = mpsc::sync_channel(1);
+        let (ready_tx, ready_rx) = mpsc::sync_channel(1);
         let own = Arc::clone(&over);
         let work = move || match prepare(own.as_fd()) {
             Ok(Listeners(listeners)) => {
-                tell.send(Ok(())).ok();
+                ready_tx.send(Ok(())).ok();
                 ProxyLoop { listeners, pairs: Vec::new(), clients: HashMap::new(), over: own }.run();
             }
-            Err(error) => drop(tell.send(Err(error))),
+            Err(error) => drop(ready_tx.send(Err(error))),
         };
         let thread = std::thread::Builder::new().name("forward".to_owned()).stack_size(STACK_BYTES).spawn(work);
         let carrying = Self { stop: Some(stop), thread: Some(thread.step(step)?), _over: over };
-        hear.recv().map_err(io::Error::other).step(step)??;
+        ready_rx.recv().map_err(io::Error::other).step(step)??;
         Ok(carrying)
     }
 }
@@ -171,7 +171,7 @@ impl Drop for ProxyThread {
 struct Half {
     waiting: Vec<u8>,
     ended: bool,
-    told: bool,
+    is_shut_down: bool,
 }
 
 impl Half {
@@ -199,8 +199,8 @@ impl Half {
                 Err(error) => return Err(error),
             }
         }
-        if self.ended && self.waiting.is_empty() && !self.told {
-            self.told = true;
+        if self.ended && self.waiting.is_empty() && !self.is_shut_down {
+            self.is_shut_down = true;
             // Pass the end of the stream on to the receiving socket. Ignore errors, because its
             // peer may already have closed the connection.
             to.shutdown(Shutdown::Write).ok();
@@ -214,7 +214,7 @@ impl Half {
 struct Pair {
     client: TcpStream,
     server: TcpStream,
-    there: Half,
+    forward: Half,
     back: Half,
     last: Instant,
 }
@@ -236,21 +236,21 @@ impl Pair {
         Ok(Self {
             client,
             server: TcpStream::from(fd),
-            there: Half::default(),
+            forward: Half::default(),
             back: Half::default(),
             last: Instant::now(),
         })
     }
 
     fn is_over(&self) -> bool {
-        self.there.told && self.back.told
+        self.forward.is_shut_down && self.back.is_shut_down
     }
 
     /// Marks the connection as finished in both directions. It stays in `ProxyLoop::pairs` until
     /// the end of the current loop iteration, because poll events that are still unhandled refer to
     /// connections by their index in that list.
     fn end(&mut self) {
-        (self.there.told, self.back.told) = (true, true);
+        (self.forward.is_shut_down, self.back.is_shut_down) = (true, true);
     }
 
     /// Returns the poll flags for the client and server sockets.
@@ -261,14 +261,14 @@ impl Pair {
             flags.set(PollFlags::POLLOUT, !writes.waiting.is_empty());
             flags
         };
-        [side(&self.there, &self.back), side(&self.back, &self.there)]
+        [side(&self.forward, &self.back), side(&self.back, &self.forward)]
     }
 
     /// Relays data in both directions. Returns false once the connection is finished.
     fn carry(&mut self) -> bool {
         self.last = Instant::now();
         let carried =
-            self.there.pump(&self.client, &self.server).and_then(|()| self.back.pump(&self.server, &self.client));
+            self.forward.pump(&self.client, &self.server).and_then(|()| self.back.pump(&self.server, &self.client));
         carried.is_ok() && !self.is_over()
     }
 }

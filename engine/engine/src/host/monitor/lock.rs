@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 const LOCK: &str = "monitor.lock";
 /// Polling interval while waiting for the lock to be released.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Tries to take the monitor lock in `run`. Returns `None` if it is already held.
 pub fn take(run: &Path) -> io::Result<Option<File>> {
@@ -56,7 +56,7 @@ pub fn await_free(run: &Path, timeout: Duration) -> bool {
         if Instant::now() >= deadline {
             return false;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     true
 }

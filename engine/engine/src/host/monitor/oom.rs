@@ -14,7 +14,7 @@ pub(super) struct Oom {
     /// This is the case on cgroup v1.
     early: bool,
     /// Number of kills already reported.
-    told: u64,
+    reported: u64,
 }
 
 impl Oom {
@@ -31,19 +31,19 @@ impl Oom {
         };
         let v2 = || kernel::descriptor::watch(&folder.join("memory.events"), libc::IN_MODIFY);
         let (signal, early) = v1().map(|signal| (signal, true)).or_else(|_| v2().map(|signal| (signal, false))).ok()?;
-        Some(Self { signal, early, told: 0 })
+        Some(Self { signal, early, reported: 0 })
     }
 
     /// Returns true if an OOM kill occurred since the last call. Set `woken` to true if `poll`
     /// reported this watcher's file descriptor as readable.
     pub(super) fn happened(&mut self, path: &str, woken: bool) -> bool {
         if woken {
-            let mut told = [0u8; 1024];
-            while nix::unistd::read(&self.signal, &mut told).is_ok_and(|count| count == told.len()) {}
+            let mut buffer = [0u8; 1024];
+            while nix::unistd::read(&self.signal, &mut buffer).is_ok_and(|count| count == buffer.len()) {}
         }
         let kills = cgroup::oom_kills(path);
-        let happened = kills > self.told || (woken && self.early && kills == self.told);
-        self.told = kills.max(self.told + u64::from(happened));
+        let happened = kills > self.reported || (woken && self.early && kills == self.reported);
+        self.reported = kills.max(self.reported + u64::from(happened));
         happened
     }
 }

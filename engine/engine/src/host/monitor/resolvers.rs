@@ -43,13 +43,13 @@ impl Resolvers {
     }
 
     /// Schedules an immediate check that the DNS resolvers are running.
-    pub(super) fn look_anew(&mut self) {
+    pub(super) fn schedule_refresh(&mut self) {
         self.alive.clear();
         self.due = Some(Instant::now());
     }
 
     /// Finds the resolvers of the container's networks, and starts those that do not run.
-    pub(super) fn look(&mut self, plan: &Plan) {
+    pub(super) fn refresh(&mut self, plan: &Plan) {
         self.alive.clear();
         self.due = None;
         for folder in folders(plan) {
@@ -74,6 +74,6 @@ fn folders(plan: &Plan) -> Vec<PathBuf> {
         return Vec::new();
     }
     let attachments: Vec<Attachment> = file::load(&plan.data.join("network.json")).unwrap_or_default();
-    let named = attachments.iter().filter(|one| !one.nameservers.is_empty() && !usernet::is_one(one));
+    let named = attachments.iter().filter(|one| !one.nameservers.is_empty() && !usernet::is_usernet(one));
     named.map(|attachment| plan.networks.join(&attachment.network_id)).collect()
 }

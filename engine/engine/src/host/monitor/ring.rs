@@ -59,7 +59,7 @@ pub(super) struct Ring {
     pub(super) due: Option<Instant>,
     /// The connection over which this monitor sent its "watch me" request to the monitor that
     /// precedes it in order of container id. It stays open until the reply arrives.
-    told: Option<OwnedFd>,
+    notified: Option<OwnedFd>,
 }
 
 /// A `container cleanup` process for a container whose monitor was killed.
@@ -94,17 +94,17 @@ impl Ring {
 
     /// Returns the socket on which this monitor awaits the reply to its "watch me" request, if one
     /// is pending. The request went to the monitor with the preceding container id.
-    pub(super) fn told(&self) -> Option<BorrowedFd<'_>> {
-        self.told.as_ref().map(AsFd::as_fd)
+    pub(super) fn notified(&self) -> Option<BorrowedFd<'_>> {
+        self.notified.as_ref().map(AsFd::as_fd)
     }
 
     /// Closes the connection to the previous monitor in the ring. Call this once its reply has
     /// arrived.
     pub(super) fn answered(&mut self) {
-        self.told = None;
+        self.notified = None;
     }
 
-    /// Schedules this monitor to join the ring at the next call of [`Self::look`]. The caller must
+    /// Schedules this monitor to join the ring at the next call of [`Self::refresh`]. The caller must
     /// save `state.json` before then, because other monitors read this monitor's PID from that
     /// file.
     pub(super) fn join(&mut self) {
@@ -121,7 +121,7 @@ impl Ring {
             // Another monitor has asked to be watched, but this monitor cannot watch anyone until
             // its own container has started. Forward the request to the nearest monitor before this
             // one in order of container id.
-            Place::Outside => self.told = walk(&plan.id, Direction::Back).find_map(|id| tell(&id)),
+            Place::Outside => self.notified = walk(&plan.id, Direction::Back).find_map(|id| notify(&id)),
             Place::New | Place::Member => self.changed(),
         }
     }
@@ -130,21 +130,21 @@ impl Ring {
     /// cleanup process exits, or when another monitor joins the ring.
     pub(super) fn changed(&mut self) {
         // Drop the pidfd of the watched monitor, because it stays readable forever if that monitor
-        // has exited. `look` opens it again if the monitor is still alive.
+        // has exited. `refresh` opens it again if the monitor is still alive.
         self.next = None;
         for cleanup in self.cleanups.iter_mut().filter(|cleanup| !cleanup.process.alive()) {
             cleanup.handle = None;
         }
-        self.look_by(Instant::now() + SOON);
+        self.refresh_by(Instant::now() + SOON);
     }
 
-    fn look_by(&mut self, time: Instant) {
+    fn refresh_by(&mut self, time: Instant) {
         self.due = Some(self.due.map_or(time, |due| due.min(time)));
     }
 
     /// Finds the next live monitor in order of container id and starts watching it. For each
     /// container passed on the way whose monitor was killed, runs `container cleanup`.
-    pub(super) fn look(&mut self, plan: &Plan) {
+    pub(super) fn refresh(&mut self, plan: &Plan) {
         self.due = None;
         self.next = None;
         if self.place == Place::New {
@@ -154,7 +154,7 @@ impl Ring {
                 // There is nobody to watch either. A later monitor will announce itself.
                 return;
             }
-            self.told = others.find_map(|id| tell(&id));
+            self.notified = others.find_map(|id| notify(&id));
         }
         let boot_id = kernel::boot::id().unwrap_or_default();
         let mut killed = Vec::new();
@@ -180,7 +180,7 @@ impl Ring {
         if self.place == Place::Outside {
             return None;
         }
-        walk(&plan.id, Direction::Back).find_map(|id| tell(&id))
+        walk(&plan.id, Direction::Back).find_map(|id| notify(&id))
     }
 
     /// Runs `container cleanup` for the container `id`, unless such a process is already running or
@@ -193,7 +193,7 @@ impl Ring {
                 return;
             }
             if *again > now {
-                return self.look_by(*again);
+                return self.refresh_by(*again);
             }
             self.cleanups.remove(former);
         }
@@ -206,7 +206,7 @@ impl Ring {
             Ok((process, handle)) => {
                 self.cleanups.push(Cleanup { id, process, handle: Some(handle), again: now + AGAIN });
             }
-            Err(_) => self.look_by(now + AGAIN),
+            Err(_) => self.refresh_by(now + AGAIN),
         }
     }
 }
@@ -246,7 +246,7 @@ fn find(plan: &Plan, id: &str, boot_id: &str) -> Found {
 
 /// Notifies the monitor of container `id` that the ring has changed, without blocking. Returns the
 /// connection, or `None` if that monitor is not listening.
-fn tell(id: &str) -> Option<OwnedFd> {
+fn notify(id: &str) -> Option<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let stream = socket(AddressFamily::Unix, SockType::Stream, flags, None).ok()?;
     connect(stream.as_raw_fd(), &UnixAddr::new(&Path::new(ALL).join(id).join(SOCKET)).ok()?).ok()?;

@@ -30,7 +30,7 @@ use kernel::file;
 use kernel::process::ProcessId;
 use kernel::time::now;
 use network::Attachment;
-use network::host::{Reservation, reserve, reserve_but};
+use network::host::{Reservation, reserve, reserve_except};
 use probe::{Leftovers, Probe};
 use std::fs;
 use std::io;
@@ -190,7 +190,7 @@ impl Monitor {
         // killed. This monitor cannot watch while it sends the remaining output to its clients, and
         // that can take long. So if any clients are connected, leave the ring now. The monitor that
         // was watching this one then watches the next one instead.
-        let told = if connections.is_empty() { None } else { ring.leave(&plan) };
+        let notified = if connections.is_empty() { None } else { ring.leave(&plan) };
         let clean_up = || {
             // Spawn the cleanup command and ignore errors. If it does not run, a later `start` or
             // `rm` releases the container's resources.
@@ -198,7 +198,7 @@ impl Monitor {
             drop(words.next().map(|program| Command::new(program).args(words).spawn()));
         };
         let is_mine = deliver::deliver(connections, deliver::CLEANUP_TIMEOUT, clean_up);
-        drop(told);
+        drop(notified);
         is_mine.then_some(plan.cleanup)
     }
 
@@ -222,7 +222,7 @@ impl Monitor {
             self.probe_progress();
         }
         if ready.oom {
-            self.look_for_oom(true);
+            self.check_oom(true);
         }
         if ready.names {
             self.names.ended();
@@ -253,7 +253,7 @@ impl Monitor {
     }
 
     /// Passes an event to the lifecycle state machine and executes the resulting actions.
-    fn tell(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         let now = || Now { clock: Instant::now(), time: now() };
         self.core.handle(now(), event);
         while let Some(action) = self.core.poll_action() {
@@ -342,7 +342,7 @@ impl Monitor {
         for client in gone {
             let Some(at) = self.connections.iter().position(|connection| connection.id == client) else { continue };
             let left = self.connections.remove(at);
-            self.tell(Event::ClientLeft { client, remaining: self.connections.len() });
+            self.dispatch(Event::ClientLeft { client, remaining: self.connections.len() });
             // For a foreground `run -i`, close the container's stdin once no connected client is
             // sending input any more. If the container has a terminal, keep stdin open, because the
             // user may attach again.
@@ -403,8 +403,8 @@ impl Monitor {
             }
             Request::Resize { rows, columns } => return self.resize(rows, columns),
             Request::NetworksChanged => {
-                self.names.look_anew();
-                let errors = self.ports_anew();
+                self.names.schedule_refresh();
+                let errors = self.rebind_ports();
                 let reply = errors.first().map_or(Reply::Done, |error| Reply::Refused { message: error.to_string() });
                 return self.connections[at].reply(&reply);
             }
@@ -424,7 +424,7 @@ impl Monitor {
                 return;
             }
         };
-        self.tell(event);
+        self.dispatch(event);
     }
 
     /// Starts the container and returns `Started` or `NotStarted`.
@@ -434,7 +434,7 @@ impl Monitor {
                 let process = child.process;
                 self.child = Some(child);
                 self.oom = Oom::watch(&self.plan.cgroup);
-                self.names.look(&self.plan);
+                self.names.refresh(&self.plan);
                 self.sampler.started(&self.plan, self.core.state().earlier_oom_kills);
                 self.feed();
                 Event::Started(process)
@@ -459,7 +459,7 @@ impl Monitor {
         // On a restart, look up the namespaces shared with other containers again. For the first
         // start, the command that launched this monitor has already done so.
         if self.core.state().started > 0 {
-            child::join_anew(&self.plan)?;
+            child::rejoin_namespaces(&self.plan)?;
         }
         child::start(&self.plan)
     }
@@ -475,9 +475,9 @@ impl Monitor {
     /// Starts proxies for the ports that need them, and reserves the other published ports so that
     /// no host program binds them.
     fn hold_ports(&self) -> Result<(Reservation, Vec<ProxyThread>), network::Error> {
-        let carrying = forward::lead(&self.plan.forwards, self.plan.is_users.then_some(Path::new("netns")))?;
+        let carrying = forward::lead(&self.plan.forwards, self.plan.is_rootless.then_some(Path::new("netns")))?;
         let led = &self.plan.forwards[..self.plan.forwards.len().min(FORWARDS_MAX)];
-        let held = reserve_but(&self.plan.ports, |address, port| {
+        let held = reserve_except(&self.plan.ports, |address, port| {
             let listen = std::net::SocketAddr::new(address, port.host_port);
             led.iter().any(|forward| forward.listen == listen && forward.protocol == port.protocol)
         })?;
@@ -486,7 +486,7 @@ impl Monitor {
 
     /// Updates port reservations and proxies after a network change. Leaves out the ports that a
     /// host program has taken, and returns their errors.
-    fn ports_anew(&mut self) -> Vec<network::Error> {
+    fn rebind_ports(&mut self) -> Vec<network::Error> {
         let attachments: Vec<Attachment> = file::load(&self.plan.data.join("network.json")).unwrap_or_default();
         let former = (self.plan.ports.clone(), self.plan.forwards.clone());
         self.plan.take_ports(&attachments);
@@ -520,26 +520,26 @@ impl Monitor {
         if let Some(probe) = self.probe.take() {
             probe.end();
         }
-        self.look_for_oom(false);
+        self.check_oom(false);
         if self.core.state().oom_killed {
-            self.tell(Event::OomKillsCounted(crate::host::cgroup::oom_kills(&self.plan.cgroup)));
+            self.dispatch(Event::OomKillsCounted(crate::host::cgroup::oom_kills(&self.plan.cgroup)));
         }
         self.oom = None;
         self.sampler.exited();
         child::force_delete(&self.plan);
         self.execs_progress(true);
         self.orphans = !child::reap_orphans(&[]);
-        self.tell(Event::Exited { code });
+        self.dispatch(Event::Exited { code });
     }
 
     /// Checks for a new OOM kill in the container and reports it to the lifecycle state machine.
-    fn look_for_oom(&mut self, woken: bool) {
+    fn check_oom(&mut self, woken: bool) {
         let happened = match &mut self.oom {
             Some(oom) => oom.happened(&self.plan.cgroup, woken),
             None => !self.core.state().oom_killed && crate::host::cgroup::oom_kills(&self.plan.cgroup) > 0,
         };
         if happened {
-            self.tell(Event::OomKill);
+            self.dispatch(Event::OomKill);
         }
     }
 
@@ -547,10 +547,10 @@ impl Monitor {
         let at = Instant::now();
         let is_due = |due: Option<Instant>| due.is_some_and(|due| due <= at);
         if self.child.is_some() && is_due(self.names.due) {
-            self.names.look(&self.plan);
+            self.names.refresh(&self.plan);
         }
         if is_due(self.ring.due) {
-            self.ring.look(&self.plan);
+            self.ring.refresh(&self.plan);
         }
         if is_due(self.probe_remains.as_ref().map(|remains| remains.due)) {
             self.end_remains();
@@ -559,7 +559,7 @@ impl Monitor {
             self.sampler.tick(&self.plan, self.child.as_ref().map(|child| child.process.pid));
         }
         if is_due(self.core.poll_timeout()) {
-            self.tell(Event::Tick);
+            self.dispatch(Event::Tick);
         }
     }
 

@@ -71,12 +71,12 @@ impl Core {
         }
     }
 
-    pub(super) fn probe_asked(&mut self, now: Now, client: ClientId) {
+    pub(super) fn probe_requested(&mut self, now: Now, client: ClientId) {
         if self.config.health.is_none() {
             return self.reply(client, Reply::Refused { message: "this container has no health check".into() });
         }
-        if !self.askers.contains(&client) {
-            self.askers.push(client);
+        if !self.probe_clients.contains(&client) {
+            self.probe_clients.push(client);
         }
         // Make the next health probe due immediately. If one is already running, the client
         // receives the result of that probe instead.
@@ -106,8 +106,8 @@ impl Core {
         if is_changed {
             self.emit(&format!("health_status: {verdict}"), &[]);
         }
-        for asker in std::mem::take(&mut self.askers) {
-            self.reply(asker, Reply::Probed { entry: entry.clone() });
+        for waiter in std::mem::take(&mut self.probe_clients) {
+            self.reply(waiter, Reply::Probed { entry: entry.clone() });
         }
     }
 }

@@ -77,10 +77,10 @@ impl Extractor {
                 }
                 _ => {}
             }
-            let there = sys::stat_at(&at, name.as_slice()).map_err(io)?;
-            let there = there.map(|stat| FileType::from_raw_mode(stat.st_mode));
-            let is_own = there.is_some() && self.made.contains(&(inode(&at, entry)?, name.clone()));
-            at = match there {
+            let existing = sys::stat_at(&at, name.as_slice()).map_err(io)?;
+            let existing = existing.map(|stat| FileType::from_raw_mode(stat.st_mode));
+            let is_own = existing.is_some() && self.made.contains(&(inode(&at, entry)?, name.clone()));
+            at = match existing {
                 Some(FileType::Directory) => open_directory(&at, &name).map_err(io)?,
                 Some(FileType::Symlink) if is_own => {
                     links += 1;

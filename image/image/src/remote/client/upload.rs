@@ -136,7 +136,7 @@ impl Repository {
         for from in mount_from.iter().filter(|from| **from != self.name) {
             // Ignore a failed mount request, because we may lack read access to the source
             // repository. The blob is uploaded if no mount succeeds.
-            let Ok(answer) = self.ask_mount(&blob.digest, from).await else { continue };
+            let Ok(answer) = self.request_mount(&blob.digest, from).await else { continue };
             let before = match answer {
                 Mount::Done => begun.take(),
                 Mount::Upload(ref place) => begun.replace(place.clone()),
@@ -160,7 +160,7 @@ impl Repository {
     /// Asks the registry to mount a blob from its repository `from`. Returns `false` if the
     /// registry declines.
     pub async fn mount(&self, digest: &Digest, from: &str) -> Result<bool> {
-        match self.ask_mount(digest, from).await? {
+        match self.request_mount(digest, from).await? {
             Mount::Done => Ok(true),
             Mount::Upload(begun) => {
                 self.cancel(begun).await;
@@ -170,7 +170,7 @@ impl Repository {
         }
     }
 
-    async fn ask_mount(&self, digest: &Digest, from: &str) -> Result<Mount> {
+    async fn request_mount(&self, digest: &Digest, from: &str) -> Result<Mount> {
         let place = format!("/blobs/uploads/?mount={}&from={}", encode(&digest.to_string()), encode(from));
         let mut request = self.request(&self.target, Method::POST, &place);
         request.scopes.push(format!("repository:{from}:pull"));
@@ -254,7 +254,7 @@ impl Repository {
                 if matches!(error, Error::TooSlow { .. }) || failures > 1 {
                     self.pieces.shrink(length);
                 }
-                self.transport.tell_retry(&error);
+                self.transport.report_retry(&error);
                 tokio::time::sleep(pause).await;
             }
             match self.resume(blob, place.clone(), offset, &error).await {

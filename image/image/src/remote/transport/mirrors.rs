@@ -53,7 +53,7 @@ struct State {
     /// Base URLs of mirrors that have responded.
     answered: HashSet<String>,
     /// Base URLs of mirrors whose failure was reported to the user.
-    told: HashSet<String>,
+    reported: HashSet<String>,
 }
 
 impl Mirrors {
@@ -100,8 +100,8 @@ impl Mirrors {
 
     /// Returns `true` if the user should be told that this mirror is being skipped. Only the first
     /// call for each mirror returns `true`, so the message is not repeated.
-    pub(super) fn tells(&self, base: &str) -> bool {
-        self.state().told.insert(base.to_owned())
+    pub(super) fn should_report(&self, base: &str) -> bool {
+        self.state().reported.insert(base.to_owned())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -103,15 +103,15 @@ impl Transport {
                 _ => None,
             });
             let Some(bearer) = bearer else { return Ok(denied) };
-            let there = Endpoint {
+            let token_server = Endpoint {
                 base: url.origin().ascii_serialization(),
                 registry: host(&url),
                 tls: self.redirect_tls(&endpoint.tls, &url),
                 headers: Vec::new(),
                 ..endpoint.clone()
             };
-            let header = self.anonymous_token(&there, &url, bearer, before.take()).await?;
-            let way = (&there.tls, self.connect_limit(endpoint));
+            let header = self.anonymous_token(&token_server, &url, bearer, before.take()).await?;
+            let way = (&token_server.tls, self.connect_limit(endpoint));
             let response = self.follow(way, url, request, &HeaderMap::new(), Some(header.clone())).await?;
             if response.status() != StatusCode::UNAUTHORIZED {
                 return Ok(response);
@@ -125,7 +125,7 @@ impl Transport {
 
     async fn anonymous_token(
         &self,
-        there: &Endpoint,
+        token_server: &Endpoint,
         url: &Url,
         bearer: &Bearer,
         refused: Option<HeaderValue>,
@@ -133,11 +133,11 @@ impl Transport {
         let _one = self.granting.lock().await;
         let scope = bearer.scope.clone().or_else(|| scope_of(url.path()));
         let scopes = scope.iter().flat_map(|scope| scope.split_whitespace()).map(str::to_owned).collect();
-        let key = (there.base.clone(), scopes);
+        let key = (token_server.base.clone(), scopes);
         if let Some(header) = self.known_token(&key).filter(|header| Some(header) != refused.as_ref()) {
             return Ok(header);
         }
-        let granted = self.fetch_token(there, url, bearer, &key.1, &Credentials::Anonymous).await?;
+        let granted = self.fetch_token(token_server, url, bearer, &key.1, &Credentials::Anonymous).await?;
         Ok(self.remember(key, granted))
     }
 
@@ -192,10 +192,10 @@ impl Transport {
             return Err(self.unauthorized(endpoint, &reason));
         }
         let mut wanted: Vec<&str> = scopes.iter().map(String::as_str).collect();
-        if let Some(asked) = bearer.scope.as_deref().filter(|asked| !asked.is_empty())
+        if let Some(requested) = bearer.scope.as_deref().filter(|requested| !requested.is_empty())
             && wanted.is_empty()
         {
-            wanted.push(asked);
+            wanted.push(requested);
         }
         let home = same_origin(base, &realm);
         let tls = if home { endpoint.tls.clone() } else { self.redirect_tls(&endpoint.tls, &realm) };

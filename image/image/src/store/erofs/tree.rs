@@ -159,17 +159,17 @@ impl Tree {
             Kind::Block => Content::Block(entry.device.0, entry.device.1),
             Kind::Fifo => Content::Fifo,
         };
-        let there = self.child(parent, name);
-        if let Some(there) = there
+        let existing = self.child(parent, name);
+        if let Some(existing) = existing
             && entry.kind == Kind::Directory
-            && matches!(self.nodes[there].content, Content::Directory(_))
+            && matches!(self.nodes[existing].content, Content::Directory(_))
         {
-            self.set(there, entry);
+            self.set(existing, entry);
             return Ok(());
         }
-        let hides = there.is_some_and(|there| matches!(self.nodes[there].content, Content::Whiteout));
-        if let Some(there) = there {
-            self.unlink(parent, name, there);
+        let hides = existing.is_some_and(|existing| matches!(self.nodes[existing].content, Content::Whiteout));
+        if let Some(existing) = existing {
+            self.unlink(parent, name, existing);
         }
         let mut node = Node::new(content, parent);
         node.opaque = hides && entry.kind == Kind::Directory;
@@ -191,8 +191,8 @@ impl Tree {
             return Err(refused(entry, "a hard link to a directory"));
         }
         match self.child(parent, name) {
-            Some(there) if there == node => return Ok(()),
-            Some(there) => self.unlink(parent, name, there),
+            Some(existing) if existing == node => return Ok(()),
+            Some(existing) => self.unlink(parent, name, existing),
             None => {}
         }
         self.nodes[node].links += 1;
@@ -202,12 +202,12 @@ impl Tree {
 
     fn white_out(&mut self, parent: usize, target: &[u8]) {
         match self.child(parent, target) {
-            Some(there) => {
+            Some(existing) => {
                 // The whiteout names a path that this same layer provides. Whiteouts apply only to
                 // lower layers, so keep the entry. If it is a directory, mark it opaque to hide the
                 // lower layers' contents.
-                if matches!(self.nodes[there].content, Content::Directory(_)) {
-                    self.nodes[there].opaque = true;
+                if matches!(self.nodes[existing].content, Content::Directory(_)) {
+                    self.nodes[existing].opaque = true;
                 }
             }
             None => {
@@ -230,12 +230,12 @@ impl Tree {
                 at = node;
                 continue;
             }
-            at = match self.child(at, component).map(|there| (there, &self.nodes[there].content)) {
+            at = match self.child(at, component).map(|existing| (existing, &self.nodes[existing].content)) {
                 Some((_, Content::Symlink(_))) => {
                     return Err(below(entry, "its parent is a symbolic link to a path that this layer does not have"));
                 }
-                Some((there, Content::Whiteout)) => {
-                    self.unlink(at, component, there);
+                Some((existing, Content::Whiteout)) => {
+                    self.unlink(at, component, existing);
                     let mut node = Node::new(Content::Directory(BTreeMap::new()), at);
                     node.opaque = true;
                     self.insert(at, component, node)
@@ -432,12 +432,12 @@ mod tests {
         let names =
             ["a/b/", "l -> a", "a/up -> ../c", "abs -> /a/b", "c/", "l/b/one", "l/up/two", "abs/three", "l/b/new/four"];
         let tree = tree(names.map(str::to_owned)).unwrap();
-        let there = |path: &str| {
+        let existing = |path: &str| {
             let node = path.split('/').try_fold(0, |at, name| tree.child(at, name.as_bytes()));
             assert!(node.is_some(), "{path}");
         };
         for path in ["a/b/one", "c/two", "a/b/three", "a/b/new/four"] {
-            there(path);
+            existing(path);
         }
         let implied = tree.implied();
         assert_eq!(implied, [b"a".to_vec(), b"a/b/new".to_vec()]);

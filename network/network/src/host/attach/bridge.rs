@@ -54,8 +54,8 @@ pub(super) fn build(
     keep_apart_again(run, &mut firewall).step(|| "block forwarding between host interfaces".to_owned())?;
     firewall.network_add(&rules(network)).step(|| format!("add network {} to table inet shoal", network.name))?;
     forwarding(network, run, host, &mut firewall).step(|| format!("enable forwarding for bridge {name}"))?;
-    let asked = network.has_names() || super::super::resolver::only_the_host_can_ask();
-    if let Ok(drops) = firewall.foreign_drops(plan::BRIDGE_PREFIX, asked) {
+    let serves_dns = network.has_names() || super::super::resolver::host_dns_is_loopback();
+    if let Ok(drops) = firewall.foreign_drops(plan::BRIDGE_PREFIX, serves_dns) {
         warnings.extend(drops.iter().map(warning));
     }
     Ok(bridge)

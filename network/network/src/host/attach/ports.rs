@@ -205,10 +205,10 @@ impl Networks {
         let mut firewall = Firewall::open().step(|| "open nf_tables".to_owned())?;
         firewall.unpublish(&list).step(|| format!("unpublish ports of container {}", attachment.container))?;
         forget_udp(ports)?;
-        let is_its = |by| attachment.addresses.iter().any(|net| net.addr() == by);
+        let is_own = |by| attachment.addresses.iter().any(|net| net.addr() == by);
         // Delete the conntrack entries of TCP connections to the unpublished ports. Ignore a
         // failure, because the entries time out eventually.
-        let _ = super::super::firewall::conntrack::forget_tcp(|_, by| is_its(by));
+        let _ = super::super::firewall::conntrack::forget_tcp(|_, by| is_own(by));
         Ok(())
     }
 }
@@ -319,12 +319,12 @@ impl Reservation {
 /// The monitor holds the reservation while the container runs. The sockets receive no traffic,
 /// because DNAT redirects it first.
 pub fn reserve(ports: &[PublishedPort]) -> Result<Reservation, Error> {
-    reserve_but(ports, |_, _| false)
+    reserve_except(ports, |_, _| false)
 }
 
 /// Reserves host ports like [`reserve`], but skips each address and port for which the predicate
 /// `led` returns true. Callers use this for ports on which they already listen.
-pub fn reserve_but(
+pub fn reserve_except(
     ports: &[PublishedPort],
     led: impl Fn(IpAddr, &PublishedPort) -> bool,
 ) -> Result<Reservation, Error> {

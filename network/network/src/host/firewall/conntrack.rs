@@ -68,7 +68,7 @@ pub(crate) fn forget_tcp(is_gone: impl Fn(u16, IpAddr) -> bool) -> io::Result<us
 /// destination port before DNAT and the destination address after DNAT. Returns `None` for any
 /// other entry.
 fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
-    let (asked, answer) =
+    let (original, answer) =
         (Attributes::find(attributes, CTA_TUPLE_ORIG)?, Attributes::find(attributes, CTA_TUPLE_REPLY)?);
     let by = address(answer, SOURCE)?;
     // Skip conntrack entries of connections that are already closed. There may be thousands, and
@@ -78,7 +78,7 @@ fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
     if state.and_then(|state| state.first()).is_some_and(|state| ENDED.contains(state)) {
         return None;
     }
-    (address(asked, DESTINATION)? != by).then_some((port_of(asked, TCP)?, by))
+    (address(original, DESTINATION)? != by).then_some((port_of(original, TCP)?, by))
 }
 
 /// Deletes stale conntrack entries of UDP flows to the virtual IPs of services. `addresses` maps
@@ -90,18 +90,19 @@ pub(crate) fn forget_udp_behind(addresses: &BTreeMap<IpAddr, BTreeSet<IpAddr>>) 
 
 fn is_behind_no_more(attributes: &[u8], addresses: &BTreeMap<IpAddr, BTreeSet<IpAddr>>) -> bool {
     let tuple = |kind| Attributes::find(attributes, kind);
-    let (Some(asked), Some(answer)) = (tuple(CTA_TUPLE_ORIG), tuple(CTA_TUPLE_REPLY)) else { return false };
-    let containers = address(asked, DESTINATION).and_then(|address| addresses.get(&address));
+    let (Some(original), Some(answer)) = (tuple(CTA_TUPLE_ORIG), tuple(CTA_TUPLE_REPLY)) else { return false };
+    let containers = address(original, DESTINATION).and_then(|address| addresses.get(&address));
     let by = address(answer, SOURCE);
-    port_of(asked, UDP).is_some() && containers.is_some_and(|containers| by.is_some_and(|by| !containers.contains(&by)))
+    port_of(original, UDP).is_some()
+        && containers.is_some_and(|containers| by.is_some_and(|by| !containers.contains(&by)))
 }
 
 fn is_beside(attributes: &[u8], ports: &BTreeMap<u16, BTreeSet<IpAddr>>) -> bool {
     let tuple = |kind| Attributes::find(attributes, kind);
-    let (Some(asked), Some(answer)) = (tuple(CTA_TUPLE_ORIG), tuple(CTA_TUPLE_REPLY)) else { return false };
-    let (Some(port), Some(by)) = (port_of(asked, UDP), address(answer, SOURCE)) else { return false };
-    let led_on = address(asked, DESTINATION) != Some(by);
-    let disguised = address(asked, SOURCE) != address(answer, DESTINATION);
+    let (Some(original), Some(answer)) = (tuple(CTA_TUPLE_ORIG), tuple(CTA_TUPLE_REPLY)) else { return false };
+    let (Some(port), Some(by)) = (port_of(original, UDP), address(answer, SOURCE)) else { return false };
+    let led_on = address(original, DESTINATION) != Some(by);
+    let disguised = address(original, SOURCE) != address(answer, DESTINATION);
     ports.get(&port).is_some_and(|backends| !backends.contains(&by)) && (led_on || !disguised)
 }
 
@@ -180,11 +181,11 @@ mod tests {
         assert!(!matches(&[1, 2, 3], &[53]));
     }
 
-    /// Encodes a conntrack entry. `asked` is the `[source, destination]` pair of the original
+    /// Encodes a conntrack entry. `original` is the `[source, destination]` pair of the original
     /// direction, and `answer` is that of the reply direction.
-    fn entry(protocol: u8, asked: [[u8; 4]; 2], answer: [[u8; 4]; 2], port: u16) -> Vec<u8> {
+    fn entry(protocol: u8, original: [[u8; 4]; 2], answer: [[u8; 4]; 2], port: u16) -> Vec<u8> {
         let mut b = Buffer::new();
-        for (kind, [from, to]) in [(CTA_TUPLE_ORIG, asked), (CTA_TUPLE_REPLY, answer)] {
+        for (kind, [from, to]) in [(CTA_TUPLE_ORIG, original), (CTA_TUPLE_REPLY, answer)] {
             b.nest(kind, |b| {
                 b.nest(CTA_TUPLE_IP, |b| {
                     b.raw(CTA_IP_V4_SRC, &from);
@@ -202,7 +203,7 @@ mod tests {
     #[test]
     fn translated_tcp_matches_only_dnat_connections() {
         let [client, host, container] = [[10, 0, 0, 9], [10, 0, 0, 1], [10, 208, 1, 2]];
-        let found = |protocol, asked| translated_tcp(&entry(protocol, [client, asked], [container, client], 80));
+        let found = |protocol, original| translated_tcp(&entry(protocol, [client, original], [container, client], 80));
         assert_eq!(found(TCP, host), Some((80, IpAddr::from(container))));
         assert_eq!(found(TCP, container), None, "the client connected directly");
         assert_eq!(found(UDP, host), None);
@@ -223,7 +224,7 @@ mod tests {
         // Flows to a service's virtual IP are checked regardless of their destination port.
         let own = [10, 223, 0, 1];
         let behind = BTreeMap::from([(IpAddr::from(own), BTreeSet::from([IpAddr::from(new)]))]);
-        let gone = |asked, by| is_behind_no_more(&entry(UDP, [client, asked], [by, client], 5000), &behind);
+        let gone = |original, by| is_behind_no_more(&entry(UDP, [client, original], [by, client], 5000), &behind);
         assert!(gone(own, old) && !gone(own, new) && !gone(host, old));
     }
 }

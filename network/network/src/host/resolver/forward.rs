@@ -284,14 +284,14 @@ fn fail(question: &Question, listeners: &[UdpSocket]) {
 
 /// Returns true if `reply` has the response flag set and matches `question`.
 pub(super) fn answers(reply: &[u8], question: &[u8]) -> bool {
-    let Ok(asked) = dns::parse(question) else { return false };
+    let Ok(sent) = dns::parse(question) else { return false };
     let mut as_query = reply.to_vec();
     let Some(flags) = as_query.get_mut(2) else { return false };
     if *flags & 0x80 == 0 {
         return false;
     }
     *flags &= 0x7f;
-    dns::parse(&as_query).is_ok_and(|got| got.name == asked.name && got.kind == asked.kind && got.class == asked.class)
+    dns::parse(&as_query).is_ok_and(|got| got.name == sent.name && got.kind == sent.kind && got.class == sent.class)
 }
 
 #[cfg(test)]
@@ -366,7 +366,7 @@ mod tests {
         let message = dns::query(7, "example.org", 1);
         let mut forwarder = Forwarder::new(Vec::new());
         let listeners = [UdpSocket::bind("127.0.0.1:0").expect("loopback")];
-        let mut ask = |client: &UdpSocket| {
+        let mut send_query = |client: &UdpSocket| {
             let client = client.local_addr().expect("bound");
             let query = dns::parse(&message).expect("a query");
             let question = Question { listener: 0, client, message: message.clone(), query, fallback: None };
@@ -374,9 +374,9 @@ mod tests {
             forwarder.pending.len()
         };
         let [flood, other] = ["127.0.0.1:0", "127.0.0.2:0"].map(|text| UdpSocket::bind(text).expect("loopback"));
-        let under_way = (0..2 * PENDING_OF_ONE_MAX).map(|_| ask(&flood)).max();
+        let under_way = (0..2 * PENDING_OF_ONE_MAX).map(|_| send_query(&flood)).max();
         assert_eq!(under_way, Some(PENDING_OF_ONE_MAX));
-        assert_eq!(ask(&other), PENDING_OF_ONE_MAX + 1);
+        assert_eq!(send_query(&other), PENDING_OF_ONE_MAX + 1);
     }
 
     #[test]

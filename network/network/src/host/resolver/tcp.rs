@@ -81,7 +81,7 @@ fn serve(stream: &Arc<TcpStream>, client: IpAddr, shared: &Shared) -> io::Result
                         .map(|server| SocketAddr::new(server, 53))
                         .collect()
                 };
-                let found = servers.into_iter().find_map(|server| ask(server, &message).ok());
+                let found = servers.into_iter().find_map(|server| query_upstream(server, &message).ok());
                 match (found, fallback) {
                     (Some(reply), None) => reply,
                     (Some(reply), Some(_)) if knows(&reply) => reply,
@@ -97,7 +97,7 @@ fn serve(stream: &Arc<TcpStream>, client: IpAddr, shared: &Shared) -> io::Result
     Ok(())
 }
 
-fn ask(server: SocketAddr, message: &[u8]) -> io::Result<Vec<u8>> {
+fn query_upstream(server: SocketAddr, message: &[u8]) -> io::Result<Vec<u8>> {
     let stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;

@@ -4,7 +4,7 @@
 //! Only changed files are re-read, unless the event queue overflows.
 
 use crate::names::Names;
-use crate::{FURTHER, FURTHER_VERSION, Member, ServiceNames};
+use crate::{Member, SERVICE_NAMES_FILE, SERVICE_NAMES_VERSION, ServiceNames};
 use kernel::file::{Draft, Durable};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use std::collections::HashMap;
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 const MEMBER_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum size of the mesh service names file, enough for 100,000 services.
-const FURTHER_BYTES_MAX: u64 = 16 << 20;
+const SERVICE_NAMES_BYTES_MAX: u64 = 16 << 20;
 
 /// The events after which a file or directory may be readable for the first time.
 const APPEARS: AddWatchFlags =
@@ -98,7 +98,7 @@ impl Watch {
         if let Ok(watch) = self.inotify.add_watch(&folder, changes) {
             self.watches.insert(watch, (id.to_owned(), false));
         }
-        read_further(&folder, id, names);
+        read_service_names(&folder, id, names);
         let members = folder.join("members");
         let Ok(watch) = self.inotify.add_watch(&members, changes) else { return Ok(()) };
         self.watches.insert(watch, (id.to_owned(), true));
@@ -151,8 +151,8 @@ impl Watch {
                 names.remove_network(id);
             }
         } else if !inner {
-            if name == FURTHER {
-                read_further(&self.root.join(id), id, names);
+            if name == SERVICE_NAMES_FILE {
+                read_service_names(&self.root.join(id), id, names);
             } else if name == "members" && !event.mask.contains(AddWatchFlags::IN_DELETE) {
                 self.add_network(id, names)?;
             }
@@ -168,10 +168,10 @@ impl Watch {
 }
 
 /// Loads the DNS names of cluster services from a network's `names.json` into `names`.
-fn read_further(folder: &Path, id: &str, names: &mut Names) {
-    let path = folder.join(FURTHER);
-    let fits = fs::metadata(&path).is_ok_and(|found| found.len() <= FURTHER_BYTES_MAX);
-    let further = if fits {
+fn read_service_names(folder: &Path, id: &str, names: &mut Names) {
+    let path = folder.join(SERVICE_NAMES_FILE);
+    let fits = fs::metadata(&path).is_ok_and(|found| found.len() <= SERVICE_NAMES_BYTES_MAX);
+    let service_names = if fits {
         fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<ServiceNames>(&bytes).ok())
     } else {
         None
@@ -179,8 +179,8 @@ fn read_further(folder: &Path, id: &str, names: &mut Names) {
     // If `names.json` exists but cannot be read, record an empty list of services instead of
     // `None`. `None` would tell the resolver that this is an ordinary network, and not the network
     // of the cluster's services.
-    let known = further.filter(|further| further.version == FURTHER_VERSION);
-    names.set_further(id, path.exists().then(|| known.unwrap_or_default()));
+    let known = service_names.filter(|service_names| service_names.version == SERVICE_NAMES_VERSION);
+    names.set_service_names(id, path.exists().then(|| known.unwrap_or_default()));
 }
 
 /// Reloads a container's DNS names from its file in the `members` directory. Removes the names if

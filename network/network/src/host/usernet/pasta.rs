@@ -5,9 +5,9 @@
 //! cannot forward the same port on two addresses. The container's monitor process proxies such
 //! ports instead.
 
-use super::{Connected, Program, UsernetError, configuration, said, step, write_down};
+use super::{Connected, Program, UsernetError, configuration, logged_error, record_process, step};
 use crate::PublishedPort;
-use crate::host::resolver::only_the_host_can_ask;
+use crate::host::resolver::host_dns_is_loopback;
 use crate::usernet::share;
 use container::Protocol;
 use kernel::netlink::{Family, Socket, route};
@@ -47,7 +47,7 @@ pub(super) fn start(
     fs::remove_file(folder.join(PID)).ok();
     // With `--dns-forward`, pasta of March 2023 rewrites the sender of all answers from the host's
     // DNS server, and a container that asked that server directly drops them.
-    let nameserver = only_the_host_can_ask().then_some(IpAddr::from(NAMESERVER));
+    let nameserver = host_dns_is_loopback().then_some(IpAddr::from(NAMESERVER));
     let status = Command::new(program)
         .args(nameserver.iter().flat_map(|address| ["--dns-forward".to_owned(), address.to_string()]))
         .args(arguments(ipv4, ipv6, ports, options))
@@ -63,12 +63,12 @@ pub(super) fn start(
         .status()
         .map_err(step("execute pasta"))?;
     if !status.success() {
-        return Err(said(Program::Pasta, &[folder.join(LOG), folder.join(ERRORS)]));
+        return Err(logged_error(Program::Pasta, &[folder.join(LOG), folder.join(ERRORS)]));
     }
     let pid = fs::read_to_string(folder.join(PID)).map_err(step("read pasta's PID file"))?;
     let process = pid.trim().parse().ok().and_then(ProcessId::of);
-    let process = process.ok_or_else(|| said(Program::Pasta, &[folder.join(LOG)]))?;
-    write_down(Program::Pasta, folder, process, nameserver)?;
+    let process = process.ok_or_else(|| logged_error(Program::Pasta, &[folder.join(LOG)]))?;
+    record_process(Program::Pasta, folder, process, nameserver)?;
     let (addresses, gateways) = configuration(netns, INTERFACE).map_err(step("read pasta's network settings"))?;
     Ok(Connected { program: Program::Pasta, interface: INTERFACE.to_owned(), addresses, gateways, nameserver })
 }

@@ -1,7 +1,7 @@
 //! Runs slirp4netns(1), which gives every namespace the same private subnet. IPv4 ports are
 //! published through its API socket.
 
-use super::{Connected, POLL_INTERVAL, Program, TIMEOUT, UsernetError, said, step, write_down};
+use super::{Connected, POLL_INTERVAL, Program, TIMEOUT, UsernetError, logged_error, record_process, step};
 use crate::PublishedPort;
 use ipnet::IpNet;
 use kernel::process::ProcessId;
@@ -57,7 +57,7 @@ pub(super) fn start(
         .spawn()
         .map_err(step("execute slirp4netns"))?;
     let pid = i32::try_from(child.id()).map_err(io::Error::other).map_err(step("get the PID of slirp4netns"))?;
-    write_down(
+    record_process(
         Program::Slirp,
         folder,
         ProcessId::of(pid).unwrap_or(ProcessId { pid, start: 0 }),
@@ -67,7 +67,7 @@ pub(super) fn start(
     let count = child.stdout.take().map_or(Ok(0), |mut pipe| pipe.read(&mut ready));
     if count.map_err(step("wait for slirp4netns"))? == 0 {
         child.wait().ok();
-        return Err(said(Program::Slirp, &[folder.join(LOG)]));
+        return Err(logged_error(Program::Slirp, &[folder.join(LOG)]));
     }
     // In a long-lived process, slirp4netns would otherwise stay a zombie after it has been stopped.
     std::thread::Builder::new()
@@ -113,16 +113,16 @@ fn publish(folder: &Path, port: &PublishedPort) -> Result<(), UsernetError> {
         "proto": protocol, "host_addr": address, "host_port": host_port,
         "guest_addr": ADDRESS, "guest_port": port.container_port,
     });
-    ask(folder, &json!({"execute": "add_hostfwd", "arguments": arguments})).map_err(|error| match error {
-        UsernetError::Refused { program, said } => {
-            UsernetError::Refused { program, said: format!("publish {address}:{host_port}/{protocol}: {said}") }
+    call_api(folder, &json!({"execute": "add_hostfwd", "arguments": arguments})).map_err(|error| match error {
+        UsernetError::Refused { program, message } => {
+            UsernetError::Refused { program, message: format!("publish {address}:{host_port}/{protocol}: {message}") }
         }
         other => other,
     })
 }
 
 /// Sends one JSON request over a new API connection and checks the response.
-fn ask(run: &Path, request: &Value) -> Result<(), UsernetError> {
+fn call_api(run: &Path, request: &Value) -> Result<(), UsernetError> {
     let speak = || step("send a request to slirp4netns");
     let folder = fs::File::open(run).map_err(speak())?;
     let path = format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd());
@@ -141,7 +141,7 @@ fn ask(run: &Path, request: &Value) -> Result<(), UsernetError> {
     BufReader::new(stream.take(ANSWER_BYTES_MAX)).read_line(&mut answer).map_err(speak())?;
     let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
     match answer["error"]["desc"].as_str() {
-        Some(reason) => Err(UsernetError::Refused { program: Program::Slirp.name(), said: reason.to_owned() }),
+        Some(reason) => Err(UsernetError::Refused { program: Program::Slirp.name(), message: reason.to_owned() }),
         None => Ok(()),
     }
 }

@@ -56,7 +56,7 @@ impl StagedCopy {
     /// Copies the source to the path `to` of this host and returns the total size of the files in
     /// bytes. Other entries of the archive are ignored.
     pub fn copy_to(&self, to: &Path, options: CopyOptions) -> io::Result<u64> {
-        if fs::metadata(to).is_ok_and(|there| !there.is_file() && !there.is_dir()) {
+        if fs::metadata(to).is_ok_and(|existing| !existing.is_file() && !existing.is_dir()) {
             return Err(io::Error::other(format!("{} is a device, a pipe or a socket", to.display())));
         }
         // An earlier copy from the same hostile host may have created the link.

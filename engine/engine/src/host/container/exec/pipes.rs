@@ -74,9 +74,9 @@ impl Pipes {
         let (mut failed, mut last_reads) = (Ok(()), 0);
         while !(self.outputs.is_empty() && (self.input.is_none() || over)) {
             let ready = self.ready(&ended, over, waiting.is_empty())?;
-            let mut said = ready.outputs.iter();
+            let mut readable = ready.outputs.iter();
             self.outputs
-                .retain_mut(|(from, to)| said.next() != Some(&true) || pass_on(from, to, &mut block, &mut failed));
+                .retain_mut(|(from, to)| readable.next() != Some(&true) || pass_on(from, to, &mut block, &mut failed));
             if self.input.is_some() && !self.feed(ready.input, &mut waiting, &mut block)? {
                 self.input = None;
             }

@@ -89,10 +89,10 @@ mod tests {
 
     #[test]
     fn monitor_cleans_up_if_the_responsible_client_dies() {
-        for (promises, says, mine) in [(false, false, true), (true, false, true), (true, true, false)] {
+        for (promises, confirms, mine) in [(false, false, true), (true, false, true), (true, true, false)] {
             let (mut connection, mut client) = pair(0);
             connection.cleans_up = promises;
-            if says {
+            if confirms {
                 client.send(&Request::Cleaned).unwrap();
             } else {
                 drop(client);
@@ -100,7 +100,7 @@ mod tests {
             assert_eq!(
                 deliver(vec![connection], CLEANUP_TIMEOUT, || panic!("unexpected timeout")),
                 mine,
-                "promised {promises}, said {says}"
+                "promised {promises}, said {confirms}"
             );
         }
     }
@@ -112,11 +112,11 @@ mod tests {
         for bytes in [0, 2_000_000] {
             let (mut connection, client) = pair(bytes);
             connection.cleans_up = true;
-            let (say, heard) = std::sync::mpsc::channel();
+            let (done_tx, done_rx) = std::sync::mpsc::channel();
             let monitor = std::thread::spawn(move || {
-                deliver(vec![connection], Duration::from_millis(10), || say.send(()).unwrap())
+                deliver(vec![connection], Duration::from_millis(10), || done_tx.send(()).unwrap())
             });
-            heard.recv_timeout(Duration::from_secs(60)).expect("the monitor cleans up itself");
+            done_rx.recv_timeout(Duration::from_secs(60)).expect("the monitor cleans up itself");
             drop(client);
             assert!(!monitor.join().unwrap(), "the cleanup must not run twice");
         }

@@ -135,7 +135,7 @@ impl Monitor {
             exit_code: status.code().unwrap_or(-1),
             output: String::from_utf8_lossy(&probe.text).into_owned(),
         };
-        self.tell(Event::ProbeEnded { id: Some(probe.id), entry });
+        self.dispatch(Event::ProbeEnded { id: Some(probe.id), entry });
     }
 
     /// Retries killing the last probe's leftover processes.

@@ -50,7 +50,7 @@ impl Monitor {
             list.extend(self.names.handles().map(|handle| (handle, PollFlags::POLLIN, PollSource::Names)));
         }
         list.extend(self.ring.handles().map(|handle| (handle, PollFlags::POLLIN, PollSource::Neighbours)));
-        list.extend(self.ring.told().map(|handle| (handle, PollFlags::POLLIN, PollSource::Answered)));
+        list.extend(self.ring.notified().map(|handle| (handle, PollFlags::POLLIN, PollSource::Answered)));
         let mut polled: Vec<PollFd<'_>> = list.iter().map(|(fd, flags, _)| PollFd::new(*fd, *flags)).collect();
         let mut ready = Ready::default();
         if poll(&mut polled, self.next_timer()).is_err() {

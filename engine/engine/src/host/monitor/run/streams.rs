@@ -113,7 +113,7 @@ impl Monitor {
             if let Some(error) = failed {
                 // Writing the container's log failed, for example on a full disk. Record the error
                 // in the container's state and let it keep running.
-                self.tell(Event::WriteFailed { message: format!("write the log: {error}") });
+                self.dispatch(Event::WriteFailed { message: format!("write the log: {error}") });
             }
         }
         true
