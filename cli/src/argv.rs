@@ -129,7 +129,7 @@ fn attached_number<'a>(command: &Command, word: &'a str) -> Option<(&'a str, &'a
 /// typed, the value, and all spellings of the flag (such as `-d` and `--detach`).
 fn switch(definition: &Command, command: &Command, word: &str) -> Option<(String, bool, Vec<String>)> {
     let (name, value) = word.split_once('=')?;
-    let on = container::boolean(value)?;
+    let on = text::boolean(value)?;
     let everywhere = inherited(definition);
     let names = |arg: &Arg| -> Vec<String> {
         let long = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Prometheus's text format, and the metrics that this host exports in it.
+//! The metrics that this host exports to Prometheus.
 //!
 //! The values are read when they are asked for. They have the names and labels of cAdvisor,
 //! node_exporter and dockerd, so that dashboards for those programs work unchanged.
@@ -8,20 +8,17 @@ mod daemon;
 mod disks;
 mod files;
 mod network;
-mod parse;
 mod report;
 mod system;
-mod write;
 
-pub use parse::{Line, ParseError, Sample, parse};
 pub use report::Report;
-pub use write::{CONTENT_TYPE, Exposition, Kind, label_name};
 
 use crate::Host;
 use engine::EngineError;
 use files::Files;
 use std::sync::PoisonError;
 use std::time::Instant;
+use text::prometheus::Exposition;
 
 /// A function that adds one group of the host's metrics. It returns `None` if the kernel does not
 /// offer them.

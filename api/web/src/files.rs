@@ -1,6 +1,6 @@
 //! Answers requests for the files of the page, which `build.rs` has compressed with gzip.
 
-use crate::{policy, secret};
+use crate::policy;
 use flate2::read::GzDecoder;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
@@ -65,7 +65,7 @@ impl Files {
     }
 
     fn document(&self) -> Option<Response<Vec<u8>>> {
-        let nonce = secret::generate();
+        let nonce = access::token::secret();
         let text = String::from_utf8(self.plain(INDEX)?).ok()?;
         let text = text.replace("{{assets}}", &format!("/assets/{}", self.version)).replace("{{nonce}}", &nonce);
         let mut response = typed("text/html; charset=utf-8", text.into_bytes());

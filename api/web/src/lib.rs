@@ -5,5 +5,4 @@
 pub mod files;
 pub mod origin;
 pub mod policy;
-pub mod secret;
 pub mod session;

@@ -5,7 +5,7 @@
 //! belongs to one port.
 
 use crate::origin::{self, Site};
-use crate::secret::{self, Verifier};
+use access::token::{self, Verifier};
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request};
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ impl Keys {
         if self.0.len() >= KEYS_MAX {
             self.0.pop_front();
         }
-        let key = secret::generate();
+        let key = token::secret();
         self.0.push_back((Verifier::of(&key), now + LIFETIME));
         key
     }
@@ -117,7 +117,7 @@ impl<T> Sessions<T> {
             let oldest = (0..self.0.len()).rev().max_by_key(count).unwrap_or(0);
             self.0.remove(oldest);
         }
-        let (cookie, proof) = (secret::generate(), secret::generate());
+        let (cookie, proof) = (token::secret(), token::secret());
         self.0.push(Session {
             cookie: Verifier::of(&cookie),
             proof: Verifier::of(&proof),

@@ -11,6 +11,7 @@ pub mod machine;
 pub mod mount;
 pub mod netlink;
 pub mod nftables;
+pub mod parallel;
 pub mod process;
 pub mod random;
 pub mod readlink;

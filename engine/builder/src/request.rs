@@ -2,7 +2,6 @@
 
 mod options;
 
-pub use container::boolean;
 pub use options::attestation;
 
 use crate::error::BuildError;

@@ -23,8 +23,6 @@ pub(crate) mod nss;
 #[cfg(feature = "client")]
 pub mod objects;
 pub(crate) mod observe;
-#[cfg(feature = "client")]
-pub mod parallel;
 pub mod process;
 #[cfg(feature = "client")]
 pub mod program;

@@ -1,5 +1,7 @@
 //! Roles, principals, tokens and password hashes.
 
+pub mod password;
 mod role;
+pub mod token;
 
 pub use role::Role;

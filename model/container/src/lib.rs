@@ -4,7 +4,6 @@
 //! stores and applies. [`conversion`] turns it into an OCI runtime spec. This crate never reads
 //! files, clocks or the environment.
 
-mod boolean;
 mod cdi;
 mod config;
 pub mod conversion;
@@ -21,7 +20,6 @@ mod protocol;
 mod restart;
 mod ulimit;
 
-pub use boolean::boolean;
 pub use cdi::{
     DeviceCatalog, DeviceNames, DeviceOption, DeviceRequest, DeviceSelection, DeviceShortage, SelectedDevices,
     check_cdi_name,

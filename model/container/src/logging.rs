@@ -1,8 +1,8 @@
 //! Log driver configuration and its validation.
 
-use crate::boolean;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use text::boolean;
 use text::quantity::parse_bytes;
 
 /// Log driver of a container, with its options.

@@ -11,7 +11,6 @@ mod context;
 mod error_page;
 mod forward_auth;
 mod headers;
-mod password;
 mod rate_limit;
 mod redirect;
 mod rewrite;

@@ -3,12 +3,12 @@
 use super::disks::{self, Disk, Mount};
 use super::files::{Files, TICKS_PER_SECOND, VERSION, numbers, processors, value_of};
 use super::network;
-use super::write::{Exposition, Kind, label_name};
 use engine::container::record::{Record, Status};
 use engine::host::cgroup::counters::{BlockDevice, Cpu};
 use engine::{Container, Engine, Reading};
 use kernel::time::now;
 use std::collections::{BTreeMap, BTreeSet};
+use text::prometheus::{Exposition, Kind, label_name};
 use text::time::Nanos;
 
 /// Maximum size of the names and values of a container's own labels. Each of its some 50 series

@@ -1,10 +1,10 @@
 //! The engine's metrics, with the names that dockerd gives its own.
 
 use super::files::{Files, VERSION};
-use super::write::Exposition;
 use crate::actions::{Actions, COUNTED};
 use engine::Container;
 use engine::container::record::Status;
+use text::prometheus::Exposition;
 
 pub(super) fn add(files: &Files, containers: &[Container], actions: &Actions, page: &mut Exposition) {
     let info: [(&str, &str); 6] = [

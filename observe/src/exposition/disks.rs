@@ -1,7 +1,6 @@
 //! node_exporter's metrics of block devices and file systems.
 
 use super::files::{Files, numbers};
-use super::write::Exposition;
 use engine::Roots;
 use nix::sys::statvfs::statvfs;
 use regex::Regex;
@@ -10,6 +9,7 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use text::prometheus::Exposition;
 
 /// Maximum number of file systems that are reported. Each is measured by a thread of its own.
 const MOUNTS_MAX: usize = 256;

@@ -1,8 +1,8 @@
 //! node_exporter's metrics of network interfaces, protocols and sockets.
 
 use super::files::{Files, hexadecimal, numbers, page_size, pairs};
-use super::write::{Exposition, Kind, label_name};
 use std::collections::BTreeMap;
+use text::prometheus::{Exposition, Kind, label_name};
 
 /// The counters of protocols that are exported, besides those named `InErrors`. The kernel has
 /// some 400, most of which no dashboard shows.

@@ -3,13 +3,13 @@
 //! The process keeps its metrics in the file `run/reports/PID-START.prom`. Reading a file cannot
 //! block a scrape, whatever happens to the process.
 
-use super::write::Exposition;
 use engine::Roots;
 use kernel::file::Durable;
 use kernel::process::ProcessId;
 use std::io::{self, Read as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use text::prometheus::Exposition;
 
 /// Maximum number of reports on one page. A host has one for each registry.
 const REPORTS_MAX: usize = 32;

@@ -1,7 +1,7 @@
 //! node_exporter's metrics of processors, memory, clocks and the kernel.
 
 use super::files::{Files, TICKS_PER_SECOND, VERSION, numbers, pairs, processors, value_of};
-use super::write::{Exposition, Kind, label_name};
+use text::prometheus::{Exposition, Kind, label_name};
 
 pub(super) fn cpu(files: &Files, page: &mut Exposition) -> Option<()> {
     const MODES: [&str; 8] = ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];

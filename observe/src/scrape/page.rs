@@ -1,12 +1,12 @@
 //! Turns a program's page into the series to store, within limits.
 
 use super::failure::Failure;
-use crate::exposition::{Line, Sample, parse};
 use crate::series::{Labels, Millis, NAME, Series};
 use crate::store::MAX_HEAD_SERIES;
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 use std::time::{Duration, Instant};
+use text::prometheus::{Line, Sample, parse};
 
 /// Maximum number of series of one program. The rest of the store's limit is for the scraper's own.
 const SERIES_MAX: usize = MAX_HEAD_SERIES - 10;

@@ -2,12 +2,12 @@
 
 use super::folder::{Folder, StoreError};
 use super::plan::{Source, Tier};
-use crate::exposition::{Line, parse};
 use crate::metrics::END_OF_TIME;
 use crate::metrics::track::{Key, Sample, Windows, interval};
 use crate::series::{Millis, NAME};
 use std::collections::HashMap;
 use std::io::{BufRead, Read};
+use text::prometheus::{Line, parse};
 
 /// The most samples in memory at a time. They take 100 MB.
 const BATCH_SAMPLES: u64 = 4_000_000;

@@ -102,7 +102,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         }
         format => {
             let row = |container: &Container| row(&engine, container, args.no_trunc, with_size, now);
-            format.render(&engine::host::parallel::over(&containers, row), &columns, &MORE)?
+            format.render(&kernel::parallel::map(&containers, row), &columns, &MORE)?
         }
     };
     print!("{text}");

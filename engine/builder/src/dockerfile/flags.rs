@@ -59,7 +59,7 @@ fn lacks_value(name: &str) -> Fault {
 
 /// Parses the value of the boolean flag or option `name`.
 pub(crate) fn boolean(name: &str, value: &str) -> Result<bool, Fault> {
-    crate::request::boolean(&value.to_ascii_lowercase()).ok_or_else(|| {
+    text::boolean(&value.to_ascii_lowercase()).ok_or_else(|| {
         Fault::new(format!("invalid value {} for {name}", quoted(value))).word(value).hint("use true or false")
     })
 }

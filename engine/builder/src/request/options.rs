@@ -6,10 +6,10 @@
 use super::{CacheExport, CacheLocation, Detail, Entitlement, Output, Request, SecretSource, Source};
 use crate::error::BuildError;
 use crate::graph::Network;
-use container::boolean;
 use image::layer::compression::Compression;
 use oci::Reference;
 use std::path::PathBuf;
+use text::boolean;
 use text::quantity::{parse_bytes, parse_limit};
 
 impl Source {

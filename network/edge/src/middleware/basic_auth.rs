@@ -1,7 +1,7 @@
 //! Asks for a user name and password (RFC 7617).
 
 use super::context::{self, Invalid, Refusal};
-use super::password::Hash;
+use access::password::Hash;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};

@@ -5,7 +5,7 @@ use super::{Call, route};
 use crate::fleet::targets::{PATH_LABEL, TargetGroup};
 use crate::fleet::{Fleet, NodeProcess, exposition, targets};
 use hyper::Response;
-use observe::exposition::{CONTENT_TYPE, label_name};
+use text::prometheus::{CONTENT_TYPE, label_name};
 
 type Answer = Result<Response<Body>, Problem>;
 

@@ -9,6 +9,7 @@ use super::reply::{Body, Problem, json};
 use super::view::Done;
 use super::{Call, Context, Role, answer, keys, nodes, tls};
 use crate::calls;
+use access::token::{self, Verifier};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response};
 use p2p::membership::{Liveness, Member, Role as MeshRole};
@@ -21,7 +22,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
-use web::secret::{self, Verifier};
 
 /// A request is an [`Ask`] as JSON, and the response is a [`Standby`].
 const PROTOCOL: &str = "/shoal/standby/1";
@@ -109,7 +109,7 @@ async fn grant(context: Arc<Context>, issuer: p2p::NodeId, ask: Ask) -> Result<S
     let action = format!("get a standby grant as {role} on port {port}");
     context.mesh.audit(actor, action).await.map_err(|error| error.to_string())?;
     let standby =
-        Standby { address: SocketAddr::new(dialled, port), pin: listener.told.pin.clone(), secret: secret::generate() };
+        Standby { address: SocketAddr::new(dialled, port), pin: listener.told.pin.clone(), secret: token::secret() };
     let (revoke, validity) = Validity::new(LIFETIME);
     let tasks = context.handle.tasks.clone();
     let (secret, used, released) = (Verifier::of(&standby.secret), Notify::new(), Semaphore::new(0));

@@ -3,7 +3,6 @@
 use super::{Caller, Fleet, FleetError, NodeProcess, Request, Work};
 use crate::routes::edge::peers::{self, Ask};
 use observe::Host;
-use observe::exposition::{Exposition, label_name};
 use p2p::membership::Member;
 use scheduler::condition::Severity;
 use scheduler::core::Core;
@@ -11,6 +10,7 @@ use scheduler::core::conditions::Conditions;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use text::prometheus::{Exposition, label_name};
 
 /// Asks for the text of a node's `/metrics`.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -4,13 +4,13 @@
 //! token for the nodes must not reach the programs of users.
 
 use super::{Caller, Fleet, FleetError, Node, Request, Work};
-use observe::exposition::label_name;
 use observe::scrape::Program;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::PoisonError;
+use text::prometheus::label_name;
 
 /// The label that holds the path of a target.
 pub(crate) const PATH_LABEL: &str = "__metrics_path__";

@@ -2,11 +2,11 @@
 
 use crate::commands::build::explain::printable;
 use crate::error::Error;
-use builder::request::boolean;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use text::boolean;
 use text::wildcard;
 
 /// The longest chain of `inherits`. The limit also ends a cycle.

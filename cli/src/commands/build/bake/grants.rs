@@ -5,8 +5,9 @@ use crate::commands::build::explain::{explain, printable};
 use crate::error::Error;
 use builder::Request;
 use builder::address::GitAddress;
-use builder::request::{CacheLocation, DockerfileSource, Entitlement, Output, SecretSource, Source, boolean};
+use builder::request::{CacheLocation, DockerfileSource, Entitlement, Output, SecretSource, Source};
 use std::path::{Path, PathBuf};
+use text::boolean;
 
 /// The privileges that the user gives to the targets.
 #[derive(Debug, Default)]

@@ -1,13 +1,14 @@
 //! Reports the registry's counters to `/metrics` of its host.
 
 use engine::Roots;
-use observe::exposition::{Exposition, Report};
+use observe::exposition::Report;
 use registry::stats::Stats;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use text::prometheus::Exposition;
 
 /// Interval at which the report is brought up to date. It is written only if it has changed.
 const REPORT_EVERY: Duration = Duration::from_secs(1);

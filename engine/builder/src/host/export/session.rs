@@ -3,11 +3,12 @@
 use crate::error::{BuildError, Diagnostic, Location, with_causes};
 use crate::host::source::Task;
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
-use crate::request::{CacheLocation, Request, boolean};
+use crate::request::{CacheLocation, Request};
 use engine::Engine;
 use image::Store;
 use image::pull::PullOptions;
 use std::error::Error;
+use text::boolean;
 
 /// The surroundings of one build. The functions that take it start and finish their own tasks.
 #[derive(Clone, Copy)]

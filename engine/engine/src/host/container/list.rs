@@ -3,7 +3,6 @@
 use super::{Container, Engine};
 use crate::container::filter::{Filter, Lookup};
 use crate::error::EngineError;
-use crate::host::parallel;
 use network::Attachment;
 use oci::Digest;
 use std::cmp::Reverse;
@@ -30,7 +29,7 @@ impl Engine {
         let started = self.with_run_folder();
         let mut ids = self.ids()?;
         ids.retain(|id| all || started.contains(id));
-        let loaded = parallel::over(&ids, |id| self.load_as(id, started.contains(id)));
+        let loaded = kernel::parallel::map(&ids, |id| self.load_as(id, started.contains(id)));
         let mut containers = Vec::new();
         let mut damaged = Vec::new();
         for (id, container) in ids.iter().zip(loaded) {

@@ -11,7 +11,7 @@ const THREADS_MAX: usize = 8;
 ///
 /// # Panics
 /// Panics if `work` panics.
-pub fn over<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+pub fn map<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let threads = match items.len() {
         0..=ALONE => return items.iter().map(work).collect(),
         _ => std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX),
@@ -33,13 +33,13 @@ pub fn over<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec
 
 #[cfg(test)]
 mod tests {
-    use super::over;
+    use super::map;
 
     #[test]
     fn results_keep_the_input_order() {
         for count in [0, 1, 64, 65, 1000] {
             let items: Vec<usize> = (0..count).collect();
-            assert_eq!(over(&items, |item| item + 1), (1..=count).collect::<Vec<_>>());
+            assert_eq!(map(&items, |item| item + 1), (1..=count).collect::<Vec<_>>());
         }
     }
 }

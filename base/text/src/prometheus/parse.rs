@@ -1,6 +1,8 @@
 //! Parses Prometheus's text format 0.0.4 and the text format of OpenMetrics 1.0.
 
-use crate::series::{Labels, NAME};
+use std::collections::BTreeMap;
+
+type Labels = BTreeMap<String, String>;
 
 /// A line that carries information. Blank lines and other comments are skipped.
 #[derive(Debug, Clone, PartialEq)]
@@ -89,7 +91,7 @@ fn labels(mut text: &str) -> Result<(Labels, &str), &'static str> {
         let (name, rest) = identifier(text, false).ok_or("expected the name of a label")?;
         let quoted = rest.strip_prefix('=').and_then(|rest| rest.trim_start_matches(BLANK).strip_prefix('"'));
         let (value, rest) = quoted.and_then(unquote).ok_or("expected =\"VALUE\" after the name of a label")?;
-        if name == NAME || labels.insert(name.to_owned(), value).is_some() {
+        if name == "__name__" || labels.insert(name.to_owned(), value).is_some() {
             return Err("a label occurs twice");
         }
         if labels.len() > LABELS_MAX {

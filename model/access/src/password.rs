@@ -8,7 +8,7 @@ use subtle::ConstantTimeEq;
 const APR1: &str = "$apr1$";
 
 #[derive(Clone)]
-pub(super) enum Hash {
+pub enum Hash {
     Bcrypt(String),
     Apr1 { salt: String, digest: String },
     Sha1(Vec<u8>),
@@ -21,7 +21,7 @@ impl std::fmt::Debug for Hash {
 }
 
 impl Hash {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         if let Some(digest) = text.strip_prefix("{SHA}") {
             return BASE64_STANDARD.decode(digest).ok().map(Self::Sha1);
         }
@@ -33,7 +33,7 @@ impl Hash {
     }
 
     /// Returns true if `password` has this hash. With bcrypt, this can take seconds.
-    pub(super) fn verify(&self, password: &[u8]) -> bool {
+    pub fn verify(&self, password: &[u8]) -> bool {
         match self {
             Self::Bcrypt(hash) => bcrypt::verify(password, hash).unwrap_or(false),
             Self::Apr1 { salt, digest } => apr1(password, salt.as_bytes()).ct_eq(digest.as_bytes()).into(),

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 /// Returns 192 random bits as text that needs no escaping in a URL, a cookie or HTML.
 #[must_use]
-pub fn generate() -> String {
+pub fn secret() -> String {
     URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>())
 }
 

@@ -1,6 +1,9 @@
 //! Collects samples by metric and writes them in Prometheus's text format 0.0.4.
 
-use super::parse::{Line, ParseError, parse};
+mod parse;
+
+pub use parse::{Line, ParseError, Sample, parse};
+
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
@@ -205,7 +208,7 @@ mod tests {
             page.add("a", "", &[("l", &label)], value);
             let text = page.to_string();
             let labels = [("l".to_owned(), label)].into();
-            let expected = Line::Sample(super::super::parse::Sample { name: "a", labels, value });
+            let expected = Line::Sample(Sample { name: "a", labels, value });
             assert_eq!(parse(&text).skip(1).collect::<Vec<_>>(), [Ok(expected)]);
         }
     }
