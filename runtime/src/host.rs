@@ -3,7 +3,6 @@
 pub mod cgroup;
 pub mod cgroup_mount;
 pub mod checkpoint;
-pub mod clock;
 pub mod console;
 mod copy_up;
 pub mod criu;

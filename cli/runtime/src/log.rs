@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use runtime::error::words;
-use runtime::host::clock;
 use runtime::report::Report;
 use runtime::trace::Trace;
 
@@ -65,7 +64,7 @@ impl Log {
     }
 
     fn write(&self, level: &str, message: &str, report: Option<&Report>) {
-        let time = clock::now_seconds();
+        let time = format!("{:.0}", text::time::timestamp(kernel::time::now()));
         let quoted = serde_json::Value::from(message);
         let line = if self.json {
             // Write the fields that runc logs (`level`, `msg`, `time`) first, then append the

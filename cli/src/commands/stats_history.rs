@@ -78,8 +78,8 @@ impl Selection {
         if since >= until {
             return Err(Error::new("--since must be earlier than --until, which is the present by default").code(2));
         }
-        let seconds = until / 1000;
-        Ok(Period { since, until, zone_offset: (seconds - kernel::time::local_to_utc(seconds)) * 1000 })
+        let zone_offset = clock::local_offset(until.unsigned_abs().saturating_mul(1_000_000)) * 1000;
+        Ok(Period { since, until, zone_offset })
     }
 }
 

@@ -254,7 +254,7 @@ impl Period {
     /// Formats a time as `2026-01-02 15:04:05`.
     fn local(self, time: Millis) -> String {
         let nanos = u64::try_from(time + self.zone_offset).unwrap_or(0).saturating_mul(1_000_000);
-        text::time::rfc3339(nanos.max(1))[..19].replace('T', " ")
+        text::time::timestamp(nanos).strftime("%F %T").to_string()
     }
 
     /// Returns the column and the label of round times that are far enough apart to be read.

@@ -16,9 +16,7 @@ const SECONDS_MAX: u64 = 16_756_761_599;
 #[must_use]
 pub fn timestamp(seconds: i64) -> String {
     let seconds = u64::try_from(seconds).unwrap_or(0).min(SECONDS_MAX);
-    // The extra nanosecond keeps 1970 apart from the engine's "never".
-    let text = text::time::rfc3339(seconds * 1_000_000_000 + 1);
-    format!("{}Z", text.split('.').next().unwrap_or_default())
+    text::time::timestamp(seconds * 1_000_000_000).to_string()
 }
 
 /// Serializes a document that has only string keys.

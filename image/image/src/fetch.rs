@@ -55,31 +55,10 @@ pub fn retry_after(value: &str, now_unix: u64) -> Option<Duration> {
     Some(Duration::from_secs(http_date(value)?.saturating_sub(now_unix)))
 }
 
-/// Reads an RFC 9110 IMF-fixdate (`Sun, 06 Nov 1994 08:49:37 GMT`) as seconds since 1970.
+/// Reads an HTTP date (`Sun, 06 Nov 1994 08:49:37 GMT`) as seconds since 1970.
 #[must_use]
 pub fn http_date(text: &str) -> Option<u64> {
-    let mut words = text.split_once(", ")?.1.split(' ');
-    let day: u64 = words.next()?.parse().ok()?;
-    let month = words.next()?;
-    let months = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let month = u64::try_from(months.iter().position(|m| *m == month)?).ok()? + 1;
-    let year: u64 = words.next()?.parse().ok()?;
-    let mut clock = words.next()?.split(':').map(str::parse::<u64>);
-    let (hour, minute, second) = (clock.next()?.ok()?, clock.next()?.ok()?, clock.next()?.ok()?);
-    let last_day = match month {
-        2 => 28 + u64::from(year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))),
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    };
-    if !(1970..=9999).contains(&year) || !(1..=last_day).contains(&day) || hour > 23 || minute > 59 || second > 60 {
-        return None;
-    }
-    // Howard Hinnant's `days_from_civil` algorithm, in which years start in March.
-    let y = if month <= 2 { year - 1 } else { year };
-    let (era, of_era) = (y / 400, y % 400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let days = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468;
-    Some(days * 86_400 + hour * 3600 + minute * 60 + second)
+    Some(httpdate::parse_http_date(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())
 }
 
 /// Returns the byte ranges of a `size`-byte blob that still have to be downloaded. `have` lists the

@@ -17,7 +17,7 @@ use super::stage::become_process;
 use super::stage::init::{self, Init};
 use super::stage::parent::{self, Service, Spawned};
 use super::state::{Directory, Record, Root, VERSION};
-use super::{clock, console, delete, hooks, net_device, notify};
+use super::{console, delete, hooks, net_device, notify};
 use crate::container::Container;
 use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
@@ -223,7 +223,7 @@ pub(super) fn record_of(prepared: &Prepared) -> Record {
         oci_version: spec.oci_version.clone(),
         bundle: prepared.container.bundle.display().to_string(),
         rootfs: prepared.container.rootfs.display().to_string(),
-        created: clock::now(),
+        created: text::time::timestamp(kernel::time::now()).to_string(),
         owner: prepared.facts.euid,
         annotations: spec.annotations.clone(),
         own_pids: prepared.plan.namespaces.creates(Kind::Pid),

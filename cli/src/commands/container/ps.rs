@@ -145,7 +145,7 @@ pub(super) fn fields(
         "ID": id,
         "Image": image,
         "Command": command,
-        "CreatedAt": text::time::rfc3339(record.created).replace('T', " ").split('.').next().map(|text| format!("{text} +0000 UTC")),
+        "CreatedAt": text::time::timestamp(record.created).strftime("%F %T +0000 UTC").to_string(),
         "RunningFor": age,
         "Status": status,
         "State": container.state.status.as_str(),

@@ -156,14 +156,11 @@ impl Clock {
     /// Creates the clock for the moment `now`, whose system time is `time`.
     pub(crate) fn new(now: Instant, time: SystemTime) -> Self {
         let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-        // The date has the fixed form `Sun, 06 Nov 1994 08:49:37 GMT`.
-        let date = httpdate::fmt_http_date(UNIX_EPOCH + since_epoch);
-        let (day, month, year, time) = (&date[5..7], &date[8..11], &date[12..16], &date[17..25]);
-        let month_number = "JanFebMarAprMayJunJulAugSepOctNovDec".find(month).unwrap_or(0) / 3 + 1;
+        let time = text::time::timestamp(since_epoch.as_secs().saturating_mul(1_000_000_000));
         Self {
             second_began: now.checked_sub(Duration::new(0, since_epoch.subsec_nanos())).unwrap_or(now),
-            json: format!("{{\"time\":\"{year}-{month_number:02}-{day}T{time}"),
-            combined: format!(" - - [{day}/{month}/{year}:{time} +0000] \""),
+            json: time.strftime("{\"time\":\"%Y-%m-%dT%H:%M:%S").to_string(),
+            combined: time.strftime(" - - [%d/%b/%Y:%H:%M:%S +0000] \"").to_string(),
         }
     }
 
