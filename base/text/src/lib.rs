@@ -1,6 +1,7 @@
 //! Parses and prints quantities, times, globs, words and error chains.
 
 mod boolean;
+pub mod hash;
 pub mod prometheus;
 pub mod quantity;
 pub mod template;

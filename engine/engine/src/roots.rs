@@ -54,14 +54,8 @@ impl Roots {
 
     /// Returns the path with which the cgroups of this engine's containers begin.
     pub fn cgroup(&self) -> String {
-        format!("/shoal/{:016x}", fnv(self.run.as_os_str().as_encoded_bytes()))
+        format!("/shoal/{:016x}", text::hash::fnv64(self.run.as_os_str().as_encoded_bytes().iter().copied()))
     }
-}
-
-/// Computes the FNV-1a hash, used to derive a cgroup name from the run directory's path. Unlike the
-/// standard library's hasher, it is guaranteed to give the same result in every build.
-fn fnv(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 #[cfg(test)]

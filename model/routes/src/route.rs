@@ -80,11 +80,7 @@ impl Route {
         let host = host.replace('*', "any");
         let words = path.split(|next: char| !next.is_ascii_alphanumeric() && !matches!(next, '.' | '_'));
         let words: Vec<&str> = [host.as_str()].into_iter().chain(words.filter(|word| !word.is_empty())).collect();
-        // FNV-1a, because a name must be equal in every build.
-        let hash = rule
-            .as_str()
-            .bytes()
-            .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+        let hash = text::hash::fnv32(rule.as_str().bytes());
         let name = if is_plain { words.join("-") } else { format!("{}-{hash:08x}", words.join("-")) };
         Ok(Self::new(name, rule))
     }

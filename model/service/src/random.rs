@@ -1,15 +1,13 @@
 //! A stable hash function and a seeded random number generator. They give the same results on every
 //! node and make simulations reproducible.
 
+use text::hash;
+
 /// Returns a 64-bit hash of two strings that is stable across versions: FNV-1a followed by the
 /// splitmix64 finalizer.
 #[must_use]
 pub fn mix(first: &str, second: &str) -> u64 {
-    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
-    for byte in first.bytes().chain([0xff]).chain(second.bytes()) {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-    }
-    finish(hash)
+    hash::mix(hash::fnv64(first.bytes().chain([0xff]).chain(second.bytes())))
 }
 
 /// A small seeded pseudo-random number generator (splitmix64), which makes every choice
@@ -26,8 +24,7 @@ impl Rng {
 
     /// Returns the next number.
     pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        finish(self.0)
+        hash::next_random(&mut self.0)
     }
 
     /// Returns an id of 25 hex digits: a timestamp followed by random digits. Ids therefore sort by
@@ -35,12 +32,6 @@ impl Rng {
     pub fn id(&mut self, now_ms: u64) -> String {
         format!("{:012x}{:013x}", now_ms & 0xffff_ffff_ffff, self.next_u64() >> 12)
     }
-}
-
-fn finish(mut hash: u64) -> u64 {
-    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    hash ^ (hash >> 31)
 }
 
 /// Returns the last 12 characters of the id of a service or instance. The first characters encode a
@@ -64,5 +55,10 @@ mod tests {
     fn later_ids_sort_later() {
         let mut rng = Rng::new(1);
         assert!(rng.id(1000) < rng.id(1001));
+    }
+
+    #[test]
+    fn the_hash_never_changes() {
+        assert_eq!(mix("a", "b"), 0x552d_4556_57d9_1379);
     }
 }

@@ -11,10 +11,7 @@ const MAC_PREFIX: [u8; 2] = [0x02, 0x73];
 
 /// Hashes the parts with 64-bit FNV-1a. Not cryptographically secure.
 pub(crate) fn spread(parts: &[&str]) -> u64 {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for byte in parts.join("\0").bytes() {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    }
+    let mut hash = text::hash::fnv64(parts.join("\0").bytes());
     // Mix the bits once more, because FNV's high bits are poorly distributed for short inputs.
     hash ^= hash >> 32;
     hash = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -189,5 +186,10 @@ mod tests {
             candidates(net("fd00::/64"), None, vec!["fd00::1".parse().expect("an address")], None).take(2).collect();
         assert_eq!(six, ["fd00::2".parse::<IpAddr>().expect("an address"), "fd00::3".parse().expect("an address")]);
         assert!(subnet6("x").to_string().starts_with("fd"));
+    }
+
+    #[test]
+    fn the_hash_never_changes() {
+        assert_eq!(spread(&["a", "b"]), 0x83a4_89c8_ec79_8360);
     }
 }

@@ -55,10 +55,7 @@ impl Reach {
 /// Each node is also on a ring for its site, which is sorted by plain node id. Sorting the
 /// cluster-wide ring by hash gives the node different neighbours on the two rings.
 fn scatter(node: NodeId) -> u64 {
-    let mut x = node.0 ^ 0x9e37_79b9_7f4a_7c15;
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
+    text::hash::mix(node.0 ^ 0x9e37_79b9_7f4a_7c15)
 }
 
 /// Returns the element `step` positions after `at` (before, if negative). `at` need not be in the

@@ -64,7 +64,7 @@ pub(super) fn two_choices(
 
 /// Draws one member with a probability in proportion to its weight.
 fn draw(members: &[Member], weight: impl Fn(&Member) -> u64, seed: &mut u64) -> Option<usize> {
-    let point = hash::next_random(seed).checked_rem(members.iter().map(&weight).sum())?;
+    let point = text::hash::next_random(seed).checked_rem(members.iter().map(&weight).sum())?;
     let mut sum = 0;
     members.iter().position(|member| {
         sum += weight(member);

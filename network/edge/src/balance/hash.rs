@@ -1,22 +1,11 @@
 //! Hash functions that give equal results on all nodes and in all versions. A change here moves
 //! every hashed client and invalidates every sticky cookie.
 
+use text::hash::{fnv64, mix};
+
 /// Hashes `bytes` with FNV-1a, followed by [`mix`].
 pub(super) fn of(bytes: &[u8]) -> u64 {
-    mix(bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)))
-}
-
-/// Spreads every input bit over the result. This is the output function of SplitMix64.
-pub(super) fn mix(value: u64) -> u64 {
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
-}
-
-/// Advances `seed` and returns a pseudo-random number.
-pub(super) fn next_random(seed: &mut u64) -> u64 {
-    *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    mix(*seed)
+    mix(fnv64(bytes.iter().copied()))
 }
 
 /// Returns the score of a candidate in weighted rendezvous hashing. The highest score wins.
