@@ -93,9 +93,7 @@ impl Config {
                 DeValue::Table(_) => command.get_subcommands().map(Command::get_name).collect(),
                 _ => command.get_arguments().filter_map(Arg::get_long).collect(),
             };
-            let near = known.into_iter().min_by_key(|word| engine::container::name::distance(word, name));
-            let near =
-                near.filter(|word| engine::container::name::distance(word, name) <= 2 && !NOT_HERE.contains(word));
+            let near = text::words::closest(name, known, 2).filter(|word| !NOT_HERE.contains(word));
             let what = match (path, value.get_ref()) {
                 (_, DeValue::Table(_)) => format!("shoal {}has no command {name:?}", words(path)),
                 ([], _) => format!("{name:?} must be inside a command's table, such as `[run]`"),

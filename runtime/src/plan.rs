@@ -24,6 +24,7 @@ use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::facts::HostFacts;
 use crate::namespaces::{self, linux_of};
+use text::path::clean;
 
 /// A setup step that the init process performs before executing the container's program.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -231,10 +232,7 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
             // container could otherwise write to the user's cgroups on the host (CVE-2023-25809).
             mount.attr.set |= libc::MOUNT_ATTR_RDONLY;
         }
-        if mounts::clean(&mount.destination) == "/dev"
-            && !mount.is_bind()
-            && mount.attr.set & libc::MOUNT_ATTR_RDONLY != 0
-        {
+        if clean(&mount.destination) == "/dev" && !mount.is_bind() && mount.attr.set & libc::MOUNT_ATTR_RDONLY != 0 {
             // Keep /dev writable until the device nodes, symlinks and console exist.
             mount.attr.set &= !libc::MOUNT_ATTR_RDONLY;
             readonly_dev = Some(mount.destination.clone());

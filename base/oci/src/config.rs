@@ -3,8 +3,8 @@
 //! [`ImageConfig`] parses a config blob, preserves unknown fields and computes the chain ids of its
 //! layers.
 
-use crate::descriptor::null_is_default;
 use crate::digest::Digest;
+use crate::null::null_is_default;
 use crate::platform::Platform;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

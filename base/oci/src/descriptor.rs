@@ -4,8 +4,9 @@
 //! content against it.
 
 use crate::digest::Digest;
+use crate::null::null_is_default;
 use crate::platform::Platform;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
@@ -73,15 +74,6 @@ impl Descriptor {
     pub fn ref_name(&self) -> Option<&str> {
         self.annotations.get(ANNOTATION_REF_NAME).map(String::as_str)
     }
-}
-
-/// Reads `null` as the empty value: Go writes it for an empty slice or map.
-pub(crate) fn null_is_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Default + Deserialize<'de>,
-{
-    Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
 
 #[cfg(test)]

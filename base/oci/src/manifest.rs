@@ -3,8 +3,9 @@
 //! A [`Manifest`] holds a parsed document together with its original bytes, so pushing or saving it
 //! never changes its digest. Documents of ambiguous type are rejected.
 
-use crate::descriptor::{Descriptor, null_is_default};
+use crate::descriptor::Descriptor;
 use crate::digest::{Algorithm, Digest};
+use crate::null::null_is_default;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

@@ -1,11 +1,14 @@
 //! Parses and prints quantities, times, globs, words and error chains.
 
 mod boolean;
+pub mod error;
 pub mod hash;
+pub mod path;
 pub mod prometheus;
 pub mod quantity;
 pub mod template;
 pub mod time;
 pub mod wildcard;
+pub mod words;
 
 pub use boolean::boolean;

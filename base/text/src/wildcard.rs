@@ -185,19 +185,6 @@ pub fn has_wildcards(text: &str) -> bool {
     })
 }
 
-/// Splits a path into names, and resolves `.` and `..` without leaving the root.
-pub fn components(path: &str) -> Vec<&str> {
-    let mut names = Vec::new();
-    for name in path.split('/') {
-        match name {
-            "" | "." => {}
-            ".." => drop(names.pop()),
-            _ => names.push(name),
-        }
-    }
-    names
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -51,12 +51,6 @@ pub enum BuildError {
     Cancelled,
 }
 
-/// Returns the message of any error and those of its causes on one line.
-pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |error| (*error).source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
 impl BuildError {
     /// Returns a function for `map_err` that reports "failed to {action}" with the cause.
     pub fn failed<E: std::error::Error + Send + Sync + 'static>(action: impl Into<String>) -> impl FnOnce(E) -> Self {
@@ -71,7 +65,7 @@ impl BuildError {
     /// Returns the message and those of its causes on one line.
     #[must_use]
     pub fn with_causes(&self) -> String {
-        with_causes(self)
+        text::error::chain(self)
     }
 
     /// Returns advice on how to fix the error, if there is any.

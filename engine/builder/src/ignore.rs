@@ -4,7 +4,7 @@
 //! `!` brings files back. Patterns are relative to the root, unlike those of `.gitignore`.
 
 use crate::error::BuildError;
-use text::wildcard::{self, Pattern};
+use text::wildcard::Pattern;
 
 /// A list of patterns. The default matches nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -48,7 +48,7 @@ impl Ignore {
                 return Err(invalid(&"a path must follow"));
             }
             let path = text.strip_prefix('!').unwrap_or(text).trim_start();
-            let names = wildcard::components(path);
+            let names = text::path::components(path);
             // A pattern for the root or for a path above it matches nothing.
             if !names.is_empty() && !path.starts_with("../") {
                 let pattern = Pattern::recursive(&names.join("/")).map_err(|error| invalid(&error))?;

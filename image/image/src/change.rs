@@ -5,6 +5,7 @@
 use oci::config::{ExecutionConfig, Healthcheck};
 use serde_json::Value;
 use std::ops::RangeInclusive;
+use text::path::absolute;
 use text::quantity::parse_duration_nanos;
 
 /// An invalid or unsupported instruction.
@@ -142,19 +143,4 @@ pub fn set_health_option(check: &mut Healthcheck, name: &str, value: &str) -> Re
         _ => return Err("valid options are --interval, --timeout, --start-period, --start-interval and --retries"),
     }
     Ok(())
-}
-
-/// Resolves `path` against `directory` without `.`, `..` and repeated slashes. Links are not read.
-#[must_use]
-pub fn absolute(directory: &str, path: &str) -> String {
-    let directory = if path.starts_with('/') { "" } else { directory };
-    let mut names = Vec::new();
-    for name in directory.split('/').chain(path.split('/')) {
-        match name {
-            "" | "." => (),
-            ".." => names.truncate(names.len().saturating_sub(1)),
-            name => names.push(name),
-        }
-    }
-    format!("/{}", names.join("/"))
 }

@@ -10,6 +10,7 @@ use crate::store::Store;
 use oci::digest::Digest;
 use oci::reference::is_tag;
 use std::collections::HashSet;
+use text::error::chain;
 
 /// Options for mirroring a repository.
 #[derive(Debug, Clone, Default)]
@@ -114,17 +115,6 @@ fn describe(outcome: &Outcome, dry_run: bool) -> String {
         }
         Outcome::Failed(reason) => format!("failed: {reason}"),
     }
-}
-
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -87,8 +87,7 @@ fn add(messages: &mut BTreeSet<Diagnostic>, place: &Place, message: String) {
 
 /// Returns `; did you mean WORD?` if one of the `known` words is close to `word`, or else nothing.
 pub(crate) fn suggestion<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
-    let close = known.into_iter().filter(|known| known.len().abs_diff(word.len()) <= 2 && known.len() <= 64);
-    let nearest = close.map(|known| (strsim::osa_distance(word, known), known)).min();
-    let nearest = nearest.filter(|(distance, _)| *distance <= (word.len() / 3).min(2));
-    nearest.map(|(_, known)| format!("; did you mean {known}?")).unwrap_or_default()
+    let known = known.into_iter().filter(|known| known.len() <= 64);
+    let nearest = text::words::closest(word, known, (word.len() / 3).min(2));
+    nearest.map(|known| format!("; did you mean {known}?")).unwrap_or_default()
 }

@@ -4,6 +4,7 @@
 //! applies it, and `inspect` prints it.
 
 use crate::{Device, DeviceRate, DeviceRequest, HealthCheck, LogConfig, Mount, ParseError, RestartPolicy};
+use oci::null_is_default;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -483,11 +484,6 @@ pub struct Limits {
 /// JSON.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-/// Deserializes a value, treating JSON `null` as the type's default.
-fn null_is_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(input: D) -> Result<T, D::Error> {
-    Ok(Option::deserialize(input)?.unwrap_or_default())
 }
 
 /// Returns the default stop grace period of a service, in milliseconds.

@@ -6,6 +6,7 @@ use scheduler::instance::InstanceError;
 use service::{FailureKind, PlaceholderError};
 use std::error::Error;
 use std::path::PathBuf;
+use text::error::chain;
 use thiserror::Error;
 use tokio::task::JoinError;
 
@@ -98,17 +99,6 @@ impl From<HostError> for StartError {
     fn from(cause: HostError) -> Self {
         Self { kind: None, cause }
     }
-}
-
-/// Joins the messages of an error and its sources.
-fn chain(error: &(dyn Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(&format!(": {cause}"));
-        next = cause.source();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -195,16 +195,8 @@ fn circuits_apart(wanted: &[String]) -> Result<(Vec<String>, Vec<Multiaddr>), Er
 /// Formats an error together with all its sources, because libp2p's outer transport errors often
 /// have an empty message.
 fn causes(error: &dyn std::error::Error) -> String {
-    let mut texts: Vec<String> = Vec::new();
-    let mut next = Some(error);
-    while let Some(error) = next {
-        let text = error.to_string();
-        if !text.is_empty() && !texts.iter().any(|known| known.contains(&text)) {
-            texts.push(text);
-        }
-        next = error.source();
-    }
-    if texts.is_empty() { "no reason is given".to_owned() } else { texts.join(": ") }
+    let text = text::error::chain(error);
+    if text.is_empty() { "no reason is given".to_owned() } else { text }
 }
 
 /// Builds the error for a failed listen, with a hint for common causes.

@@ -21,7 +21,8 @@ use super::sys::mount::{self, Attr};
 use super::{console, delete, descriptors};
 use crate::error::{During, Error, Result};
 use crate::namespaces::{Kind as Namespace, Namespaces};
-use crate::plan::mounts::{self, Source};
+use crate::plan::mounts::Source;
+use text::path::clean;
 
 /// Options for `checkpoint` and `restore`. The fields correspond to runc's flags.
 #[derive(Debug, Clone, Default)]
@@ -162,7 +163,7 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
         .text(13, &record.rootfs)
         .flag(15, options.pre_dump || options.parent_path.is_some());
     for mount in spec.mounts.iter().filter(|mount| is_bind(mount)) {
-        let destination = mounts::clean(&mount.destination);
+        let destination = clean(&mount.destination);
         external_mount(&mut message, &destination, &destination);
     }
     let linux = crate::namespaces::linux_of(&spec);
@@ -322,7 +323,7 @@ fn external_sources(prepared: &Prepared, spec: &Spec, message: &mut Message) {
     for step in &prepared.plan.steps {
         let crate::plan::Step::Mount(mount) = step else { continue };
         if let Source::Bind { path, .. } = &mount.source {
-            external_mount(message, &mounts::clean(&mount.destination), path);
+            external_mount(message, &clean(&mount.destination), path);
         }
     }
     // A masked file is hidden by a bind mount of `/dev/null`, which the checkpoint records as an

@@ -33,7 +33,7 @@ pub fn add(root: &Root, id: &ContainerId, wanted: &[Wanted]) -> Result<()> {
         let reason = "cgroup and id-mapped mounts can only be added when the container is created";
         return Err(Error::refusal(format!("mounts[{}]", odd.index), reason));
     }
-    if let Some(odd) = compiled.iter().find(|mount| plan::clean(&mount.destination) == "/") {
+    if let Some(odd) = compiled.iter().find(|mount| text::path::clean(&mount.destination) == "/") {
         let reason = "is the root itself, which can only be mounted over when the container is created";
         return Err(Error::refusal(format!("mounts[{}].destination", odd.index), reason));
     }
@@ -57,7 +57,7 @@ pub fn add(root: &Root, id: &ContainerId, wanted: &[Wanted]) -> Result<()> {
 /// Removes the topmost mount on each of `destinations`.
 pub fn remove(root: &Root, id: &ContainerId, destinations: &[String]) -> Result<()> {
     let (container, target) = open(root, id)?;
-    let paths: Vec<String> = destinations.iter().map(|path| plan::clean(path)).collect();
+    let paths: Vec<String> = destinations.iter().map(|path| text::path::clean(path)).collect();
     if paths.iter().any(|path| path == "/") {
         return Err(Error::refusal("destination", "is the root itself"));
     }

@@ -17,8 +17,9 @@ use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::host::handshake;
 use crate::namespaces::{Kind, Namespaces, Range};
-use crate::plan::mounts::{Mount, PropagationFlag, Source, clean};
+use crate::plan::mounts::{Mount, PropagationFlag, Source};
 use crate::plan::{Plan, Step};
+use text::path::clean;
 
 /// Opens the bind mount sources that the init process cannot open itself. Entry `i` of the result
 /// belongs to `mounts[i]` in `config.json`. A source that lies in or includes an earlier mount of

@@ -5,11 +5,11 @@ use oci::spec::LinuxDevice;
 use serde::Serialize;
 
 use super::Step;
-use super::mounts;
 use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::facts::HostFacts;
 use crate::namespaces::Kind;
+use text::path::clean;
 
 /// One device node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -53,7 +53,7 @@ pub fn steps(container: &Container, facts: &HostFacts, steps: &mut Vec<Step>) ->
     let mounts: Vec<_> = steps
         .iter()
         .filter_map(|step| match step {
-            Step::Mount(mount) => Some((mounts::clean(&mount.destination), mount)),
+            Step::Mount(mount) => Some((clean(&mount.destination), mount)),
             _ => None,
         })
         .collect();
@@ -116,5 +116,5 @@ fn node(index: usize, device: &LinuxDevice, bind: bool) -> Result<Node> {
     let (uid, gid) = (device.uid.unwrap_or(0), device.gid.unwrap_or(0));
     super::process::real_id(&format!("{field}.uid"), uid)?;
     super::process::real_id(&format!("{field}.gid"), gid)?;
-    Ok(Node { path: mounts::clean(&device.path), kind, major, minor, mode, uid, gid, bind })
+    Ok(Node { path: clean(&device.path), kind, major, minor, mode, uid, gid, bind })
 }

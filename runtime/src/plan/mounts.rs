@@ -10,6 +10,7 @@ use super::mount_options::Attr;
 use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::namespaces::{self, Kind, Range};
+use text::path::clean;
 
 /// A mount propagation type. See mount_namespaces(7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -289,17 +290,4 @@ fn forbid_inside_proc(field: &str, destination: &str, mount: &spec::Mount) -> Re
 /// time.
 fn is_bind_of_proc(mount: &spec::Mount) -> bool {
     mount.source.as_deref() == Some("/proc") && mount.options.iter().any(|word| word == "bind" || word == "rbind")
-}
-
-/// Normalizes a path lexically to an absolute one without `.`, `..` or repeated slashes.
-pub fn clean(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
 }

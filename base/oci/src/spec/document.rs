@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use std::fmt;
 
+use serde::Deserializer;
 use serde::de::{DeserializeSeed, Error, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
 
 /// An emptiness check that decides whether a field is omitted on output.
 pub(crate) trait Empty {
@@ -49,11 +49,6 @@ macro_rules! never_empty {
     ($($number:ty),*) => { $(impl Empty for $number { fn is_empty(&self) -> bool { false } })* };
 }
 never_empty!(i32, i64, u16, u32, u64);
-
-/// Deserializes `null` as the default value, since Go writes `null` for nil slices and maps.
-pub(crate) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
-    Ok(Option::<T>::deserialize(from)?.unwrap_or_default())
-}
 
 /// A deserializer that accepts only JSON objects for structs. Serde's derived code also accepts
 /// arrays, so `"resources": []` would otherwise mean "no limits".
@@ -164,14 +159,14 @@ macro_rules! document {
         pub struct $name {
             $(
                 $(#[$required_meta])*
-                #[serde(deserialize_with = "crate::spec::document::nullable")]
+                #[serde(deserialize_with = "crate::null::null_is_default")]
                 pub $required: $required_kind,
             )?
             $(
                 $(#[$field_meta])*
                 #[serde(
                     skip_serializing_if = "crate::spec::document::Empty::is_empty",
-                    deserialize_with = "crate::spec::document::nullable"
+                    deserialize_with = "crate::null::null_is_default"
                 )]
                 pub $field: $kind,
             )*

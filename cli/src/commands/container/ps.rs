@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::{show_ago, show_size};
+use text::words::shorten;
 
 /// List containers
 #[derive(Debug, clap::Args)]
@@ -132,7 +133,7 @@ pub(super) fn fields(
         .mounts
         .iter()
         .filter(|mount| mount.kind != MountKind::Tmpfs)
-        .map(|mount| if no_trunc { mount.source.clone() } else { shortened(&mount.source, 15) })
+        .map(|mount| if no_trunc { mount.source.clone() } else { shorten(&mount.source, 15) })
         .collect();
     let volumes = record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume).count();
     let networks: Vec<&str> = if attachments.is_empty() {
@@ -168,7 +169,7 @@ fn cells(container: &Container, ports: String, no_trunc: bool, now: u64) -> [Str
     [
         id(container, no_trunc).to_owned(),
         if no_trunc { record.image.clone() } else { short_image(&record.image) },
-        if no_trunc { quoted(&command) } else { quoted(&shortened(&command, 20)) },
+        if no_trunc { quoted(&command) } else { quoted(&shorten(&command, 20)) },
         show_ago(Duration::from_nanos(now.saturating_sub(record.created))),
         container.status_text(now),
         ports,
@@ -234,13 +235,6 @@ fn short_image(image: &str) -> String {
     let tagged = |name: &str| name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let name = image.split_once('@').map(|(name, _)| name).filter(|name| tagged(name));
     name.unwrap_or(image).to_owned()
-}
-
-fn shortened(text: &str, most: usize) -> String {
-    if text.chars().count() <= most {
-        return text.to_owned();
-    }
-    format!("{}…", text.chars().take(most - 1).collect::<String>())
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use image::{ImageRecord, Store};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use text::quantity::{show_ago, show_size};
+use text::words::shorten;
 
 /// Show details of images
 #[derive(Debug, clap::Args)]
@@ -123,13 +124,4 @@ pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<ExitCode, E
     let known = [Column { field: "CreatedAt", heading: "CREATED AT" }];
     print!("{}", format.render(&rows, &HISTORY, &known)?);
     Ok(ExitCode::SUCCESS)
-}
-
-fn shorten(text: &str, max: usize) -> String {
-    if text.chars().count() <= max {
-        return text.to_owned();
-    }
-    let mut short: String = text.chars().take(max - 1).collect();
-    short.push('…');
-    short
 }

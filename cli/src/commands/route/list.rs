@@ -87,10 +87,7 @@ pub(crate) fn warn_of_faults(client: &Client, owners: &[String]) {
 
 fn entry(details: &RouteDetails, whole: bool) -> Entry {
     let route = &details.route;
-    let rule = match route.rule.as_str() {
-        rule if whole || rule.chars().count() <= RULE_WIDTH => rule.to_owned(),
-        rule => rule.chars().take(RULE_WIDTH - 1).chain(['…']).collect(),
-    };
+    let rule = text::words::shorten(route.rule.as_str(), if whole { usize::MAX } else { RULE_WIDTH });
     let cells = [route.name.clone(), rule, targets(route), word(&route.tls.mode), source(route), status(details)];
     Entry { id: route.name.clone(), name: route.name.clone(), cells: cells.map(|cell| printable(&cell)).to_vec() }
 }

@@ -92,9 +92,6 @@ pub(crate) fn similar<'a>(word: &str, candidates: impl IntoIterator<Item = &'a s
     if word.len() > SIMILAR_BYTES_MAX {
         return None;
     }
-    let (lower, edits_max) = (word.to_lowercase(), if word.len() < 5 { 1 } else { 2 });
-    let near = candidates.into_iter().take(CANDIDATES_MAX).filter(|name| name.len().abs_diff(word.len()) <= edits_max);
-    let scored =
-        near.filter(|name| *name != word).map(|name| (strsim::osa_distance(&lower, &name.to_lowercase()), name));
-    scored.filter(|(edits, _)| *edits <= edits_max && *edits < word.len()).min().map(|(_, name)| name)
+    let edits_max = if word.len() < 5 { word.len().checked_sub(1)?.min(1) } else { 2 };
+    text::words::closest(word, candidates.into_iter().take(CANDIDATES_MAX).filter(|name| *name != word), edits_max)
 }

@@ -4,7 +4,7 @@
 //! were skipped.
 
 use super::CdiError;
-use super::file::nullable;
+use oci::null_is_default;
 use oci::spec::{Hook, Hooks, LinuxDevice, LinuxDeviceCgroup, Mount, Spec, User};
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -14,15 +14,15 @@ use std::io;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Edits {
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_is_default")]
     env: Vec<String>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_is_default")]
     device_nodes: Vec<NodeEdit>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_is_default")]
     mounts: Vec<MountEdit>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_is_default")]
     hooks: Vec<HookEdit>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_is_default")]
     additional_gids: Vec<u32>,
 }
 
@@ -48,7 +48,7 @@ struct MountEdit {
     container_path: String,
     #[serde(rename = "type")]
     kind: Option<String>,
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "null_is_default")]
     options: Vec<String>,
 }
 
@@ -57,9 +57,9 @@ struct MountEdit {
 struct HookEdit {
     hook_name: String,
     path: String,
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "null_is_default")]
     args: Vec<String>,
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "null_is_default")]
     env: Vec<String>,
     timeout: Option<i64>,
 }

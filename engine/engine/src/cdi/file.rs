@@ -1,6 +1,7 @@
 //! Parses and validates one CDI file.
 
 use super::Edits;
+use oci::null_is_default;
 use serde::{Deserialize, Deserializer};
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ pub(crate) struct CdiFile {
     pub(super) kind: String,
     pub(super) devices: Vec<CdiDevice>,
     /// The edits that apply if any device of the file is requested.
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "null_is_default")]
     pub(super) container_edits: Edits,
 }
 
@@ -52,11 +53,6 @@ impl CdiFile {
         }
         self.container_edits.check()
     }
-}
-
-/// Reads `null` as the default value. Go programs write it for an empty list.
-pub(super) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 /// Reads a device's name, which YAML treats as a number in `name: 0`.

@@ -1,7 +1,6 @@
 //! Converts between image and container configuration: `run` takes defaults from the image, and
 //! `commit` writes the container's settings back.
 
-use super::name::distance;
 use super::record::{ImageDefaults, Record};
 use crate::error::EngineError;
 use container::{ContainerConfig, HealthCheck};
@@ -74,9 +73,8 @@ pub(crate) fn likeness(given: &str, known: &str) -> Option<usize> {
         // The two image names have the same last path component, so treat them as a close match.
         return Some(1);
     }
-    let distance = distance(&short, &base);
-    // Accept an edit distance of up to 2, so that a name with two swapped letters still matches.
-    (distance <= 2 && distance * 2 < last(&short).len()).then_some(distance + 1)
+    let distance = text::words::edits(&short, &base, 2)?;
+    (distance * 2 < last(&short).len()).then_some(distance + 1)
 }
 
 /// Copies the options that the container was created with, such as its environment and entrypoint,

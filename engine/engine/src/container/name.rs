@@ -92,21 +92,6 @@ const FISH: [&str; 56] = [
     "tuna",
 ];
 
-/// Returns the Levenshtein distance between two strings.
-pub fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (i, letter) in one.chars().enumerate() {
-        let mut corner = row[0];
-        row[0] = i + 1;
-        for (j, known) in other.iter().enumerate() {
-            let substitute = corner + usize::from(letter != *known);
-            corner = row[j + 1];
-            row[j + 1] = substitute.min(row[j] + 1).min(corner + 1);
-        }
-    }
-    row[other.len()]
-}
 
 #[cfg(test)]
 mod tests {

@@ -51,7 +51,6 @@ pub use sandbox::{Sandbox, SandboxProcess};
 pub use stats::{Interface, Reading, Sample, Traffic};
 
 use crate::container::Container;
-use crate::container::name::distance;
 use crate::container::record::{Record, State, Status};
 use crate::error::EngineError;
 use crate::event::{self, Event};
@@ -166,12 +165,7 @@ impl Engine {
 
     /// Returns the closest existing name for a "did you mean" hint.
     fn similar(&self, name: &str) -> Option<String> {
-        self.container_names()
-            .into_iter()
-            .map(|known| (distance(name, &known), known))
-            .filter(|(distance, _)| *distance <= 2)
-            .min()
-            .map(|(_, known)| known)
+        text::words::closest(name, self.container_names().iter().map(String::as_str), 2).map(str::to_owned)
     }
 
     /// Returns all container ids in arbitrary order.

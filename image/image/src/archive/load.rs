@@ -438,16 +438,7 @@ fn sniff(store: &Store, digest: &Digest) -> Result<Compression, StoreError> {
 
 /// Resolves the target `link` of the symlink at `path`. The result never leaves the archive root.
 fn join(path: &str, link: &str) -> String {
-    let mut parts: Vec<&str> = if link.starts_with('/') { Vec::new() } else { path.split('/').collect() };
-    parts.pop();
-    for part in link.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
-        }
-    }
-    parts.join("/")
+    text::path::absolute(&format!("{path}/.."), link).split_off(1)
 }
 
 pub(super) fn tar(error: TarError) -> StoreError {

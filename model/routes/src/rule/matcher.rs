@@ -180,10 +180,9 @@ fn each<T>(arguments: &[String], parse: impl Fn(&str) -> Result<T, String>) -> R
 }
 
 fn unknown(name: &str) -> String {
-    let distance = |known: &str| strsim::osa_distance(&name.to_ascii_lowercase(), &known.to_ascii_lowercase());
-    match NAMES.iter().map(|known| (distance(known), known)).min() {
-        Some((0..=2, known)) => format!("unknown matcher {name}; did you mean {known}?"),
-        _ => format!("unknown matcher {name}; the matchers are {}", NAMES.join(", ")),
+    match text::words::closest(name, NAMES.iter().copied(), 2) {
+        Some(known) => format!("unknown matcher {name}; did you mean {known}?"),
+        None => format!("unknown matcher {name}; the matchers are {}", NAMES.join(", ")),
     }
 }
 

@@ -27,7 +27,8 @@ use crate::error::{During, Error, Result};
 use crate::namespaces::{Kind, Namespaces};
 use crate::plan::Entry;
 use crate::plan::devices::Node;
-use crate::plan::mounts::{Mount, Propagation, PropagationFlag, Source, clean};
+use crate::plan::mounts::{Mount, Propagation, PropagationFlag, Source};
+use text::path::clean;
 
 /// A container's mount tree during setup.
 #[derive(Debug)]

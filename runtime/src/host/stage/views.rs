@@ -12,7 +12,7 @@ use super::super::root_dir::RootDir;
 use super::super::sys::mount::file_id;
 use super::super::sys::open::openat2;
 use crate::error::{During, Error, Result};
-use crate::plan::mounts::clean;
+use text::path::clean;
 
 /// The procfs and sysfs mounts that are still visible, in mount order.
 #[derive(Debug, Default)]

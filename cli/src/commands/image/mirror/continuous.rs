@@ -181,11 +181,7 @@ fn error(view: &MirrorView) -> String {
     const CHARS_MAX: usize = 60;
     let Some(state) = &view.state else { return String::new() };
     let reason = if state.error.is_empty() { state.report.reasons.first() } else { Some(&state.error) };
-    let reason = reason.map_or("", String::as_str);
-    if reason.chars().count() <= CHARS_MAX {
-        return reason.to_owned();
-    }
-    reason.chars().take(CHARS_MAX - 1).chain(['…']).collect()
+    text::words::shorten(reason.map_or("", String::as_str), CHARS_MAX)
 }
 
 fn now_ms() -> u64 {

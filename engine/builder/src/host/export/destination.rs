@@ -2,7 +2,7 @@
 
 use super::compression;
 use super::session::Session;
-use crate::error::{BuildError, with_causes};
+use crate::error::BuildError;
 use crate::host::source::Task;
 use crate::progress::Cancel;
 use crate::request::Output;
@@ -94,7 +94,7 @@ pub(super) fn registry(
     let choice = compression::choice(session.request);
     let pushed = task.block_on(async {
         let pushed = push_compressed(session.store, target, name, choice, &options, &task.transfers()).await;
-        pushed.map_err(|error| BuildError::Invalid { message: with_causes(&error), hint: error.hint() })
+        pushed.map_err(|error| BuildError::Invalid { message: text::error::chain(&error), hint: error.hint() })
     })?;
     task.line(&format!("pushed {}", name.with_digest(pushed.digest)));
     Ok(())

@@ -196,5 +196,5 @@ impl Documents<'_> {
 
 /// Wraps an error whose message needs no context, because the warning names the cache.
 fn plain(error: impl std::error::Error) -> BuildError {
-    BuildError::invalid(crate::error::with_causes(&error))
+    BuildError::invalid(text::error::chain(&error))
 }

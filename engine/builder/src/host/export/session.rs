@@ -1,6 +1,6 @@
 //! The surroundings that all exporters share, and their tasks in the progress output.
 
-use crate::error::{BuildError, Diagnostic, Location, with_causes};
+use crate::error::{BuildError, Diagnostic, Location};
 use crate::host::source::Task;
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
 use crate::request::{CacheLocation, Request};
@@ -72,7 +72,7 @@ impl Session<'_> {
 
     /// Reports a problem that does not stop the build.
     pub(super) fn warn(self, what: &str, cause: &dyn Error) {
-        let message = format!("{what}: {}", with_causes(cause));
+        let message = format!("{what}: {}", text::error::chain(cause));
         let diagnostic = Diagnostic { location: Location::default(), message, hint: None, rule: None };
         self.progress.event(Event::Warning { file: "", text: "", diagnostic: &diagnostic });
     }

@@ -14,7 +14,8 @@ use crate::host::now;
 use crate::ignore::Ignore;
 use crate::progress::Cancel;
 use std::sync::Arc;
-use text::wildcard::{Malformed, Pattern, components, has_wildcards};
+use text::path::components;
+use text::wildcard::{Malformed, Pattern, has_wildcards};
 
 /// The number of walks after which a context that keeps changing is an error.
 const ATTEMPTS_MAX: usize = 3;

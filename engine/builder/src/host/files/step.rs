@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use text::wildcard::components;
+use text::path::components;
 
 /// The largest `/etc/passwd` or `/etc/group` that is read.
 const ACCOUNTS_BYTES_MAX: u64 = 16 << 20;

@@ -1,7 +1,7 @@
 //! Finds base images in the store, in an OCI layout or at a registry.
 
 use super::transfer::Task;
-use crate::error::{BuildError, with_causes};
+use crate::error::BuildError;
 use crate::graph::BaseImage;
 use crate::host::locked;
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
@@ -216,7 +216,7 @@ fn invalid_name<E: std::fmt::Display>(text: &str) -> impl FnOnce(E) -> BuildErro
 }
 
 fn pull_error(error: PullError) -> BuildError {
-    BuildError::Invalid { message: with_causes(&error), hint: error.hint() }
+    BuildError::Invalid { message: text::error::chain(&error), hint: error.hint() }
 }
 
 fn split_layout(place: &str) -> (&Path, Option<&str>, Option<Digest>) {

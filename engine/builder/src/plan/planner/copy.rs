@@ -10,8 +10,8 @@ use crate::dockerfile::instruction;
 use crate::dockerfile::rules::Rule;
 use crate::graph::{Copy, CopySource, Git, Http, Op};
 use crate::request::Source;
-use image::change::absolute;
 use percent_encoding::percent_decode_str;
+use text::path::absolute;
 use url::Url;
 
 /// The characters that make a source a pattern.

@@ -135,7 +135,7 @@ impl Options {
     }
 
     fn source(&mut self) -> String {
-        image::change::absolute("/", &self.take("source").unwrap_or_default())
+        text::path::clean(&self.take("source").unwrap_or_default())
     }
 
     fn size(&mut self) -> Result<Option<u64>, Fault> {

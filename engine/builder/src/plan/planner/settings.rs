@@ -5,7 +5,8 @@ use crate::dockerfile::fault::{Fault, quoted};
 use crate::dockerfile::instruction::Setting;
 use crate::dockerfile::rules::Rule;
 use crate::graph::{Op, Workdir};
-use image::change::{Change, CommandLine, Ports, absolute};
+use image::change::{Change, CommandLine, Ports};
+use text::path::absolute;
 
 /// The memory of one entry of `ExposedPorts`. A range of 11 characters can have 65,535 of them.
 const PORT_BYTES: usize = 96;

@@ -27,6 +27,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use text::error::chain;
 
 /// Maximum number of symlinks followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
@@ -540,16 +541,6 @@ fn unpack(draft: &Path, input: impl Read) -> Result<(File, BTreeSet<u64>), Engin
     let mut extractor = Extractor::new(into, options);
     extractor.layer(&mut reader).map_err(|error| step()(io::Error::other(chain(&error))))?;
     Ok((folder, extractor.implied_inodes()))
-}
-
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(&format!(": {cause}"));
-        next = cause.source();
-    }
-    text
 }
 
 /// Makes a path absolute, preserving a trailing `/` or `/.`, which matters to `cp`.

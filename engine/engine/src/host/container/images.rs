@@ -299,14 +299,5 @@ pub(super) fn image_error(step: &str, error: StoreError) -> EngineError {
     // An image stored only for another platform counts as missing, since a pull may fetch the right
     // one.
     let missing = matches!(error, NoSuchImage { .. } | NoPlatform { .. } | OtherPlatform { .. });
-    let mut message = format!("{step}: {error}");
-    let mut next = std::error::Error::source(&error);
-    while let Some(cause) = next {
-        let text = cause.to_string();
-        if !message.contains(&text) {
-            message.push_str(&format!(": {text}"));
-        }
-        next = cause.source();
-    }
-    EngineError::Image { message, missing }
+    EngineError::Image { message: format!("{step}: {}", text::error::chain(&error)), missing }
 }

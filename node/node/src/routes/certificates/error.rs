@@ -41,7 +41,7 @@ pub(crate) enum CertificateError {
     TooMany { most: usize },
     #[error("failed to generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
-    #[error("the request to the ACME server failed: {}", with_causes(.0))]
+    #[error("the request to the ACME server failed: {}", text::error::chain(.0))]
     Acme(#[from] instant_acme::Error),
     /// The ACME server did not accept a challenge, or answered against the protocol.
     #[error("{0}")]
@@ -62,15 +62,4 @@ impl From<p2p::mesh::Error> for CertificateError {
     fn from(error: p2p::mesh::Error) -> Self {
         Self::Secret(error.into())
     }
-}
-
-/// Returns an error's message and those of its causes. An HTTP client's own message is too vague.
-fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    for cause in std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string) {
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text
 }

@@ -1,7 +1,7 @@
 //! The two halves of a `cp` between machines. One machine writes a tar archive. The other unpacks
 //! it into a staging directory and copies from there, by the rules of a local `cp`.
 
-use super::{CopyOptions, End, absolute, chain, copy};
+use super::{CopyOptions, End, absolute, copy};
 use crate::host::copy::{Merge, Owners, SAME};
 use crate::host::rootfs::Rootfs;
 use image::layer::extract::{Extractor, Options, Whiteouts};
@@ -13,6 +13,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use text::error::chain;
 
 /// A private directory that holds the unpacked archive of one `cp` source.
 #[derive(Debug)]

@@ -1,0 +1,44 @@
+//! Shortens text, and finds the word that a user probably meant.
+
+/// Cuts `text` to `chars_max` characters, of which the last is then `…`.
+pub fn shorten(text: &str, chars_max: usize) -> String {
+    if text.chars().count() <= chars_max {
+        return text.to_owned();
+    }
+    text.chars().take(chars_max.saturating_sub(1)).chain(['…']).collect()
+}
+
+/// Counts the edits that turn one word into the other, if there are at most `edits_max`. Case is
+/// ignored, and swapping two neighbouring letters is one edit.
+pub fn edits(one: &str, other: &str, edits_max: usize) -> Option<usize> {
+    if one.len().abs_diff(other.len()) > edits_max {
+        return None;
+    }
+    Some(strsim::osa_distance(&one.to_lowercase(), &other.to_lowercase())).filter(|edits| *edits <= edits_max)
+}
+
+/// Returns the candidate with the fewest [`edits`] from `word`, for a "did you mean" hint.
+pub fn closest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>, edits_max: usize) -> Option<&'a str> {
+    candidates
+        .into_iter()
+        .filter_map(|known| Some((edits(word, known, edits_max)?, known)))
+        .min()
+        .map(|(_, known)| known)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_cut_between_characters() {
+        assert_eq!(shorten("äöü", 3), "äöü");
+        assert_eq!(shorten("äöü", 2), "ä…");
+    }
+
+    #[test]
+    fn only_a_near_word_is_suggested() {
+        assert_eq!(closest("Prots", ["hosts", "ports"], 2), Some("ports"));
+        assert_eq!(closest("image", ["hosts", "ports"], 2), None);
+    }
+}
