@@ -57,6 +57,20 @@ impl Exposition {
         self.family(Kind::Summary, name, help).push(&format!("{name}_count"), labels.iter().copied(), count);
     }
 
+    /// Adds a histogram. Each bucket has its upper bound and its own count, not the cumulative one.
+    /// The last bound must be infinite.
+    pub fn add_histogram(&mut self, name: &str, help: &str, labels: &[(&str, &str)], buckets: &[(f64, u64)], sum: f64) {
+        let family = self.family(Kind::Histogram, name, help);
+        let mut total = 0.0;
+        for &(bound, count) in buckets {
+            total += count as f64;
+            let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
+            family.push(&format!("{name}_bucket"), labels.iter().copied().chain([("le", bound.as_str())]), total);
+        }
+        family.push(&format!("{name}_sum"), labels.iter().copied(), sum);
+        family.push(&format!("{name}_count"), labels.iter().copied(), total);
+    }
+
     /// Adds the metrics of another page. Each sample gets the labels `extra`, which replace its own
     /// labels of the same names.
     ///

@@ -1,8 +1,8 @@
 //! Writes statistics in Prometheus's text format, version 0.0.4.
 
-use super::{Counts, LATENCY_BOUNDS_US, RouteCounts, Stats, total};
-use std::fmt::{Display, Write as _};
+use super::{Counts, LATENCY_BOUNDS_US, Stats};
 use std::time::Duration;
+use text::prometheus::Exposition;
 
 /// A metric: its name without prefix, its help text, and the function that reads its value.
 type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
@@ -26,78 +26,45 @@ const OF_REQUESTS: &[Metric<Counts>] = &[
 /// Returns the metrics of the given proxies. Each sample has the label `node`.
 #[must_use]
 pub fn prometheus(proxies: &[Stats]) -> String {
-    let mut out = Text::default();
-    let (mut routes, mut states, mut backends, mut ejected) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    for (name, help, read) in OF_PROCESS {
-        let samples = proxies.iter().map(|stats| (label("node", &stats.node), read(stats)));
-        out.metric(&format!("edge_{name}"), help, samples);
-    }
+    let mut page = Exposition::default();
     for stats in proxies {
-        let of_route = |name: &str| format!("{},{}", label("node", &stats.node), label("route", name));
-        routes.push((of_route(""), &stats.unrouted));
+        let node = ("node", stats.node.as_str());
+        for (name, help, read) in OF_PROCESS {
+            page.add(&format!("shoal_edge_{name}"), help, &[node], read(stats) as f64);
+        }
+        add_requests(&mut page, "route", &[node], &stats.unrouted);
         for route in &stats.routes {
-            let labels = of_route(&route.name);
+            let labels = [node, ("route", &route.name)];
+            add_requests(&mut page, "route", &labels, &route.counts);
+            page.add("shoal_route_requests_queued", "Requests that wait for a backend.", &labels, route.queued as f64);
+            let help = "1 while the circuit breaker is open.";
+            page.add("shoal_route_circuit_open", help, &labels, route.circuit_open as f64);
             for backend in &route.backends {
-                let labels =
-                    format!("{labels},{},{}", label("backend", &backend.name), label("address", &backend.address));
-                ejected.push((labels.clone(), backend.ejected));
-                backends.push((labels, &backend.counts));
+                let labels = [node, ("route", &route.name), ("backend", &backend.name), ("address", &backend.address)];
+                add_requests(&mut page, "backend", &labels, &backend.counts);
+                let help = "1 while the proxy avoids the backend after failures.";
+                page.add("shoal_backend_ejected", help, &labels, backend.ejected as f64);
             }
-            states.push((labels.clone(), route));
-            routes.push((labels, &route.counts));
         }
     }
-    out.requests("route", &routes);
-    let of_states = |read: fn(&RouteCounts) -> u64| states.iter().map(move |(labels, route)| (labels, read(route)));
-    out.metric("route_requests_queued", "Requests that wait for a backend.", of_states(|route| route.queued));
-    out.metric("route_circuit_open", "1 while the circuit breaker is open.", of_states(|route| route.circuit_open));
-    out.requests("backend", &backends);
-    out.metric("backend_ejected", "1 while the proxy avoids the backend after failures.", ejected);
-    out.0
+    page.to_string()
 }
 
-#[derive(Default)]
-struct Text(String);
-
-impl Text {
-    /// Writes all metrics of [`Counts`]. Each row has its labels as text.
-    fn requests(&mut self, scope: &str, rows: &[(String, &Counts)]) {
-        let by_class = rows.iter().flat_map(|(labels, counts)| {
-            (1..).zip(counts.statuses).map(move |(class, count)| (format!("{labels},code=\"{class}xx\""), count))
-        });
-        self.metric(&format!("{scope}_requests_total"), "Finished requests by the class of their status.", by_class);
-        for (name, help, read) in OF_REQUESTS {
-            self.metric(&format!("{scope}_{name}"), help, rows.iter().map(|(labels, counts)| (labels, read(counts))));
-        }
-        let name = format!("{scope}_response_seconds");
-        self.head(&name, "Time from a request's header to its response's header.", "histogram");
-        for (labels, counts) in rows {
-            let bounds = LATENCY_BOUNDS_US.iter().map(|us| seconds(*us).to_string()).chain(["+Inf".to_owned()]);
-            for (last, bound) in bounds.enumerate() {
-                self.sample(&name, "_bucket", format_args!("{labels},le=\"{bound}\""), total(&counts.latency[..=last]));
-            }
-            self.sample(&name, "_sum", labels, seconds(counts.latency_sum_us));
-            self.sample(&name, "_count", labels, total(&counts.latency));
-        }
+fn add_requests(page: &mut Exposition, scope: &str, labels: &[(&str, &str)], counts: &Counts) {
+    for (class, count) in (1..).zip(counts.statuses) {
+        let code = format!("{class}xx");
+        let labels = [labels, &[("code", code.as_str())]].concat();
+        let help = "Finished requests by the class of their status.";
+        page.add(&format!("shoal_{scope}_requests_total"), help, &labels, count as f64);
     }
-
-    /// Writes a counter if the name ends with `_total`, and a gauge otherwise.
-    fn metric(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (impl Display, u64)>) {
-        self.head(name, help, if name.ends_with("_total") { "counter" } else { "gauge" });
-        samples.into_iter().for_each(|(labels, value)| self.sample(name, "", labels, value));
+    for (name, help, read) in OF_REQUESTS {
+        page.add(&format!("shoal_{scope}_{name}"), help, labels, read(counts) as f64);
     }
-
-    fn head(&mut self, name: &str, help: &str, kind: &str) {
-        let _ = writeln!(self.0, "# HELP shoal_{name} {help}\n# TYPE shoal_{name} {kind}");
-    }
-
-    fn sample(&mut self, name: &str, suffix: &str, labels: impl Display, value: impl Display) {
-        let _ = writeln!(self.0, "shoal_{name}{suffix}{{{labels}}} {value}");
-    }
-}
-
-fn label(name: &str, value: &str) -> String {
-    format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+    let bounds = LATENCY_BOUNDS_US.iter().copied().map(seconds).chain([f64::INFINITY]);
+    let buckets: Vec<_> = bounds.zip(counts.latency).collect();
+    let name = format!("shoal_{scope}_response_seconds");
+    let help = "Time from a request's header to its response's header.";
+    page.add_histogram(&name, help, labels, &buckets, seconds(counts.latency_sum_us));
 }
 
 fn seconds(microseconds: u64) -> f64 {
@@ -107,6 +74,7 @@ fn seconds(microseconds: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stats::RouteCounts;
 
     #[test]
     fn buckets_are_cumulative_and_labels_are_escaped() {
