@@ -17,6 +17,7 @@ pub mod random;
 pub mod readlink;
 pub mod seccomp;
 pub mod socket;
+pub mod sync;
 pub mod terminal;
 pub mod time;
 pub mod trace;

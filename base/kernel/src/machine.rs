@@ -1,4 +1,4 @@
-//! Detects which instruction sets the processor can run.
+//! Reads the host's name, its memory and the instruction sets that it can run.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 use std::path::Path;
@@ -24,4 +24,20 @@ pub fn runs_32_bit() -> bool {
         }
         _ => false,
     }
+}
+
+/// Returns the host name, which is empty if it is unknown.
+pub fn hostname() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}
+
+/// Returns the host's total memory in bytes, or 0 if it is unknown.
+pub fn memory_bytes() -> u64 {
+    meminfo_bytes(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default(), "MemTotal:")
+}
+
+/// Returns the bytes of the line of `/proc/meminfo` that starts with `label`, or else 0.
+pub fn meminfo_bytes(meminfo: &str, label: &str) -> u64 {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(label)).unwrap_or_default();
+    line.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap_or(0).saturating_mul(1024)
 }

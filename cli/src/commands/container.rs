@@ -110,23 +110,12 @@ pub(crate) fn each_at_once(
     act: impl Fn(&str) -> Result<Option<String>, EngineError> + Sync,
 ) -> Result<ExitCode, Error> {
     let mut failed = false;
-    let next = std::sync::atomic::AtomicUsize::new(0);
     let (done, results) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
-        for _ in 0..names.len().min(AT_ONCE_MAX) {
-            let (done, next, act) = (done.clone(), &next, &act);
-            scope.spawn(move || {
-                while let Some((at, name)) = {
-                    let at = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-                    names.get(at).map(|name| (at, name))
-                } {
-                    // Ignore a send error: the receiver is dropped only when the command is already
-                    // exiting.
-                    done.send((at, act(name))).ok();
-                }
-            });
-        }
-        drop(done);
+        let act = &act;
+        // Sending fails only when the command is already exiting.
+        let work = move |at: usize| drop(done.send((at, act(&names[at]))));
+        scope.spawn(move || kernel::parallel::for_each(0..names.len(), AT_ONCE_MAX, work));
         let (mut waiting, mut printed) = (std::collections::BTreeMap::new(), 0);
         for (at, result) in results {
             waiting.insert(at, result);
