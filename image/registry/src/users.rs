@@ -4,7 +4,8 @@
 //! are briefly cached as salted hashes. Passwords are never stored.
 
 use super::error::{Code, Refusal};
-use base64::Engine as _;
+use access::authorization::basic;
+use access::password::Hash;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -44,17 +45,17 @@ impl Failures {
 #[derive(Debug)]
 pub struct Users {
     path: PathBuf,
-    salt: [u64; 2],
+    salt: String,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     modified: Option<SystemTime>,
-    hashes: HashMap<String, String>,
-    /// A dummy bcrypt hash that passwords of unknown users are checked against, so that response
-    /// times do not reveal which users exist. It uses the highest cost in the `htpasswd` file.
-    nobody: String,
+    hashes: HashMap<String, Hash>,
+    /// The costliest hash of the file. Passwords of unknown users are checked against it and then
+    /// refused, so that response times do not reveal which users exist.
+    decoy: Option<Hash>,
     failures: HashMap<(String, String), Failures>,
     accepted: HashMap<oci::digest::Digest, Instant>,
 }
@@ -62,7 +63,7 @@ struct State {
 impl Users {
     /// Loads users from the `htpasswd` file at `path`.
     pub fn open(path: &Path) -> std::io::Result<Self> {
-        let salt = [image::remote::transport::random(), image::remote::transport::random()];
+        let salt = access::token::secret();
         let users = Self { path: path.to_owned(), salt, state: Mutex::default() };
         users.reload()?;
         Ok(users)
@@ -71,7 +72,7 @@ impl Users {
     /// Looks up an `Authorization` header in the cache of recently accepted credentials. Returns
     /// the user name, or `None` if the password still has to be verified with bcrypt.
     pub fn known(&self, authorization: Option<&str>) -> Result<Option<String>, Refusal> {
-        let Some((user, password)) = authorization.and_then(decode) else {
+        let Some((user, password)) = authorization.and_then(basic) else {
             return Err(challenge("credentials are needed"));
         };
         self.reload()?;
@@ -88,11 +89,11 @@ impl Users {
         if let Some(user) = self.known(authorization)? {
             return Ok(user);
         }
-        let Some((user, password)) = authorization.and_then(decode) else {
+        let Some((user, password)) = authorization.and_then(basic) else {
             return Err(challenge("credentials are needed"));
         };
         let guess = (client.to_owned(), user.clone());
-        let (hash, nobody) = {
+        let (hash, decoy) = {
             let state = self.state();
             let wait = state.failures.get(&guess).map_or(Duration::ZERO, Failures::wait);
             if !wait.is_zero() {
@@ -100,10 +101,10 @@ impl Users {
                 let message = format!("too many wrong passwords: try again in {seconds} s");
                 return Err(Refusal::new(Code::TooManyRequests, message).header(http::header::RETRY_AFTER, seconds));
             }
-            (state.hashes.get(&user).cloned(), state.nobody.clone())
+            (state.hashes.get(&user).cloned(), state.decoy.clone())
         };
         // Run bcrypt for unknown users too, so that timing does not reveal which users exist.
-        let right = bcrypt::verify(&password, hash.as_deref().unwrap_or(&nobody)).unwrap_or(false);
+        let right = hash.as_ref().or(decoy.as_ref()).is_some_and(|hash| hash.verify(password.as_bytes()));
         let mut state = self.state();
         if !right || hash.is_none() {
             if state.failures.len() >= FAILURES_MAX {
@@ -133,8 +134,7 @@ impl Users {
     }
 
     fn key(&self, user: &str, password: &str) -> oci::digest::Digest {
-        let [a, b] = self.salt;
-        oci::digest::Digest::sha256(format!("{a:x}:{b:x}:{}:{user}:{password}", user.len()).as_bytes())
+        oci::digest::Digest::sha256(format!("{}:{}:{user}:{password}", self.salt, user.len()).as_bytes())
     }
 
     fn reload(&self) -> std::io::Result<()> {
@@ -159,14 +159,13 @@ impl Users {
             if !["$2a$", "$2b$", "$2x$", "$2y$"].iter().any(|kind| hash.starts_with(kind)) {
                 return Err(invalid(format!("{at}: only bcrypt hashes are accepted (htpasswd -B)")));
             }
-            hashes.insert(user.to_owned(), hash.to_owned());
+            // A damaged hash locks out its own user only.
+            hashes.remove(user);
+            hashes.extend(Hash::parse(hash).map(|hash| (user.to_owned(), hash)));
         }
-        // The cost factor of a bcrypt hash is the two digits at offset 4, such as 12 in `$2y$12$…`.
-        let cost = |hash: &String| hash.get(4..6).and_then(|digits| digits.parse::<u32>().ok());
-        let cost = hashes.values().filter_map(cost).max().unwrap_or(bcrypt::DEFAULT_COST).clamp(4, 31);
-        let nobody = format!("$2b${cost:02}$abcdefghijklmnopqrstuuPBFUoLwAdOYSWSyMmFrwQoqAEyz0HaS");
+        let decoy = hashes.values().max_by_key(|hash| hash.bcrypt_cost()).cloned();
         let failures = std::mem::take(&mut state.failures);
-        *state = State { modified, hashes, nobody, failures, accepted: HashMap::new() };
+        *state = State { modified, hashes, decoy, failures, accepted: HashMap::new() };
         Ok(())
     }
 }
@@ -176,20 +175,10 @@ fn challenge(message: &str) -> Refusal {
         .header(http::header::WWW_AUTHENTICATE, "Basic realm=\"shoal registry\", charset=\"UTF-8\"")
 }
 
-fn decode(authorization: &str) -> Option<(String, String)> {
-    let (scheme, value) = authorization.trim().split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("basic") {
-        return None;
-    }
-    let bytes = base64::engine::general_purpose::STANDARD.decode(value.trim()).ok()?;
-    let pair = String::from_utf8(bytes).ok()?;
-    let (user, password) = pair.split_once(':')?;
-    Some((user.to_owned(), password.to_owned()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base64::Engine as _;
 
     #[test]
     fn only_valid_credentials_are_accepted_and_the_file_is_reloaded() {
@@ -216,7 +205,7 @@ mod tests {
         let path = folder.path().join("htpasswd");
         std::fs::write(&path, format!("me:{}\n", bcrypt::hash("secret", 5).unwrap())).unwrap();
         let users = Users::open(&path).unwrap();
-        assert!(users.state().nobody.starts_with("$2b$05$"), "the dummy hash uses the file's cost");
+        assert_eq!(users.state().decoy.as_ref().and_then(Hash::bcrypt_cost), Some(5), "the decoy has the file's cost");
         let header = |pair: &str| format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair));
         let ask = |client: &str, pair: &str| users.check(Some(&header(pair)), client).map_err(|refusal| refusal.code);
         for _ in 0..FREE_FAILURES {

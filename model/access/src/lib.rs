@@ -1,5 +1,6 @@
 //! Roles, principals, tokens and password hashes.
 
+pub mod authorization;
 pub mod password;
 mod role;
 pub mod token;

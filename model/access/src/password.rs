@@ -7,11 +7,12 @@ use subtle::ConstantTimeEq;
 
 const APR1: &str = "$apr1$";
 
+/// A password hash in one of the formats of htpasswd.
 #[derive(Clone)]
 pub enum Hash {
-    Bcrypt(String),
+    Bcrypt { cost: u8, text: String },
     Apr1 { salt: String, digest: String },
-    Sha1(Vec<u8>),
+    Sha1(String),
 }
 
 impl std::fmt::Debug for Hash {
@@ -21,27 +22,42 @@ impl std::fmt::Debug for Hash {
 }
 
 impl Hash {
+    /// Parses the part of an htpasswd line after the colon.
     pub fn parse(text: &str) -> Option<Self> {
-        if let Some(digest) = text.strip_prefix("{SHA}") {
-            return BASE64_STANDARD.decode(digest).ok().map(Self::Sha1);
+        match text.split('$').collect::<Vec<_>>()[..] {
+            ["", "2a" | "2b" | "2x" | "2y", cost, digest]
+                if is_encoded(cost, 2, "") && is_encoded(digest, 53, "./") =>
+            {
+                let cost = cost.parse().ok().filter(|cost| (4..=31).contains(cost))?;
+                Some(Self::Bcrypt { cost, text: text.to_owned() })
+            }
+            ["", "apr1", salt, digest] if salt.len() <= 8 && is_encoded(digest, 22, "./") => {
+                Some(Self::Apr1 { salt: salt.to_owned(), digest: digest.to_owned() })
+            }
+            _ => Some(Self::Sha1(text.strip_prefix("{SHA}").filter(|digest| is_encoded(digest, 28, "+/="))?.into())),
         }
-        if let Some(rest) = text.strip_prefix(APR1) {
-            let (salt, digest) = rest.split_once('$')?;
-            return Some(Self::Apr1 { salt: salt.to_owned(), digest: digest.to_owned() });
-        }
-        text.parse::<bcrypt::HashParts>().ok().map(|_| Self::Bcrypt(text.to_owned()))
+    }
+
+    /// Returns the cost factor if this is a bcrypt hash. Each step doubles the time to verify.
+    pub fn bcrypt_cost(&self) -> Option<u8> {
+        if let Self::Bcrypt { cost, .. } = self { Some(*cost) } else { None }
     }
 
     /// Returns true if `password` has this hash. With bcrypt, this can take seconds.
     pub fn verify(&self, password: &[u8]) -> bool {
         match self {
-            Self::Bcrypt(hash) => bcrypt::verify(password, hash).unwrap_or(false),
+            Self::Bcrypt { text, .. } => bcrypt::verify(password, text).unwrap_or(false),
             Self::Apr1 { salt, digest } => apr1(password, salt.as_bytes()).ct_eq(digest.as_bytes()).into(),
             Self::Sha1(digest) => {
-                ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, password).as_ref().ct_eq(digest).into()
+                let found = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, password);
+                BASE64_STANDARD.encode(found).as_bytes().ct_eq(digest.as_bytes()).into()
             }
         }
     }
+}
+
+fn is_encoded(text: &str, length: usize, signs: &str) -> bool {
+    text.len() == length && text.chars().all(|next| next.is_ascii_alphanumeric() || signs.contains(next))
 }
 
 /// Computes the encoded digest of Apache's variant of the MD5-based crypt(3).

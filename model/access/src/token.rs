@@ -3,6 +3,13 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
+/// The prefix of every API token.
+const PREFIX: &str = "shoalapi1";
+/// Length of an API token's public id, in hex digits.
+pub const ID_DIGITS: usize = 16;
+/// Length of an API token's secret, in hex digits.
+const SECRET_DIGITS: usize = 32;
+
 /// Returns 192 random bits as text that needs no escaping in a URL, a cookie or HTML.
 #[must_use]
 pub fn secret() -> String {
@@ -18,5 +25,82 @@ impl Verifier {
     #[must_use]
     pub fn of(secret: &str) -> Self {
         Self(blake3::hash(secret.as_bytes()))
+    }
+}
+
+/// A token for the API: a public id, followed by a secret.
+pub struct ApiToken(String);
+
+impl ApiToken {
+    /// Creates a random token.
+    pub fn generate() -> Self {
+        Self(format!("{:0ID_DIGITS$x}{:0SECRET_DIGITS$x}", rand::random::<u64>(), rand::random::<u128>()))
+    }
+
+    /// Parses the text that [`expose`](Self::expose) returns.
+    pub fn parse(text: &str) -> Option<Self> {
+        let digits = text.strip_prefix(PREFIX)?;
+        let is_hex = digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        (is_hex && digits.len() == ID_DIGITS + SECRET_DIGITS).then(|| Self(digits.to_owned()))
+    }
+
+    /// Returns the public id.
+    pub fn id(&self) -> &str {
+        &self.0[..ID_DIGITS]
+    }
+
+    /// Returns the whole token, including its secret.
+    pub fn expose(&self) -> String {
+        format!("{PREFIX}{}", self.0)
+    }
+
+    /// Returns the hash that a server stores instead of the secret, as hex.
+    pub fn verifier(&self) -> String {
+        self.hash().to_string()
+    }
+
+    /// Compares the token with a stored [`verifier`](Self::verifier) in constant time.
+    pub fn matches(&self, verifier: &str) -> bool {
+        blake3::Hash::from_hex(verifier).is_ok_and(|stored| stored == self.hash())
+    }
+
+    fn hash(&self) -> blake3::Hash {
+        let (id, secret) = self.0.split_at(ID_DIGITS);
+        blake3::derive_key("shoal 2026 api token verifier", format!("{id} {secret}").as_bytes()).into()
+    }
+}
+
+impl std::fmt::Debug for ApiToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ApiToken({})", self.id())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_matches_only_its_own_verifier() {
+        let token = ApiToken::generate();
+        assert!(ApiToken::parse(&token.expose()).unwrap().matches(&token.verifier()));
+        let guess = ApiToken::parse(&format!("{PREFIX}{}{}", token.id(), "0".repeat(32))).unwrap();
+        assert!(!guess.matches(&token.verifier()) && !token.matches(""));
+    }
+
+    #[test]
+    fn the_stored_verifier_never_changes() {
+        let token = ApiToken::parse("shoalapi10123456789abcdef00112233445566778899aabbccddeeff").unwrap();
+        let input = b"0123456789abcdef 00112233445566778899aabbccddeeff";
+        let expected = blake3::derive_key("shoal 2026 api token verifier", input);
+        assert_eq!(token.verifier(), expected.map(|byte| format!("{byte:02x}")).concat());
+    }
+
+    #[test]
+    fn malformed_tokens_are_refused() {
+        for digits in [String::new(), "a".repeat(47), "a".repeat(49), "A".repeat(48), "é".repeat(24)] {
+            assert!(ApiToken::parse(&format!("{PREFIX}{digits}")).is_none(), "{digits}");
+        }
+        assert!(ApiToken::parse(&"a".repeat(48)).is_none());
     }
 }

@@ -222,7 +222,7 @@ fn basic_auth(BasicAuth { users, realm, remove_header: _, header_field }: &Basic
     for user in users {
         let (name, hash) = user.split_once(':').ok_or("a user of basic authentication is not NAME:HASH")?;
         header_value(name)?;
-        if !is_password_hash(hash) {
+        if access::password::Hash::parse(hash).is_none_or(|hash| hash.bcrypt_cost() > Some(BCRYPT_COST_MAX)) {
             return Err(format!(
                 "the password of \"{name}\" is no bcrypt (cost 4 to {BCRYPT_COST_MAX}), apr1 or SHA-1 hash; \
                  create one with `htpasswd -nB`, and write each $ as $$ in a compose file"
@@ -231,20 +231,6 @@ fn basic_auth(BasicAuth { users, realm, remove_header: _, header_field }: &Basic
     }
     realm.as_deref().map_or(Ok(()), header_value)?;
     header_field.as_deref().map_or(Ok(()), header_name)
-}
-
-fn is_password_hash(hash: &str) -> bool {
-    let encoded = |text: &str, length, signs: &str| {
-        text.len() == length && text.chars().all(|next| next.is_ascii_alphanumeric() || signs.contains(next))
-    };
-    match hash.split('$').collect::<Vec<_>>()[..] {
-        ["", "2a" | "2b" | "2x" | "2y", cost, digest] => {
-            let is_affordable = cost.parse().is_ok_and(|cost: u8| (4..=BCRYPT_COST_MAX).contains(&cost));
-            cost.len() == 2 && is_affordable && encoded(digest, 53, "./")
-        }
-        ["", "apr1", salt, digest] => salt.len() <= 8 && encoded(digest, 22, "./"),
-        _ => hash.strip_prefix("{SHA}").is_some_and(|digest| encoded(digest, 28, "+/=")),
-    }
 }
 
 fn forward_auth(auth: &ForwardAuth) -> Checked {

@@ -2,8 +2,6 @@
 
 use super::context::{self, Invalid, Refusal};
 use access::password::Hash;
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use ring::hmac;
@@ -114,13 +112,9 @@ impl User {
 /// Returns the name and password. Two `Authorization` headers count as none, because the backend
 /// might believe the one that was not checked.
 fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
-    let (scheme, encoded) = context::text(headers, AUTHORIZATION).split_once(' ')?;
-    let is_single = headers.get_all(AUTHORIZATION).iter().count() == 1;
-    if !is_single || !scheme.eq_ignore_ascii_case("basic") || encoded.len() > CREDENTIALS_BYTES_MAX {
+    let header = context::text(headers, AUTHORIZATION);
+    if headers.get_all(AUTHORIZATION).iter().count() != 1 || header.len() > "Basic ".len() + CREDENTIALS_BYTES_MAX {
         return None;
     }
-    let mut name = BASE64_STANDARD.decode(encoded.trim()).ok()?;
-    let password = name.split_off(memchr::memchr(b':', &name)? + 1);
-    name.pop();
-    Some((name, password))
+    access::authorization::basic_bytes(header)
 }
