@@ -2,8 +2,10 @@
 
 use http::StatusCode;
 
-/// An error code from the specification or from docker's registry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// An error code from the specification or from docker's registry. The `ErrorResponse` of
+/// `oci-spec` cannot hold docker's `TAG_INVALID` and `UNKNOWN`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum Code {
     /// The blob is unknown to this repository.
     BlobUnknown,
@@ -34,35 +36,13 @@ pub enum Code {
     /// The operation is not supported.
     Unsupported,
     /// A rate or concurrency limit was exceeded.
+    #[serde(rename = "TOOMANYREQUESTS")]
     TooManyRequests,
     /// An internal server error.
     Unknown,
 }
 
 impl Code {
-    /// Returns the code's name in the JSON body, such as `BLOB_UNKNOWN`.
-    #[must_use]
-    pub fn text(self) -> &'static str {
-        match self {
-            Self::BlobUnknown => "BLOB_UNKNOWN",
-            Self::BlobUploadInvalid => "BLOB_UPLOAD_INVALID",
-            Self::BlobUploadUnknown => "BLOB_UPLOAD_UNKNOWN",
-            Self::DigestInvalid => "DIGEST_INVALID",
-            Self::ManifestBlobUnknown => "MANIFEST_BLOB_UNKNOWN",
-            Self::ManifestInvalid => "MANIFEST_INVALID",
-            Self::ManifestUnknown => "MANIFEST_UNKNOWN",
-            Self::NameInvalid => "NAME_INVALID",
-            Self::NameUnknown => "NAME_UNKNOWN",
-            Self::TagInvalid => "TAG_INVALID",
-            Self::SizeInvalid => "SIZE_INVALID",
-            Self::Unauthorized => "UNAUTHORIZED",
-            Self::Denied => "DENIED",
-            Self::Unsupported => "UNSUPPORTED",
-            Self::TooManyRequests => "TOOMANYREQUESTS",
-            Self::Unknown => "UNKNOWN",
-        }
-    }
-
     fn status(self) -> StatusCode {
         match self {
             Self::BlobUnknown
@@ -117,7 +97,7 @@ impl Refusal {
     /// Returns the JSON response body.
     #[must_use]
     pub fn body(&self) -> Vec<u8> {
-        let one = serde_json::json!({"code": self.code.text(), "message": self.message, "detail": null});
+        let one = serde_json::json!({"code": self.code, "message": self.message, "detail": null});
         serde_json::json!({ "errors": [one] }).to_string().into_bytes()
     }
 }
@@ -125,8 +105,7 @@ impl Refusal {
 impl From<std::io::Error> for Refusal {
     fn from(error: std::io::Error) -> Self {
         // I/O errors may contain host paths, so send only the error kind to the client.
-        let full = error.kind() == std::io::ErrorKind::StorageFull || error.kind() == std::io::ErrorKind::QuotaExceeded;
-        if full {
+        if kernel::file::is_full(&error) {
             let refusal = Self::new(Code::Unknown, "the registry's disk is full");
             return Self { cause: Some(error.to_string()), ..refusal.status(StatusCode::INSUFFICIENT_STORAGE) };
         }

@@ -88,7 +88,8 @@ fn resource(path: &str) -> Result<Route, Refusal> {
     if path.len() > PATH_MAX {
         return Err(Refusal::new(Code::NameInvalid, "the path is too long"));
     }
-    let decoded = percent_decode(path).ok_or_else(|| Refusal::new(Code::NameInvalid, "the path is not UTF-8"))?;
+    let decoded = percent_encoding::percent_decode_str(path).decode_utf8();
+    let decoded = decoded.map_err(|_| Refusal::new(Code::NameInvalid, "the path is not UTF-8"))?;
     if decoded == "/v2" || decoded == "/v2/" {
         return Ok(Route::Base);
     }
@@ -226,26 +227,6 @@ pub fn chunk_range(text: &str) -> Option<(u64, u64)> {
     }
     let (first, last) = (first.parse().ok()?, last.parse::<u64>().ok()?);
     (first <= last && last < u64::MAX).then_some((first, last))
-}
-
-fn percent_decode(text: &str) -> Option<String> {
-    if !text.contains('%') {
-        return Some(text.to_owned());
-    }
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        if bytes[at] == b'%' {
-            let hex = bytes.get(at + 1..at + 3).and_then(|pair| std::str::from_utf8(pair).ok())?;
-            out.push(u8::from_str_radix(hex, 16).ok()?);
-            at += 3;
-        } else {
-            out.push(bytes[at]);
-            at += 1;
-        }
-    }
-    String::from_utf8(out).ok()
 }
 
 #[cfg(test)]

@@ -39,6 +39,9 @@ impl Answer {
         assert_eq!(self.status.as_u16(), status, "{:?}", self.body);
         assert_eq!(self.header("content-type"), "application/json");
         assert_eq!(self.json()["errors"][0]["code"], code);
+        if !["TAG_INVALID", "UNKNOWN"].contains(&code) {
+            serde_json::from_slice::<oci_spec::distribution::ErrorResponse>(&self.body).unwrap();
+        }
         assert!(self.json()["errors"][0]["message"].as_str().is_some_and(|text| !text.is_empty()));
     }
 

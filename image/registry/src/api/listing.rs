@@ -7,6 +7,7 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use oci::digest::Digest;
 use oci::manifest::media;
+use oci_spec::distribution::{RepositoryListBuilder, TagListBuilder};
 
 /// Default and maximum number of names per page.
 const PAGE_MAX: usize = 1000;
@@ -16,7 +17,8 @@ const REFERRERS_BYTES_MAX: usize = 4 << 20;
 impl Registry {
     pub(super) fn catalog(&self, query: &[(String, String)]) -> Reply {
         let (page, next) = page(self.storage.repositories()?, query, "/v2/_catalog")?;
-        Ok(with_link(json(StatusCode::OK, document(&serde_json::json!({ "repositories": page }))), next))
+        let list = RepositoryListBuilder::default().repositories(page).build().expect("every field is set");
+        Ok(with_link(json(StatusCode::OK, document(&list)), next))
     }
 
     pub(super) fn tags(&self, repository: &str, query: &[(String, String)]) -> Reply {
@@ -24,7 +26,8 @@ impl Registry {
             return Err(Refusal::new(Code::NameUnknown, "no such repository"));
         }
         let (page, next) = page(self.storage.tags(repository)?, query, &format!("/v2/{repository}/tags/list"))?;
-        Ok(with_link(json(StatusCode::OK, document(&serde_json::json!({ "name": repository, "tags": page }))), next))
+        let list = TagListBuilder::default().name(repository).tags(page).build().expect("every field is set");
+        Ok(with_link(json(StatusCode::OK, document(&list)), next))
     }
 
     pub(super) fn referrers(&self, repository: &str, subject: &Digest, query: &[(String, String)]) -> Reply {
@@ -41,7 +44,7 @@ impl Registry {
         // spec requires pagination when the list is too large for one manifest.
         let mut bytes = 0;
         let fits = all.iter().take_while(|descriptor| {
-            bytes += document(&serde_json::json!(descriptor)).len() + 1;
+            bytes += document(descriptor).len() + 1;
             bytes < REFERRERS_BYTES_MAX
         });
         let count = fits.count().max(1).min(all.len());
@@ -78,7 +81,7 @@ fn page(
     query: &[(String, String)],
     path: &str,
 ) -> Result<(Vec<String>, Option<String>), Refusal> {
-    let asked = match value(query, "n") {
+    let limit = match value(query, "n") {
         Some(text) => {
             let refusal = || Refusal::new(Code::Unsupported, "n must be a number");
             text.parse::<usize>().map_err(|_| refusal().status(StatusCode::BAD_REQUEST))?
@@ -89,7 +92,7 @@ fn page(
         all.retain(|name| lexical(name) > lexical(last));
     }
     all.sort_by(|one, other| lexical(one).cmp(&lexical(other)));
-    let count = asked.min(PAGE_MAX);
+    let count = limit.min(PAGE_MAX);
     let next = (count > 0 && count < all.len()).then(|| {
         let mut next = url::form_urlencoded::Serializer::new(String::new());
         next.append_pair("n", &count.to_string()).append_pair("last", &all[count - 1]);

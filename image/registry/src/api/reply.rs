@@ -60,8 +60,8 @@ pub(super) fn with_link(mut answer: Answer, next: Option<String>) -> Answer {
     answer
 }
 
-pub(super) fn document(value: &serde_json::Value) -> Vec<u8> {
-    value.to_string().into_bytes()
+pub(super) fn document(value: &impl serde::Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("a document has only string keys")
 }
 
 pub(super) fn full(bytes: Bytes) -> UnsyncBoxBody<Bytes, io::Error> {
