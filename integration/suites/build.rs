@@ -9,6 +9,7 @@ mod export;
 mod hostile;
 mod language;
 mod mesh;
+mod oci_spec;
 mod project;
 mod run;
 mod running;

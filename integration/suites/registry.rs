@@ -5,6 +5,7 @@
 mod archives;
 mod clients;
 mod faults;
+mod oci_client;
 mod place;
 mod proxy;
 mod related;
