@@ -16,7 +16,7 @@ pub use report::Report;
 use crate::Host;
 use engine::EngineError;
 use files::Files;
-use std::sync::PoisonError;
+use kernel::sync::locked;
 use std::time::Instant;
 use text::prometheus::Exposition;
 
@@ -70,7 +70,7 @@ impl Host {
         let (containers, _damaged) = self.engine().all()?;
         cadvisor::machine(&files, &mounts, &mut page);
         cadvisor::containers(self.engine(), &files, &containers, &mut page);
-        let mut actions = self.actions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut actions = locked(&self.actions);
         daemon::add(&files, &containers, actions.update(self.engine().roots(), &containers), &mut page);
         drop(actions);
         report::add_all(self.engine().roots(), &mut page);

@@ -160,12 +160,7 @@ impl Folder {
     pub fn forget(&self) -> Result<(), Error> {
         for name in ["cluster.json", "table.redb", "table.redb.damaged", "identity.key"] {
             let path = self.dir.join(name);
-            match std::fs::remove_file(&path) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(failed("remove", &path, error));
-                }
-                _ => {}
-            }
+            kernel::file::remove(&path).map_err(|error| failed("remove", &path, error))?;
         }
         sync_folder(&self.dir).map_err(|error| failed("sync", &self.dir, error))
     }

@@ -16,7 +16,6 @@ pub mod images;
 pub mod init;
 pub mod log;
 #[cfg(feature = "client")]
-pub mod memory;
 pub mod monitor;
 #[cfg(feature = "client")]
 pub(crate) mod nss;

@@ -12,6 +12,7 @@ use crate::remote::transport::{Identity, Limits, next_chunk, random};
 use crate::remote::{self, Settings};
 use crate::store::{Claim, ImageRecord, Partial, Store, StoreError};
 use futures::StreamExt as _;
+use kernel::sync::locked;
 use oci::config::ImageConfig;
 use oci::descriptor::Descriptor;
 use oci::digest::Digest;
@@ -461,7 +462,7 @@ impl Download<'_> {
         let missing = self.partial.missing();
         let parallel = missing.iter().map(|gap| gap.end - gap.start).sum::<u64>() >= PARALLEL_FROM;
         let queue = Mutex::new(fetch::cut(&missing, if parallel { fetch::RANGE_BYTES } else { u64::MAX }));
-        let take = || queue.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next();
+        let take = || locked(&queue).next();
         let worker = || async {
             while let Some(piece) = take() {
                 self.piece(piece).await?;

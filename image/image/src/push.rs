@@ -12,6 +12,7 @@ use crate::remote::client::{Repository, Uploaded, Watch, as_referrer};
 use crate::store::sending::Sending;
 use crate::store::{Store, StoreError};
 use futures::StreamExt as _;
+use kernel::sync::locked;
 use oci::descriptor::Descriptor;
 use oci::digest::Digest;
 use oci::manifest::{Manifest, media};
@@ -212,7 +213,7 @@ impl Watch for Watcher<'_> {
     }
 
     fn moves_to(&self, place: &str) {
-        if let Some(sending) = &mut *self.sending.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(sending) = &mut *locked(&self.sending) {
             // Save the upload URL so that an interrupted push can resume. Ignore errors such as a
             // full disk, because the upload itself does not depend on it.
             let _ = sending.moved(place);

@@ -24,6 +24,7 @@ pub(crate) mod leftovers;
 use crate::source::Blobs;
 use crate::store::StoreError;
 use crate::store::layout::same_file;
+use kernel::file::absent;
 use kernel::file::{self, Durable, sync_folder};
 use oci::descriptor::Descriptor;
 use oci::digest::{Algorithm, Digest};
@@ -436,11 +437,7 @@ fn walk(folder: &Path, name: &str, depth: usize, found: &mut BTreeSet<String>) -
     if depth > DEPTH_MAX {
         return Ok(());
     }
-    let entries = match fs::read_dir(folder) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
+    let Some(entries) = absent(fs::read_dir(folder))? else { return Ok(()) };
     for entry in entries {
         let entry = entry?;
         let Ok(part) = entry.file_name().into_string() else { continue };

@@ -46,12 +46,13 @@ pub use partial::{Claim, Partial};
 pub use usage::bytes_below;
 
 use crate::sys;
+use kernel::sync::locked;
 use lease::Lease;
 use oci::Digest;
 use oci::manifest::Manifest;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// A handle to an image store.
@@ -164,7 +165,7 @@ impl Store {
         if self.used.contains(digest) {
             return Ok(());
         }
-        let mut lease = self.lease.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lease = locked(&self.lease);
         if lease.is_none() {
             *lease = Some(Lease::start(&self.inner)?);
         }
@@ -177,7 +178,7 @@ impl Store {
     /// Protects `digest` from garbage collection for at least ten minutes while the store is open.
     /// Servers need this because a blob and its manifest arrive in separate requests.
     pub fn hold_recent(&self, digest: &Digest) -> Result<(), StoreError> {
-        let mut recent = self.inner.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = locked(&self.inner.recent);
         match &recent.now {
             Some((since, lease)) if since.elapsed() < RECENT_PERIOD => return lease.hold(&self.inner, digest),
             _ => {}

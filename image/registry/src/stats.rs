@@ -2,9 +2,10 @@
 
 use super::route::{self, Route};
 use http::{Method, StatusCode};
+use kernel::sync::locked;
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// The counters of one registry since its start.
@@ -37,7 +38,7 @@ pub struct Requests {
 impl Stats {
     /// Returns the totals of the answered requests.
     pub fn requests(&self) -> BTreeMap<RequestKind, Requests> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        locked(&self.requests).clone()
     }
 
     /// Returns the number of bytes that clients have sent, including headers.
@@ -63,7 +64,7 @@ impl Stats {
         };
         let known = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"];
         let method = known.into_iter().find(|known| *known == method.as_str()).unwrap_or("other");
-        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = locked(&self.requests);
         let total = requests.entry(RequestKind { resource, method, status: status.as_u16() }).or_default();
         total.count += 1;
         total.time += time;

@@ -8,13 +8,15 @@
 use super::error::{Code, Refusal};
 use image::remote::transport::random;
 use image::repositories::Storage;
+use kernel::file::absent;
+use kernel::sync::locked;
 use oci::digest::{Algorithm, Digest, Hasher};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Maximum number of unfinished uploads on disk, enough for a thousand pushes of four layers.
@@ -205,11 +207,7 @@ impl Uploads {
             return Err(unknown());
         }
         let folder = storage.uploads().join(id);
-        let owner = match fs::read_to_string(folder.join("repository")) {
-            Ok(owner) => owner,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(unknown()),
-            Err(error) => return Err(error.into()),
-        };
+        let Some(owner) = absent(fs::read_to_string(folder.join("repository")))? else { return Err(unknown()) };
         if owner != repository {
             return Err(unknown());
         }
@@ -218,10 +216,8 @@ impl Uploads {
             *touched = Instant::now();
             return Ok(Arc::clone(upload));
         }
-        let mut file = match File::options().read(true).write(true).open(folder.join("data")) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(unknown()),
-            Err(error) => return Err(error.into()),
+        let Some(mut file) = absent(File::options().read(true).write(true).open(folder.join("data")))? else {
+            return Err(unknown());
         };
         if file.try_lock().is_err() {
             return Err(Refusal::new(Code::TooManyRequests, "another server is busy with this upload"));
@@ -244,7 +240,7 @@ impl Uploads {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 

@@ -6,6 +6,7 @@
 use super::error::{Code, Refusal};
 use access::authorization::basic;
 use access::password::Hash;
+use kernel::sync::locked;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -130,7 +131,7 @@ impl Users {
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        locked(&self.state)
     }
 
     fn key(&self, user: &str, password: &str) -> oci::digest::Digest {
@@ -140,7 +141,7 @@ impl Users {
     fn reload(&self) -> std::io::Result<()> {
         let metadata = std::fs::metadata(&self.path)?;
         let modified = metadata.modified().ok();
-        let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut state = locked(&self.state);
         if state.modified.is_some() && state.modified == modified {
             return Ok(());
         }

@@ -6,9 +6,10 @@
 mod file;
 pub(crate) mod line;
 
+use kernel::sync::locked;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
@@ -59,16 +60,16 @@ impl AccessLog {
     /// Creates the buffer of a worker.
     pub(crate) fn buffer(self: &Arc<Self>) -> Buffer {
         let lines = Arc::<Mutex<_>>::default();
-        lock(&self.buffers).push(lines.clone());
+        locked(&self.buffers).push(lines.clone());
         Buffer { log: self.clone(), lines }
     }
 
     /// Writes the remaining lines. The process calls this before it exits.
     pub(crate) fn flush(&self) {
-        let mut batch = lock(&self.batch);
-        let buffers = lock(&self.buffers).clone();
+        let mut batch = locked(&self.batch);
+        let buffers = locked(&self.buffers).clone();
         for buffer in buffers {
-            std::mem::swap(&mut *batch, &mut *lock(&buffer));
+            std::mem::swap(&mut *batch, &mut *locked(&buffer));
             if !batch.is_empty()
                 && let Err(error) = file::append(&self.dir, &batch, file::BYTES_MAX)
                 && self.dropped.fetch_add(memchr::memchr_iter(b'\n', &batch).count() as u64, Relaxed) == 0
@@ -99,7 +100,7 @@ impl Drop for AccessLog {
 impl Buffer {
     /// Lets `write` append one line, including its line feed.
     pub(crate) fn append(&self, write: impl FnOnce(&mut Vec<u8>)) {
-        let mut lines = lock(&self.lines);
+        let mut lines = locked(&self.lines);
         let before = lines.len();
         if before >= BUFFER_BYTES_MAX {
             self.log.dropped.fetch_add(1, Relaxed);
@@ -123,10 +124,6 @@ fn write_batches(log: &Weak<AccessLog>) {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,7 +143,7 @@ mod tests {
     fn a_worker_drops_lines_while_the_writer_is_stuck() {
         let dir = tempfile::tempdir().unwrap();
         let log = AccessLog::open(dir.path());
-        let (buffer, _stuck) = (log.buffer(), lock(&log.batch));
+        let (buffer, _stuck) = (log.buffer(), locked(&log.batch));
         (0..6).for_each(|_| buffer.append(|out| out.extend_from_slice(&vec![b'x'; BUFFER_BYTES_MAX / 4])));
         assert_eq!(log.dropped(), 2);
     }

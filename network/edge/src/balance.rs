@@ -18,13 +18,14 @@ pub(crate) use state::Unavailable;
 use crate::message::Client;
 use crate::{clock, forwarded};
 use http::request::Parts;
+use kernel::sync::locked;
 use routes::snapshot::Backend;
 use routes::upstream::{Algorithm, Endpoint, HashKey};
 use routes::{Route, Snapshot};
 use state::{Choice, Demand, State};
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -76,7 +77,7 @@ impl Balancer {
                 Arc::new(Mutex::new(Shared { state: State::new(rand::random()), queue: VecDeque::new(), ticket: 0 }))
             }
         };
-        let mut guard = lock(&shared);
+        let mut guard = locked(&shared);
         guard.state.update(Instant::now(), route, snapshot);
         guard.serve_queue();
         drop(guard);
@@ -93,7 +94,7 @@ impl Balancer {
     ) -> Result<Lease, Unavailable> {
         let demand = self.demand(client, head);
         let waiting = {
-            let mut shared = lock(&self.shared);
+            let mut shared = locked(&self.shared);
             match shared.state.admit(clock::now(), demand, tried) {
                 Ok(choice) => return Ok(self.lease(choice)),
                 Err(Unavailable::QueueFull) => self.enqueue(&mut shared, demand, tried)?,
@@ -109,13 +110,13 @@ impl Balancer {
         client: &Client,
         head: Option<&Parts>,
     ) -> Result<(Arc<Backend>, &'static str), Unavailable> {
-        let mut state = lock(&self.shared).state.clone();
+        let mut state = locked(&self.shared).state.clone();
         state.admit(Instant::now(), self.demand(client, head), &[]).map(|choice| (choice.backend, choice.reason))
     }
 
     /// Returns the current state.
     pub(crate) fn view(&self) -> View {
-        let (shared, now) = (lock(&self.shared), Instant::now());
+        let (shared, now) = (locked(&self.shared), Instant::now());
         let backends = shared.state.members().map(|(endpoint, member)| BackendView {
             endpoint: endpoint.clone(),
             backend: member.backend.clone(),
@@ -174,7 +175,7 @@ impl Lease {
     /// Feeds the result of the attempt into latency, ejection and the circuit breaker.
     pub(crate) fn report(&self, outcome: Outcome) {
         let now = clock::now();
-        lock(&self.shared).state.report(now, &self.choice, outcome);
+        locked(&self.shared).state.report(now, &self.choice, outcome);
     }
 
     /// Adds the sticky cookie to a response, if the route has one and the client needs it.
@@ -188,7 +189,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared).release(&self.choice);
+        locked(&self.shared).release(&self.choice);
     }
 }
 
@@ -245,17 +246,13 @@ struct Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut shared = lock(self.shared);
+        let mut shared = locked(self.shared);
         if let Ok(position) = shared.queue.binary_search_by_key(&self.ticket, |waiter| waiter.ticket) {
             shared.queue.remove(position);
         } else if let Ok(Ok(choice)) = self.receiver.try_recv() {
             shared.release(&choice);
         }
     }
-}
-
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Hashes the part of the request that `key` names. Returns `None` if the request lacks it.

@@ -1,6 +1,7 @@
 //! TLS towards clients: selects the certificate by server name, and verifies client certificates.
 
 use crate::message::{ClientTls, Identity};
+use kernel::sync::locked;
 use routes::Snapshot;
 use routes::snapshot::Certificate;
 use rustls::pki_types::pem::PemObject;
@@ -10,7 +11,7 @@ use rustls::server::{ClientHello, NoServerSessionStorage, ProducesTickets, Resol
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, ServerConfig};
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex};
 
 /// The ALPN protocol of the ACME challenge tls-alpn-01 (RFC 8737).
 pub(crate) const ACME_ALPN: &[u8] = b"acme-tls/1";
@@ -124,7 +125,7 @@ impl Tls {
     pub(crate) fn config(&self, name: &str, purpose: Purpose) -> Option<Arc<ServerConfig>> {
         let asks = |at: &usize| purpose != Purpose::AcmeChallenge && self.authorities[*at].covers(name);
         let key = (purpose, (0..self.authorities.len()).filter(asks).collect());
-        let mut configs = self.configs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut configs = locked(&self.configs);
         if let Some(config) = configs.get(&key) {
             return Some(config.clone());
         }

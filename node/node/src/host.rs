@@ -52,20 +52,17 @@ pub fn facts(options: &Options) -> NodeFacts {
 #[must_use]
 pub fn capacity() -> Amount {
     let cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")).unwrap_or_default();
-    let kib: u64 = total.trim().trim_end_matches("kB").trim().parse().unwrap_or(0);
     Amount {
         cpu_nanos: u64::try_from(cpus).unwrap_or(0).saturating_mul(CPU_NANOS),
-        memory_bytes: kib.saturating_mul(1024) / 100 * MEMORY_PERCENT,
+        memory_bytes: kernel::machine::memory_bytes() / 100 * MEMORY_PERCENT,
         pids: 0,
     }
 }
 
 /// Returns the host name.
 pub(crate) fn name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    if name.trim().is_empty() { "localhost" } else { name.trim() }.to_owned()
+    let name = kernel::machine::hostname();
+    if name.is_empty() { "localhost".to_owned() } else { name }
 }
 
 /// Returns the CPU architecture in OCI notation, such as `amd64`.

@@ -2,12 +2,13 @@
 
 use super::files::{Files, numbers};
 use engine::Roots;
+use kernel::sync::locked;
 use nix::sys::statvfs::statvfs;
 use regex::Regex;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use text::prometheus::Exposition;
 
@@ -129,7 +130,7 @@ pub(super) fn mounts(files: &Files, roots: &Roots) -> Option<Vec<Mount>> {
     // A thread that hangs in the kernel belongs to the process, so this state does too.
     static PROBES: Mutex<Probes> = Mutex::new(Probes { hanging: BTreeMap::new() });
     let mut mounts = parse_mounts(&files.text("proc/self/mounts")?, roots);
-    PROBES.lock().unwrap_or_else(PoisonError::into_inner).measure(&mut mounts, space, ANSWER_WITHIN);
+    locked(&PROBES).measure(&mut mounts, space, ANSWER_WITHIN);
     Some(mounts)
 }
 

@@ -154,9 +154,6 @@ impl Archive {
             self.result.files += 1;
             self.result.raw_bytes += described.end;
         }
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        kernel::file::remove(path)
     }
 }

@@ -7,6 +7,7 @@ use super::block::{self, BLOCK_BYTES_MAX};
 use super::need::Need;
 use super::segment::{FileId, Index, Segment};
 use super::words;
+use kernel::file::absent;
 use std::fs::File;
 use std::io::{self, Seek};
 use std::ops::Range;
@@ -99,10 +100,7 @@ fn plain_before(file: &File, end: u64, size: usize, buffer: &mut [u8]) -> io::Re
 impl LogFile {
     /// Describes a plain file. Returns `None` if it does not exist or has no record yet.
     pub(super) fn plain(path: &Path, is_sorted: bool, buffer: &mut [u8]) -> io::Result<Option<Self>> {
-        let file = match File::open(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            file => file?,
-        };
+        let Some(file) = absent(File::open(path))? else { return Ok(None) };
         let metadata = file.metadata()?;
         let (size, mut first, mut last) = (metadata.len(), None, None);
         for bytes in PEEK_BYTES.map(|bytes| size.min(bytes as u64)) {

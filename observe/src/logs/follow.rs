@@ -15,10 +15,11 @@ use super::query::Query;
 use super::request::{Cursor, Position, Search};
 use super::segment::FileId;
 use engine::Engine;
+use kernel::sync::locked;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use text::quantity::show_size;
 use text::time::Nanos;
@@ -130,7 +131,7 @@ pub(super) fn run(
     };
     let (lines, warnings) = Default::default();
     let mut run = Run { engine, search, query, lines, bytes: 0, warnings, buffer: file::buffer() };
-    let mut known = listings.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = locked(listings);
     let mut logs = catalog::list_again(engine, &mut known, &selection, &mut run.warnings);
     drop(known);
     let cursor = match from {

@@ -7,6 +7,7 @@
 use super::block::{self, BLOCK_BYTES_MAX};
 use super::origin::Origin;
 use super::{readable, words};
+use kernel::file::absent;
 use kernel::file::{Draft, Durable, sync_folder};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -81,10 +82,7 @@ pub(super) struct Frame {
 
 /// Returns the segments in `folder`, ordered by container and then as they were written.
 pub(super) fn list(folder: &Path) -> io::Result<Vec<Segment>> {
-    let entries = match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
+    let Some(entries) = absent(fs::read_dir(folder))? else { return Ok(Vec::new()) };
     let mut segments: Vec<_> =
         entries.flatten().filter_map(|entry| Segment::parse(entry.file_name().to_str()?)).collect();
     segments.sort();

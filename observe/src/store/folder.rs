@@ -3,6 +3,7 @@
 use super::block::Builder;
 use super::plan::{Block, Source, State, Tier};
 use crate::metrics::track::{Track, Windows};
+use kernel::file::absent;
 use kernel::file::{self, Durable};
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -50,10 +51,7 @@ impl Folder {
 
     /// Returns the names of all files, in order.
     pub(super) fn names(&self) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other?,
-        };
+        let Some(entries) = absent(fs::read_dir(&self.0))? else { return Ok(Vec::new()) };
         let names = entries.filter_map(|entry| entry.map(|entry| entry.file_name().into_string().ok()).transpose());
         let mut names = names.collect::<io::Result<Vec<_>>>()?;
         names.sort();
@@ -130,8 +128,5 @@ impl Folder {
 
 /// Deletes a file if it exists.
 pub(super) fn delete(path: &Path) -> Result<(), StoreError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("delete", path)(error)),
-        _ => Ok(()),
-    }
+    kernel::file::remove(path).map_err(failed("delete", path))
 }

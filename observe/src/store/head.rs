@@ -12,6 +12,7 @@ use super::plan::{Source, Tier};
 use crate::metrics::END_OF_TIME;
 use crate::metrics::track::{Key, Sample, Track, Windows};
 use crate::series::{Millis, Series};
+use kernel::file::absent;
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::hash::{BuildHasher, RandomState};
@@ -120,10 +121,7 @@ impl HeadWriter {
 
 /// Turns the head file at `path` into blocks, unless a writer is using it.
 pub(super) fn seal(folder: &Folder, path: &Path) -> Result<(), StoreError> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        other => other.map_err(failed("open", path))?,
-    };
+    let Some(file) = absent(File::open(path)).map_err(failed("open", path))? else { return Ok(()) };
     match file.try_lock() {
         Ok(()) if is_linked(&file).map_err(failed("read", path))? => seal_locked(folder, path, &file),
         Ok(()) | Err(TryLockError::WouldBlock) => Ok(()),

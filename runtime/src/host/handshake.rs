@@ -5,7 +5,7 @@
 
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use nix::errno::Errno;
 use nix::sys::socket::{
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::error::{During, Error, Result};
 use crate::host::sys::open::adopt;
+use kernel::sync::locked;
 
 /// Maximum packet size, far above the length of any error message.
 const PACKET_LEN_MAX: usize = 64 * 1024;
@@ -112,7 +113,7 @@ impl Channel {
 
     /// Waits for one message and the descriptor that came with it.
     pub fn receive_with<M: DeserializeOwned>(&self) -> Result<Option<(M, Option<OwnedFd>)>> {
-        let mut packet = PACKET.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut packet = locked(&PACKET);
         let mut control = nix::cmsg_space!([RawFd; 1]);
         let (length, fd) = loop {
             let mut parts = [IoSliceMut::new(&mut *packet)];

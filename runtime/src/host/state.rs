@@ -31,6 +31,7 @@ use super::cgroup::{Cgroup, CgroupState};
 use super::notify;
 use super::sys::open::{openat2, unlock};
 use crate::error::{During, Error, Result};
+use kernel::file::absent;
 
 /// The version of [`Record`]; see docs/formats.md.
 pub const VERSION: u32 = 1;
@@ -176,9 +177,9 @@ impl Root {
 
     /// Returns the sorted ids of all containers, skipping unrelated entries.
     pub fn ids(&self) -> Result<Vec<ContainerId>> {
-        let entries = match std::fs::read_dir(&self.path) {
-            Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.during(|| format!("list {}", self.path.display()))?,
+        let Some(entries) = absent(std::fs::read_dir(&self.path)).during(|| format!("list {}", self.path.display()))?
+        else {
+            return Ok(Vec::new());
         };
         let name = |entry: std::io::Result<std::fs::DirEntry>| {
             let entry = entry.ok()?;

@@ -19,7 +19,7 @@ pub(super) fn stats(context: &Context, request: &mut Request) -> Result<Response
     }
     let (engine, hangup) = (context.engine.clone(), request.hangup());
     let mut container = engine.find(request.name())?;
-    let host_memory = engine::host::memory::total();
+    let host_memory = kernel::machine::memory_bytes();
     let (mut now, mut before) = (sample(&engine, &container), None);
     if !stream {
         // The client needs two samples to compute the CPU usage.

@@ -92,7 +92,7 @@ fn host() -> Value {
         "OSType": "linux",
         "Architecture": std::env::consts::ARCH,
         "NCPU": std::thread::available_parallelism().map_or(1, usize::from),
-        "MemTotal": engine::host::memory::total(),
+        "MemTotal": kernel::machine::memory_bytes(),
         "SystemTime": text::time::rfc3339(kernel::time::now()),
         "IPv4Forwarding": read("/proc/sys/net/ipv4/ip_forward") == "1",
         "BridgeNfIptables": read("/proc/sys/net/bridge/bridge-nf-call-iptables") == "1",

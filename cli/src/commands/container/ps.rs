@@ -94,7 +94,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         // Build the default table directly from strings. The other formats build a JSON object per
         // container first, and that dominates the run time when there are many containers.
         Format::Table if !args.size => {
-            let mut table = engine::host::parallel::over(&containers, |container| {
+            let mut table = kernel::parallel::map(&containers, |container| {
                 let ports = ports_text(container, &attachments(&engine, container));
                 Vec::from(cells(container, ports, args.no_trunc, now))
             });

@@ -106,7 +106,7 @@ fn row(container: &Container, now: &Sample, before: Option<&Sample>, no_trunc: b
     let elapsed = now.time.saturating_sub(before.time).max(1) as f64;
     let (counters, memory) = (&now.counters, now.counters.memory.without_cache());
     let cpu = counters.cpu.total_ns.saturating_sub(before.counters.cpu.total_ns) as f64 / elapsed * 100.0;
-    let limit = counters.memory.limit.unwrap_or(u64::MAX).min(engine::host::memory::total());
+    let limit = counters.memory.limit.unwrap_or(u64::MAX).min(kernel::machine::memory_bytes());
     let share = if limit == 0 { 0.0 } else { memory as f64 / limit as f64 * 100.0 };
     let network = |count: fn(&Interface) -> u64| show_size(now.interfaces.iter().map(count).sum());
     let disk = |count: fn(&BlockDevice) -> u64| show_size(counters.devices.iter().map(count).sum());

@@ -28,7 +28,7 @@ impl Source {
         if !at.is_here() || client.0.connect().is_ok() {
             return Ok(Self::mesh(client, node));
         }
-        let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
+        let name = kernel::machine::hostname();
         if let Some(node) = node.filter(|node| *node != name) {
             let message = format!("failed to search the node {node}: no node runs on this host");
             return Err(Error::new(message).hint("start one with `shoal mesh up --detach`, or leave out --node"));

@@ -287,7 +287,7 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
     }
     let name = match &up.name {
         Some(name) => name.clone(),
-        None => std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned(),
+        None => kernel::machine::hostname(),
     };
     ::service::check_name(&name).map_err(|reason| Error::new(format!("--name: {reason}")).code(2))?;
     let intent = match up.join.as_deref() {

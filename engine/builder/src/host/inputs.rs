@@ -9,6 +9,7 @@ use crate::host::source::{Opened, Sources, Task};
 use crate::ignore::Ignore;
 use crate::progress::TaskId;
 use crate::request::{DockerfileSource, Source};
+use kernel::file::absent;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
@@ -154,10 +155,7 @@ fn leads_outside(context: &Path, path: &Path) -> bool {
 }
 
 fn read_host_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file?,
-    };
+    let Some(file) = absent(File::open(path))? else { return Ok(None) };
     let mut bytes = Vec::new();
     if file.take(DOCKERFILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > DOCKERFILE_BYTES_MAX {
         return Err(io::Error::other(format!("it is larger than {} MiB", DOCKERFILE_BYTES_MAX >> 20)));

@@ -22,11 +22,11 @@ pub(super) use step::directories;
 
 use crate::error::BuildError;
 use crate::graph::{Network, Run};
-use crate::host::locked;
 use crate::progress::{Cancel, Event, Progress};
 use crate::request::{Entitlement, Request, RunSettings};
 use container::ContainerConfig;
 use engine::{Engine, Sandbox};
+use kernel::sync::locked;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};

@@ -92,7 +92,6 @@ const FISH: [&str; 56] = [
     "tuna",
 ];
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

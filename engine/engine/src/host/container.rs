@@ -58,6 +58,7 @@ use crate::host::events;
 use crate::host::monitor::lock;
 use crate::host::record::{container_exists, is_recorded};
 use crate::roots::Roots;
+use kernel::file::absent;
 use kernel::file::{self, Durable};
 use kernel::process::ProcessId;
 use kernel::time::now;
@@ -171,10 +172,10 @@ impl Engine {
     /// Returns all container ids in arbitrary order.
     pub fn ids(&self) -> Result<Vec<String>, EngineError> {
         let folder = self.roots.data.join("containers");
-        let entries = match fs::read_dir(&folder) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(EngineError::io(format!("read {}", folder.display()))(error)),
+        let Some(entries) =
+            absent(fs::read_dir(&folder)).map_err(EngineError::io(format!("read {}", folder.display())))?
+        else {
+            return Ok(Vec::new());
         };
         Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }

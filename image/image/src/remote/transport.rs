@@ -16,6 +16,7 @@ use super::config::{Config, Endpoint, Tls};
 use super::error::{Error, Result};
 use crate::fetch;
 use bytes::Bytes;
+use kernel::sync::locked;
 use mirrors::Mirrors;
 use pace::Pace;
 use reqwest::header::{
@@ -475,7 +476,7 @@ impl Transport {
     /// Returns the cached HTTP client for `key`, creating it if needed. Upload clients have no read
     /// timeout, because the response arrives only after the upload.
     fn client(&self, key: ClientKey) -> Result<reqwest::Client> {
-        let mut clients = self.clients.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut clients = locked(&self.clients);
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
         }
@@ -593,7 +594,7 @@ impl Throttle {
     pub(crate) async fn take(&self, bytes: u64) {
         let Some(rate) = self.bytes_a_second else { return };
         let until = {
-            let mut free_at = self.free_at.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut free_at = locked(&self.free_at);
             let share = Duration::from_micros(bytes.saturating_mul(1_000_000) / rate.max(1));
             *free_at = (*free_at).max(Instant::now()) + share;
             *free_at

@@ -6,11 +6,11 @@
 use crate::source::Blobs;
 use crate::store::ingest::publish;
 use crate::store::{RECENT_PERIOD, Recent, Store, StoreError};
+use kernel::sync::locked;
 use oci::Digest;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::PoisonError;
 use std::time::Instant;
 
 impl Store {
@@ -47,7 +47,7 @@ impl Blobs for Store {
     }
 
     fn release_expired(&self, now: Instant) {
-        let mut recent = self.inner.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = locked(&self.inner.recent);
         // A lease takes digests for one period, and must keep the last of them for another.
         if recent.now.as_ref().is_some_and(|(since, _)| now.duration_since(*since) >= 2 * RECENT_PERIOD) {
             *recent = Recent::default();

@@ -10,12 +10,14 @@
 use crate::store::layout::open_lock;
 use crate::store::{Inner, StoreError};
 use kernel::file;
+use kernel::file::absent;
+use kernel::sync::locked;
 use oci::Digest;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The first line of a lease file, with the format version.
 const HEADER: &str = "shoal-lease 1";
@@ -45,7 +47,7 @@ impl Lease {
 
     /// Adds `digest` to the lease.
     pub(crate) fn hold(&self, store: &Inner, digest: &Digest) -> Result<(), StoreError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = locked(&self.state);
         let (file, held) = &mut *state;
         if held.contains(digest) {
             return Ok(());
@@ -75,11 +77,7 @@ pub(crate) fn held(store: &Path) -> Result<HashSet<Digest>, StoreError> {
     let mut held = HashSet::new();
     for entry in std::fs::read_dir(&dir).map_err(StoreError::io("read the directory", &dir))? {
         let path = entry.map_err(StoreError::io("read the directory", &dir))?.path();
-        let file = match File::open(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(StoreError::io("open the lease", &path)(error)),
-        };
+        let Some(file) = absent(File::open(&path)).map_err(StoreError::io("open the lease", &path))? else { continue };
         if file.try_lock().is_ok() {
             let _ = std::fs::remove_file(&path);
             continue;

@@ -7,6 +7,7 @@
 
 use crate::store::ingest::publish;
 use crate::store::{Store, StoreError};
+use kernel::sync::locked;
 use oci::Digest;
 use oci::digest::Hasher;
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// A received range is recorded in the resume journal once it reaches this many bytes. After a
 /// crash, at most this much has to be downloaded again per connection.
@@ -253,7 +254,7 @@ impl Partial {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 
@@ -261,7 +262,7 @@ impl Drop for Partial {
     fn drop(&mut self) {
         // Write the remaining received ranges to the resume journal. Ignore errors, because an
         // unrecorded range is simply downloaded again.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = locked(&self.state);
         for start in state.open.keys().copied().collect::<Vec<_>>() {
             let _ = self.record(&mut state, start);
         }

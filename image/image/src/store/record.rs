@@ -1,6 +1,7 @@
 //! Small JSON files and directory listings of the store.
 
 use crate::store::{Store, StoreError};
+use kernel::file::absent;
 use oci::Digest;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -35,10 +36,8 @@ pub(crate) fn layer_name(name: &str) -> Option<(Digest, &str)> {
 /// Lists the paths and names in a directory, sorted. A missing directory is empty.
 pub(crate) fn names(dir: &Path) -> Result<Vec<(PathBuf, String)>, StoreError> {
     let mut names = Vec::new();
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(names),
-        Err(error) => return Err(StoreError::io("read the directory", dir)(error)),
+    let Some(entries) = absent(std::fs::read_dir(dir)).map_err(StoreError::io("read the directory", dir))? else {
+        return Ok(names);
     };
     for entry in entries {
         let entry = entry.map_err(StoreError::io("read the directory", dir))?;

@@ -4,9 +4,10 @@ use super::context::{self, Invalid, Refusal};
 use access::password::Hash;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use kernel::sync::locked;
 use ring::hmac;
 use routes::middleware;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use tokio::sync::Semaphore;
 
 /// The longest encoded credentials. The cost of an apr1 hash grows with the password's length.
@@ -76,7 +77,7 @@ impl BasicAuth {
     }
 
     fn is_cached(&self, user: &User, password: &[u8]) -> bool {
-        let tag = *user.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let tag = *locked(&user.verified);
         tag.is_some_and(|tag| hmac::verify(&self.key, password, tag.as_ref()).is_ok())
     }
 
@@ -95,7 +96,7 @@ impl BasicAuth {
         });
         let is_correct = task.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)? && is_known;
         if is_correct {
-            *user.verified.lock().unwrap_or_else(PoisonError::into_inner) = Some(tag);
+            *locked(&user.verified) = Some(tag);
         }
         Ok(is_correct)
     }

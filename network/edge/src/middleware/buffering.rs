@@ -6,13 +6,14 @@ use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, EXPECT};
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
+use kernel::sync::locked;
 use routes::middleware::Buffering;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::pin::Pin;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::fs::File;
@@ -234,7 +235,7 @@ impl ClientShare {
     }
 
     fn grow(&mut self, bytes: u64, max: u64) -> Result<(), Failure> {
-        let mut clients = CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = locked(&CLIENTS);
         let total = clients.get(&self.client).unwrap_or(&0) + bytes;
         if total > max {
             return Err(Failure::Full);
@@ -247,7 +248,7 @@ impl ClientShare {
 
 impl Drop for ClientShare {
     fn drop(&mut self) {
-        let mut clients = CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = locked(&CLIENTS);
         if let Some(rest) = clients.remove(&self.client).map(|total| total - self.bytes).filter(|rest| *rest > 0) {
             clients.insert(self.client, rest);
         }

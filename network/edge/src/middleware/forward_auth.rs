@@ -8,10 +8,11 @@ use crate::upstream::Trust;
 use http::header::{EXPECT, HOST, LOCATION, SET_COOKIE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
+use kernel::sync::locked;
 use regex_lite::Regex;
 use routes::middleware;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 const X_FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
@@ -209,7 +210,7 @@ impl Server {
     /// Returns the server's addresses. If DNS fails, the last known ones stay.
     async fn addresses(&self, backends: &[SocketAddr]) -> Vec<SocketAddr> {
         let Some(resolved) = &self.resolved else { return backends.to_vec() };
-        let lock = || resolved.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || locked(resolved);
         {
             let (known, at) = &mut *lock();
             if !known.is_empty() && at.elapsed() < DNS_LIFETIME {

@@ -7,10 +7,11 @@ use super::context::{self, Refusal};
 use crate::forwarded::{self, Origin};
 use http::header::{HOST, RETRY_AFTER};
 use http::{HeaderMap, StatusCode};
+use kernel::sync::locked;
 use routes::middleware::{self, RateKey};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The clients in each of the two generations of buckets, which take about 3 MB together. A client
@@ -53,7 +54,7 @@ impl RateLimit {
                 self.hasher.hash_one(host.trim_end_matches('.').to_ascii_lowercase())
             }
         };
-        let taken = self.buckets.lock().unwrap_or_else(PoisonError::into_inner).take(self.started.elapsed(), key);
+        let taken = locked(&self.buckets).take(self.started.elapsed(), key);
         let delay = taken.map_err(|wait| {
             let seconds = wait.as_secs().saturating_add(u64::from(wait.subsec_nanos() > 0));
             Refusal::from(StatusCode::TOO_MANY_REQUESTS).with(RETRY_AFTER, seconds.into())

@@ -1,5 +1,6 @@
 //! Pins namespaces by bind-mounting them on files, so that they outlive their processes.
 
+use kernel::file::absent;
 use kernel::process::ProcessId;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -41,11 +42,7 @@ pub fn pin(file: &Path, groups: Option<u32>) -> io::Result<()> {
 /// Bind-mounts a process's `pid`, `ipc`, `uts` or `net` namespace on the new file `file`. Returns
 /// false if the process has exited, even if its PID was reused.
 pub fn pin_of(process: ProcessId, kind: &str, file: &Path) -> io::Result<bool> {
-    let namespace = match fs::File::open(format!("/proc/{}/ns/{kind}", process.pid)) {
-        Ok(namespace) => namespace,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(error),
-    };
+    let Some(namespace) = absent(fs::File::open(format!("/proc/{}/ns/{kind}", process.pid)))? else { return Ok(false) };
     if !process.alive() {
         return Ok(false);
     }

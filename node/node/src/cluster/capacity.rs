@@ -5,6 +5,7 @@
 //! show actual usage; the scheduler tracks resource reservations separately.
 
 use crate::journal::{self, Subject};
+use kernel::machine::meminfo_bytes;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Scope, Table};
 use schemars::JsonSchema;
@@ -96,11 +97,7 @@ impl HostCapacity {
 
 /// Parses the text of `/proc/meminfo` into (total, available) memory in bytes.
 fn memory(meminfo: &str) -> (u64, u64) {
-    let of = |name: &str| -> u64 {
-        let line = meminfo.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        line.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap_or(0).saturating_mul(1024)
-    };
-    (of("MemTotal:"), of("MemAvailable:"))
+    (meminfo_bytes(meminfo, "MemTotal:"), meminfo_bytes(meminfo, "MemAvailable:"))
 }
 
 /// Parses the (busy, total) ticks from `/proc/stat`, averaged over all of the host's CPUs. I/O wait

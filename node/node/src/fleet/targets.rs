@@ -4,12 +4,12 @@
 //! token for the nodes must not reach the programs of users.
 
 use super::{Caller, Fleet, FleetError, Node, Request, Work};
+use kernel::sync::locked;
 use observe::scrape::Program;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::PoisonError;
 use text::prometheus::label_name;
 
 /// The label that holds the path of a target.
@@ -71,7 +71,7 @@ pub(crate) async fn nodes(fleet: &Fleet, own: Option<&str>) -> Result<Vec<Target
         return Ok(own.zip(nodes.first()).map(|(own, node)| group(own.to_owned(), node, &nodes)).into_iter().collect());
     };
     let all = fleet.ask_all(nodes.clone(), &Discover { programs: false }).await?;
-    let mut known = process.known_apis.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = locked(&process.known_apis);
     known.retain(|id, _| all.failures.iter().any(|(node, _)| node.id == *id));
     for (node, found) in all.answers {
         // The loopback address of another host would lead to this one.

@@ -10,6 +10,7 @@ use super::cipher::MeshKey;
 use super::error::SecretError;
 use super::rows::{self, Record};
 use crate::calls;
+use kernel::file::absent;
 use kernel::file::{Durable, replace_private};
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::{self, Refusal};
@@ -82,10 +83,9 @@ struct KeyFile {
 /// [`SecretError::WriteKeys`] if the file exists and cannot be deleted.
 pub fn forget_keys(folder: &Path) -> Result<(), SecretError> {
     let path = folder.join(FILE);
-    match std::fs::remove_file(&path).and_then(|()| kernel::file::sync_folder(folder)) {
-        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(SecretError::WriteKeys { path, cause }),
-        _ => Ok(()),
-    }
+    absent(std::fs::remove_file(&path).and_then(|()| kernel::file::sync_folder(folder)))
+        .map(drop)
+        .map_err(|cause| SecretError::WriteKeys { path, cause })
 }
 
 impl Keyring {
@@ -235,10 +235,7 @@ impl Keyring {
 }
 
 fn read(path: &Path) -> io::Result<Keys> {
-    let bytes = match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Keys::default()),
-        other => other?,
-    };
+    let Some(bytes) = absent(std::fs::read(path))? else { return Ok(Keys::default()) };
     // Discard the JSON parser's error message, because it could contain part of a secret key.
     let file = serde_json::from_slice::<KeyFile>(&bytes).ok().filter(|file| file.v == FORMAT);
     let file = file.ok_or_else(|| io::Error::other("it is damaged, or a newer version of shoal wrote it"))?;

@@ -5,7 +5,6 @@
 //! kernel's Documentation/filesystems/resctrl.rst.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use oci::spec::LinuxIntelRdt;
@@ -13,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::dir::Dir;
 use super::error::CgroupError;
+use kernel::file::absent;
 
 /// An Intel RDT class of service: a directory in the resctrl file system that limits the CPU cache
 /// and memory bandwidth of the processes assigned to it.
@@ -113,12 +113,11 @@ impl Group {
     pub fn delete(&self) -> Result<(), CgroupError> {
         let own = self.made.then_some(&self.dir);
         for dir in [self.monitoring.as_ref(), own].into_iter().flatten() {
-            match fs::remove_dir(dir) {
-                Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-                    return Err(CgroupError::Remove { path: dir.clone(), cause, detail: String::new() });
-                }
-                _ => {}
-            }
+            absent(fs::remove_dir(dir)).map_err(|cause| CgroupError::Remove {
+                path: dir.clone(),
+                cause,
+                detail: String::new(),
+            })?;
         }
         Ok(())
     }

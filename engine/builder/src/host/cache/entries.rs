@@ -11,13 +11,13 @@
 use super::keeper::Keeper;
 use crate::error::BuildError;
 use crate::graph::{Mount, Run};
-use crate::host::locked;
 use crate::host::locks::{Lock, with_folder};
 use crate::record::Record;
 use engine::Engine;
 use image::Store;
 use image::store::built::Layer;
 use kernel::file::{self, Durable};
+use kernel::sync::locked;
 use oci::Digest;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;

@@ -6,8 +6,8 @@
 
 use super::entries::{Entries, Entry};
 use super::{evict, surplus};
-use crate::host::locked;
 use engine::Engine;
+use kernel::sync::locked;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};

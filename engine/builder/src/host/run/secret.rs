@@ -2,9 +2,9 @@
 
 use crate::error::BuildError;
 use crate::graph::{Mount, Run};
-use crate::host::locked;
 use crate::progress::Cancel;
 use crate::request::SecretSource;
+use kernel::sync::locked;
 use memchr::memmem::Finder;
 use std::collections::BTreeMap;
 use std::fs::{self, File};

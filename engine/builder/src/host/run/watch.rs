@@ -3,8 +3,8 @@
 
 use super::step::Job;
 use crate::error::BuildError;
-use crate::host::locked;
 use crate::progress::Event;
+use kernel::sync::locked;
 use nix::poll::{PollFd, PollFlags, PollTimeout};
 use oci::Platform;
 use rustix::process::{Pid, Signal};

@@ -1,11 +1,11 @@
 //! Hashes the layers of an image on background threads, beside the steps that follow them.
 
-use super::locked;
 use crate::error::BuildError;
 use crate::progress::Cancel;
 use image::Store;
 use image::store::StoreError;
 use image::store::built::{Layer, Sealed};
+use kernel::sync::locked;
 use oci::Digest;
 use std::collections::{HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

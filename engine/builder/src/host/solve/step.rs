@@ -1,6 +1,6 @@
 //! Solves one node: computes its key, looks it up, and runs it under its lock if it is not found.
 
-use super::{Hit, Part, Place, Solver, Tree, locked, random_id, status};
+use super::{Hit, Part, Place, Solver, Tree, random_id, status};
 use crate::error::BuildError;
 use crate::graph::{BaseImage, Node, NodeId, Op};
 use crate::host::files::{self, Selection, Tally, View};
@@ -10,6 +10,7 @@ use crate::key::{self, Input, Selector};
 use crate::progress::Outcome;
 use crate::record::Record;
 use image::store::built::Layer;
+use kernel::sync::locked;
 use oci::Digest;
 use std::sync::{Arc, Mutex};
 

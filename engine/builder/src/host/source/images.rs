@@ -3,13 +3,13 @@
 use super::transfer::Task;
 use crate::error::BuildError;
 use crate::graph::BaseImage;
-use crate::host::locked;
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
 use crate::request::{Request, Source};
 use image::policy::Local;
 use image::pull::{self, PullError, PullOptions};
 use image::store::Layout;
 use image::{ImageRecord, Store, StoreError};
+use kernel::sync::locked;
 use oci::config::ImageConfig;
 use oci::{Descriptor, Digest, Platform, Reference};
 use std::collections::HashMap;

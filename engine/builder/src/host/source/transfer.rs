@@ -2,11 +2,11 @@
 //! on disk space.
 
 use crate::error::BuildError;
-use crate::host::locked;
 use crate::progress::{Cancel, Event, Progress, TaskId};
 use crate::request::{RunSettings, SecretSource};
 use image::Store;
 use image::store::TemporaryDir;
+use kernel::sync::locked;
 use oci::Digest;
 use std::collections::HashMap;
 use std::fs::Permissions;

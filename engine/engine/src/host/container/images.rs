@@ -10,12 +10,13 @@ use container::ContainerConfig;
 use image::progress::Silent;
 use image::store::rootfs::{self, RootfsRequest};
 use image::{ImageRecord, Store, StoreError};
+use kernel::sync::locked;
 use oci::spec::LinuxIdMapping;
 use oci::{Digest, Platform};
 use std::fs;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Names of the marker files that track the recursive chown of a rootfs to the ids of a user
 /// namespace. `SHIFTING` exists while the chown is in progress, and `SHIFTED` once it is complete.
@@ -40,11 +41,11 @@ pub(super) struct LastImage(Arc<Mutex<Option<(String, StoredImage)>>>);
 
 impl LastImage {
     fn set(&self, id: &str, image: StoredImage) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((id.to_owned(), image));
+        *locked(&self.0) = Some((id.to_owned(), image));
     }
 
     fn take(&self, id: &str) -> Option<StoredImage> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = locked(&self.0);
         last.take_if(|(owner, _)| owner == id).map(|(_, image)| image)
     }
 }

@@ -3,10 +3,11 @@
 use super::{Container, Engine};
 use crate::container::filter::{Filter, Lookup};
 use crate::error::EngineError;
+use kernel::sync::locked;
 use network::Attachment;
 use oci::Digest;
 use std::cmp::Reverse;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use text::time::Nanos;
 
 /// Containers that `ps` found.
@@ -57,7 +58,7 @@ impl Engine {
             if !all && !container.state.status.is_active() {
                 return Ok(false);
             }
-            filter.fits(self, &mut known.lock().unwrap_or_else(PoisonError::into_inner), container)
+            filter.fits(self, &mut locked(&known), container)
         })
     }
 }

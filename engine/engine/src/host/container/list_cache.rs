@@ -11,12 +11,13 @@ use super::{Container, Engine};
 use crate::container::Filter;
 use crate::error::EngineError;
 use crate::host::monitor::lock;
+use kernel::sync::locked;
 use kernel::time::now;
 use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use text::time::Nanos;
 
 /// Maximum number of cached rows. Further containers are read from the disk each time.
@@ -66,7 +67,7 @@ impl Engine {
         derive: impl Fn(&Container) -> T,
     ) -> Result<Vec<Arc<Row<T>>>, EngineError> {
         let all = filter.includes_stopped(all, last);
-        let mut entries = cache.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = locked(&cache.entries);
         let (ids, begun) = (self.ids()?, self.with_run_folder());
         // Move the valid entries to a new map, which drops those of removed containers.
         let mut former = std::mem::replace(&mut *entries, HashMap::with_capacity(ids.len().min(ROWS_MAX)));

@@ -12,6 +12,7 @@ use crate::host::volume::Volumes;
 use crate::host::volume::local::has_local_storage;
 use crate::volume;
 use container::{Mount, MountKind, is_socket};
+use kernel::file::absent;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -293,10 +294,7 @@ fn pin(run: &Path, part: &OwnedFd) -> io::Result<PathBuf> {
 /// deleted.
 pub(super) fn unpin(run: &Path) -> io::Result<()> {
     let pins = run.join(PINS);
-    let entries = match fs::read_dir(&pins) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        other => other?,
-    };
+    let Some(entries) = absent(fs::read_dir(&pins))? else { return Ok(()) };
     for entry in entries {
         let place = entry?.path();
         loop {

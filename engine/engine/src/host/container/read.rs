@@ -12,6 +12,7 @@ use crate::host::monitor::client::Client;
 use crate::log::{Entry, Follow, Part, Position, Query};
 use crate::monitor::protocol::{Reply, Request};
 use container::Limits;
+use kernel::file::absent;
 use std::io;
 
 /// One line of `diff`.
@@ -210,11 +211,7 @@ fn walk_upper(
     out: &mut Vec<Change>,
 ) -> io::Result<bool> {
     use std::os::unix::fs::{FileTypeExt, MetadataExt};
-    let entries = match std::fs::read_dir(upper) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(error),
-    };
+    let Some(entries) = absent(std::fs::read_dir(upper))? else { return Ok(false) };
     let mut left_out = false;
     for entry in entries.flatten() {
         let (path, name) = (entry.path(), entry.file_name());

@@ -328,16 +328,15 @@ const REMOVALS_MAX: usize = 64;
 /// `record.json` and the lock file are deleted last, in that order. If the removal is interrupted
 /// earlier, the container is still listed and `rm` can be run again.
 pub(super) fn remove_data(data: &Path) -> Result<(), EngineError> {
-    let entries = match fs::read_dir(data) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        other => other.map_err(EngineError::io(format!("read {}", data.display())))?,
+    let Some(entries) = absent(fs::read_dir(data)).map_err(EngineError::io(format!("read {}", data.display())))? else {
+        return Ok(());
     };
     for entry in entries.flatten() {
         if entry.file_name() != "record.json" && entry.file_name() != "lock" {
             let path = entry.path();
             // The listing gives the type, which saves the `stat` of `remove_folder` for each file.
             let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
-            let removed = if is_file { absent(fs::remove_file(&path)).map(drop) } else { remove_folder(&path) };
+            let removed = if is_file { kernel::file::remove(&path) } else { remove_folder(&path) };
             removed.map_err(EngineError::io(format!("remove {}", path.display())))?;
         }
     }
@@ -358,13 +357,9 @@ pub(super) fn remove_data(data: &Path) -> Result<(), EngineError> {
 /// Removes a directory tree. Unmounts file systems in it first, so that mounted data is not
 /// deleted.
 fn remove_folder(folder: &Path) -> io::Result<()> {
-    let meta = match fs::symlink_metadata(folder) {
-        Ok(meta) => meta,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
+    let Some(meta) = absent(fs::symlink_metadata(folder))? else { return Ok(()) };
     if !meta.is_dir() {
-        return absent(fs::remove_file(folder)).map(drop);
+        return kernel::file::remove(folder);
     }
     unmount_below(folder, meta.dev(), 2)?;
     remove_tree(folder)

@@ -130,7 +130,7 @@ impl Process {
             "c" => format!("{:.0}", self.cpu_share(HERTZ)),
             "%cpu" | "pcpu" => format!("{:.1}", self.cpu_share(HERTZ)),
             "%mem" | "pmem" => {
-                let share = self.rss_kib as f64 * 1024.0 * 100.0 / crate::host::memory::total().max(1) as f64;
+                let share = self.rss_kib as f64 * 1024.0 * 100.0 / kernel::machine::memory_bytes().max(1) as f64;
                 format!("{share:.1}")
             }
             "stime" | "start" => {

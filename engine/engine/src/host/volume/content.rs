@@ -10,6 +10,7 @@ use super::{Volumes, unpack};
 use crate::volume::options::{self, Source};
 use crate::volume::{Error, MOVED, MOVED_AT, RETIRED, Step, Volume, check_name, is_name};
 use image::layer::diff;
+use kernel::file::absent;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -299,9 +300,8 @@ impl Volumes {
     pub fn all_leaving(&self) -> Result<BTreeMap<String, String>, Error> {
         // Read the directory names instead of calling `list`, because `list` fails if any volume
         // has a corrupt `volume.json`.
-        let entries = match fs::read_dir(&self.data) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-            entries => entries.step(|| format!("list {}", self.data.display()))?,
+        let Some(entries) = absent(fs::read_dir(&self.data)).step(|| format!("list {}", self.data.display()))? else {
+            return Ok(BTreeMap::new());
         };
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let named = names.filter(|name| is_name(name));

@@ -6,10 +6,11 @@
 
 use crate::sys;
 use kernel::file::{self, Durable};
+use kernel::sync::locked;
 use oci::Digest;
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Time for which a mirror is skipped after a failure.
@@ -105,7 +106,7 @@ impl Mirrors {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 

@@ -9,6 +9,7 @@ use crate::remote::challenge::{Bearer, Challenge};
 use crate::remote::config::Endpoint;
 use crate::remote::error::{Error, Result, host};
 use crate::remote::suffix::registered_domain;
+use kernel::sync::locked;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Method, Response, StatusCode, Url};
 use std::time::{Duration, Instant};
@@ -38,7 +39,7 @@ pub(super) struct Granted {
 
 impl Transport {
     pub(super) fn known_token(&self, key: &TokenKey) -> Option<HeaderValue> {
-        let tokens = self.tokens.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let tokens = locked(&self.tokens);
         let found = tokens.get(key)?;
         found.until.is_none_or(|until| until > Instant::now()).then(|| found.header.clone())
     }
@@ -142,7 +143,7 @@ impl Transport {
     }
 
     fn remember(&self, key: TokenKey, granted: Granted) -> HeaderValue {
-        let mut tokens = self.tokens.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut tokens = locked(&self.tokens);
         if tokens.len() >= TOKENS_MAX {
             tokens.clear();
         }

@@ -4,9 +4,10 @@
 use super::forward::{answers, host_servers, knows};
 use super::{Next, Shared};
 use crate::dns::{self, Code};
+use kernel::sync::locked;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Maximum concurrent connections, which limits thread stacks to 2 MiB in total.
@@ -48,7 +49,7 @@ pub(super) fn spawn(stream: TcpStream, client: SocketAddr, shared: &Arc<Shared>)
 }
 
 fn connections() -> MutexGuard<'static, Vec<(Arc<TcpStream>, State)>> {
-    CONNECTIONS.lock().unwrap_or_else(PoisonError::into_inner)
+    locked(&CONNECTIONS)
 }
 
 /// Records the state of a connection. Fails if a new connection has replaced it.
