@@ -97,7 +97,7 @@ pub fn settle<'a>(
     let was_partitioned = usize::try_from(fewest).is_ok_and(|fewest| fewest * 2 <= members);
     // Never recreate the replicas of a job, because its completed tasks would run again.
     let anew = was_partitioned && !winner.spec.mode.is_job();
-    let most = |of: fn(&ServiceRow) -> u64| all().map(of).max().unwrap_or_default();
+    let highest = |of: fn(&ServiceRow) -> u64| all().map(of).max().unwrap_or_default();
     let mut next = winner.clone();
     if anew {
         // The replicas are recreated by a rolling update, which rolls back to `previous` if it
@@ -105,12 +105,12 @@ pub fn settle<'a>(
         // winning edit.
         next.previous = Some(Box::new(winner.spec.clone()));
         next.rolled_back = false;
-        next.spec.template.force = most(|row| row.spec.template.force) + 1;
+        next.spec.template.force = highest(|row| row.spec.template.force) + 1;
     }
     next.trim_history();
     next.set_version();
-    next.generation = most(|row| row.generation) + 1;
-    next.updated_ms = most(|row| row.updated_ms);
+    next.generation = highest(|row| row.generation) + 1;
+    next.updated_ms = highest(|row| row.updated_ms);
     next.signed = Some(next.edit());
     next.settled = all().flat_map(|row| row.settled.iter().copied().chain([row.edit()])).collect();
     while next.settled.len() > SETTLED_MAX {

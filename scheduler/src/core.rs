@@ -13,7 +13,6 @@ pub mod conditions;
 mod conflicts;
 mod duties;
 mod fallback;
-mod gate;
 mod homes;
 mod images;
 pub mod jobs;
@@ -28,6 +27,7 @@ mod revisions;
 mod sources;
 mod spread;
 mod standby;
+mod startup;
 mod stewardship;
 
 pub use brake::MassFailure;
@@ -58,7 +58,7 @@ pub const RESERVE_MS_MAX: u64 = 5_000;
 /// Maximum time for which the instance records of a node are not trusted after the node was down
 /// and has restarted. Its containers may not have survived the restart. The wait ends early when
 /// the node publishes new `NodeFacts`, which it does after checking its containers.
-const UNHEARD_MS_MAX: u64 = 3_000;
+const STALE_MS_MAX: u64 = 3_000;
 /// When a node refuses or does not answer a request to run an instance, the service is not
 /// scheduled on that node for this long.
 const AVOID_MS: u64 = 3_000;
@@ -351,10 +351,10 @@ pub struct Core {
     dirty: BTreeSet<String>,
     own_dirty: bool,
     own_wake: Option<Ms>,
-    gate: gate::Gate,
+    startup: startup::Startup,
     repair: repair::Repair,
     /// Names of services whose stored definition this version of shoal cannot parse or validate.
-    unclear: BTreeSet<String>,
+    unreadable: BTreeSet<String>,
     /// True after [`Event::Retire`]: this node is leaving the mesh, so it neither runs nor
     /// schedules new instances.
     retired: bool,
@@ -365,10 +365,10 @@ pub struct Core {
     /// Nodes that published new `NodeFacts` while this node still considered them down. Publishing
     /// shows that a node has checked its containers, so its instance records are trusted as soon as
     /// it is marked alive again.
-    spoke: BTreeSet<NodeId>,
+    announced_while_down: BTreeSet<NodeId>,
     /// Nodes that came back after being down, each with a deadline. Their instances get no traffic
     /// until the node publishes new `NodeFacts` or the deadline passes.
-    unheard_until: BTreeMap<NodeId, Ms>,
+    stale_until: BTreeMap<NodeId, Ms>,
     /// Versions of services that lost a conflict with a concurrent edit.
     conflicts: conflicts::Conflicts,
     /// Timers for nodes whose shoal process was stopped deliberately while their containers keep
@@ -405,13 +405,13 @@ impl Core {
             dirty: BTreeSet::new(),
             own_dirty: false,
             own_wake: None,
-            gate: gate::Gate::default(),
+            startup: startup::Startup::default(),
             repair: repair::Repair::default(),
-            unclear: BTreeSet::new(),
+            unreadable: BTreeSet::new(),
             retired: false,
             readers: BTreeSet::new(),
-            spoke: BTreeSet::new(),
-            unheard_until: BTreeMap::new(),
+            announced_while_down: BTreeSet::new(),
+            stale_until: BTreeMap::new(),
             conflicts: conflicts::Conflicts::default(),
             absences: absence::Absences::default(),
             brake: brake::Brake::default(),
@@ -442,11 +442,11 @@ impl Core {
             Event::Policy(node, policy) => self.policy_changed(node, policy),
             Event::Service(row) => self.service_changed(*row),
             Event::ServiceUnclear(name) => {
-                self.unclear.insert(name);
+                self.unreadable.insert(name);
                 self.own_dirty = true;
             }
             Event::ServiceGone(name) => {
-                self.unclear.remove(&name);
+                self.unreadable.remove(&name);
                 self.repair.missing.remove(&name);
                 self.services.remove(&name);
                 self.watches.remove(&name);
@@ -477,8 +477,8 @@ impl Core {
             }
             Event::Home(row) => self.home_changed(*row),
             Event::HomeGone(key) => self.home_gone(&key),
-            Event::Reserve(call, reserve) => self.reserve_asked(call, *reserve),
-            Event::Release(call, release) => self.release_asked(call, &release),
+            Event::Reserve(call, reserve) => self.handle_reserve(call, *reserve),
+            Event::Release(call, release) => self.handle_release(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),
             Event::Container { id, seen } => self.container_seen(&id, seen),
             Event::Prepared { id, failure } => self.prepared(&id, failure),
@@ -521,8 +521,8 @@ impl Core {
         services
             .chain(pending)
             .chain(self.repair.paused_until.filter(|_| self.ready()).or(self.own_wake))
-            .chain(self.gate.wake)
-            .chain(self.unheard_until.values().copied())
+            .chain(self.startup.wake)
+            .chain(self.stale_until.values().copied())
             .chain(self.unnamed.wake())
             .chain(self.absences.wake())
             .min()
@@ -604,7 +604,7 @@ impl Core {
         let name = row.spec.name.clone();
         match row.accept() {
             Ok(service) => {
-                self.unclear.remove(&name);
+                self.unreadable.remove(&name);
                 let watch = self.watches.entry(name.clone()).or_default();
                 (watch.progress_at, watch.changed_at) = (self.now, self.now);
                 self.services.insert(name.clone(), Known { row, service });
@@ -614,7 +614,7 @@ impl Core {
             Err(error) => {
                 let message = format!("ignoring the service's row and leaving its instances unchanged: {error}");
                 self.note("quarantine", &name, message);
-                self.unclear.insert(name);
+                self.unreadable.insert(name);
             }
         }
     }

@@ -69,7 +69,7 @@ impl Frame {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
-            Self::Ask(ask) => (0, serde_json::to_vec(ask).expect("the value serializes to JSON")),
+            Self::Ask(request) => (0, serde_json::to_vec(request).expect("the value serializes to JSON")),
             Self::Input(bytes) => (1, bytes.clone()),
             Self::Size(rows, columns) => (2, [rows.to_be_bytes(), columns.to_be_bytes()].concat()),
             Self::Output(bytes) => (3, bytes.clone()),
@@ -150,9 +150,9 @@ mod tests {
 
     #[test]
     fn frames_round_trip_with_any_chunk_size() {
-        let ask = Ask { instance: "i".to_owned(), args: vec!["sh".to_owned()], tty: true, ..Ask::default() };
-        let said = [
-            Frame::Ask(ask),
+        let request = Ask { instance: "i".to_owned(), args: vec!["sh".to_owned()], tty: true, ..Ask::default() };
+        let sent = [
+            Frame::Ask(request),
             Frame::Input(b"ls\n".to_vec()),
             Frame::Input(Vec::new()),
             Frame::Size(24, 80),
@@ -161,16 +161,16 @@ mod tests {
             Frame::End(-1),
             Frame::Failed("it is gone".to_owned()),
         ];
-        let bytes: Vec<u8> = said.iter().flat_map(Frame::encode).collect();
+        let bytes: Vec<u8> = sent.iter().flat_map(Frame::encode).collect();
         for step in [1, 7, bytes.len()] {
-            let (mut frames, mut heard) = (Frames::default(), Vec::new());
+            let (mut frames, mut received) = (Frames::default(), Vec::new());
             for chunk in bytes.chunks(step) {
                 frames.push(chunk);
                 while let Some(frame) = frames.next_frame().unwrap() {
-                    heard.push(frame);
+                    received.push(frame);
                 }
             }
-            assert_eq!(heard, said);
+            assert_eq!(received, sent);
         }
     }
 

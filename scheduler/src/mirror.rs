@@ -18,13 +18,13 @@ pub const EVERY_MS_MIN: u64 = 1_000;
 pub const EVERY_MS_MAX: u64 = 86_400_000;
 /// A mirror run that found nothing new is reported to the other nodes at most once per this
 /// interval.
-pub const TELL_MS: u64 = 15_000;
+pub const REPORT_INTERVAL_MS: u64 = 15_000;
 /// Delay between the turns of successive fallback nodes for a mirror policy. If the preferred node
 /// does not run the policy, the next one takes over after this time.
 ///
-/// It must exceed the reporting interval [`TELL_MS`]. Otherwise a healthy node would appear stalled
+/// It must exceed the reporting interval [`REPORT_INTERVAL_MS`]. Otherwise a healthy node would appear stalled
 /// between two of its reports.
-const TURN_MS: u64 = 3 * TELL_MS;
+const TURN_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// Minimum retry delay after a failed run.
 const FAILED_MS: u64 = 5_000;
 /// Maximum retry delay after a failed run, so that an hourly mirror recovers quickly from a brief
@@ -247,7 +247,7 @@ fn order<'a>(
 /// source repository. That is the case if `me` has the highest priority for the policy and no other
 /// node is running it.
 #[must_use]
-pub fn looks_now<'a>(
+pub fn runs_on_push<'a>(
     policy: &Policy,
     me: &NodeId,
     nodes: impl Iterator<Item = &'a Node>,
@@ -340,8 +340,8 @@ mod tests {
     fn exactly_one_node_reacts_to_a_push() {
         let (nodes, mut states) = (nodes(), BTreeMap::new());
         let who = |states: &BTreeMap<NodeId, Seen>| -> Vec<NodeId> {
-            let looks = |node: &&Node| looks_now(&policy(), &node.id, nodes.iter(), states);
-            nodes.iter().filter(looks).map(|node| node.id.clone()).collect()
+            let runs = |node: &&Node| runs_on_push(&policy(), &node.id, nodes.iter(), states);
+            nodes.iter().filter(runs).map(|node| node.id.clone()).collect()
         };
         let first = who(&states);
         assert_eq!(first.len(), 1);

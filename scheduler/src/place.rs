@@ -284,8 +284,8 @@ impl<'a> Placer<'a> {
         for (level, group) in candidate.groups.iter().enumerate() {
             self.groups[level][*group] += 1;
         }
-        let most = self.service.spec.placement.max_replicas_per_node;
-        let one_each = most != 0 && candidate.count >= most;
+        let limit = self.service.spec.placement.max_replicas_per_node;
+        let one_each = limit != 0 && candidate.count >= limit;
         let host_port = self.service.spec.ports.iter().any(|port| port.mode == PortMode::Host && port.published != 0);
         let lacks =
             candidate.free.cpu_nanos < requested.cpu_nanos || candidate.free.memory_bytes < requested.memory_bytes;
@@ -312,8 +312,8 @@ fn is_everywhere(network: &str) -> bool {
 #[must_use]
 pub fn lacks_network<'a>(networks: &'a [String], node: &Node) -> Option<&'a str> {
     let has = node.facts.networks.as_ref()?;
-    let mut asked = networks.iter().filter(|network| !is_everywhere(network));
-    asked.find(|network| !has.contains(*network)).map(String::as_str)
+    let mut requested = networks.iter().filter(|network| !is_everywhere(network));
+    requested.find(|network| !has.contains(*network)).map(String::as_str)
 }
 
 /// Checks that a node is alive and active, has the service's networks and meets its constraints.
@@ -361,9 +361,9 @@ pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &
         return Err(Obstacle::Cpu { need: requested.cpu_nanos, free: free.cpu_nanos });
     }
     choose_devices(service, node, &used.devices)?;
-    let most = service.spec.placement.max_replicas_per_node;
-    if most != 0 && used.per_service.get(service_id).copied().unwrap_or(0) >= most {
-        return Err(Obstacle::MaxReplicas(most));
+    let limit = service.spec.placement.max_replicas_per_node;
+    if limit != 0 && used.per_service.get(service_id).copied().unwrap_or(0) >= limit {
+        return Err(Obstacle::MaxReplicas(limit));
     }
     let taken = service
         .spec

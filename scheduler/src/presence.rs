@@ -34,7 +34,7 @@ impl Presence {
             NodeLiveness::Down | NodeLiveness::Left => Self::Gone,
             // The node has restarted after being down and has not yet confirmed which of its
             // containers still run.
-            _ if node.unheard => Self::Gone,
+            _ if node.has_stale_instances => Self::Gone,
             NodeLiveness::Suspect => Self::Doubtful,
             // The peer has just come back after being down. It may have restarted and lost its
             // containers.

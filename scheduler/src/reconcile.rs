@@ -25,7 +25,7 @@ pub fn standing(service: &Service, node: &Node, now: Ms) -> NodeEffect {
         NodeLiveness::Down if !node.away && now >= node.silent_since_ms.saturating_add(service.spec.lost_after_ms) => {
             return NodeEffect::Lost;
         }
-        _ if node.unheard => return NodeEffect::Lost,
+        _ if node.has_stale_instances => return NodeEffect::Lost,
         _ => {}
     }
     let moved = node.policy.availability == Availability::Drain

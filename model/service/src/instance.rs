@@ -299,14 +299,14 @@ impl InstanceRow {
     /// equally far, the older one wins.
     #[must_use]
     pub fn beats(&self, other: &Self) -> bool {
-        let worth = |row: &Self| match row.phase {
+        let progress = |row: &Self| match row.phase {
             _ if row.works() => 4,
             Phase::Running => 3,
             Phase::Starting => 2,
             Phase::Preparing | Phase::Reserved => 1,
             _ => 0,
         };
-        (worth(self), std::cmp::Reverse(&self.id)) > (worth(other), std::cmp::Reverse(&other.id))
+        (progress(self), std::cmp::Reverse(&self.id)) > (progress(other), std::cmp::Reverse(&other.id))
     }
 }
 

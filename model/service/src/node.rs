@@ -303,7 +303,7 @@ pub struct Node {
     pub silent_since_ms: Ms,
     /// True if the node restarted after being down and has not yet published new [`NodeFacts`].
     /// Until it does, its instance records may describe containers that no longer run.
-    pub unheard: bool,
+    pub has_stale_instances: bool,
     /// True if the node has just come back after being down, and it is not known yet whether it
     /// restarted and lost its containers. Until that is known, traffic is routed to other nodes if
     /// possible.

@@ -577,11 +577,11 @@ impl ServiceSpec {
             if mount.kind == MountKind::Bind && !mount.source.starts_with('/') {
                 return Err(("mounts", format!("bind source {:?} is not an absolute path", mount.source)));
             }
-            let is_of_volume = mount.no_copy
+            let has_volume_options = mount.no_copy
                 || !mount.subpath.is_empty()
                 || !mount.driver.is_empty()
                 || !mount.driver_options.is_empty();
-            if mount.kind != MountKind::Volume && is_of_volume {
+            if mount.kind != MountKind::Volume && has_volume_options {
                 return Err(("mounts", format!("{} is not a volume but has volume options", mount.target)));
             }
         }

@@ -18,7 +18,7 @@ const CANDIDATES: u64 = 32;
 
 /// Returns true if an address belongs to the overlay network.
 #[must_use]
-pub fn is_ours(address: Ipv4Addr) -> bool {
+pub fn is_in_range(address: Ipv4Addr) -> bool {
     RANGE.contains(&address)
 }
 
@@ -51,9 +51,9 @@ pub fn mesh6(cluster: &str) -> Ipv6Net {
 
 /// Returns true if an IPv4 or IPv6 address belongs to the overlay network. `mesh6` is the overlay's
 /// IPv6 prefix.
-pub fn is_of_mesh(address: &IpAddr, mesh6: Ipv6Net) -> bool {
+pub fn is_in_mesh(address: &IpAddr, mesh6: Ipv6Net) -> bool {
     match address {
-        IpAddr::V4(address) => is_ours(*address),
+        IpAddr::V4(address) => is_in_range(*address),
         IpAddr::V6(address) => mesh6.contains(address),
     }
 }
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn candidates_are_in_the_mesh_range_and_skip_taken_subnets() {
         let all = candidates("node", &BTreeSet::new());
-        assert!(all.iter().all(|subnet| is_ours(subnet.network()) && subnet.prefix_len() == 24));
+        assert!(all.iter().all(|subnet| is_in_range(subnet.network()) && subnet.prefix_len() == 24));
         assert!(all.iter().all(|subnet| !VIRTUAL_RANGE.contains(subnet)), "services have their addresses there");
         let left = candidates("node", &BTreeSet::from([all[0]]));
         assert!(!left.contains(&all[0]) && left.contains(&all[1]));

@@ -66,7 +66,11 @@ impl Core {
     /// Returns the conditions of the whole mesh.
     #[must_use]
     pub fn conditions(&self, now: Ms) -> Conditions {
-        Conditions(Diagnosis::run(self, self.services.keys().chain(&self.unclear).map(String::as_str).collect(), now))
+        Conditions(Diagnosis::run(
+            self,
+            self.services.keys().chain(&self.unreadable).map(String::as_str).collect(),
+            now,
+        ))
     }
 
     /// Returns the conditions that affect one service, each as severe as it is for that service.

@@ -37,7 +37,7 @@ const STOP_AGAIN_MS: u64 = 2_000;
 impl Core {
     /// Accepts or refuses a request to run an instance on this node, based on this node's own
     /// state.
-    pub(super) fn reserve_asked(&mut self, call: u64, reserve: Reserve) {
+    pub(super) fn handle_reserve(&mut self, call: u64, reserve: Reserve) {
         let answer = match self.admitted(&reserve) {
             Ok(()) => Answer::Accepted,
             Err(reason) => Answer::Refused(reason),
@@ -58,7 +58,7 @@ impl Core {
         if self.repair.paused_until.is_some() {
             return Err("the node is repairing its table".to_owned());
         }
-        if self.unclear.contains(&reserve.service.spec.name) {
+        if self.unreadable.contains(&reserve.service.spec.name) {
             return Err("the node cannot parse the service's row".to_owned());
         }
         let service = reserve.service.accept().map_err(|error| error.to_string())?;
@@ -148,7 +148,7 @@ impl Core {
     }
 
     /// Handles a request to stop a local instance, sent by the node that coordinates the service.
-    pub(super) fn release_asked(&mut self, call: u64, release: &Release) {
+    pub(super) fn handle_release(&mut self, call: u64, release: &Release) {
         let answer = match self.instances.get(&release.id) {
             Some(row) if row.node == self.me && self.is_outdated_by(row, release) => {
                 Answer::Refused("the node has a newer generation of the service".to_owned())
@@ -354,7 +354,7 @@ impl Core {
         let Some(row) = self.instances.get(id).cloned() else { return };
         let now = self.now;
         let listed = self.ready();
-        let unclear = self.is_unclear(&row.service);
+        let unreadable = self.is_unreadable(&row.service);
         let may_be_former =
             row.phase == Phase::Stopping || (row.phase < Phase::Running && self.is_reserved_during_rollout(&row));
         let known = self.known_for(&row).or_else(|| may_be_former.then(|| self.former(&row))?);
@@ -386,7 +386,7 @@ impl Core {
                     self.container_seen(id, Observed::Ended { code: None, message: String::new() });
                 }
             }
-            Phase::Reserved | Phase::Preparing | Phase::Starting if !own.start_sent && listed && !unclear => {
+            Phase::Reserved | Phase::Preparing | Phase::Starting if !own.start_sent && listed && !unreadable => {
                 let Some(known) = known.filter(|known| known.service.revision == row.revision) else {
                     self.stop(id, "its service was changed before it started");
                     return;
@@ -405,7 +405,7 @@ impl Core {
     /// running.
     fn superfluous(&mut self, row: &InstanceRow) -> Option<String> {
         let now = self.now;
-        if self.is_unclear(&row.service) {
+        if self.is_unreadable(&row.service) {
             return None;
         }
         let table = self.services.get(&row.service).filter(|known| known.row.id == row.service_id).cloned();
@@ -540,9 +540,9 @@ impl Core {
         for id in mine.iter().rev() {
             let Some(row) = self.instances.get(id).filter(|row| row.phase.ended()) else { continue };
             let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
-            let beyond = match (&row.slot, known.map(|known| known.service.spec.replicas())) {
+            let is_obsolete = match (&row.slot, known.map(|known| known.service.spec.replicas())) {
                 (Slot::Number(number), Some(Some(replicas))) => *number >= replicas,
-                (_, None) => !self.is_unclear(&row.service),
+                (_, None) => !self.is_unreadable(&row.service),
                 _ => false,
             };
             let count = kept.entry((&row.service_id, row.slot.clone())).or_default();
@@ -550,7 +550,7 @@ impl Core {
             // Keep the record of a job's completed task even if it exceeds the history limit.
             // Without the record, the task could be run again.
             let is_result = row.phase == Phase::Complete && self.is_current_task(row);
-            if beyond || (*count > HISTORY_MAX && !is_result) {
+            if is_obsolete || (*count > HISTORY_MAX && !is_result) {
                 drop.insert(id.clone());
             }
         }

@@ -210,5 +210,5 @@ impl Core {
 
 /// Returns the number of tasks that a job may run at a time.
 fn concurrency(known: &Known) -> usize {
-    known.service.spec.mode.max_concurrent().and_then(|most| usize::try_from(most).ok()).unwrap_or(usize::MAX)
+    known.service.spec.mode.max_concurrent().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }

@@ -4,7 +4,7 @@
 //! A node that appears in the replicated tables but not in the member list is dropped after a short
 //! time, because it has usually left the mesh.
 
-use super::{Core, LISTEN_FIRST_MS, UNHEARD_MS_MAX};
+use super::{Core, LISTEN_FIRST_MS, STALE_MS_MAX};
 use service::{Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path};
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ impl Core {
         let now = self.now;
         self.unnamed.until.remove(&node);
         let before = self.nodes.get(&node).map(|known| known.liveness);
-        let spoke = before != Some(liveness) && self.spoke.remove(&node);
+        let has_announced = before != Some(liveness) && self.announced_while_down.remove(&node);
         let known = self.node_mut(&node);
         if before != Some(liveness) {
             if matches!(before, None | Some(NodeLiveness::Alive)) || liveness == NodeLiveness::Alive {
@@ -66,12 +66,12 @@ impl Core {
             known.liveness = liveness;
             known.since_ms = now;
             let was_away = known.away;
-            if before == Some(NodeLiveness::Down) && liveness != NodeLiveness::Left && !spoke && !was_away {
+            if before == Some(NodeLiveness::Down) && liveness != NodeLiveness::Left && !has_announced && !was_away {
                 // The peer was down and is back, but we do not know yet whether it restarted and
                 // lost its containers. Send no traffic to its instances until it publishes new
                 // `NodeFacts` or the timeout expires.
                 known.doubtful = true;
-                self.unheard_until.insert(node.clone(), now + UNHEARD_MS_MAX);
+                self.stale_until.insert(node.clone(), now + STALE_MS_MAX);
             }
             self.review_absence(&node);
             let is_away = self.nodes.get(&node).is_some_and(|known| known.away);
@@ -104,12 +104,12 @@ impl Core {
         }
         let known = self.node_mut(&node);
         known.facts = facts;
-        (known.unheard, known.doubtful) = (false, false);
+        (known.has_stale_instances, known.doubtful) = (false, false);
         let is_back = known.liveness == NodeLiveness::Down && known.facts.absence.is_none();
-        self.unheard_until.remove(&node);
+        self.stale_until.remove(&node);
         self.review_absence(&node);
         if is_back {
-            self.spoke.insert(node);
+            self.announced_while_down.insert(node);
         }
         self.all_dirty();
     }
@@ -129,15 +129,15 @@ impl Core {
         // instance records for a while. This does not apply to a node marked `away`: only its shoal
         // process was stopped, and its containers kept running.
         if (known.liveness == NodeLiveness::Down && !known.away) || known.doubtful {
-            known.unheard = true;
-            self.unheard_until.insert(node, self.now + UNHEARD_MS_MAX);
+            known.has_stale_instances = true;
+            self.stale_until.insert(node, self.now + STALE_MS_MAX);
         }
     }
 
     pub(super) fn member_gone(&mut self, node: NodeId) {
         self.unnamed.until.remove(&node);
-        self.unheard_until.remove(&node);
-        self.spoke.remove(&node);
+        self.stale_until.remove(&node);
+        self.announced_while_down.remove(&node);
         if let Some(known) = self.nodes.remove(&node) {
             self.unnamed.keep(known);
         }
@@ -149,10 +149,10 @@ impl Core {
     /// nodes that were never confirmed as mesh members.
     pub(super) fn tick_nodes(&mut self) {
         let now = self.now;
-        while let Some(node) = self.unheard_until.iter().find(|(_, at)| **at <= now).map(|(node, _)| node.clone()) {
-            self.unheard_until.remove(&node);
+        while let Some(node) = self.stale_until.iter().find(|(_, at)| **at <= now).map(|(node, _)| node.clone()) {
+            self.stale_until.remove(&node);
             if let Some(known) = self.nodes.get_mut(&node) {
-                (known.unheard, known.doubtful) = (false, false);
+                (known.has_stale_instances, known.doubtful) = (false, false);
             }
             self.all_dirty();
         }

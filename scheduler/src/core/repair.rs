@@ -39,8 +39,8 @@ impl Core {
     }
 
     /// Returns true if the row of a service is unreadable or lost, so that its instances must stay.
-    pub(super) fn is_unclear(&self, service: &str) -> bool {
-        self.unclear.contains(service)
+    pub(super) fn is_unreadable(&self, service: &str) -> bool {
+        self.unreadable.contains(service)
             || (self.repair.missing.contains(service) && !self.services.contains_key(service))
     }
 

@@ -67,7 +67,7 @@ impl Core {
         if self.retired {
             return;
         }
-        let Some(known) = self.services.get(name).filter(|_| !self.unclear.contains(name)).cloned() else { return };
+        let Some(known) = self.services.get(name).filter(|_| !self.unreadable.contains(name)).cloned() else { return };
         let now = self.now;
         let places = |node: &&Node| node.liveness == NodeLiveness::Alive && !self.readers.contains(&node.id);
         let alive = self.nodes.values().filter(places).map(|node| &node.id);
@@ -476,7 +476,7 @@ impl Core {
                 }
             }
         }
-        self.tell_no_fit(&name, why, wake);
+        self.report_no_fit(&name, why, wake);
         let placed = chosen.iter().map(|(slot, ..)| slot.clone()).collect();
         for (slot, attempt, node) in chosen {
             if standby && !self.supports_standby(&node) {
@@ -559,7 +559,7 @@ impl Core {
             .or_else(|| avoid.contains(node).then_some(Obstacle::Refused))
     }
 
-    fn tell_no_fit(&mut self, name: &str, text: Option<String>, wake: &mut Wake) {
+    fn report_no_fit(&mut self, name: &str, text: Option<String>, wake: &mut Wake) {
         let watch = self.watches.entry(name.to_owned()).or_default();
         if text.is_some() {
             // A node that refused an instance is not asked again for a while. Retry when the first

@@ -540,8 +540,8 @@ fn early_rollout_row_does_not_delay_the_update() {
     assert!(sim.cores.iter().flatten().any(stops), "the rollout started immediately");
     sim.run(30_000);
     assert_eq!(sim.count("a:2"), 3);
-    let told = sim.notes.iter().filter(|note| note.kind == "rollout").count();
-    assert_eq!(told, 1, "{:?}", sim.notes);
+    let notes = sim.notes.iter().filter(|note| note.kind == "rollout").count();
+    assert_eq!(notes, 1, "{:?}", sim.notes);
 }
 
 #[test]

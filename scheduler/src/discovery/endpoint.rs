@@ -44,10 +44,10 @@ pub fn network6(mesh: Ipv6Net) -> Ipv6Net {
 #[must_use]
 pub fn is_free<'a>(id: &str, mut services: impl Iterator<Item = &'a ServiceRow>, subnets: &BTreeSet<Ipv4Net>) -> bool {
     let own = address(id);
-    !is_of_node(own, subnets) && !services.any(|row| address(&row.id) == own)
+    !is_in_node_subnet(own, subnets) && !services.any(|row| address(&row.id) == own)
 }
 
-fn is_of_node(address: Ipv4Addr, subnets: &BTreeSet<Ipv4Net>) -> bool {
+fn is_in_node_subnet(address: Ipv4Addr, subnets: &BTreeSet<Ipv4Net>) -> bool {
     subnets.iter().any(|subnet| subnet.contains(&address))
 }
 
@@ -70,7 +70,7 @@ pub fn all<'a>(
     let mut endpoints = BTreeMap::new();
     for row in rows {
         let own = address(&row.id);
-        if is_of_node(own, subnets) || !taken.insert(own) {
+        if is_in_node_subnet(own, subnets) || !taken.insert(own) {
             continue;
         }
         let backends = table.services.get(&row.spec.name).map(Vec::as_slice).unwrap_or_default();

@@ -190,8 +190,8 @@ impl Peer {
     fn due(&self, now: Ms, pace: Pace) -> [Ms; 2] {
         let (small, full) = (pace.of(self.target.watch, false).0, pace.of(self.target.watch, true).0);
         let doubt = !self.full.broken && self.full.is_late(now);
-        let is_heard = self.small.answered_ms.is_some() && !self.small.broken && !self.small.is_late(now);
-        [self.small.due(if doubt { QUICK_MS } else { small }), if is_heard { self.full.due(full) } else { Ms::MAX }]
+        let has_replied = self.small.answered_ms.is_some() && !self.small.broken && !self.small.is_late(now);
+        [self.small.due(if doubt { QUICK_MS } else { small }), if has_replied { self.full.due(full) } else { Ms::MAX }]
     }
 
     fn judge(&mut self, now: Ms) {
@@ -200,8 +200,8 @@ impl Peer {
             self.small.broken = true;
             self.full.again();
         }
-        let is_heard = self.small.answered_ms.is_some_and(|heard| heard + SILENT_MS > now);
-        if !self.full.broken && is_heard && self.full.is_silent(now, SILENT_FULL_MS, LOST_FULL_MIN) {
+        let has_replied = self.small.answered_ms.is_some_and(|replied_ms| replied_ms + SILENT_MS > now);
+        if !self.full.broken && has_replied && self.full.is_silent(now, SILENT_FULL_MS, LOST_FULL_MIN) {
             self.full.broken = true;
         }
     }
@@ -265,7 +265,7 @@ impl Prober {
 
     /// Handles a ping received from another node. This shows that the sender is up, so if the path
     /// to it is marked broken, it is probed again immediately.
-    pub fn asked(&mut self, now: Ms, from: Ipv4Addr) {
+    pub fn ping_received(&mut self, now: Ms, from: Ipv4Addr) {
         let rested = |lane: &Lane| lane.sent_ms.is_some_and(|sent| sent + RETRY_MS <= now);
         let of = |peer: &&mut Peer| peer.target.device == from && peer.small.broken && rested(&peer.small);
         for peer in self.peers.values_mut().filter(of) {

@@ -179,7 +179,7 @@ pub(crate) mod tests {
     fn only_working_instances_on_living_nodes_get_traffic() {
         let alive = Node { id: "a".to_owned(), ..Node::default() };
         let suspect = Node { id: "b".to_owned(), liveness: NodeLiveness::Suspect, ..Node::default() };
-        let back = Node { id: "c".to_owned(), unheard: true, ..Node::default() };
+        let back = Node { id: "c".to_owned(), has_stale_instances: true, ..Node::default() };
         let nodes = BTreeMap::from([("a".to_owned(), &alive), ("b".to_owned(), &suspect), ("c".to_owned(), &back)]);
         let rows = [
             row("5", "c", Phase::Running),

@@ -76,7 +76,7 @@ impl fmt::Display for Obstacle {
             Self::Devices(DeviceShortage::TooFew { kind, need, free }) => {
                 write!(f, "short of {kind} (need {need}, free {free})")
             }
-            Self::MaxReplicas(most) => write!(f, "already run {most} of it (max_replicas_per_node)"),
+            Self::MaxReplicas(limit) => write!(f, "already run {limit} of it (max_replicas_per_node)"),
             Self::HostPort => f.write_str("have the host port taken"),
             Self::Network(name) => write!(f, "have no network {name}"),
             Self::Disk(kind) => write!(f, "have a {kind} disk"),

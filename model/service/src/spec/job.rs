@@ -35,7 +35,7 @@ impl Mode {
     #[must_use]
     pub fn max_concurrent(self) -> Option<u32> {
         match self {
-            Self::ReplicatedJob { completions: _, max_concurrent } => Some(max_concurrent).filter(|most| *most > 0),
+            Self::ReplicatedJob { completions: _, max_concurrent } => Some(max_concurrent).filter(|limit| *limit > 0),
             Self::Replicated { .. } | Self::Global | Self::GlobalJob => None,
         }
     }

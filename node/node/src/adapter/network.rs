@@ -57,7 +57,7 @@ fn services(traffic: &Traffic, six: bool) -> Services {
 /// mesh's range.
 fn subnet_of(network: &Network) -> Result<(Ipv4Net, u64), HostError> {
     let subnet = network.subnets.iter().find_map(|subnet| match subnet.subnet {
-        IpNet::V4(net) if service::subnets::is_ours(net.network()) => Some(net),
+        IpNet::V4(net) if service::subnets::is_in_range(net.network()) => Some(net),
         _ => None,
     });
     let subnet = subnet.ok_or_else(|| HostError::ForeignNetwork { name: NETWORK.to_owned() })?;

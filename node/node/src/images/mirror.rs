@@ -9,7 +9,7 @@ use crate::{Clock, Handle, blocking};
 use p2p::Mesh;
 use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
-use scheduler::mirror::{Policy, Seen, State, TELL_MS, looks_now, pause, turn};
+use scheduler::mirror::{Policy, REPORT_INTERVAL_MS, Seen, State, pause, runs_on_push, turn};
 use service::{Ms, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,7 +110,7 @@ pub(crate) async fn follow(context: Context) {
                 // schedule. A node that has just started (`core.settled()` is false) runs nothing,
                 // because it does not know yet whether another node is running the job.
                 let places = |node: &&Node| !core.is_reader(&node.id);
-                if told && core.settled() && looks_now(&of, &me, core.nodes().filter(places), &of_policy) {
+                if told && core.settled() && runs_on_push(&of, &me, core.nodes().filter(places), &of_policy) {
                     return Some(0);
                 }
                 core.settled().then(|| turn(&of, &me, core.nodes().filter(places), &of_policy, known)).flatten()
@@ -303,14 +303,14 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     }
     // Publish the mirror's status periodically even if it is unchanged. Otherwise other nodes would
     // assume that this node has stopped running the mirror, and take over.
-    let old = before.running || before.v == 0 || state.ended_ms.saturating_sub(before.ended_ms) >= TELL_MS;
+    let old = before.running || before.v == 0 || state.ended_ms.saturating_sub(before.ended_ms) >= REPORT_INTERVAL_MS;
     if news || old || state.ended_ms.saturating_sub(state.began_ms) >= 2_000 {
         tell(context, &state).await;
     }
     // Wait before marking the mirror job as finished. Its next run is scheduled from the last
     // published status. If this run published none, the job would otherwise be due again at once
     // and run in a busy loop.
-    let pause = pause(policy, &state).min(TELL_MS);
+    let pause = pause(policy, &state).min(REPORT_INTERVAL_MS);
     tokio::select! {
         () = tokio::time::sleep(Duration::from_millis(pause)) => {}
         _ = pushed.changed() => {}

@@ -120,7 +120,7 @@ pub(crate) async fn follow(mut context: Context) {
         for heard in socket.read() {
             match heard {
                 EchoPacket::Answer(from, number) => prober.answered(now, from, number),
-                EchoPacket::Request(from) => prober.asked(now, from),
+                EchoPacket::Request(from) => prober.ping_received(now, from),
             }
         }
         if prober.poll_timeout() <= now {

@@ -23,7 +23,7 @@ use scheduler::core::Core;
 use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::{names, table};
 use scheduler::workload::{Inventory, PeerRoute, Traffic};
-use service::subnets::{VIRTUAL_RANGE, candidates, is_of_mesh, is_ours, mesh6, subnet6};
+use service::subnets::{VIRTUAL_RANGE, candidates, is_in_mesh, is_in_range, mesh6, subnet6};
 use service::{
     InstanceRow, Node, NodeFacts, NodeId, NodeLiveness, OverlayFacts, Port, PortMode, ServiceRow, image_key,
     short_digest,
@@ -45,9 +45,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// inside the overlay's range, and its host address must be a unicast address outside that range.
 fn is_sound(claim: &OverlayFacts) -> bool {
     let OverlayFacts { subnet, underlay, .. } = claim;
-    let whole = subnet.prefix_len() == 24 && subnet.addr() == subnet.network() && is_ours(subnet.network());
+    let whole = subnet.prefix_len() == 24 && subnet.addr() == subnet.network() && is_in_range(subnet.network());
     let one = !underlay.is_unspecified() && !underlay.is_multicast() && !underlay.is_broadcast();
-    whole && one && !underlay.is_loopback() && !is_ours(*underlay)
+    whole && one && !underlay.is_loopback() && !is_in_range(*underlay)
 }
 
 /// Maps each container subnet to the node that owns it. If several nodes claim a subnet, the oldest
@@ -91,7 +91,7 @@ fn wanted(core: &Core, me: &NodeId, own: &OverlayFacts, cluster: &str, tunnels: 
         members(held.iter().map(|(subnet, (node, claim))| (*subnet, claim.underlay, &nodes[*node].facts)));
     members.extend(peers.iter().map(|(subnet, peer_route)| (IpAddr::V4(peer_route.remote), *subnet)));
     let mesh6 = mesh6(cluster);
-    let reachable = |address: &IpAddr| is_of_mesh(address, mesh6);
+    let reachable = |address: &IpAddr| is_in_mesh(address, mesh6);
     let ports = routes
         .ingress
         .iter()
@@ -132,7 +132,7 @@ pub(crate) fn subnets(core: &Core) -> BTreeSet<Ipv4Net> {
 pub(crate) fn endpoints(core: &Core, routes: &table::RouteTable, cluster: &str) -> BTreeMap<String, Endpoint> {
     let mesh6 = mesh6(cluster);
     let rows = core.services().map(|(row, _)| row);
-    endpoint::all(rows, routes, &subnets(core), mesh6, |address| is_of_mesh(address, mesh6))
+    endpoint::all(rows, routes, &subnets(core), mesh6, |address| is_in_mesh(address, mesh6))
 }
 
 /// Maps each IP address of another node's host to that node's container subnet. If several hosts
@@ -140,7 +140,7 @@ pub(crate) fn endpoints(core: &Core, routes: &table::RouteTable, cluster: &str) 
 /// its VXLAN endpoint.
 fn members<'a>(nodes: impl Iterator<Item = (Ipv4Net, Ipv4Addr, &'a NodeFacts)> + Clone) -> BTreeMap<IpAddr, Ipv4Net> {
     let is_one_hosts = |address: &IpAddr| match address {
-        IpAddr::V4(address) => !is_ours(*address) && !address.is_broadcast(),
+        IpAddr::V4(address) => !is_in_range(*address) && !address.is_broadcast(),
         IpAddr::V6(_) => true,
     };
     let is_sound = |address: &IpAddr| {
@@ -190,7 +190,7 @@ fn routed<'a>(
 /// addresses in the member list.
 async fn underlay(mesh: &Mesh, options: &Options) -> Option<Ipv4Addr> {
     let good = |address: Ipv4Addr| {
-        (!address.is_loopback() && !address.is_unspecified() && !is_ours(address)).then_some(address)
+        (!address.is_loopback() && !address.is_unspecified() && !is_in_range(address)).then_some(address)
     };
     let told = options.mesh.advertise.iter().chain(&options.mesh.listen);
     let told = told.filter_map(|text| dotted(text).or_else(|| text.rsplit_once(':')?.0.parse().ok())).find_map(good);
@@ -542,7 +542,7 @@ async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bo
         core.nodes()
             .filter(|node| node.id != me && !core.is_reader(&node.id))
             .filter_map(|node| Some((&node.id, node.facts.overlay.as_ref()?)))
-            .filter(|(_, other)| is_ours(other.subnet.addr()))
+            .filter(|(_, other)| is_in_range(other.subnet.addr()))
             .any(|(id, other)| other.subnet == own.subnet && (other.since_ms, id) < (own.since_ms, &me))
     };
     if context.handle.query(look).await != Some(true) {

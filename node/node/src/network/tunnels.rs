@@ -58,7 +58,7 @@ pub(super) fn seen(core: &Core, me: &NodeId) -> BTreeMap<NodeId, Seen> {
 
 fn dotted(address: &IpAddr) -> Option<Ipv4Addr> {
     match address {
-        IpAddr::V4(address) if !address.is_loopback() && !service::subnets::is_ours(*address) => Some(*address),
+        IpAddr::V4(address) if !address.is_loopback() && !service::subnets::is_in_range(*address) => Some(*address),
         _ => None,
     }
 }

@@ -168,7 +168,7 @@ impl Diagnosis<'_> {
             }
             None => about(known, Kind::ReplicaFailing, &cause.to_string()).remedy(&read_logs(known)),
         };
-        let fault = last.and_then(|row| self.node_faults.get(&row.node).filter(|fault| is_of_disk(fault)));
+        let fault = last.and_then(|row| self.node_faults.get(&row.node).filter(|fault| is_disk_fault(fault)));
         condition.since(self.now.saturating_sub(cause.age_ms)).caused_by(fault)
     }
 
@@ -244,7 +244,7 @@ impl Diagnosis<'_> {
     fn impaired(&self, known: &Known, row: &InstanceRow) -> Option<Condition> {
         let fault = self.node_faults.get(&row.node)?;
         let has_data = !crate::home::kept(&known.service.spec, &row.service_id, &row.slot).is_empty();
-        let (severity, effect) = match is_of_disk(fault) {
+        let (severity, effect) = match is_disk_fault(fault) {
             true if has_data => (Severity::Critical, "may be unable to write its data"),
             true => (Severity::Warning, "may be unable to write files and logs"),
             false => (Severity::Unknown, "gets traffic, but nothing checks or restarts it"),
@@ -299,7 +299,7 @@ impl Diagnosis<'_> {
     }
 }
 
-fn is_of_disk(fault: &Condition) -> bool {
+fn is_disk_fault(fault: &Condition) -> bool {
     matches!(fault.kind, Kind::DiskFull | Kind::DiskFailing)
 }
 

@@ -26,7 +26,7 @@ pub(super) fn read_logs(known: &Known) -> String {
 
 impl Diagnosis<'_> {
     pub(super) fn examine_service(&mut self, name: &str) {
-        let conditions = match self.core.services.get(name).filter(|_| !self.core.unclear.contains(name)) {
+        let conditions = match self.core.services.get(name).filter(|_| !self.core.unreadable.contains(name)) {
             Some(known) => self.of_service(known),
             None => vec![
                 Condition::new(Kind::RowsUnreadable, SubjectType::Service.named(name), "this node cannot read its row")

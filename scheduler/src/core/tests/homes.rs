@@ -304,7 +304,7 @@ fn replica_on_the_volume_home_survives_a_partition() {
 
 /// Tells all nodes that node `n` has these volumes. `None` simulates an older shoal release, which
 /// does not report its volumes.
-fn tell_volumes(sim: &mut Sim, n: usize, volumes: Option<&[&str]>) {
+fn publish_volumes(sim: &mut Sim, n: usize, volumes: Option<&[&str]>) {
     let known = sim.cores.iter().flatten().next().unwrap();
     let facts = known.nodes().find(|node| node.id == id(n)).unwrap().facts.clone();
     let of = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), VolumeFacts::default())).collect();
@@ -317,7 +317,7 @@ fn a_node_of_an_older_build_gets_no_slot_with_a_volume_and_keeps_what_it_has() {
     for seed in 0..20 {
         let mut sim = Sim::new(3, seed);
         sim.run(1_000);
-        (0..2).for_each(|n| tell_volumes(&mut sim, n, None));
+        (0..2).for_each(|n| publish_volumes(&mut sim, n, None));
         // Nodes 0 and 1 represent nodes with an older shoal release. Disable their schedulers,
         // because this test cannot simulate the older scheduler.
         (sim.cores[0], sim.cores[1]) = (None, None);
@@ -330,7 +330,7 @@ fn a_node_of_an_older_build_gets_no_slot_with_a_volume_and_keeps_what_it_has() {
         row.revision = with_volume("a:1", 1).accept().unwrap().revision;
         let mut sim = Sim::new(3, seed);
         sim.run(1_000);
-        (0..2).for_each(|n| tell_volumes(&mut sim, n, None));
+        (0..2).for_each(|n| publish_volumes(&mut sim, n, None));
         (sim.cores[0], sim.cores[1]) = (None, None);
         sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
         sim.put_service(with_volume("a:1", 1), 1, None);
@@ -374,7 +374,7 @@ fn operator_must_choose_between_several_copies_of_a_volume() {
     for seed in 0..10 {
         let mut sim = Sim::new(4, seed);
         sim.run(1_000);
-        [0, 2].into_iter().for_each(|n| tell_volumes(&mut sim, n, Some(&["data"])));
+        [0, 2].into_iter().for_each(|n| publish_volumes(&mut sim, n, Some(&["data"])));
         sim.put_service(with_volume("a:1", 1), 1, None);
         sim.run(20_000);
         assert!(sim.running.is_empty());
@@ -389,7 +389,7 @@ fn operator_must_choose_between_several_copies_of_a_volume() {
         // If there is only one copy of a volume, it is used automatically.
         let mut sim = Sim::new(4, seed);
         sim.run(1_000);
-        tell_volumes(&mut sim, 3, Some(&["data"]));
+        publish_volumes(&mut sim, 3, Some(&["data"]));
         assert_eq!(settled(&mut sim), 3, "seed {seed}");
     }
 }
@@ -421,7 +421,7 @@ fn a_copy_of_a_lost_volume_is_used_only_when_it_is_adopted() {
     let mut sim = Sim::new(2, 1);
     let home = settled(&mut sim);
     let other = 1 - home;
-    tell_volumes(&mut sim, other, Some(&["data"]));
+    publish_volumes(&mut sim, other, Some(&["data"]));
     sim.kill(home);
     sim.broadcast(|_| Event::MemberGone(id(home)));
     sim.run(30_000);

@@ -60,13 +60,13 @@ fn a_job_completes_each_task_once_within_its_concurrency() {
     for seed in 0..10 {
         let mut sim = Sim::new(3, seed);
         sim.put_service(job("job:1", 7, 2), 1, None);
-        let mut most = 0;
+        let mut peak = 0;
         for _ in 0..1_000 {
             sim.run(20);
-            most = most.max(sim.running.len());
+            peak = peak.max(sim.running.len());
             assert_eq!(sim.core().no_fit("web"), None);
         }
-        assert_eq!((sim.starts, most, sim.job()), (7, 2, (7, 0, 7)), "seed {seed}");
+        assert_eq!((sim.starts, peak, sim.job()), (7, 2, (7, 0, 7)), "seed {seed}");
         assert_eq!(sim.core().causes("web", sim.now), []);
     }
 }

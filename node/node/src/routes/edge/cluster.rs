@@ -125,7 +125,7 @@ fn instance(spec: &ServiceSpec, row: &InstanceRow, node: &Node, me: &NodeId) -> 
         // A release without HTTP routes does not open its firewall for the proxies of other nodes.
         let subnet = node.facts.overlay.filter(|_| node.facts.proxy.is_some())?.subnet;
         let is_on_overlay = |address: &IpAddr| match address {
-            IpAddr::V4(address) => subnet.contains(address) && service::subnets::is_ours(*address),
+            IpAddr::V4(address) => subnet.contains(address) && service::subnets::is_in_range(*address),
             IpAddr::V6(_) => false,
         };
         row.addresses.iter().copied().find(is_on_overlay)?

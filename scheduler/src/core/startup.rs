@@ -23,7 +23,7 @@ const UNKNOWN_CONTAINER_MS: Ms = 10_000;
 
 /// Startup progress of this node.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct Startup {
     /// True once the replicated tables have been loaded from the local disk.
     tables_read: bool,
     /// True once the engine has reported all local containers.
@@ -33,11 +33,11 @@ pub(super) struct Gate {
     early: Vec<(String, Observed)>,
     /// Time since which at least one other node has been reachable. Only tracked while some
     /// container is waiting for its instance record.
-    heard_since: Option<Ms>,
+    peer_reachable_since: Option<Ms>,
     /// True once this node has warned about running containers that have no instance record.
-    told: bool,
+    has_warned: bool,
     /// Time at which this node had received the `NodeFacts` of all other live nodes.
-    told_since: Option<Ms>,
+    all_facts_since: Option<Ms>,
     /// Time at which this node finished waiting for the other nodes' state and began to schedule
     /// instances and route traffic.
     settled_since: Option<Ms>,
@@ -50,31 +50,31 @@ impl Core {
     /// containers. The scheduler makes no decisions before that.
     #[must_use]
     pub fn ready(&self) -> bool {
-        self.gate.tables_read && self.gate.listed
+        self.startup.tables_read && self.startup.listed
     }
 
     /// Returns true once this node has received the other nodes' state after startup, or has timed
     /// out waiting for it.
     #[must_use]
     pub fn settled(&self) -> bool {
-        self.gate.settled_since.is_some()
+        self.startup.settled_since.is_some()
     }
 
     /// Returns the time at which this node finished starting up and began to schedule instances and
     /// route traffic.
     pub(super) fn settled_since(&self) -> Option<Ms> {
-        self.gate.settled_since
+        self.startup.settled_since
     }
 
     pub(super) fn containers_listed(&mut self) {
-        self.gate.listed = true;
+        self.startup.listed = true;
         if self.ready() {
             self.missing_containers();
         }
     }
 
     pub(super) fn tables_read(&mut self) {
-        self.gate.tables_read = true;
+        self.startup.tables_read = true;
         self.judge_early();
         if self.ready() {
             self.missing_containers();
@@ -84,7 +84,7 @@ impl Core {
     /// Reprocesses the container states that were deferred because the container had no instance
     /// record.
     fn judge_early(&mut self) {
-        for (id, seen) in std::mem::take(&mut self.gate.early) {
+        for (id, seen) in std::mem::take(&mut self.startup.early) {
             self.container_seen(&id, seen);
         }
     }
@@ -92,46 +92,51 @@ impl Core {
     /// Defers the handling of a container's state if its instance record is missing but may still
     /// be loaded or replicated. Returns true if the state was deferred.
     pub(super) fn too_early(&mut self, id: &str, seen: &Observed) -> bool {
-        let judged = self.gate.tables_read && self.judged_at(seen).is_some_and(|at| self.now >= at);
-        if judged || self.instances.contains_key(id) {
+        let is_grace_over = self.startup.tables_read && self.grace_ends_at(seen).is_some_and(|at| self.now >= at);
+        if is_grace_over || self.instances.contains_key(id) {
             return false;
         }
-        self.gate.early.retain(|(known, _)| known != id);
-        self.gate.early.push((id.to_owned(), seen.clone()));
+        self.startup.early.retain(|(known, _)| known != id);
+        self.startup.early.push((id.to_owned(), seen.clone()));
         true
     }
 
     /// Returns the time at which a container without an instance record counts as orphaned. Returns
     /// `None` for a running container while no other node is reachable, because another node may
     /// still have the record.
-    fn judged_at(&self, seen: &Observed) -> Option<Ms> {
-        let since = if runs(seen) { self.gate.heard_since } else { Some(self.begun) };
+    fn grace_ends_at(&self, seen: &Observed) -> Option<Ms> {
+        let since = if runs(seen) { self.startup.peer_reachable_since } else { Some(self.begun) };
         since.filter(|_| !self.repair.is_pending).map(|since| since + UNKNOWN_CONTAINER_MS)
     }
 
     /// Returns true if a running container has no instance record.
     pub(super) fn runs_unknown_containers(&self) -> bool {
-        self.gate.early.iter().any(|(_, seen)| runs(seen))
+        self.startup.early.iter().any(|(_, seen)| runs(seen))
     }
 
     /// Removes the containers that still have no instance record at the end of their grace period.
     fn check_unknown_containers(&mut self) {
-        let heard = |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && node.facts.v != 0;
+        let is_reachable_peer =
+            |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && node.facts.v != 0;
         // After a repair, no record can still arrive, even if the node is alone.
-        let has_source = self.repair.paused_until.is_some() || self.nodes.values().any(heard);
+        let has_source = self.repair.paused_until.is_some() || self.nodes.values().any(is_reachable_peer);
         if self.repair.is_pending || !has_source {
-            self.gate.heard_since = None;
-        } else if self.gate.heard_since.is_none() {
-            self.gate.heard_since = Some(self.now);
+            self.startup.peer_reachable_since = None;
+        } else if self.startup.peer_reachable_since.is_none() {
+            self.startup.peer_reachable_since = Some(self.now);
         }
-        let next = |core: &Self| core.gate.early.iter().filter_map(|(_, seen)| core.judged_at(seen)).min();
+        let next = |core: &Self| core.startup.early.iter().filter_map(|(_, seen)| core.grace_ends_at(seen)).min();
         if next(self).is_some_and(|at| self.now >= at) {
             self.judge_early();
         }
-        self.gate.wake = next(self);
-        let count = self.gate.early.len();
-        if count > 0 && self.gate.wake.is_none() && self.now >= self.begun + UNKNOWN_CONTAINER_MS && !self.gate.told {
-            self.gate.told = true;
+        self.startup.wake = next(self);
+        let count = self.startup.early.len();
+        if count > 0
+            && self.startup.wake.is_none()
+            && self.now >= self.begun + UNKNOWN_CONTAINER_MS
+            && !self.startup.has_warned
+        {
+            self.startup.has_warned = true;
             let text = "running service containers are missing from this node's table: they are left alone until \
                         another node is reached";
             let me = self.me.clone();
@@ -144,9 +149,9 @@ impl Core {
     /// exists, and otherwise marks the instance as exited.
     pub(super) fn late_row(&mut self, row: &InstanceRow) {
         if row.node == self.me
-            && let Some(at) = self.gate.early.iter().position(|(id, _)| *id == row.id)
+            && let Some(at) = self.startup.early.iter().position(|(id, _)| *id == row.id)
         {
-            let (id, seen) = self.gate.early.remove(at);
+            let (id, seen) = self.startup.early.remove(at);
             self.container_seen(&id, seen);
             return;
         }
@@ -160,9 +165,9 @@ impl Core {
 
     /// Checks whether this node has enough state to start placing instances and routing traffic.
     pub(super) fn settle(&mut self) {
-        self.gate.wake = None;
+        self.startup.wake = None;
         let is_paused = self.pauses_for_repair();
-        if self.ready() && !self.gate.early.is_empty() {
+        if self.ready() && !self.startup.early.is_empty() {
             self.check_unknown_containers();
         }
         if is_paused || self.settled() || !self.ready() {
@@ -174,20 +179,20 @@ impl Core {
             .filter(|node| node.id != self.me && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
             .peekable();
         let alone = others.peek().is_none();
-        let told = others.all(|node| node.facts.v != 0);
-        if told {
-            self.gate.told_since.get_or_insert(self.now);
+        let has_all_facts = others.all(|node| node.facts.v != 0);
+        if has_all_facts {
+            self.startup.all_facts_since.get_or_insert(self.now);
         } else {
-            self.gate.told_since = None;
+            self.startup.all_facts_since = None;
         }
         let latest = self.begun + SETTLE_MS_MAX;
-        let at = self.gate.told_since.map_or(latest, |since| latest.min(since + SETTLE_MS));
+        let at = self.startup.all_facts_since.map_or(latest, |since| latest.min(since + SETTLE_MS));
         if alone || self.now >= at {
-            self.gate.settled_since = Some(self.now);
+            self.startup.settled_since = Some(self.now);
             self.await_late_nodes();
             self.all_dirty();
         } else {
-            self.gate.wake = Some(self.gate.wake.map_or(at, |wake| wake.min(at)));
+            self.startup.wake = Some(self.startup.wake.map_or(at, |wake| wake.min(at)));
         }
     }
 }
