@@ -90,7 +90,7 @@ impl Core {
     pub(super) fn repeated_failures(&self, known: &Known) -> BTreeMap<NodeId, Ms> {
         let mut failures: BTreeMap<NodeId, Ms> = BTreeMap::new();
         for row in self.instances_of(&known.row.id).filter(|row| row.phase == Phase::Failed && row.attempt > 0) {
-            let at = self.ended_seen.get(&row.id).copied().unwrap_or(self.now);
+            let at = self.ended_at(row);
             if row.revision == known.service.revision && self.now < at + FAILURE_MS {
                 let latest = failures.entry(row.node.clone()).or_default();
                 *latest = at.max(*latest);

@@ -4,6 +4,8 @@
 //! called the steward, acts immediately. The others are fallbacks and wait in proportion to their
 //! rank.
 
+mod update;
+
 use super::homes::Affinity;
 use super::{AVOID_MS, Action, Core, Known, PENDING_MAX, Pending, RESERVE_MS_MAX};
 use crate::health::{Next, after_end};
@@ -14,25 +16,11 @@ use crate::place::{
 use crate::reconcile::{NodeEffect, SlotView, slots, wanted};
 use crate::rollout;
 use crate::steward::{PATIENCE_MS, rank};
-use service::history::RevisionOutcome;
 use service::{
-    Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Reserve, RolloutFailure, RolloutRow, RolloutState,
-    Slot, UpdateOrder,
+    Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Reserve, RolloutRow, RolloutState, Slot, UpdateOrder,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a rollout must be stalled before the next node in the service's failover order takes it
-/// over. The n-th fallback node waits n times as long.
-const ROLLOUT_PATIENCE_MS: u64 = 15_000;
-/// After a service changes, wait this long for the matching rollout record to be replicated here.
-/// If none arrives, this node starts the rollout itself.
-const ROLLOUT_ROW_MS: u64 = 1_000;
-/// When a rollout record refers to a service update that this node has not seen, wait this long for
-/// the update to be replicated. After that, assume that the update was never written.
-const ROLLOUT_AHEAD_MS: u64 = 10_000;
-/// Time for which a new rollout waits for nodes that seem to be down. When a partition heals, a
-/// changed service can arrive before the news that the nodes of the other side are alive.
-const RETURN_MS: u64 = 3_000;
 /// Delay before retrying to schedule instances when this node has too many outstanding requests to
 /// other nodes.
 const CROWDED_MS: u64 = 100;
@@ -45,9 +33,6 @@ const NO_FIT_RETRY_MS: u64 = 5_000;
 const NO_IMAGE_MS: u64 = 5_000;
 /// Maximum number of doublings of [`NO_IMAGE_MS`], which caps the backoff at 80 seconds.
 const NO_IMAGE_DOUBLINGS: u32 = 4;
-/// If no node can run a replica for this long, a rolling update stops waiting for that replica and
-/// continues with the others.
-const HOPELESS_MS: u64 = 2_000;
 
 /// The earliest of several requested wake-up times.
 #[derive(Debug, Default)]
@@ -59,6 +44,60 @@ impl Wake {
     }
 }
 
+/// The state of one service at the start of a reconciliation.
+struct Snapshot<'a> {
+    known: &'a Known,
+    /// This node's position in the service's failover order. The steward has rank 0.
+    rank: u64,
+    /// The slots that should have an instance.
+    wanted: Vec<Slot>,
+    slots: BTreeMap<Slot, SlotView<'a>>,
+    /// The slots for which this node has requested an instance that is not in the table yet.
+    pending: BTreeSet<Slot>,
+    rollout: Option<RolloutRow>,
+    order: UpdateOrder,
+    /// The revision that replaces lost instances while a rollout is paused.
+    fallback: Option<Known>,
+}
+
+impl Snapshot<'_> {
+    /// Returns true if the slot's old instance must end before its successor starts.
+    fn stops_first(&self, slot: &Slot) -> bool {
+        let view = &self.slots[slot];
+        let shares_data = !view.leaving.is_empty() && self.known.service.spec.has_exclusive_mount();
+        shares_data || (self.order == UpdateOrder::StopFirst && !view.outdated.is_empty())
+    }
+
+    /// Returns true if the slot has no live instance and none is on its way.
+    fn is_vacant(&self, slot: &Slot) -> bool {
+        let view = &self.slots[slot];
+        [&view.current, &view.outdated, &view.leaving, &view.stopping].into_iter().all(Vec::is_empty)
+            && !self.pending.contains(slot)
+    }
+
+    /// Returns true if the restart policy forbids a successor to the slot's last instance.
+    fn never_restarts(&self, slot: &Slot) -> bool {
+        let policy = self.known.service.spec.restart_policy();
+        self.slots[slot].ended.is_some_and(|last| after_end(&policy, last) == Next::Never)
+    }
+
+    /// Returns the slots that have finished for good. The caller records them, so that they stay
+    /// finished if their node leaves the mesh. A slot of a global service disappears with its node.
+    fn finished_slots(&self) -> BTreeSet<Slot> {
+        let numbered = self.wanted.iter().filter(|slot| matches!(slot, Slot::Number(_)));
+        numbered.filter(|slot| self.is_vacant(slot) && self.never_restarts(slot)).cloned().collect()
+    }
+}
+
+/// The slots that need a new instance.
+#[derive(Default)]
+struct Missing {
+    /// The number of previous failures of each slot.
+    attempts: BTreeMap<Slot, u32>,
+    /// The slots that get an instance of [`Snapshot::fallback`].
+    falling_back: BTreeSet<Slot>,
+}
+
 impl Core {
     /// Reconciles one service: schedules its missing instances and advances its rollout. If another
     /// node is the service's coordinator (steward), this node acts only after a delay, as a
@@ -68,87 +107,106 @@ impl Core {
             return;
         }
         let Some(known) = self.services.get(name).filter(|_| !self.unreadable.contains(name)).cloned() else { return };
-        let now = self.now;
-        let places = |node: &&Node| node.liveness == NodeLiveness::Alive && !self.readers.contains(&node.id);
-        let alive = self.nodes.values().filter(places).map(|node| &node.id);
-        let Some(rank) = rank(&known.row.id, &self.me, alive) else { return };
-        let rank = u64::try_from(rank).unwrap_or(u64::MAX);
-        let wanted = self.open_slots(&known);
         let rows: Vec<_> = self.instances_of(&known.row.id).cloned().collect();
-        let ended_at = |row: &InstanceRow| self.ended_seen.get(&row.id).copied().unwrap_or(now);
-        let stands = |row: &InstanceRow| self.standing_of(&known.service, row);
-        let slots = slots(&known.row, &known.service, &wanted, rows.iter(), stands, ended_at);
+        let Some(snapshot) = self.snapshot(&known, &rows) else { return };
         let mut wake = Wake::default();
         self.wake_for_lost(&known, &mut wake);
-        self.track_progress(&known, &slots);
+        self.track_progress(&known, &snapshot.slots);
 
-        let pending: BTreeSet<Slot> = self
-            .pending
-            .values()
-            .filter(|pending| pending.service_id == known.row.id)
-            .map(|pending| pending.slot.clone())
-            .collect();
-        let rollout = self.rollouts.get(name).filter(|row| row.service_id == known.row.id).cloned();
-        let order = rollout::order(&known.service, rollout.as_ref());
-        let mut missing = BTreeMap::new();
-        let done = self.done(&known).cloned().unwrap_or_default();
-        let (fallback, mut falls_back) = (self.fallback(&known), BTreeSet::new());
-        for slot in wanted.iter().filter(|slot| !done.contains(slot)) {
-            let view = &slots[slot];
-            let attempt = if let Some(fallback) = &fallback
-                && let Some(last) = self.lost_fallback(&known, fallback, slot, view)
-            {
-                falls_back.insert(slot.clone());
-                let old = SlotView { ended: Some(last).filter(|row| row.phase.ended()), ..SlotView::default() };
-                self.again(fallback, &old, &mut wake).filter(|_| view.stopping.is_empty() && !pending.contains(slot))
-            } else {
-                self.missing(&known, slot, view, &pending, order, &mut wake)
-            };
-            missing.extend(attempt.map(|attempt| (slot.clone(), attempt)));
-        }
-        let contest = self.settle_conflict(&known, rank);
-        let progress_at = self.watches.get(name).map_or(now, |watch| watch.progress_at);
-        let turn_at = progress_at.saturating_add(rank.saturating_mul(ROLLOUT_PATIENCE_MS));
-        let turn_at = turn_at.max(contest.unwrap_or_default());
-        let starts = if known.service.spec.mode.is_job() {
-            self.hold_back_tasks(&known, &slots, &pending, &mut missing, &mut wake);
-            self.record_results(&known, rank, &mut wake);
+        let mut missing = self.missing_slots(&snapshot, &mut wake);
+        let conflict_until = self.settle_conflict(&known, snapshot.rank);
+        let replacements = if known.service.spec.mode.is_job() {
+            self.hold_back_tasks(&known, &snapshot.slots, &snapshot.pending, &mut missing.attempts, &mut wake);
+            self.record_results(&known, snapshot.rank, &mut wake);
             Vec::new()
-        } else if now >= turn_at {
-            let ended = newly_done(&known, &slots, &wanted, &pending);
-            let starts = self.advance(&known, rollout.as_ref(), &slots, &wanted, &pending, &mut wake);
-            self.hand_over(&known, &slots, &mut wake);
-            self.remember_done(&known, ended);
-            starts
         } else {
-            wake.at(turn_at);
-            Vec::new()
+            self.drive_rollout(&snapshot, conflict_until, &mut wake)
         };
-        self.forget_found(name, &missing);
-        let due = self.due(name, &missing, &slots, rank, &mut wake);
-        let (old, due): (Vec<_>, Vec<_>) = due.into_iter().partition(|(slot, _)| falls_back.contains(slot));
-        if let Some(fallback) = &fallback {
+        self.track_missing(name, &missing.attempts);
+
+        let mut due = self.due(name, &missing.attempts, &snapshot.slots, snapshot.rank, &mut wake);
+        if let Some(fallback) = &snapshot.fallback {
+            let old = due.extract_if(.., |(slot, _)| missing.falling_back.contains(slot)).collect();
             self.place(fallback, old, false, used, &mut wake);
         }
-        let beside = starts.iter().cloned().map(|slot| {
-            let attempt = self.again(&known, &slots[&slot], &mut wake).unwrap_or_default();
-            (slot, attempt)
-        });
-        let stops_first = |(slot, _): &(Slot, u32)| {
-            let view = &slots[slot];
-            let shares_data = !view.leaving.is_empty() && known.service.spec.has_exclusive_mount();
-            shares_data || (order == UpdateOrder::StopFirst && !view.outdated.is_empty())
-        };
-        let (successors, due): (Vec<_>, Vec<_>) = due.into_iter().chain(beside).partition(stops_first);
+        for slot in &replacements {
+            let attempt = self.next_attempt(&known, &snapshot.slots[slot], &mut wake);
+            due.push((slot.clone(), attempt.unwrap_or_default()));
+        }
+        let placed = self.place_current(&snapshot, due, used, &mut wake);
+        self.track_unplaced(&known, replacements.into_iter().filter(|slot| !placed.contains(slot)), &mut wake);
+        self.watches.entry(name.to_owned()).or_default().wake = wake.0;
+    }
+
+    /// Classifies a service's instances. Returns `None` if this node may not schedule.
+    fn snapshot<'a>(&self, known: &'a Known, rows: &'a [InstanceRow]) -> Option<Snapshot<'a>> {
+        let alive = self.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+        let rank = rank(&known.row.id, &self.me, alive.map(|node| &node.id))?;
+        let wanted = self.open_slots(known);
+        let slots = slots(
+            &known.row,
+            &known.service,
+            &wanted,
+            rows.iter(),
+            |row| self.standing_of(&known.service, row),
+            |row| self.ended_at(row),
+        );
+        let pending = self.pending.values().filter(|pending| pending.service_id == known.row.id);
+        let rollout = self.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
+        Some(Snapshot {
+            known,
+            rank: u64::try_from(rank).unwrap_or(u64::MAX),
+            wanted,
+            slots,
+            pending: pending.map(|pending| pending.slot.clone()).collect(),
+            rollout: rollout.cloned(),
+            order: rollout::order(&known.service, rollout),
+            fallback: self.fallback(known),
+        })
+    }
+
+    /// Returns the local time at which this node learned that an instance has ended.
+    pub(super) fn ended_at(&self, row: &InstanceRow) -> Ms {
+        self.ended_seen.get(&row.id).copied().unwrap_or(self.now)
+    }
+
+    fn missing_slots(&self, snapshot: &Snapshot<'_>, wake: &mut Wake) -> Missing {
+        let mut missing = Missing::default();
+        for slot in snapshot.wanted.iter().filter(|slot| !self.is_done(snapshot.known, slot)) {
+            let view = &snapshot.slots[slot];
+            let attempt = if let Some(fallback) = &snapshot.fallback
+                && let Some(last) = self.lost_fallback(snapshot.known, fallback, slot, view)
+            {
+                missing.falling_back.insert(slot.clone());
+                let old = SlotView { ended: Some(last).filter(|row| row.phase.ended()), ..SlotView::default() };
+                let is_free = view.stopping.is_empty() && !snapshot.pending.contains(slot);
+                self.next_attempt(fallback, &old, wake).filter(|_| is_free)
+            } else {
+                self.needed_attempt(snapshot, slot, wake)
+            };
+            missing.attempts.extend(attempt.map(|attempt| (slot.clone(), attempt)));
+        }
+        missing
+    }
+
+    /// Places instances of the current revision. Returns the slots for which a node was found.
+    fn place_current(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        due: Vec<(Slot, u32)>,
+        used: &mut BTreeMap<NodeId, Used>,
+        wake: &mut Wake,
+    ) -> BTreeSet<Slot> {
+        let (successors, others): (Vec<_>, Vec<_>) = due.into_iter().partition(|(slot, _)| snapshot.stops_first(slot));
         let mut placed = BTreeSet::new();
         for (slot, attempt) in successors.into_iter().take(PENDING_MAX) {
-            let mut used_after = self.used_after(&known, &slot);
-            placed.extend(self.place(&known, vec![(slot, attempt)], true, &mut used_after, &mut wake));
+            // A successor may use the resources that its predecessor will release.
+            let mut used_after = self.used_after(snapshot.known, &slot);
+            placed.extend(self.place(snapshot.known, vec![(slot, attempt)], true, &mut used_after, wake));
             *used = self.used();
         }
-        placed.extend(self.place(&known, due, false, used, &mut wake));
-        self.track_unplaced(&known, starts.into_iter().filter(|slot| !placed.contains(slot)), &mut wake);
-        self.watches.entry(name.to_owned()).or_default().wake = wake.0;
+        placed.extend(self.place(snapshot.known, others, false, used, wake));
+        placed
     }
 
     /// Returns the reason why a replica of the service cannot be scheduled, or `None` if all can
@@ -156,7 +214,8 @@ impl Core {
     #[must_use]
     pub fn no_fit(&self, name: &str) -> Option<String> {
         let known = self.services.get(name)?;
-        let wanted = self.open_slots(known);
+        let mut wanted = self.open_slots(known);
+        wanted.retain(|slot| !self.is_done(known, slot));
         let used = self.used();
         let avoid = BTreeSet::new();
         let has_one = |slot: &Slot| {
@@ -169,15 +228,14 @@ impl Core {
             let last = self.last_end(known, slot);
             last.is_some_and(|last| after_end(&known.service.spec.restart_policy(), last) == Next::Never)
         };
-        let done = self.done(known);
-        let ended = |slot: &Slot| done.is_some_and(|done| done.contains(slot));
+
         // Check first for a replica that cannot start because of where its volumes are, for example
         // on a node that is down. Report such a replica whatever its restart policy is.
-        let mut empty = wanted.iter().filter(|slot| !has_one(slot) && !ended(slot));
+        let mut empty = wanted.iter().filter(|slot| !has_one(slot));
         if let Some(why) = empty.find_map(|slot| self.barred(known, slot, &used, &avoid)) {
             return Some(why);
         }
-        if let Some(missing) = wanted.iter().find(|slot| !has_one(slot) && !waits(slot) && !ended(slot)) {
+        if let Some(missing) = wanted.iter().find(|slot| !has_one(slot) && !waits(slot)) {
             return self.no_fit_for(known, missing, &used, None);
         }
         // An update keeps each old instance until a node has taken the new one, so also check the
@@ -191,7 +249,7 @@ impl Core {
             let current = |row: &InstanceRow| row.slot == *slot && row.revision == known.service.revision;
             !self.instances_of(&known.row.id).any(|row| current(row) && !row.phase.ended())
         };
-        self.no_fit_for_successor(known, wanted.iter().find(|slot| outdated(slot) && !waits(slot) && !ended(slot))?)
+        self.no_fit_for_successor(known, wanted.iter().find(|slot| outdated(slot) && !waits(slot))?)
     }
 
     /// Returns the reason why no node can take the instance that a rollout needs for `slot`.
@@ -230,6 +288,10 @@ impl Core {
     fn done(&self, known: &Known) -> Option<&BTreeSet<Slot>> {
         let row = self.rollouts.get(&known.row.spec.name)?;
         (row.service_id == known.row.id && row.revision == known.service.revision).then_some(&row.done)
+    }
+
+    fn is_done(&self, known: &Known, slot: &Slot) -> bool {
+        self.done(known).is_some_and(|done| done.contains(slot))
     }
 
     /// Records in the service's rollout record that the replica slots in `ended` have finished and
@@ -309,16 +371,10 @@ impl Core {
 
     /// Checks whether a replica slot needs a new instance now. If so, returns the slot's number of
     /// previous failures, and otherwise `None`.
-    fn missing(
-        &self,
-        known: &Known,
-        slot: &Slot,
-        view: &SlotView<'_>,
-        pending: &BTreeSet<Slot>,
-        order: UpdateOrder,
-        wake: &mut Wake,
-    ) -> Option<u32> {
-        if !view.current.is_empty() || !view.outdated.is_empty() || pending.contains(slot) {
+    fn needed_attempt(&self, snapshot: &Snapshot<'_>, slot: &Slot, wake: &mut Wake) -> Option<u32> {
+        let Snapshot { known, order, .. } = *snapshot;
+        let view = &snapshot.slots[slot];
+        if !view.current.is_empty() || !view.outdated.is_empty() || snapshot.pending.contains(slot) {
             return None;
         }
         // If the replica uses a local volume, wait until its old instance has exited, so that two
@@ -335,13 +391,13 @@ impl Core {
         if order == UpdateOrder::StopFirst && view.stopping.iter().any(is_outdated) {
             return None;
         }
-        self.again(known, view, wake)
+        self.next_attempt(known, view, wake)
     }
 
     /// Checks whether the restart policy allows a new instance of this replica now. If so, returns
     /// the number of previous failures. Returns `None` during the restart delay, or if the replica
     /// must not be restarted.
-    fn again(&self, known: &Known, view: &SlotView<'_>, wake: &mut Wake) -> Option<u32> {
+    fn next_attempt(&self, known: &Known, view: &SlotView<'_>, wake: &mut Wake) -> Option<u32> {
         let Some(last) = view.ended else { return Some(0) };
         match after_end(&known.service.spec.restart_policy(), last) {
             Next::Never => None,
@@ -350,7 +406,7 @@ impl Core {
                 // crash, so reset the restart backoff.
                 let first = (wait_ms.min(known.service.spec.template.restart.delay_ms), 0);
                 let (wait_ms, attempt) = if view.lost_last { first } else { (wait_ms, attempt) };
-                let seen = self.ended_seen.get(&last.id).copied().unwrap_or(self.now);
+                let seen = self.ended_at(last);
                 if seen.saturating_add(wait_ms) <= self.now {
                     return Some(attempt);
                 }
@@ -360,7 +416,7 @@ impl Core {
         }
     }
 
-    fn forget_found(&mut self, name: &str, missing: &BTreeMap<Slot, u32>) {
+    fn track_missing(&mut self, name: &str, missing: &BTreeMap<Slot, u32>) {
         let now = self.now;
         let watch = self.watches.entry(name.to_owned()).or_default();
         watch.missing_since.retain(|slot, _| missing.contains_key(slot));
@@ -442,10 +498,11 @@ impl Core {
             }
             for (slot, attempt) in due.into_iter().take(capacity) {
                 let affinity = self.affinity(known, &slot);
-                // `of_all` is true if no volume or slot ties this replica to particular nodes. If
+                // `is_unrestricted` is true if no volume or slot ties this replica to particular nodes. If
                 // such an unrestricted replica fits on no node, the remaining replicas will not fit
                 // either, so the loop can stop early.
-                let of_all = matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
+                let is_unrestricted =
+                    matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
                 let node = match (affinity, &slot) {
                     (Affinity::At(node, volume), _) => match self.obstacle_at_home(known, &node, used, &avoid) {
                         None => {
@@ -469,7 +526,7 @@ impl Core {
                     }
                     Err(no_fit) => {
                         why.get_or_insert(no_fit);
-                        if of_all {
+                        if is_unrestricted {
                             break;
                         }
                     }
@@ -508,7 +565,7 @@ impl Core {
         let failed = |row: &&InstanceRow| row.no_image && row.image == known.service.spec.template.container.image;
         let mut nodes: BTreeMap<&NodeId, (Ms, u32)> = BTreeMap::new();
         for row in self.instances_of(&known.row.id).filter(failed) {
-            let seen = self.ended_seen.get(&row.id).copied().unwrap_or(self.now);
+            let seen = self.ended_at(row);
             let entry = nodes.entry(&row.node).or_default();
             *entry = (entry.0.max(seen), entry.1 + 1);
         }
@@ -564,8 +621,8 @@ impl Core {
         if text.is_some() {
             // A node that refused an instance is not asked again for a while. Retry when the first
             // such pause ends, or after the normal retry delay if that is sooner.
-            let again = watch.avoid.values().copied().min().unwrap_or(Ms::MAX);
-            wake.at(again.min(self.now + NO_FIT_RETRY_MS));
+            let retry_at = watch.avoid.values().copied().min().unwrap_or(Ms::MAX);
+            wake.at(retry_at.min(self.now + NO_FIT_RETRY_MS));
         }
         if watch.no_fit == text {
             return;
@@ -594,198 +651,4 @@ impl Core {
             }
         }
     }
-
-    /// Advances a rolling update by one step. Returns the replica slots for which the caller must
-    /// place a new instance.
-    fn advance(
-        &mut self,
-        known: &Known,
-        rollout: Option<&RolloutRow>,
-        slots: &BTreeMap<Slot, SlotView<'_>>,
-        wanted: &[Slot],
-        pending: &BTreeSet<Slot>,
-        wake: &mut Wake,
-    ) -> Vec<Slot> {
-        let now = self.now;
-        let config = *rollout::config(&known.service, rollout);
-        let since = |row: &&InstanceRow| self.works_since.get(&row.id).copied();
-        let current: Vec<Option<Ms>> = slots.values().flat_map(|view| &view.current).map(since).collect();
-        let settle_ms = rollout::settle_ms(&known.service, &config);
-        let settled: BTreeSet<String> = slots
-            .values()
-            .flat_map(|view| &view.current)
-            .filter(|row| self.stable_at(row, settle_ms).is_some_and(|at| now >= at))
-            .map(|row| row.id.clone())
-            .collect();
-        let last = current.iter().flatten().max().copied();
-        let monitored_at = last.map_or(0, |at| at.saturating_add(config.monitor_ms));
-        let delay_at = last.map_or(0, |at| at.saturating_add(config.delay_ms));
-        let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
-        let misses_nodes =
-            self.placeable().any(|node| matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down));
-        let delay_at = if misses_nodes { delay_at.max(changed_at + RETURN_MS) } else { delay_at };
-        let hopeless = self.hopeless(known, slots, wanted, pending, wake);
-        self.check_deadline(known, slots, wanted.iter().filter(|slot| !hopeless.contains(slot)), wake);
-        let failures = self.failures(known, slots);
-        let live = || slots.values().flat_map(|view| view.current.iter().chain(&view.outdated).chain(&view.leaving));
-        let is_serving = |row: &InstanceRow| self.stable_at(row, settle_ms).is_some_and(|at| now >= at);
-        let serving = live().filter(|row| is_serving(row)).map(|row| row.slot.clone()).collect();
-        let progress = self.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
-        let unplaced = progress.map(|progress| progress.unplaced.clone()).unwrap_or_default();
-        // Find the replicas whose new instance failed while the old one is still running. The
-        // rollout must wait for their restart delay before it tries them again.
-        let rests =
-            |slot: &&Slot| !slots[*slot].outdated.is_empty() && self.again(known, &slots[*slot], wake).is_none();
-        let resting: BTreeSet<Slot> = wanted.iter().filter(rests).cloned().collect();
-        let step = rollout::step(&rollout::Facts {
-            service: &known.service,
-            rollout,
-            slots,
-            wanted,
-            pending,
-            settled: &settled,
-            hopeless: &hopeless,
-            failed: &failures.slots,
-            cause: &failures.cause,
-            serving: &serving,
-            unplaced: &unplaced,
-            resting: &resting,
-            delay_over: now >= delay_at,
-            monitored: current.iter().all(Option::is_some) && now >= monitored_at,
-            can_roll_back: failures.kind.is_some() && known.row.rollback_target(None).is_ok(),
-            rolled_back: known.row.rolled_back,
-        });
-        let unseen = rollout.is_none_or(|row| row.revision != known.service.revision);
-        if unseen && step.state.is_some() {
-            // The service's current revision has no rollout record yet. The node that updated the
-            // service writes one too, and it may still be in transit. Wait for it before creating a
-            // record here.
-            //
-            // If the rollout record is newer than our copy of the service, this node has missed a
-            // service update. Wait longer in that case, because a network partition may be delaying
-            // the update.
-            let is_later = rollout.is_some_and(|row| row.generation > known.row.generation);
-            let begins_at = changed_at + if is_later { ROLLOUT_AHEAD_MS } else { ROLLOUT_ROW_MS };
-            if now < begins_at {
-                wake.at(begins_at);
-                return Vec::new();
-            }
-        }
-        if progress.is_some() {
-            let settled_at = live().filter_map(|row| self.stable_at(row, settle_ms));
-            for at in settled_at.chain([monitored_at, delay_at]).filter(|at| *at > now) {
-                wake.at(at);
-            }
-        }
-        self.apply(known, rollout, step, failures.kind)
-    }
-
-    /// Returns the replica slots without an instance that a rolling update should skip, either
-    /// because they must not be restarted or because no node can run them.
-    fn hopeless(
-        &self,
-        known: &Known,
-        slots: &BTreeMap<Slot, SlotView<'_>>,
-        wanted: &[Slot],
-        pending: &BTreeSet<Slot>,
-        wake: &mut Wake,
-    ) -> BTreeSet<Slot> {
-        let watch = self.watches.get(&known.row.spec.name);
-        let nowhere = watch.is_some_and(|watch| watch.no_fit.is_some());
-        let mut waits_in_vain = |slot: &Slot| {
-            let Some(since) = watch.and_then(|watch| watch.missing_since.get(slot)).filter(|_| nowhere) else {
-                return false;
-            };
-            let at = since + HOPELESS_MS;
-            if at > self.now {
-                wake.at(at);
-            }
-            at <= self.now
-        };
-        let is_hopeless = |slot: &&Slot| {
-            let view = &slots[*slot];
-            let empty = view.current.is_empty() && view.outdated.is_empty() && view.leaving.is_empty();
-            if !empty || !view.stopping.is_empty() || pending.contains(*slot) {
-                return false;
-            }
-            let ended = |last| matches!(after_end(&known.service.spec.restart_policy(), last), Next::Never);
-            let done = self.done(known).is_some_and(|done| done.contains(*slot));
-            done || view.ended.is_some_and(ended) || waits_in_vain(slot)
-        };
-        wanted.iter().filter(is_hopeless).cloned().collect()
-    }
-
-    fn apply(
-        &mut self,
-        known: &Known,
-        rollout: Option<&RolloutRow>,
-        step: rollout::Step,
-        failure: Option<RolloutFailure>,
-    ) -> Vec<Slot> {
-        let name = known.row.spec.name.clone();
-        if let Some((state, message)) = step.state {
-            let mut service = known.row.clone();
-            if step.roll_back
-                && let Ok(target) = known.row.rollback_target(None)
-            {
-                service = known.row.restored(target, RevisionOutcome::Failed, self.now);
-                self.sign(&mut service);
-            }
-            let revision = service.spec.clone().accept().map_or_else(|_| String::new(), |accepted| accepted.revision);
-            // If the stored record belongs to an earlier rollout, ignore it, so that the new record
-            // does not inherit its start time and generation.
-            let rollout = rollout.filter(|row| step.roll_back || row.revision == revision);
-            let done = rollout.filter(|row| row.revision == revision).map(|row| row.done.clone()).unwrap_or_default();
-            let row = RolloutRow {
-                v: 1,
-                service_id: service.id.clone(),
-                revision,
-                generation: if step.roll_back || rollout.is_none() {
-                    service.generation
-                } else {
-                    rollout.map_or(0, |row| row.generation)
-                },
-                state,
-                message: message.clone(),
-                failure: match state {
-                    RolloutState::Updating | RolloutState::Completed => None,
-                    RolloutState::RollbackCompleted => rollout.and_then(|row| row.failure),
-                    RolloutState::Paused | RolloutState::RollbackStarted | RolloutState::RollbackPaused => failure,
-                },
-                started_ms: rollout.map_or(self.now, |row| row.started_ms),
-                changed_ms: self.now,
-                done,
-                failed: BTreeSet::new(),
-            };
-            self.note("rollout", &name, format!("{state:?} {message}").trim_end().to_owned());
-            self.rollouts.insert(name.clone(), row.clone());
-            self.actions.push_back(Action::PutRollout(name.clone(), row));
-            if step.roll_back {
-                self.actions.push_back(Action::PutService(Box::new(service.clone())));
-                self.service_changed(service);
-            }
-            self.dirty.insert(name);
-            return Vec::new();
-        }
-        step.replace
-    }
-}
-
-/// Returns the replica slots whose last instance has exited and must not be restarted. The caller
-/// records them, so that they stay finished if their node leaves the mesh. Global services need no
-/// such record, because each of their slots disappears with its node.
-fn newly_done(
-    known: &Known,
-    slots: &BTreeMap<Slot, SlotView<'_>>,
-    wanted: &[Slot],
-    pending: &BTreeSet<Slot>,
-) -> BTreeSet<Slot> {
-    let restart = &known.service.spec.restart_policy();
-    let ended = |slot: &&Slot| {
-        let view = &slots[*slot];
-        let empty = [&view.current, &view.outdated, &view.leaving, &view.stopping].into_iter().all(Vec::is_empty);
-        let never = |last| after_end(restart, last) == Next::Never;
-        empty && !pending.contains(*slot) && view.ended.is_some_and(never)
-    };
-    wanted.iter().filter(|slot| matches!(slot, Slot::Number(_))).filter(ended).cloned().collect()
 }

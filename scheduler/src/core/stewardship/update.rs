@@ -1,0 +1,201 @@
+//! Gathers the facts for the next step of a rolling update, and records that step.
+
+use super::{Snapshot, Wake};
+use crate::core::{Action, Core, Known};
+use crate::rollout;
+use service::history::RevisionOutcome;
+use service::{InstanceRow, Ms, NodeLiveness, RolloutFailure, RolloutRow, RolloutState, Slot};
+use std::collections::BTreeSet;
+
+/// How long a rollout must be stalled before the next node in the service's failover order takes it
+/// over. The n-th fallback node waits n times as long.
+const ROLLOUT_PATIENCE_MS: u64 = 15_000;
+/// After a service changes, wait this long for the matching rollout record to be replicated here.
+/// If none arrives, this node starts the rollout itself.
+const ROLLOUT_ROW_MS: u64 = 1_000;
+/// When a rollout record refers to a service update that this node has not seen, wait this long for
+/// the update to be replicated. After that, assume that the update was never written.
+const ROLLOUT_AHEAD_MS: u64 = 10_000;
+/// Time for which a new rollout waits for nodes that seem to be down. When a partition heals, a
+/// changed service can arrive before the news that the nodes of the other side are alive.
+const RETURN_MS: u64 = 3_000;
+/// If no node can run a replica for this long, a rolling update stops waiting for that replica and
+/// continues with the others.
+const HOPELESS_MS: u64 = 2_000;
+
+impl Core {
+    /// Advances the service's rollout if it is this node's turn, but not before `conflict_until`.
+    /// Returns the slots whose instances must be replaced.
+    pub(super) fn drive_rollout(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        conflict_until: Option<Ms>,
+        wake: &mut Wake,
+    ) -> Vec<Slot> {
+        let known = snapshot.known;
+        let progress_at = self.watches.get(&known.row.spec.name).map_or(self.now, |watch| watch.progress_at);
+        let turn_at = progress_at.saturating_add(snapshot.rank.saturating_mul(ROLLOUT_PATIENCE_MS));
+        let turn_at = turn_at.max(conflict_until.unwrap_or_default());
+        if self.now < turn_at {
+            wake.at(turn_at);
+            return Vec::new();
+        }
+        let replacements = self.advance(snapshot, wake);
+        self.hand_over(known, &snapshot.slots, wake);
+        self.remember_done(known, snapshot.finished_slots());
+        replacements
+    }
+
+    /// Advances a rolling update by one step. Returns the replica slots for which the caller must
+    /// place a new instance.
+    fn advance(&mut self, snapshot: &Snapshot<'_>, wake: &mut Wake) -> Vec<Slot> {
+        let Snapshot { known, slots, wanted, pending, .. } = snapshot;
+        let rollout = snapshot.rollout.as_ref();
+        let now = self.now;
+        let config = *rollout::config(&known.service, rollout);
+        let since = |row: &&InstanceRow| self.works_since.get(&row.id).copied();
+        let current: Vec<Option<Ms>> = slots.values().flat_map(|view| &view.current).map(since).collect();
+        let settle_ms = rollout::settle_ms(&known.service, &config);
+        let settled: BTreeSet<String> = slots
+            .values()
+            .flat_map(|view| &view.current)
+            .filter(|row| self.stable_at(row, settle_ms).is_some_and(|at| now >= at))
+            .map(|row| row.id.clone())
+            .collect();
+        let last = current.iter().flatten().max().copied();
+        let monitored_at = last.map_or(0, |at| at.saturating_add(config.monitor_ms));
+        let delay_at = last.map_or(0, |at| at.saturating_add(config.delay_ms));
+        let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
+        let misses_nodes =
+            self.placeable().any(|node| matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down));
+        let delay_at = if misses_nodes { delay_at.max(changed_at + RETURN_MS) } else { delay_at };
+        let hopeless =
+            wanted.iter().filter(|slot| self.should_skip(snapshot, slot, wake)).cloned().collect::<BTreeSet<_>>();
+        self.check_deadline(known, slots, wanted.iter().filter(|slot| !hopeless.contains(slot)), wake);
+        let failures = self.failures(known, slots);
+        let live = || slots.values().flat_map(|view| view.current.iter().chain(&view.outdated).chain(&view.leaving));
+        let is_serving = |row: &InstanceRow| self.stable_at(row, settle_ms).is_some_and(|at| now >= at);
+        let serving = live().filter(|row| is_serving(row)).map(|row| row.slot.clone()).collect();
+        let progress = self.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
+        let unplaced = progress.map(|progress| progress.unplaced.clone()).unwrap_or_default();
+        // Find the replicas whose new instance failed while the old one is still running. The
+        // rollout must wait for their restart delay before it tries them again.
+        let rests =
+            |slot: &&Slot| !slots[*slot].outdated.is_empty() && self.next_attempt(known, &slots[*slot], wake).is_none();
+        let resting: BTreeSet<Slot> = wanted.iter().filter(rests).cloned().collect();
+        let step = rollout::step(&rollout::Facts {
+            service: &known.service,
+            rollout,
+            slots,
+            wanted,
+            pending,
+            settled: &settled,
+            hopeless: &hopeless,
+            failed: &failures.slots,
+            cause: &failures.cause,
+            serving: &serving,
+            unplaced: &unplaced,
+            resting: &resting,
+            delay_over: now >= delay_at,
+            monitored: current.iter().all(Option::is_some) && now >= monitored_at,
+            can_roll_back: failures.kind.is_some() && known.row.rollback_target(None).is_ok(),
+            rolled_back: known.row.rolled_back,
+        });
+        let unseen = rollout.is_none_or(|row| row.revision != known.service.revision);
+        if unseen && step.state.is_some() {
+            // The service's current revision has no rollout record yet. The node that updated the
+            // service writes one too, and it may still be in transit. Wait for it before creating a
+            // record here.
+            //
+            // If the rollout record is newer than our copy of the service, this node has missed a
+            // service update. Wait longer in that case, because a network partition may be delaying
+            // the update.
+            let is_later = rollout.is_some_and(|row| row.generation > known.row.generation);
+            let begins_at = changed_at + if is_later { ROLLOUT_AHEAD_MS } else { ROLLOUT_ROW_MS };
+            if now < begins_at {
+                wake.at(begins_at);
+                return Vec::new();
+            }
+        }
+        if progress.is_some() {
+            let settled_at = live().filter_map(|row| self.stable_at(row, settle_ms));
+            for at in settled_at.chain([monitored_at, delay_at]).filter(|at| *at > now) {
+                wake.at(at);
+            }
+        }
+        self.apply(known, rollout, step, failures.kind)
+    }
+
+    /// Returns true if a rolling update should skip a slot without an instance, either because it
+    /// must not be restarted or because no node can run it.
+    fn should_skip(&self, snapshot: &Snapshot<'_>, slot: &Slot, wake: &mut Wake) -> bool {
+        if !snapshot.is_vacant(slot) {
+            return false;
+        }
+        if self.is_done(snapshot.known, slot) || snapshot.never_restarts(slot) {
+            return true;
+        }
+        let watch = self.watches.get(&snapshot.known.row.spec.name).filter(|watch| watch.no_fit.is_some());
+        let Some(since) = watch.and_then(|watch| watch.missing_since.get(slot)) else { return false };
+        let at = since + HOPELESS_MS;
+        if at > self.now {
+            wake.at(at);
+        }
+        at <= self.now
+    }
+
+    fn apply(
+        &mut self,
+        known: &Known,
+        rollout: Option<&RolloutRow>,
+        step: rollout::Step,
+        failure: Option<RolloutFailure>,
+    ) -> Vec<Slot> {
+        let name = known.row.spec.name.clone();
+        if let Some((state, message)) = step.state {
+            let mut service = known.row.clone();
+            if step.roll_back
+                && let Ok(target) = known.row.rollback_target(None)
+            {
+                service = known.row.restored(target, RevisionOutcome::Failed, self.now);
+                self.sign(&mut service);
+            }
+            let revision = service.spec.clone().accept().map_or_else(|_| String::new(), |accepted| accepted.revision);
+            // If the stored record belongs to an earlier rollout, ignore it, so that the new record
+            // does not inherit its start time and generation.
+            let rollout = rollout.filter(|row| step.roll_back || row.revision == revision);
+            let done = rollout.filter(|row| row.revision == revision).map(|row| row.done.clone()).unwrap_or_default();
+            let row = RolloutRow {
+                v: 1,
+                service_id: service.id.clone(),
+                revision,
+                generation: if step.roll_back || rollout.is_none() {
+                    service.generation
+                } else {
+                    rollout.map_or(0, |row| row.generation)
+                },
+                state,
+                message: message.clone(),
+                failure: match state {
+                    RolloutState::Updating | RolloutState::Completed => None,
+                    RolloutState::RollbackCompleted => rollout.and_then(|row| row.failure),
+                    RolloutState::Paused | RolloutState::RollbackStarted | RolloutState::RollbackPaused => failure,
+                },
+                started_ms: rollout.map_or(self.now, |row| row.started_ms),
+                changed_ms: self.now,
+                done,
+                failed: BTreeSet::new(),
+            };
+            self.note("rollout", &name, format!("{state:?} {message}").trim_end().to_owned());
+            self.rollouts.insert(name.clone(), row.clone());
+            self.actions.push_back(Action::PutRollout(name.clone(), row));
+            if step.roll_back {
+                self.actions.push_back(Action::PutService(Box::new(service.clone())));
+                self.service_changed(service);
+            }
+            self.dirty.insert(name);
+            return Vec::new();
+        }
+        step.replace
+    }
+}
