@@ -42,6 +42,8 @@ macro_rules! tables {
     };
 }
 
+// The numbers 8, 12, 19, 20 and 24 are reserved. Older releases declare tables with them, and would
+// apply those tables' write permissions to new rows.
 tables! {
     /// Each node's self-description, including its name, site, addresses and software version.
     NODE = 1 "node" Owner false;
@@ -59,16 +61,12 @@ tables! {
     SERVICE = 6 "service" Anyone false;
     /// The progress of service updates.
     ROLLOUT = 7 "rollout" Anyone false;
-    /// Desired replica counts, stored separately from the service specification.
-    SCALE = 8 "scale" Anyone false;
     /// The service replicas that run on each node, keyed by `NODE/INSTANCE`.
     INSTANCE = 9 "instance" Owner false;
     /// Each site's summary of its capacity and health, for other sites.
     SITE_SUMMARY = 10 "site-summary" Owner true;
     /// Ingress routes: the names and ports under which services are published.
     ROUTE = 11 "route" Anyone false;
-    /// Image names and the digests they point at.
-    IMAGE = 12 "image" Anyone false;
     /// The image blobs that each node has in its local store.
     BLOB_HOLDER = 13 "blob-holder" Owner false;
     /// Policies that select which images to mirror, and where.
@@ -81,19 +79,12 @@ tables! {
     SECRET = 17 "secret" Anyone false;
     /// A general-purpose key-value store for users.
     KV = 18 "kv" Anyone false;
-    /// Job definitions.
-    JOB = 19 "job" Anyone false;
-    /// The individual runs of jobs on each node, keyed by node, job and scheduled run.
-    JOB_RUN = 20 "job-run" Owner false;
     /// Join tokens, keyed by token id. The tokens' secrets are not stored.
     TOKEN = 21 "token" Anyone false;
     /// The audit log. Each node has a ring buffer of entries, keyed by node id and buffer index.
     AUDIT = 22 "audit" Owner false;
     /// Writes that lost against a concurrent write.
     CONFLICT = 23 "conflict" Anyone false;
-    /// Reservations of subnets, ports and virtual IP addresses. If two reservations collide, the
-    /// older one wins.
-    CLAIM = 24 "claim" Anyone false;
     /// Availability and labels of nodes, set by operators.
     NODE_POLICY = 25 "node-policy" Anyone false;
     /// Checksums of deletion markers (tombstones), one per node and past day. A day's tombstones
@@ -121,7 +112,7 @@ impl Table {
     /// Returns the table's schema, or `None` if this build does not know the table.
     #[must_use]
     pub fn schema(self) -> Option<&'static Schema> {
-        TABLES.get(usize::from(self.0).checked_sub(1)?)
+        TABLES.binary_search_by_key(&self.0, |schema| schema.table.0).ok().map(|at| &TABLES[at])
     }
 
     /// Looks up a table by name.
@@ -155,7 +146,6 @@ impl Table {
             Self::SECRET,
             Self::KV,
             Self::TOKEN,
-            Self::CLAIM,
             Self::NODE_POLICY,
             Self::API_TOKEN,
             Self::VOLUME_HOME,
@@ -207,9 +197,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_numbers_are_consecutive_and_names_resolve() {
-        for (at, schema) in TABLES.iter().enumerate() {
-            assert_eq!(usize::from(schema.table.0), at + 1);
+    fn table_numbers_are_consecutive_except_for_reserved_ones_and_names_resolve() {
+        let numbers = (1..u16::MAX).filter(|number| ![8, 12, 19, 20, 24].contains(number));
+        for (schema, number) in TABLES.iter().zip(numbers) {
+            assert_eq!(Table(number).schema(), Some(schema));
             assert_eq!(Table::named(schema.name), Some(schema.table));
         }
         assert_eq!(Table(999).schema(), None);
