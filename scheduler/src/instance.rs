@@ -8,8 +8,8 @@ use crate::discovery::names::domain;
 use crate::generic_resource;
 use crate::placeholder::Values;
 use crate::workload::InstanceConfig;
-use container::{ContainerConfig, DeviceRequest, Mount};
-use service::{PlaceholderError, Port, PortMode};
+use container::{ContainerConfig, DeviceRequest, Mount, NetworkRef};
+use service::{PlaceholderError, PortMode};
 use thiserror::Error;
 
 /// An error from building an instance's container configuration.
@@ -53,11 +53,11 @@ impl InstanceConfig {
         if !devices.is_empty() {
             container.device_requests.push(DeviceRequest::named(devices));
         }
-        let has_own = container.networks.iter().any(|name| {
-            matches!(name.as_str(), "host" | "none") || Some(name.as_str()) == network || name.starts_with("container:")
-        });
-        container.networks.splice(0..0, network.filter(|_| !has_own).map(str::to_owned));
-        container.publish = spec.ports.iter().filter(|port| port.mode == PortMode::Host).map(Port::mapping).collect();
+        let network = network.map(NetworkRef::from);
+        let has_own = container.networks.iter().any(|own| own.is_exclusive() || Some(own) == network.as_ref());
+        container.networks.splice(0..0, network.filter(|_| !has_own));
+        container.publish =
+            spec.ports.iter().filter(|port| port.mode == PortMode::Host).map(|port| port.mapping().into()).collect();
         Ok(container)
     }
 

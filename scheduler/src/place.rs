@@ -9,7 +9,7 @@ pub mod filter;
 pub mod score;
 
 use crate::generic_resource;
-use container::{Amount, HostPort};
+use container::{Amount, HostPort, NetworkRef};
 use filter::{NoFit, Obstacle};
 use service::random::mix;
 use service::{Availability, InstanceRow, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, image_key};
@@ -303,17 +303,14 @@ fn keep_if_any(tier: &mut Vec<usize>, matches: impl Fn(&usize) -> bool) {
     }
 }
 
-/// Returns true for networks that exist on every host, and for the `container:` network mode.
-fn is_everywhere(network: &str) -> bool {
-    matches!(network, "bridge" | "host" | "none" | "mesh" | "default") || network.starts_with("container:")
-}
+/// The networks that exist on every node.
+const BUILT_IN_NETWORKS: [&str; 2] = ["bridge", container::overlay::NETWORK];
 
 /// Returns the first of `networks` that does not exist on `node`, if any.
 #[must_use]
-pub fn lacks_network<'a>(networks: &'a [String], node: &Node) -> Option<&'a str> {
+pub fn lacks_network<'a>(networks: &'a [NetworkRef], node: &Node) -> Option<&'a str> {
     let has = node.facts.networks.as_ref()?;
-    let mut requested = networks.iter().filter(|network| !is_everywhere(network));
-    requested.find(|network| !has.contains(*network)).map(String::as_str)
+    networks.iter().filter_map(NetworkRef::name).find(|name| !BUILT_IN_NETWORKS.contains(name) && !has.contains(*name))
 }
 
 /// Checks that a node is alive and active, has the service's networks and meets its constraints.
@@ -467,7 +464,7 @@ mod tests {
         nodes[0].facts.networks = Some(BTreeSet::new());
         nodes[1].facts.networks = Some(BTreeSet::from(["back".to_owned()]));
         let mut spec = ServiceSpec::new("web", "a");
-        spec.template.container.networks = vec!["back".to_owned(), "host".to_owned()];
+        spec.template.container.networks = vec!["back".into(), NetworkRef::Host];
         let (placed, _) = place_all(spec, &nodes, 2);
         assert_eq!(placed.into_iter().collect::<BTreeSet<_>>(), BTreeSet::from(["id1".to_owned(), "id2".to_owned()]));
     }

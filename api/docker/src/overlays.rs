@@ -9,8 +9,8 @@ use crate::document::service::MS;
 use crate::error::ApiError;
 use crate::mesh::client::{Client, ClientError, encode};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, refuse, send};
-use container::ContainerConfig;
 use container::overlay::NETWORK;
+use container::{ContainerConfig, NetworkRef};
 use engine::filter::{ListFilter, PruneFilter, Subject};
 use kernel::random;
 use network::Create;
@@ -80,7 +80,7 @@ pub(crate) fn select(context: &Context, overlays: Vec<Overlay>, wanted: &str) ->
 /// Returns the name of the local network that a container joins if a client asks for the network
 /// `wanted`. That is `mesh` for an overlay network, and otherwise `wanted` itself.
 pub(crate) fn local_name(context: &Context, wanted: &str) -> Result<String, ApiError> {
-    let is_local = wanted.starts_with("container:") || context.engine.networks().find(wanted).is_ok();
+    let is_local = matches!(wanted.into(), NetworkRef::Container(_)) || context.engine.networks().find(wanted).is_ok();
     match (!is_local).then(|| find(context, wanted)).flatten() {
         None => Ok(wanted.to_owned()),
         Some(overlay) if overlay.attachable => Ok(NETWORK.to_owned()),
@@ -90,14 +90,15 @@ pub(crate) fn local_name(context: &Context, wanted: &str) -> Result<String, ApiE
 
 /// Replaces the overlay networks among a new container's networks with `mesh`.
 pub(crate) fn localize(context: &Context, config: &mut ContainerConfig) -> Result<(), ApiError> {
-    for wanted in std::mem::take(&mut config.networks) {
+    for wanted in std::mem::take(&mut config.networks).iter().map(ToString::to_string) {
         let name = local_name(context, &wanted)?;
         if let Some(mut endpoint) = config.endpoints.remove(&wanted) {
             endpoint.aliases.extend(config.endpoints.remove(&name).into_iter().flat_map(|other| other.aliases));
             config.endpoints.insert(name.clone(), endpoint);
         }
-        if !config.networks.contains(&name) {
-            config.networks.push(name);
+        let network = NetworkRef::from(name);
+        if !config.networks.contains(&network) {
+            config.networks.push(network);
         }
     }
     Ok(())

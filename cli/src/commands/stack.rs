@@ -264,12 +264,14 @@ fn steps(client: &Client, stack: &str, specs: Vec<ServiceSpec>, prune: bool) -> 
 /// Takes over the order of the deployed lists that only differ in their order. Release 0.2.0 kept
 /// the order of the file, and sorting the lists alone must not replace every instance.
 fn keep_order(new: &mut ContainerConfig, deployed: &ContainerConfig) {
-    let lists =
-        [(&mut new.env, &deployed.env), (&mut new.ulimits, &deployed.ulimits), (&mut new.hosts, &deployed.hosts)];
-    for (new, deployed) in lists {
-        if new.len() == deployed.len() && new.iter().all(|entry| deployed.contains(entry)) {
-            new.clone_from(deployed);
-        }
+    keep_list_order(&mut new.env, &deployed.env);
+    keep_list_order(&mut new.ulimits, &deployed.ulimits);
+    keep_list_order(&mut new.hosts, &deployed.hosts);
+}
+
+fn keep_list_order<T: Clone + PartialEq>(new: &mut [T], deployed: &[T]) {
+    if new.len() == deployed.len() && new.iter().all(|entry| deployed.contains(entry)) {
+        new.clone_from_slice(deployed);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Error types of the engine.
 
 use crate::log::QueryError;
-use container::{LogError, ParseError};
+use container::{LogError, ParseError, SettingError};
 use kernel::file::FileError;
 use std::io;
 
@@ -112,6 +112,12 @@ pub enum EngineError {
         step: String,
         source: io::Error,
     },
+}
+
+impl From<SettingError> for EngineError {
+    fn from(error: SettingError) -> Self {
+        Self::Invalid(error.to_string())
+    }
 }
 
 impl EngineError {

@@ -91,10 +91,8 @@ pub fn is_draft_name(name: &str) -> bool {
 /// Makes `config` refer to the container `name` by its `id` wherever it shares that container's
 /// namespaces or volumes. The configuration then changes whenever that container is recreated.
 pub fn refer_by_id(config: &mut ContainerConfig, name: &str, id: &str) {
-    for mode in config.networks.iter_mut().chain([&mut config.pid, &mut config.ipc, &mut config.uts]) {
-        if mode.strip_prefix("container:") == Some(name) {
-            *mode = format!("container:{id}");
-        }
+    for joined in config.joined_containers_mut().filter(|joined| *joined == name) {
+        id.clone_into(joined);
     }
     for from in config.volumes_from.iter_mut().filter(|from| from.split(':').next() == Some(name)) {
         from.replace_range(..name.len(), id);
@@ -173,7 +171,7 @@ mod tests {
             ..ContainerConfig::default()
         };
         refer_by_id(&mut config, "app-db-1", "abc");
-        assert_eq!((config.networks[0].as_str(), config.pid.as_str()), ("container:abc", "container:app-db-10"));
+        assert_eq!([config.networks[0].to_string(), config.pid.to_string()], ["container:abc", "container:app-db-10"]);
         assert_eq!(config.volumes_from, ["abc:ro", "app-db-10"]);
     }
 

@@ -3,7 +3,11 @@
 //! It comes from the command line, a compose file, a service or the API. The engine stores and
 //! applies it, and `inspect` prints it.
 
-use crate::{Device, DeviceRate, DeviceRequest, HealthCheck, LogConfig, Mount, ParseError, RestartPolicy};
+use crate::{
+    Device, DeviceRate, DeviceRequest, ExtraHost, HealthCheck, LogConfig, MacAddress, Mount, NamespaceMode, NetworkRef,
+    ParseError, PortRange, PublishedRange, RestartPolicy, SecurityOption, Setting, SettingError, Signal, Ulimit,
+    UserNamespace,
+};
 use oci::null_is_default;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
@@ -101,7 +105,7 @@ pub struct ContainerConfig {
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[schemars(with = "Option<String>")]
     #[schemars(extend("x-public" = true))]
-    pub stop_signal: String,
+    pub stop_signal: Setting<Signal>,
     /// Milliseconds to wait between the stop signal and SIGKILL (`--stop-timeout`). [`FOREVER`]
     /// means that SIGKILL is never sent. Defaults to 10 seconds.
     #[serde(default = "ten_seconds")]
@@ -114,7 +118,8 @@ pub struct ContainerConfig {
     /// `--network`: `bridge`, `host`, `none`, `container:NAME` or a network's name.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-public" = true))]
-    pub networks: Vec<String>,
+    #[schemars(with = "Vec<String>")]
+    pub networks: Vec<NetworkRef>,
     /// Addresses and aliases for individual networks, keyed by network. They come from
     /// `network connect` or `--network name=…,ip=…`. A network without an entry uses the
     /// container-wide `ip`, `ip6`, `mac` and `network_aliases` fields.
@@ -125,10 +130,10 @@ pub struct ContainerConfig {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(skip)]
     pub network_aliases: Vec<String>,
-    /// Unparsed port mappings (`-p`).
+    /// Port mappings (`-p`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(skip)]
-    pub publish: Vec<String>,
+    pub publish: Vec<Setting<PublishedRange>>,
     /// Publishes all exposed ports (`-P`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(skip)]
@@ -136,18 +141,18 @@ pub struct ContainerConfig {
     /// Additional exposed ports (`--expose`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(skip)]
-    pub expose: Vec<String>,
+    pub expose: Vec<Setting<PortRange>>,
     /// Static IPv4 address (`--ip`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(skip)]
-    pub ip: Option<String>,
+    pub ip: Option<Setting<Ipv4Addr>>,
     /// Static IPv6 address (`--ip6`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(skip)]
-    pub ip6: Option<String>,
+    pub ip6: Option<Setting<Ipv6Addr>>,
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(skip)]
-    pub mac: Option<String>,
+    pub mac: Option<Setting<MacAddress>>,
     /// Host name of the container (`-h`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[schemars(with = "Option<String>")]
@@ -158,7 +163,8 @@ pub struct ContainerConfig {
     pub domainname: String,
     /// Additional `/etc/hosts` entries as `NAME:ADDRESS` (`--add-host`).
     #[serde(default, skip_serializing_if = "is_default")]
-    pub hosts: Vec<String>,
+    #[schemars(with = "Vec<String>")]
+    pub hosts: Vec<Setting<ExtraHost>>,
     /// DNS servers (`--dns`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub dns: Vec<String>,
@@ -201,10 +207,11 @@ pub struct ContainerConfig {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-public" = true))]
     pub cap_drop: Vec<String>,
-    /// Unparsed `--security-opt` values. The contents of a seccomp profile are in
+    /// Security options (`--security-opt`). The contents of a seccomp profile are in
     /// `seccomp_profile`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub security_opt: Vec<String>,
+    #[schemars(with = "Vec<String>")]
+    pub security_opt: Vec<Setting<SecurityOption>>,
     /// Contents of the file given with `--security-opt seccomp=FILE`, read when the container was
     /// created.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -216,27 +223,33 @@ pub struct ContainerConfig {
     /// GPUs and other CDI devices (`--gpus`, `--device vendor.com/class=name`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub device_requests: Vec<DeviceRequest>,
-    /// Unparsed resource limits (`--ulimit`); see [`crate::Ulimit`].
+    /// Resource limits as `NAME=SOFT[:HARD]` (`--ulimit`).
     #[serde(default, skip_serializing_if = "is_default")]
-    pub ulimits: Vec<String>,
+    #[schemars(with = "Vec<String>")]
+    pub ulimits: Vec<Setting<Ulimit>>,
     /// Namespaced kernel parameters (`--sysctl`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub sysctls: BTreeMap<String, String>,
     /// `--pid`: empty, `host` or `container:NAME`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub pid: String,
+    #[schemars(with = "String")]
+    pub pid: NamespaceMode,
     /// `--ipc`: empty, `private`, `none`, `host`, `shareable` or `container:NAME`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub ipc: String,
+    #[schemars(with = "String")]
+    pub ipc: NamespaceMode,
     /// `--uts`: empty or `host`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub uts: String,
+    #[schemars(with = "String")]
+    pub uts: NamespaceMode,
     /// `--userns`: empty, `host`, `auto` or `keep-id`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub userns: String,
+    #[schemars(with = "String")]
+    pub userns: Setting<UserNamespace>,
     /// `--cgroupns`: empty, `private` or `host`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub cgroupns: String,
+    #[schemars(with = "String")]
+    pub cgroupns: NamespaceMode,
 
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(skip)]
@@ -351,8 +364,8 @@ impl ContainerConfig {
             ("volumes_from", !volumes_from.is_empty()),
             ("secrets", !secrets.is_empty()),
             ("cgroup_parent", !cgroup_parent.is_empty()),
-            ("pid", pid.starts_with("container:")),
-            ("ipc", ipc.starts_with("container:")),
+            ("pid", pid.container().is_some()),
+            ("ipc", ipc.container().is_some()),
             ("userns", !matches!(userns.as_str(), "" | "host")),
             ("mounts.anonymous", mounts.iter().any(|mount| mount.anonymous)),
         ];
@@ -366,6 +379,43 @@ impl ContainerConfig {
     pub fn parse_umask(text: &str) -> Result<u32, ParseError> {
         let mask = u32::from_str_radix(text, 8).ok().filter(|mask| *mask <= 0o777 && !text.starts_with('+'));
         mask.ok_or_else(|| ParseError::new(text, "umask must be octal, from 0 to 0777"))
+    }
+
+    /// Returns the valid security options, in the order in which they were given.
+    pub fn security_options(&self) -> impl DoubleEndedIterator<Item = &SecurityOption> {
+        self.security_opt.iter().filter_map(Setting::value)
+    }
+
+    /// Returns the path in the last `--security-opt seccomp=FILE`.
+    pub fn seccomp_file(&self) -> Option<&str> {
+        self.security_opt.iter().rev().find_map(Setting::seccomp_file)
+    }
+
+    /// Returns the names or ids of the containers whose namespaces this one joins.
+    pub fn joined_containers_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let networks = self.networks.iter_mut().filter_map(|network| match network {
+            NetworkRef::Container(name) => Some(name),
+            _ => None,
+        });
+        networks.chain([&mut self.pid, &mut self.ipc, &mut self.uts].into_iter().filter_map(|mode| match mode {
+            NamespaceMode::Container(name) => Some(name),
+            _ => None,
+        }))
+    }
+
+    /// Returns the settings on `network`. The container-wide addresses apply only to the first
+    /// network.
+    pub fn endpoint(&self, network: &str, is_first: bool) -> Result<Endpoint, SettingError> {
+        if let Some(endpoint) = self.endpoints.get(network) {
+            return Ok(endpoint.clone());
+        }
+        let mut endpoint = Endpoint { aliases: self.network_aliases.clone(), ..Endpoint::default() };
+        if is_first {
+            endpoint.ip = self.ip.as_ref().map(|ip| address("--ip", ip)).transpose()?;
+            endpoint.ip6 = self.ip6.as_ref().map(|ip| address("--ip6", ip)).transpose()?;
+            endpoint.mac.clone_from(&self.mac);
+        }
+        Ok(endpoint)
     }
 
     /// Returns the priority of `network` in the choice of the default route.
@@ -383,6 +433,10 @@ impl ContainerConfig {
     }
 }
 
+fn address<T: Copy>(flag: &'static str, setting: &Setting<T>) -> Result<T, SettingError> {
+    setting.value().copied().ok_or_else(|| SettingError::new(flag, setting.as_str(), "not an address"))
+}
+
 /// Settings of a container on one network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -393,7 +447,7 @@ pub struct Endpoint {
     /// Links to other containers, as `NAME[:ALIAS]`. Only this container resolves the aliases.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub links: Vec<String>,
-    pub mac: Option<String>,
+    pub mac: Option<Setting<MacAddress>>,
     /// Further, link-local addresses of the interface.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub link_local: Vec<IpAddr>,

@@ -271,7 +271,7 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
             inheritable: Vec::new(),
             ambient: Vec::new(),
         }),
-        rlimits: ulimits.iter().map(|text| rlimit(text)).collect::<Result<_, _>>()?,
+        rlimits: ulimits.iter().map(|limit| limit.checked().map(rlimit)).collect::<Result<_, _>>()?,
         no_new_privileges: resolved.no_new_privileges,
         apparmor_profile: resolved.apparmor.clone(),
         selinux_label: resolved.selinux_label.clone(),
@@ -324,14 +324,12 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
     })
 }
 
-/// Parses a `--ulimit` value.
-fn rlimit(text: &str) -> Result<PosixRlimit, ParseError> {
-    let limit: Ulimit = text.parse()?;
-    Ok(PosixRlimit {
+fn rlimit(limit: Ulimit) -> PosixRlimit {
+    PosixRlimit {
         kind: format!("RLIMIT_{}", limit.name.to_ascii_uppercase()),
         soft: u64::try_from(limit.soft).unwrap_or(u64::MAX),
         hard: u64::try_from(limit.hard).unwrap_or(u64::MAX),
-    })
+    }
 }
 
 fn namespaces(resolved: &Resolved) -> Vec<LinuxNamespace> {
@@ -359,7 +357,7 @@ fn namespaces(resolved: &Resolved) -> Vec<LinuxNamespace> {
 
 /// Returns the sysctls to set. Rejects those that would affect the host.
 fn sysctl(
-    asked: &BTreeMap<String, String>,
+    requested: &BTreeMap<String, String>,
     privileged: bool,
     resolved: &Resolved,
 ) -> Result<BTreeMap<String, String>, ConversionError> {
@@ -371,7 +369,7 @@ fn sysctl(
             all.insert("net.ipv4.ping_group_range".to_owned(), "0 2147483647".to_owned());
         }
     }
-    for (name, value) in asked {
+    for (name, value) in requested {
         let refuse = |why: &str| ConversionError::Conflict(format!("sysctl {name}: {why}"));
         let ipc = ["kernel.msgmax", "kernel.msgmnb", "kernel.msgmni", "kernel.sem", "kernel.shmall", "kernel.shmmax"];
         let is_ipc = ipc.contains(&name.as_str())

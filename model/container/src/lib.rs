@@ -4,6 +4,7 @@
 //! stores and applies. [`conversion`] turns it into an OCI runtime spec. This crate never reads
 //! files, clocks or the environment.
 
+mod address;
 mod cdi;
 mod config;
 pub mod conversion;
@@ -13,13 +14,18 @@ mod host_port;
 mod interface;
 mod logging;
 mod mount;
+mod namespace;
 mod network;
 pub mod overlay;
 pub mod port;
 mod protocol;
 mod restart;
+mod security;
+mod setting;
+mod signal;
 mod ulimit;
 
+pub use address::{ExtraHost, HOST_GATEWAY, MacAddress};
 pub use cdi::{
     DeviceCatalog, DeviceNames, DeviceOption, DeviceRequest, DeviceSelection, DeviceShortage, SelectedDevices,
     check_cdi_name,
@@ -34,9 +40,14 @@ pub use mount::{
     Mount, MountKind, SUBMOUNTS_WRITABLE, csv_fields, is_socket, parse_mount, parse_mount_template, parse_tmpfs,
     parse_volume,
 };
+pub use namespace::{NamespaceMode, NetworkRef, UserNamespace};
 pub use network::{NetworkAttachment, USER_NETWORKS};
+pub use port::{PortRange, PublishedRange};
 pub use protocol::Protocol;
 pub use restart::{RestartError, RestartPolicy};
+pub use security::SecurityOption;
+pub use setting::{Setting, SettingError};
+pub use signal::Signal;
 pub use ulimit::Ulimit;
 
 /// An error parsing a configuration value.

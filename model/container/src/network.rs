@@ -41,7 +41,7 @@ impl FromStr for NetworkAttachment {
                 "alias" => endpoint.aliases.push(value.to_owned()),
                 "ip" => endpoint.ip = Some(value.parse().map_err(no_address)?),
                 "ip6" => endpoint.ip6 = Some(value.parse().map_err(no_address)?),
-                "mac-address" => endpoint.mac = Some(value.to_owned()),
+                "mac-address" => endpoint.mac = Some(value.into()),
                 "link-local-ip" => endpoint.link_local.push(value.parse().map_err(no_address)?),
                 "driver-opt" => {
                     let (name, value) =

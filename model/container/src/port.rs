@@ -3,6 +3,7 @@
 use crate::Protocol;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
+use std::str::FromStr;
 
 /// One container port that the user wants published.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -55,43 +56,92 @@ pub enum PortError {
     },
 }
 
-/// Reads `[[IP:][HOST[-LAST]]:]CONTAINER[-LAST][/PROTOCOL]`.
-pub fn parse(text: &str) -> Result<Vec<PortMapping>, PortError> {
-    let (ports, protocol) = split_protocol(text)?;
-    let (host_ip, host, container) = split_parts(ports)?;
-    if container.is_empty() {
-        return Err(PortError::Empty { text: text.to_owned() });
-    }
-    let (first, last) = range(container).ok_or_else(|| PortError::Container { port: container.to_owned() })?;
-    let host_range = match host {
-        "" | "0" => None,
-        host => Some(range(host).ok_or_else(|| PortError::Host { port: host.to_owned() })?),
-    };
-    let count = last - first;
-    if let Some((low, high)) = host_range
-        && high - low != count
-        && count != 0
-    {
-        return Err(PortError::Ranges { container: container.to_owned(), host: host.to_owned() });
-    }
-    Ok((0..=count)
-        .map(|step| PortMapping {
-            host_ip,
-            host_ports: host_range.map(|(low, high)| if count == 0 { (low, high) } else { (low + step, low + step) }),
+/// A value of `-p`: `[[IP:][HOST[-LAST]]:]CONTAINER[-LAST][/PROTOCOL]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PublishedRange {
+    /// The host's address, `None` for all.
+    pub host_ip: Option<IpAddr>,
+    /// The first and last host port, `None` for any free ones.
+    pub host_ports: Option<(u16, u16)>,
+    pub container: PortRange,
+}
+
+impl PublishedRange {
+    /// Returns one mapping for each container port.
+    pub fn mappings(self) -> impl Iterator<Item = PortMapping> {
+        let PortRange { first, last, protocol } = self.container;
+        (0..=last - first).map(move |step| PortMapping {
+            host_ip: self.host_ip,
+            host_ports: self
+                .host_ports
+                .map(|(low, high)| if first == last { (low, high) } else { (low + step, low + step) }),
             container_port: first + step,
             protocol,
         })
-        .collect())
+    }
 }
 
-/// Parses `PORT[-LAST][/PROTOCOL]`, the format of `--expose` and of an image's `ExposedPorts`.
-pub fn parse_exposed(text: &str) -> Result<Vec<(u16, Protocol)>, PortError> {
-    let (ports, protocol) = split_protocol(text)?;
-    if ports.is_empty() {
-        return Err(PortError::Empty { text: text.to_owned() });
+impl FromStr for PublishedRange {
+    type Err = PortError;
+
+    fn from_str(text: &str) -> Result<Self, PortError> {
+        let (ports, protocol) = split_protocol(text)?;
+        let (host_ip, host, container) = split_parts(ports)?;
+        if container.is_empty() {
+            return Err(PortError::Empty { text: text.to_owned() });
+        }
+        let (first, last) = range(container).ok_or_else(|| PortError::Container { port: container.to_owned() })?;
+        let host_range = match host {
+            "" | "0" => None,
+            host => Some(range(host).ok_or_else(|| PortError::Host { port: host.to_owned() })?),
+        };
+        let count = last - first;
+        if let Some((low, high)) = host_range
+            && high - low != count
+            && count != 0
+        {
+            return Err(PortError::Ranges { container: container.to_owned(), host: host.to_owned() });
+        }
+        Ok(Self { host_ip, host_ports: host_range, container: PortRange { first, last, protocol } })
     }
-    let (first, last) = range(ports).ok_or_else(|| PortError::Container { port: ports.to_owned() })?;
-    Ok((first..=last).map(|port| (port, protocol)).collect())
+}
+
+/// `PORT[-LAST][/PROTOCOL]`, the format of `--expose` and of an image's `ExposedPorts`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortRange {
+    pub first: u16,
+    pub last: u16,
+    pub protocol: Protocol,
+}
+
+impl PortRange {
+    /// Returns each port of the range.
+    pub fn ports(self) -> impl Iterator<Item = (u16, Protocol)> {
+        (self.first..=self.last).map(move |port| (port, self.protocol))
+    }
+}
+
+impl FromStr for PortRange {
+    type Err = PortError;
+
+    fn from_str(text: &str) -> Result<Self, PortError> {
+        let (ports, protocol) = split_protocol(text)?;
+        if ports.is_empty() {
+            return Err(PortError::Empty { text: text.to_owned() });
+        }
+        let (first, last) = range(ports).ok_or_else(|| PortError::Container { port: ports.to_owned() })?;
+        Ok(Self { first, last, protocol })
+    }
+}
+
+/// Parses a [`PublishedRange`] and returns its mappings.
+pub fn parse(text: &str) -> Result<Vec<PortMapping>, PortError> {
+    Ok(text.parse::<PublishedRange>()?.mappings().collect())
+}
+
+/// Parses a [`PortRange`] and returns its ports.
+pub fn parse_exposed(text: &str) -> Result<Vec<(u16, Protocol)>, PortError> {
+    Ok(text.parse::<PortRange>()?.ports().collect())
 }
 
 fn split_protocol(text: &str) -> Result<(&str, Protocol), PortError> {

@@ -13,12 +13,13 @@ pub mod resolv;
 pub(crate) mod services;
 pub mod usernet;
 
-pub use publish::{PortError, PortMapping, PublishedPort};
+pub use container::port::{PortError, PortMapping};
+pub use publish::PublishedPort;
 pub use record::{Create, Driver, Network, Subnet};
 pub use services::ServicePorts;
 pub use usernet::UsernetError;
 
-use container::Protocol;
+use container::{NetworkRef, Protocol};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -140,32 +141,30 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// Reads one or more values of `--network`.
-    pub fn parse(values: &[String]) -> Result<Self, Error> {
+    /// Combines the values of `--network`.
+    pub fn parse(values: &[NetworkRef]) -> Result<Self, Error> {
         let invalid = |reason: String| Err(Error::Invalid { reason });
         let mut names = Vec::new();
         for value in values {
-            match value.as_str() {
-                "host" | "none" if values.len() > 1 => {
+            match value {
+                NetworkRef::Host | NetworkRef::None if values.len() > 1 => {
                     return invalid(format!("network {value} cannot be combined with other networks"));
                 }
-                "host" => return Ok(Self::Host),
-                "none" => return Ok(Self::None),
-                "" => return invalid("--network needs a name".to_owned()),
-                "default" => names.push(DEFAULT.to_owned()),
-                name => match name.strip_prefix("container:") {
-                    Some("") => return invalid("--network container: needs a container's name or id".to_owned()),
-                    Some(_) if values.len() > 1 => {
-                        return invalid(
-                            "another container's network cannot be combined with other networks".to_owned(),
-                        );
-                    }
-                    Some(container) => return Ok(Self::Container(container.to_owned())),
-                    None if names.iter().any(|other| other == name) => {
-                        return invalid(format!("network {name} is given twice"));
-                    }
-                    None => names.push(name.to_owned()),
-                },
+                NetworkRef::Host => return Ok(Self::Host),
+                NetworkRef::None => return Ok(Self::None),
+                NetworkRef::Default => names.push(DEFAULT.to_owned()),
+                NetworkRef::Container(name) if name.is_empty() => {
+                    return invalid("--network container: needs a container's name or id".to_owned());
+                }
+                NetworkRef::Container(_) if values.len() > 1 => {
+                    return invalid("another container's network cannot be combined with other networks".to_owned());
+                }
+                NetworkRef::Container(name) => return Ok(Self::Container(name.clone())),
+                NetworkRef::Named(name) if name.is_empty() => return invalid("--network needs a name".to_owned()),
+                NetworkRef::Named(name) if names.contains(name) => {
+                    return invalid(format!("network {name} is given twice"));
+                }
+                NetworkRef::Named(name) => names.push(name.clone()),
             }
         }
         if names.is_empty() {
@@ -333,7 +332,7 @@ mod tests {
 
     #[test]
     fn parses_modes_and_rejects_conflicts() {
-        let mode = |values: &[&str]| Mode::parse(&values.iter().map(|v| (*v).to_owned()).collect::<Vec<_>>());
+        let mode = |values: &[&str]| Mode::parse(&values.iter().map(NetworkRef::from).collect::<Vec<_>>());
         assert_eq!(mode(&[]).expect("the default"), Mode::Networks(vec!["bridge".to_owned()]));
         assert_eq!(mode(&["host"]).expect("host"), Mode::Host);
         assert_eq!(mode(&["container:web"]).expect("a container"), Mode::Container("web".to_owned()));

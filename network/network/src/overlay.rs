@@ -8,13 +8,12 @@
 //! mark to route replies back through A, and A reverses the DNAT.
 
 use crate::{Create, Driver};
+use container::overlay::{PREFIX6, RANGE};
 use container::{HostPort, Protocol};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Name of the network that connects the containers of a mesh.
-pub(crate) const NETWORK: &str = "mesh";
 /// Interface name of the overlay's VXLAN device.
 pub const DEVICE: &str = "sh-vxlan";
 /// The nf_tables table's name; the family is inet.
@@ -31,11 +30,6 @@ pub(crate) const MARK_MASK: u32 = 0xff00_0fff;
 pub(crate) const TABLE_BASE: u32 = 0x5a00_0000;
 /// Priority of shoal's routing rules, ahead of `main` (32766).
 pub(crate) const RULE_PRIORITY: u32 = 5270;
-
-/// Prefix length of the IPv4 network that contains the subnets of all nodes.
-const MESH_PREFIX: u8 = 12;
-/// Prefix length of the IPv6 network that contains the subnets of all nodes.
-const MESH_PREFIX6: u8 = 48;
 
 /// The overlay network settings of the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -155,10 +149,10 @@ impl Local {
     fn shares_mesh_with(&self, address: IpAddr) -> bool {
         match address {
             IpAddr::V4(address) => {
-                Ipv4Net::new(self.subnet.addr(), MESH_PREFIX).is_ok_and(|mesh| mesh.contains(&address))
+                Ipv4Net::new(self.subnet.addr(), RANGE.prefix_len()).is_ok_and(|mesh| mesh.contains(&address))
             }
             IpAddr::V6(address) => {
-                let mesh = self.subnet6.and_then(|subnet| Ipv6Net::new(subnet.addr(), MESH_PREFIX6).ok());
+                let mesh = self.subnet6.and_then(|subnet| Ipv6Net::new(subnet.addr(), PREFIX6).ok());
                 mesh.is_some_and(|mesh| mesh.contains(&address))
             }
         }
@@ -188,7 +182,7 @@ impl Local {
 
 /// Returns the network that contains `subnet`, those of all other nodes and the virtual addresses.
 pub(crate) fn mesh(subnet: IpNet) -> IpNet {
-    IpNet::new_assert(subnet.addr(), if subnet.addr().is_ipv4() { MESH_PREFIX } else { MESH_PREFIX6 }).trunc()
+    IpNet::new_assert(subnet.addr(), if subnet.addr().is_ipv4() { RANGE.prefix_len() } else { PREFIX6 }).trunc()
 }
 
 /// Returns the index of a node's /24 subnet within the mesh's /12.

@@ -2,7 +2,7 @@
 //! forwarding rules. This module does not check whether a host port is free.
 
 use container::Protocol;
-pub use container::port::{PortError, PortMapping, parse, parse_exposed};
+use container::port::{PortError, PortMapping};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -117,6 +117,7 @@ pub fn unique(ports: Vec<PortMapping>) -> Result<Vec<PortMapping>, PortError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use container::port::{parse, parse_exposed};
 
     fn one(text: &str) -> PortMapping {
         let mut all = parse(text).expect("a port");

@@ -5,6 +5,7 @@
 use super::publish::{self, Forward};
 use super::{ATTACHMENT_VERSION, Driver};
 use super::{Attachment, PublishedPort};
+use container::NetworkRef;
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::HashSet;
 use std::io;
@@ -82,18 +83,21 @@ impl Wanted {
 ///
 /// `is_rootless` is true when shoal runs rootless. In that case, pasta or slirp4netns is used when no
 /// network is given.
-pub fn wanted(networks: &[String], is_rootless: bool) -> Result<Option<Wanted>, UsernetError> {
+pub fn wanted(networks: &[NetworkRef], is_rootless: bool) -> Result<Option<Wanted>, UsernetError> {
     let invalid =
         |text: &str, reason: &str| Err(UsernetError::Invalid { text: text.to_owned(), reason: reason.to_owned() });
     match networks {
-        [] => Ok(is_rootless.then(Wanted::default)),
-        [only] if only == "default" => Ok(is_rootless.then(Wanted::default)),
-        several => match several.iter().find_map(|text| Some((text, Wanted::parse(text)?))) {
-            None => Ok(None),
-            Some((text, _)) if !is_rootless => invalid(text, "requires rootless mode: as root, use a bridge network"),
-            Some((text, _)) if several.len() > 1 => invalid(text, "cannot be combined with other networks"),
-            Some((_, wanted)) => Ok(Some(wanted)),
-        },
+        [] | [NetworkRef::Default] => Ok(is_rootless.then(Wanted::default)),
+        several => {
+            match several.iter().filter_map(NetworkRef::name).find_map(|text| Some((text, Wanted::parse(text)?))) {
+                None => Ok(None),
+                Some((text, _)) if !is_rootless => {
+                    invalid(text, "requires rootless mode: as root, use a bridge network")
+                }
+                Some((text, _)) if several.len() > 1 => invalid(text, "cannot be combined with other networks"),
+                Some((_, wanted)) => Ok(Some(wanted)),
+            }
+        }
     }
 }
 

@@ -58,7 +58,7 @@ impl Target {
         let mut published = ports.filter(|port| port.container_port == self.port && port.protocol == Protocol::Tcp);
         let (address, port) = match published.find(|port| !port.host_ip.is_some_and(|ip| ip.is_loopback())) {
             Some(port) => (port.host_ip.filter(|ip| !ip.is_unspecified()), port.host_port),
-            None if record.config.networks.iter().any(|name| name == "host") => (None, self.port),
+            None if record.config.networks.contains(&container::NetworkRef::Host) => (None, self.port),
             None => (Some(attachments.iter().find_map(|attachment| attachment.addresses.first())?.addr()), self.port),
         };
         Some(Program { address, port, path: self.path, labels })
@@ -82,7 +82,7 @@ mod tests {
         let mut record = Record::default();
         let labels = [("scrape", "true")].iter().chain(labels);
         record.config.labels = labels.map(|(key, value)| (format!("prometheus.io/{key}"), (*value).into())).collect();
-        record.defaults.exposed = exposed.iter().map(|port| (*port).to_owned()).collect();
+        record.defaults.exposed = exposed.iter().map(Into::into).collect();
         Target::of(&record)
     }
 

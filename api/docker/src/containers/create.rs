@@ -49,9 +49,9 @@ fn complete(engine: &Engine, wanted: &mut Wanted) -> Result<(), EngineError> {
         config.args = engine.image_of(config)?.defaults.cmd;
     }
     // As in docker, a shared namespace follows its container through a rename.
-    for mode in config.networks.iter_mut().chain([&mut config.pid, &mut config.ipc]) {
-        if let Some(other) = mode.strip_prefix("container:").and_then(|name| engine.find(name).ok()) {
-            *mode = format!("container:{}", other.id());
+    for joined in config.joined_containers_mut() {
+        if let Ok(other) = engine.find(joined) {
+            other.id().clone_into(joined);
         }
     }
     // An entry of `Config.Volumes` gets an anonymous volume only if nothing else is mounted there.

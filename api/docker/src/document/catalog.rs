@@ -6,6 +6,7 @@
 //! service has the same addresses on all of them.
 
 use super::service::time;
+use container::NetworkRef;
 use container::overlay::{NETWORK, PREFIX6, RANGE};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -62,7 +63,7 @@ impl Catalog {
     pub fn named_overlays(spec: &ServiceSpec) -> Vec<&str> {
         let listed = spec.labels.get(NETWORKS_LABEL).into_iter().flat_map(|list| list.split(','));
         let mut names: Vec<&str> = listed.filter(|name| !name.is_empty()).collect();
-        let names_mesh = spec.template.container.networks.iter().any(|name| name == NETWORK);
+        let names_mesh = spec.template.container.networks.contains(&NETWORK.into());
         if !names.contains(&NETWORK) && (names_mesh || (names.is_empty() && !spec.aliases.is_empty())) {
             names.push(NETWORK);
         }
@@ -72,7 +73,8 @@ impl Catalog {
     /// Returns the overlay networks on which a service's addresses are shown: those that it names,
     /// or else `mesh`.
     pub fn overlays_of(&self, spec: &ServiceSpec) -> Vec<Overlay> {
-        if spec.template.container.networks.iter().any(|name| name == "host" || name == "none") {
+        if spec.template.container.networks.iter().any(|network| matches!(network, NetworkRef::Host | NetworkRef::None))
+        {
             return Vec::new();
         }
         let mut overlays: Vec<Overlay> =

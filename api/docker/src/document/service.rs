@@ -9,7 +9,7 @@ use super::container::settings::{device_request, healthcheck, ulimit};
 use super::container::types;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use container::{Amount, ContainerConfig, Device, Limits, Mount};
+use container::{Amount, ContainerConfig, Device, HOST_GATEWAY, Limits, Mount, SecurityOption, Setting};
 use node::api::view::ServiceView;
 use serde_json::{Value, json};
 use service::{
@@ -156,8 +156,14 @@ fn placement(placement: &Placement) -> Value {
 fn networks(spec: &ServiceSpec, catalog: &Catalog) -> Vec<Value> {
     let overlays = Catalog::named_overlays(spec).into_iter();
     let overlays = overlays.map(|name| json!({"Target": catalog.network_id(name), "Aliases": spec.aliases}));
-    let local = spec.template.container.networks.iter().filter(|name| *name != container::overlay::NETWORK);
-    overlays.chain(local.map(|name| json!({"Target": catalog.network_id(name)}))).collect()
+    let local = spec
+        .template
+        .container
+        .networks
+        .iter()
+        .map(ToString::to_string)
+        .filter(|name| name != container::overlay::NETWORK);
+    overlays.chain(local.map(|name| json!({"Target": catalog.network_id(&name)}))).collect()
 }
 
 /// Returns the `ContainerSpec`. Options that docker's services lack have the names that docker
@@ -165,8 +171,9 @@ fn networks(spec: &ServiceSpec, catalog: &Catalog) -> Vec<Value> {
 fn container(template: &Template, catalog: &Catalog) -> Value {
     let config = &template.container;
     let device = |device: &Device| json!({"PathOnHost": device.host, "PathInContainer": device.container, "CgroupPermissions": device.access});
-    let hosts = config.hosts.iter().filter_map(|entry| entry.split_once(':'));
-    let hosts = hosts.map(|(name, address)| format!("{address} {name}"));
+    let hosts = config.hosts.iter().filter_map(Setting::value);
+    let hosts =
+        hosts.map(|host| format!("{} {}", host.address.as_ref().map_or(HOST_GATEWAY, Setting::as_str), host.name));
     json!({
         "Image": config.image,
         "Command": config.entrypoint,
@@ -186,7 +193,7 @@ fn container(template: &Template, catalog: &Catalog) -> Value {
         "ReadOnly": config.read_only,
         "CapabilityAdd": config.cap_add,
         "CapabilityDrop": config.cap_drop,
-        "Ulimits": config.ulimits.iter().flat_map(|text| text.parse()).map(ulimit).collect::<Vec<_>>(),
+        "Ulimits": config.ulimits.iter().filter_map(Setting::value).cloned().map(ulimit).collect::<Vec<_>>(),
         "Sysctls": config.sysctls,
         "TTY": config.tty,
         "Hosts": hosts.collect::<Vec<_>>(),
@@ -209,17 +216,17 @@ fn container(template: &Template, catalog: &Catalog) -> Value {
 /// Returns those security options that docker's `Privileges` can express.
 fn privileges(config: &ContainerConfig) -> Value {
     let mut document = json!({"CredentialSpec": null, "SELinuxContext": null, "NoNewPrivileges": false});
-    for text in &config.security_opt {
-        match text.split_once(['=', ':']).unwrap_or((text, "")) {
-            ("no-new-privileges", value) => document["NoNewPrivileges"] = json!(value != "false"),
-            ("apparmor", "unconfined") => document["AppArmor"] = json!({"Mode": "disabled"}),
-            ("seccomp", "unconfined") => document["Seccomp"] = json!({"Mode": "unconfined"}),
-            ("seccomp", _) => {
+    for option in config.security_options() {
+        match option {
+            SecurityOption::NoNewPrivileges(value) => document["NoNewPrivileges"] = json!(value),
+            SecurityOption::AppArmorUnconfined => document["AppArmor"] = json!({"Mode": "disabled"}),
+            SecurityOption::SeccompUnconfined => document["Seccomp"] = json!({"Mode": "unconfined"}),
+            SecurityOption::SeccompDefault | SecurityOption::SeccompFile(_) => {
                 let custom = |profile| json!({"Mode": "custom", "Profile": BASE64.encode(profile)});
                 document["Seccomp"] = json!(config.seccomp_profile.as_ref().map(custom));
             }
-            ("label", "disable") => document["SELinuxContext"]["Disable"] = json!(true),
-            ("label", part) => {
+            SecurityOption::Label(part) if part == "disable" => document["SELinuxContext"]["Disable"] = json!(true),
+            SecurityOption::Label(part) => {
                 let (key, value) = part.split_once(':').unwrap_or_default();
                 if let Some(field) =
                     ["User", "Role", "Type", "Level"].iter().find(|name| name.eq_ignore_ascii_case(key))

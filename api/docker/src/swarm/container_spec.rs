@@ -8,7 +8,7 @@ use crate::error::ApiError;
 use crate::mesh_node::refuse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use container::{ContainerConfig, HealthCheck, Mount};
+use container::{ContainerConfig, ExtraHost, HealthCheck, Mount, Setting};
 use serde::Deserialize;
 use service::{FileKind, FileRef, STACK_LABEL, STOP_GRACE_MS};
 use std::collections::BTreeMap;
@@ -164,10 +164,10 @@ impl ContainerSpec {
             workdir: dir,
             user,
             group_add: groups,
-            security_opt,
+            security_opt: security_opt.iter().map(Into::into).collect(),
             seccomp_profile,
             init,
-            stop_signal,
+            stop_signal: stop_signal.into(),
             tty,
             interactive: open_stdin,
             read_only,
@@ -209,10 +209,10 @@ fn mount(mut wanted: types::Mount, warnings: &mut Vec<String>) -> Result<Mount, 
 }
 
 /// Converts a line of a hosts file, `ADDRESS NAME…`, to entries of the form `NAME:ADDRESS`.
-fn host_entries(line: &str) -> Result<Vec<String>, ApiError> {
+fn host_entries(line: &str) -> Result<Vec<Setting<ExtraHost>>, ApiError> {
     match line.split_whitespace().collect::<Vec<_>>()[..] {
         [address, ref names @ ..] if !names.is_empty() => {
-            Ok(names.iter().map(|name| format!("{name}:{address}")).collect())
+            Ok(names.iter().map(|name| format!("{name}:{address}").into()).collect())
         }
         _ => Err(ApiError::bad_request(format!("invalid entry in Hosts: {line:?} is not ADDRESS NAME"))),
     }

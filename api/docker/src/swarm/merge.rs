@@ -155,7 +155,7 @@ mod tests {
         container.resources.limits.memory_bytes = 0;
         container.mounts.pop();
         container.healthcheck = None;
-        container.security_opt = vec!["mask=/a".to_owned()];
+        container.security_opt = vec!["mask=/a".into()];
         container.env = vec!["B=2".to_owned()];
         assert_eq!(changed, wanted);
     }

@@ -252,7 +252,7 @@ impl<'a> Translator<'a> {
                 Some(overlay) => drop(overlays.insert(overlay.name.as_str())),
                 None => {
                     let local = self.catalog.local_networks.iter().find(|(_, id)| **id == target);
-                    spec.template.container.networks.push(local.map_or(&target, |(name, _)| name).clone());
+                    spec.template.container.networks.push(local.map_or(&target, |(name, _)| name).into());
                 }
             }
             spec.aliases.extend(aliases);

@@ -12,7 +12,6 @@ use crate::output::{Column, Format};
 use compose::labels;
 use engine::Engine;
 use engine::host::images::{created, size};
-use network::publish::parse_exposed;
 use oci::Reference;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,8 +165,7 @@ fn publishers(engine: &Engine, member: &Member) -> Vec<Value> {
         }
     }
     let record = &member.container.record;
-    let exposed = record.config.expose.iter().chain(&record.defaults.exposed).filter(|_| !attachments.is_empty());
-    for (target, protocol) in exposed.flat_map(|text| parse_exposed(text).unwrap_or_default()) {
+    for (target, protocol) in record.declared_ports().filter(|_| !attachments.is_empty()) {
         if !ports.iter().any(|known| (known.0, known.1) == (target, protocol)) {
             ports.insert((target, protocol, String::new(), 0));
         }

@@ -11,7 +11,7 @@ use crate::commands::container::warn;
 use crate::error::Error;
 use compose::graph::Graph;
 use compose::labels;
-use container::MountKind;
+use container::{MountKind, NetworkRef};
 use engine::volume;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -131,10 +131,11 @@ fn provide_network(
 /// network namespace of such a container.
 fn running_on(session: &Session<'_>, network: &str) -> Result<Vec<Member>, Error> {
     let mut members = session.members()?;
-    let uses = |member: &Member, mode: &str| member.container.record.config.networks.iter().any(|own| own == mode);
-    let attached = members.iter().filter(|member| uses(member, network));
-    let modes: Vec<String> =
-        attached.map(|member| format!("container:{}", member.id())).chain([network.to_owned()]).collect();
+    let network = NetworkRef::from(network);
+    let uses = |member: &Member, mode: &NetworkRef| member.container.record.config.networks.contains(mode);
+    let attached = members.iter().filter(|member| uses(member, &network));
+    let modes: Vec<_> =
+        attached.map(|member| NetworkRef::Container(member.id().to_owned())).chain([network.clone()]).collect();
     members.retain(|member| member.is_active() && modes.iter().any(|mode| uses(member, mode)));
     Ok(members)
 }

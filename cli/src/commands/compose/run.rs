@@ -190,7 +190,7 @@ impl Overrides {
             }
         }
         if !service_ports {
-            config.publish.clone_from(publish);
+            config.publish = publish.iter().map(Into::into).collect();
         }
         if !use_aliases {
             config.network_aliases.clear();

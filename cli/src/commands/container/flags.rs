@@ -3,10 +3,10 @@
 use crate::error::Error;
 use crate::remote::{caller, stored};
 use container::{
-    Amount, ContainerConfig, DeviceOption, DeviceRate, DeviceRequest, Endpoint, HealthCheck, Limits, LogConfig, Mount,
-    NetworkAttachment, ParseError, Resources,
+    Amount, ContainerConfig, DeviceOption, DeviceRate, DeviceRequest, Endpoint, ExtraHost, HealthCheck, Limits,
+    LogConfig, MacAddress, Mount, NamespaceMode, NetworkAttachment, NetworkRef, ParseError, PortRange, PublishedRange,
+    Resources, SecurityOption, Setting, Signal, UserNamespace,
 };
-use engine::container::security::seccomp_file;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -39,7 +39,7 @@ pub(crate) struct Common {
     read_only: bool,
     /// Signal that stops the container
     #[arg(long, value_name = "SIGNAL")]
-    stop_signal: Option<String>,
+    stop_signal: Option<Setting<Signal>>,
     /// Log driver: json-file, local, k8s-file, syslog, journald or none
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
@@ -53,10 +53,11 @@ impl Common {
     /// Applies the flags that were set to `config`.
     pub(crate) fn apply(&self, config: &mut ContainerConfig) {
         let Self { user, workdir, umask, tty, init, read_only, stop_signal, log_driver, log_opt } = self;
-        for (field, given) in
-            [(&mut config.user, user), (&mut config.workdir, workdir), (&mut config.stop_signal, stop_signal)]
-        {
+        for (field, given) in [(&mut config.user, user), (&mut config.workdir, workdir)] {
             given.iter().for_each(|given| field.clone_from(given));
+        }
+        if let Some(signal) = stop_signal {
+            config.stop_signal.clone_from(signal);
         }
         config.umask = umask.or(config.umask);
         config.tty |= tty;
@@ -167,13 +168,13 @@ struct StorageFlags {
 struct NetworkFlags {
     /// Publish a port: [[IP:]HOST:]CONTAINER[/tcp|udp]
     #[arg(short, long, value_name = "SPEC")]
-    publish: Vec<String>,
+    publish: Vec<Setting<PublishedRange>>,
     /// Publish all exposed ports on free host ports
     #[arg(short = 'P', long)]
     publish_all: bool,
     /// Expose a port without publishing it
     #[arg(long, value_name = "PORT")]
-    expose: Vec<String>,
+    expose: Vec<Setting<PortRange>>,
     /// Connect to a network: a network name, bridge, host, none or container:NAME; in rootless mode
     /// also pasta or slirp4netns. Long form: name=NAME[,alias=…][,ip=…][,ip6=…][,mac-address=…]
     /// [,link-local-ip=…][,driver-opt=KEY=VALUE][,gw-priority=…]
@@ -190,7 +191,7 @@ struct NetworkFlags {
     ip6: Option<Ipv6Addr>,
     /// MAC address of the container
     #[arg(long, value_name = "MAC")]
-    mac_address: Option<String>,
+    mac_address: Option<Setting<MacAddress>>,
     /// Host name of the container
     #[arg(short = 'h', long)]
     hostname: Option<String>,
@@ -199,7 +200,7 @@ struct NetworkFlags {
     domainname: Option<String>,
     /// Add an entry to the container's /etc/hosts
     #[arg(long, value_name = "NAME:IP")]
-    add_host: Vec<String>,
+    add_host: Vec<Setting<ExtraHost>>,
     /// DNS server for the container to use
     #[arg(long, value_name = "IP")]
     dns: Vec<String>,
@@ -327,7 +328,7 @@ struct SecurityFlags {
     /// Set a security option: seccomp=FILE|unconfined, no-new-privileges, apparmor=PROFILE,
     /// label=OPTION, systempaths=unconfined, mask=PATH or unmask=PATH
     #[arg(long, value_name = "OPTION")]
-    security_opt: Vec<String>,
+    security_opt: Vec<Setting<SecurityOption>>,
     /// Set a ulimit: NAME=SOFT[:HARD]
     #[arg(long, value_name = "SPEC", value_parser = reason_only(container::Ulimit::from_str))]
     ulimit: Vec<container::Ulimit>,
@@ -336,19 +337,19 @@ struct SecurityFlags {
     sysctl: Vec<String>,
     /// PID namespace to use: host or container:NAME
     #[arg(long, value_name = "MODE")]
-    pid: Option<String>,
+    pid: Option<NamespaceMode>,
     /// IPC namespace to use: private, host, shareable or container:NAME
     #[arg(long, value_name = "MODE")]
-    ipc: Option<String>,
+    ipc: Option<NamespaceMode>,
     /// UTS (host name) namespace to use: private or host
     #[arg(long, value_name = "MODE")]
-    uts: Option<String>,
+    uts: Option<NamespaceMode>,
     /// User namespace to use: host, auto or keep-id
     #[arg(long, value_name = "MODE")]
-    userns: Option<String>,
+    userns: Option<Setting<UserNamespace>>,
     /// Cgroup namespace to use: private or host
     #[arg(long, value_name = "MODE")]
-    cgroupns: Option<String>,
+    cgroupns: Option<NamespaceMode>,
 }
 
 /// Flags for the health check.
@@ -380,7 +381,7 @@ struct HealthFlags {
 impl Flags {
     /// Returns the network names and the endpoint settings for each network. As in docker, flags
     /// such as `--ip` apply to the first network.
-    fn endpoints(&self) -> Result<(Vec<String>, BTreeMap<String, Endpoint>), Error> {
+    fn endpoints(&self) -> Result<(Vec<NetworkRef>, BTreeMap<String, Endpoint>), Error> {
         let mut endpoints = BTreeMap::new();
         for (at, network) in self.net.network.iter().enumerate() {
             let Some(mut own) = network.endpoint.clone() else { continue };
@@ -402,7 +403,7 @@ impl Flags {
             }
             endpoints.insert(network.name.clone(), own);
         }
-        Ok((self.net.network.iter().map(|network| network.name.clone()).collect(), endpoints))
+        Ok((self.net.network.iter().map(|network| NetworkRef::from(&network.name)).collect(), endpoints))
     }
 
     /// Builds the container's configuration, reading the files and environment variables that the
@@ -490,8 +491,8 @@ impl Flags {
             publish: self.net.publish,
             publish_all: self.net.publish_all,
             expose: self.net.expose,
-            ip: self.net.ip.map(|address| address.to_string()),
-            ip6: self.net.ip6.map(|address| address.to_string()),
+            ip: self.net.ip.map(Setting::new),
+            ip6: self.net.ip6.map(Setting::new),
             mac: self.net.mac_address,
             hostname: self.net.hostname.unwrap_or_default(),
             domainname: self.net.domainname.unwrap_or_default(),
@@ -513,7 +514,7 @@ impl Flags {
             devices,
             device_requests: [self.security.gpus, cdi_devices].concat(),
             device_cgroup_rules: self.security.device_cgroup_rule,
-            ulimits: self.security.ulimit.iter().map(ToString::to_string).collect(),
+            ulimits: self.security.ulimit.into_iter().map(Setting::new).collect(),
             sysctls: pairs(&self.security.sysctl).collect(),
             pid: self.security.pid.unwrap_or_default(),
             ipc: self.security.ipc.unwrap_or_default(),
@@ -575,8 +576,8 @@ pub(crate) fn here() -> PathBuf {
 
 /// Reads the file of the last `seccomp=FILE` among security options. A relative path starts at
 /// `folder`.
-pub(crate) fn seccomp_profile(options: &[String], folder: &Path) -> Result<Option<String>, Error> {
-    let last = options.iter().rev().find_map(|option| seccomp_file(option));
+pub(crate) fn seccomp_profile(options: &[Setting<SecurityOption>], folder: &Path) -> Result<Option<String>, Error> {
+    let last = options.iter().rev().find_map(Setting::seccomp_file);
     last.map(|file| read(&folder.join(file))).transpose()
 }
 

@@ -3,7 +3,7 @@
 //! As in docker, consecutive ports are merged into ranges.
 
 use container::Protocol;
-use network::{PublishedPort, publish};
+use network::PublishedPort;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,7 +18,7 @@ struct Range {
 
 /// Formats the PORTS column of `ps`. Port ranges come first, followed by mappings whose host port
 /// differs from the container port, such as `0.0.0.0:8080->80/tcp`.
-pub(super) fn column<'a>(published: &[&PublishedPort], exposed: impl Iterator<Item = &'a String>) -> String {
+pub(super) fn column(published: &[&PublishedPort], exposed: impl Iterator<Item = (u16, Protocol)>) -> String {
     let mut all = BTreeSet::new();
     for port in published {
         for address in port.host_addresses() {
@@ -26,8 +26,7 @@ pub(super) fn column<'a>(published: &[&PublishedPort], exposed: impl Iterator<It
         }
     }
     let taken: BTreeSet<_> = published.iter().map(|port| (port.container_port, port.protocol)).collect();
-    // Parsing cannot fail here: invalid ports were rejected when the container was created.
-    let exposed = exposed.flat_map(|text| publish::parse_exposed(text).unwrap_or_default());
+
     all.extend(exposed.filter(|port| !taken.contains(port)).map(|(port, protocol)| (port, protocol, None)));
     let (mut ranges, mut others): (Vec<Range>, Vec<String>) = (Vec::new(), Vec::new());
     for (port, protocol, host) in all {
@@ -72,9 +71,9 @@ mod tests {
             protocol: Protocol::Tcp,
         };
         let ports = [port(8080, 80), port(9001, 9001), port(9000, 9000), port(9002, 9002), port(9005, 9005)];
-        let exposed = ["80/tcp".to_owned(), "443".to_owned(), "53-54/udp".to_owned()];
+        let exposed = [(80, Protocol::Tcp), (443, Protocol::Tcp), (53, Protocol::Udp), (54, Protocol::Udp)];
         assert_eq!(
-            column(&ports.iter().collect::<Vec<_>>(), exposed.iter()),
+            column(&ports.iter().collect::<Vec<_>>(), exposed.into_iter()),
             "53-54/udp, 443/tcp, 127.0.0.1:9000-9002->9000-9002/tcp, 127.0.0.1:9005->9005/tcp, 127.0.0.1:8080->80/tcp"
         );
     }

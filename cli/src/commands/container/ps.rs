@@ -136,10 +136,10 @@ pub(super) fn fields(
         .map(|mount| if no_trunc { mount.source.clone() } else { shorten(&mount.source, 15) })
         .collect();
     let volumes = record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume).count();
-    let networks: Vec<&str> = if attachments.is_empty() {
-        record.config.networks.iter().map(String::as_str).collect()
+    let networks: Vec<String> = if attachments.is_empty() {
+        record.config.networks.iter().map(ToString::to_string).collect()
     } else {
-        attachments.iter().map(|attachment| attachment.network.as_str()).collect()
+        attachments.iter().map(|attachment| attachment.network.clone()).collect()
     };
     let size = sizes.map(size_text);
     json!({
@@ -189,7 +189,7 @@ fn ports_text(container: &Container, attachments: &[Attachment]) -> String {
     }
     let record = &container.record;
     let published: Vec<_> = attachments.iter().flat_map(|attachment| &attachment.ports).collect();
-    ports::column(&published, record.config.expose.iter().chain(&record.defaults.exposed))
+    ports::column(&published, record.declared_ports())
 }
 
 /// Returns a container's network attachments. A stopped container has none.

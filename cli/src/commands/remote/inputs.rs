@@ -9,8 +9,8 @@ use crate::error::Error;
 use crate::output::graph::Screen;
 use crate::remote::client::{Input, input_from};
 use crate::remote::protocol::{REGISTRY_CREDENTIALS, Request, SETTINGS};
+use container::Setting;
 use engine::StagedCopy;
-use engine::container::security::seccomp_file;
 use image::remote::auth::{self, Credentials};
 use serde_json::json;
 use std::ffi::OsString;
@@ -84,7 +84,8 @@ pub(super) fn request(parsed: &Parsed<'_>, words: &[OsString]) -> Result<Request
 
 fn add_files(parsed: &Parsed<'_>, request: &mut Request) {
     let mut paths: Vec<&Path> = FILES.iter().flat_map(|id| parsed.values(id)).map(Path::new).collect();
-    paths.extend(parsed.texts("security_opt").filter_map(seccomp_file).map(Path::new));
+    let options: Vec<_> = parsed.texts("security_opt").map(Setting::from).collect();
+    paths.extend(options.iter().filter_map(Setting::seccomp_file).map(Path::new));
     paths.extend(parsed.path("file").filter(|_| WITH_FILE.contains(&parsed.name.as_str())));
     if matches!(parsed.short_name(), "run" | "create") {
         paths.extend(parsed.texts("secret").filter_map(|text| text.split(':').next()).map(Path::new));

@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::remote::protocol::{Request, SentFile};
 use clap::FromArgMatches as _;
 use compose::{Environment, Options, Project, Report};
-use engine::container::security::seccomp_file;
+use container::Setting;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -141,7 +141,7 @@ fn variables_used_later(project: &Project, creates: bool) -> BTreeSet<String> {
 fn mounted_files(project: &Project) -> Vec<PathBuf> {
     let sources = used_sources(project).filter(|source| !source.file.is_empty());
     let options = project.services.values().flat_map(|service| &service.security_opt);
-    let profiles = options.filter_map(|option| seccomp_file(option)).map(|file| project.folder.join(file));
+    let profiles = options.filter_map(|option| Some(project.folder.join(Setting::from(option).seccomp_file()?)));
     sources.map(|source| PathBuf::from(&source.file)).chain(profiles).collect()
 }
 

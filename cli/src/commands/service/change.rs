@@ -271,7 +271,7 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
     edit(&mut spec.placement.constraints, &update.constraint_add, &update.constraint_rm, constraint);
     let preference = |text: &String| text.parse::<Preference>().map_or_else(|_| text.clone(), |read| read.to_string());
     edit(&mut spec.placement.preferences, &update.placement_pref_add, &update.placement_pref_rm, preference);
-    spec.template.container.networks.retain(|name| !update.network_rm.contains(name));
+    spec.template.container.networks.retain(|name| !update.network_rm.contains(&name.to_string()));
     update.network_add.iter().try_for_each(|text| add_network(spec, text))?;
     update.removals.apply(spec);
     update.shared.apply(spec)

@@ -5,8 +5,9 @@ use super::options::{put, set};
 use crate::commands::container::flags::{given, read, reason_only, size};
 use crate::error::Error;
 use clap::Args;
-use container::{ContainerConfig, DeviceOption, DeviceRequest, DeviceSelection, Mount};
-use engine::container::security::seccomp_file;
+use container::{
+    ContainerConfig, DeviceOption, DeviceRequest, DeviceSelection, Mount, NamespaceMode, SecurityOption, Setting,
+};
 use service::ServiceSpec;
 use std::net::IpAddr;
 use std::path::Path;
@@ -62,19 +63,19 @@ pub(crate) struct ContainerFlags {
     privileged: Option<bool>,
     /// Set a security option, such as no-new-privileges or seccomp=FILE
     #[arg(long, visible_alias = "security-opt-add", value_name = "OPTION")]
-    security_opt: Vec<String>,
+    security_opt: Vec<Setting<SecurityOption>>,
     /// PID namespace to use: private or host
     #[arg(long, value_name = "MODE")]
-    pid: Option<String>,
+    pid: Option<NamespaceMode>,
     /// IPC namespace to use: private or host
     #[arg(long, value_name = "MODE")]
-    ipc: Option<String>,
+    ipc: Option<NamespaceMode>,
     /// UTS (host name) namespace to use: private or host
     #[arg(long, value_name = "MODE")]
-    uts: Option<String>,
+    uts: Option<NamespaceMode>,
     /// Cgroup namespace to use: private or host
     #[arg(long, value_name = "MODE")]
-    cgroupns: Option<String>,
+    cgroupns: Option<NamespaceMode>,
     /// Adjust the OOM killer's preference for the containers, from -1000 to 1000
     #[arg(long, value_name = "N", allow_hyphen_values = true)]
     oom_score_adj: Option<i32>,
@@ -151,7 +152,7 @@ impl ContainerFlags {
         set(&mut config.uts, self.uts.clone());
         set(&mut config.cgroupns, self.cgroupns.clone());
         add(&mut config.security_opt, &self.security_opt);
-        if let Some(file) = self.security_opt.iter().rev().find_map(|option| seccomp_file(option)) {
+        if let Some(file) = self.security_opt.iter().rev().find_map(Setting::seccomp_file) {
             config.seccomp_profile = Some(read(Path::new(file))?);
         }
         Ok(())
@@ -219,14 +220,9 @@ impl Removals {
         ] {
             list.retain(|entry| !gone.contains(entry));
         }
-        for (list, gone) in [
-            (&mut config.hosts, &self.host_rm),
-            (&mut config.security_opt, &self.security_opt_rm),
-            (&mut config.ulimits, &self.ulimit_rm),
-        ] {
-            let is_named = |entry: &str, text: &str| entry == text || entry.split([':', '=']).next() == Some(text);
-            list.retain(|entry| !gone.iter().any(|text| is_named(entry, text)));
-        }
+        config.hosts.retain(|entry| !is_named(entry.as_str(), &self.host_rm));
+        config.security_opt.retain(|entry| !is_named(entry.as_str(), &self.security_opt_rm));
+        config.ulimits.retain(|entry| !is_named(entry.as_str(), &self.ulimit_rm));
         config
             .devices
             .retain(|device| !self.device_rm.iter().any(|path| [&device.host, &device.container].contains(&path)));
@@ -238,13 +234,18 @@ impl Removals {
             _ => true,
         });
         config.sysctls.retain(|name, _| !self.sysctl_rm.iter().any(|text| text.split('=').next() == Some(name)));
-        if !config.security_opt.iter().any(|option| seccomp_file(option).is_some()) {
+        if config.seccomp_file().is_none() {
             config.seccomp_profile = None;
         }
     }
 }
 
+/// Returns true if `names` has the whole entry or its key.
+fn is_named(entry: &str, names: &[String]) -> bool {
+    names.iter().any(|name| entry == name || entry.split([':', '=']).next() == Some(name))
+}
+
 /// Appends the entries that `list` does not have yet.
-pub(super) fn add(list: &mut Vec<String>, entries: &[impl ToString]) {
-    entries.iter().for_each(|entry| put(list, entry.to_string(), Clone::clone));
+pub(super) fn add<T: From<String> + Clone + PartialEq>(list: &mut Vec<T>, entries: &[impl ToString]) {
+    entries.iter().for_each(|entry| put(list, entry.to_string().into(), Clone::clone));
 }

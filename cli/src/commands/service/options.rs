@@ -6,8 +6,8 @@ use crate::commands::container::flags::{Common, here, pair};
 use crate::error::Error;
 use crate::remote::caller;
 use clap::{Args, ValueEnum};
-use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol};
-use network::{PortMapping, publish};
+use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol, Setting};
+use network::PortMapping;
 use service::{EndpointMode, FailureAction, Port, PortMode, RestartCondition, ServiceSpec, UpdateConfig, UpdateOrder};
 use std::path::Path;
 use text::quantity::{parse_bytes, parse_cpus, parse_duration_ms, parse_duration_nanos};
@@ -203,8 +203,8 @@ impl Shared {
         set(&mut template.container.stop_grace_ms, self.stop_grace_period.map(Some));
         template.container.sysctls.extend(self.sysctl.iter().map(|setting| pair(setting)));
         for limit in &self.ulimit {
-            template.container.ulimits.retain(|other| other.split('=').next() != Some(limit.name.as_str()));
-            template.container.ulimits.push(limit.to_string());
+            template.container.ulimits.retain(|other| other.value().is_none_or(|other| other.name != limit.name));
+            template.container.ulimits.push(Setting::new(limit.clone()));
         }
         self.further.apply(spec)?;
         self.apply_health(spec);
@@ -344,7 +344,7 @@ fn short_ports(text: &str) -> Result<Vec<Port>, String> {
         (first, last) if first != last => Err("name one published port for each target port".to_owned()),
         (published, _) => Ok(Port { target: container_port, published, protocol, mode: PortMode::Ingress, host_ip }),
     };
-    publish::parse(text).map_err(|error| error.to_string())?.into_iter().map(convert).collect()
+    container::port::parse(text).map_err(|error| error.to_string())?.into_iter().map(convert).collect()
 }
 
 fn long_port(text: &str) -> Result<Port, String> {

@@ -9,7 +9,6 @@ use crate::remote::caller;
 use compose::Options;
 use compose::stack::{Stack, StackFile, StackFileSource, Unencrypted};
 use engine::Engine;
-use engine::container::security::seccomp_file;
 use std::path::PathBuf;
 
 /// The flags that select the compose files of a stack.
@@ -52,7 +51,7 @@ impl File {
             load_with(&options, |project, report| (project.folder.clone(), Stack::new(project, unencrypted, report)))?;
         for spec in &mut stack.services {
             let container = &mut spec.template.container;
-            let profile = container.security_opt.iter().rev().find_map(|option| seccomp_file(option));
+            let profile = container.seccomp_file();
             container.seccomp_profile =
                 profile.map(|file| read(&folder.join(file)).map_err(|error| error.code(1))).transpose()?;
             // Validate every service before deploying any. The node runs the same check, but one

@@ -2,7 +2,9 @@
 //!
 //! Also reports the settings that the file cannot express. This module performs no I/O.
 
-use container::{ContainerConfig, FOREVER, HealthCheck, Mount, MountKind, Resources, RestartPolicy};
+use container::{
+    ContainerConfig, FOREVER, HealthCheck, Mount, MountKind, PublishedRange, Resources, RestartPolicy, Setting,
+};
 use engine::container::record::Record;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
@@ -115,14 +117,14 @@ fn service(record: &Record) -> Value {
     put("image", record.image.clone().into());
     put("command", json!(args));
     put("environment", env.iter().filter(|entry| entry.contains('=')).cloned().collect());
-    put("ports", publish.iter().filter(|port| is_everywhere(port)).cloned().collect());
+    put("ports", publish.iter().filter(|port| is_everywhere(port)).map(Setting::as_str).collect());
     put("volumes", mounts.iter().map(mount).collect());
     put("healthcheck", healthcheck.as_ref().map_or(Value::Null, health));
     put("labels", json!(labels));
-    for (key, text) in [("user", user), ("working_dir", workdir), ("hostname", hostname), ("stop_signal", stop_signal)]
-    {
+    for (key, text) in [("user", user), ("working_dir", workdir), ("hostname", hostname)] {
         put(key, text.clone().into());
     }
+    put("stop_signal", json!(stop_signal));
     put("init", (*init).into());
     put("read_only", (*read_only).into());
     put(
@@ -145,8 +147,8 @@ fn service(record: &Record) -> Value {
 ///
 /// Only these ports are written to the compose file, because `stack deploy` cannot bind a port to
 /// one address. Writing `127.0.0.1:80:80` as `80:80` would expose a private port to the network.
-fn is_everywhere(port: &str) -> bool {
-    !port.starts_with('[') && port.split(':').count() <= 2
+fn is_everywhere(port: &Setting<PublishedRange>) -> bool {
+    port.value().is_some_and(|port| port.host_ip.is_none())
 }
 
 fn mount(mount: &Mount) -> Value {
@@ -230,7 +232,6 @@ fn omitted_settings(config: &ContainerConfig) -> Vec<String> {
         (&mut rest.workdir, &none.workdir),
         (&mut rest.user, &none.user),
         (&mut rest.hostname, &none.hostname),
-        (&mut rest.stop_signal, &none.stop_signal),
     ] {
         own.clone_from(empty);
     }
@@ -238,6 +239,7 @@ fn omitted_settings(config: &ContainerConfig) -> Vec<String> {
         list.clear();
     }
     rest.labels.clear();
+    rest.stop_signal = Setting::default();
     (rest.entrypoint, rest.healthcheck, rest.umask) = (None, None, None);
     rest.stop_grace_ms.take_if(|ms| *ms != FOREVER);
     let ports = std::mem::take(&mut rest.publish).into_iter().filter(|port| !is_everywhere(port));

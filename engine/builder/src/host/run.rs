@@ -24,7 +24,7 @@ use crate::error::BuildError;
 use crate::graph::{Network, Run};
 use crate::progress::{Cancel, Event, Progress};
 use crate::request::{Entitlement, Request, RunSettings};
-use container::ContainerConfig;
+use container::{ContainerConfig, NamespaceMode, NetworkRef, Setting};
 use engine::{Engine, Sandbox};
 use kernel::sync::locked;
 use std::collections::BTreeMap;
@@ -211,16 +211,16 @@ impl Runner {
         let hostname = hostname.map_or(HOSTNAME, String::as_str);
         let mut config = ContainerConfig {
             networks: match network {
-                Network::Default => self.settings.network_name.iter().cloned().collect(),
-                Network::None => vec!["none".to_owned()],
-                Network::Host => vec!["host".to_owned()],
+                Network::Default => self.settings.network_name.iter().map(NetworkRef::from).collect(),
+                Network::None => vec![NetworkRef::None],
+                Network::Host => vec![NetworkRef::Host],
             },
             hostname: hostname.to_owned(),
-            hosts: extra_hosts.iter().cloned().chain([format!("{hostname}:127.0.0.1")]).collect(),
-            ulimits: ulimits.iter().map(ToString::to_string).collect(),
+            hosts: extra_hosts.iter().cloned().chain([format!("{hostname}:127.0.0.1")]).map(Setting::from).collect(),
+            ulimits: ulimits.iter().cloned().map(Setting::new).collect(),
             shm_size: shm_size.unwrap_or(0),
             umask: Some(0o022),
-            cgroupns: "private".to_owned(),
+            cgroupns: NamespaceMode::Private,
             ..ContainerConfig::default()
         };
         config.resources.limits.clone_from(limits);

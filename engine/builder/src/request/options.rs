@@ -170,7 +170,7 @@ impl Request {
     pub fn add_host(&mut self, text: &str) -> Result<(), BuildError> {
         let (name, address) = text.split_once('=').or_else(|| text.split_once(':')).unwrap_or_default();
         let address = address.trim_start_matches('[').trim_end_matches(']');
-        let is_address = address == "host-gateway" || address.parse::<std::net::IpAddr>().is_ok();
+        let is_address = address == container::HOST_GATEWAY || address.parse::<std::net::IpAddr>().is_ok();
         if name.is_empty() || name.contains(char::is_whitespace) || !is_address {
             return Err(invalid("--add-host", text, "expected NAME:ADDRESS"));
         }

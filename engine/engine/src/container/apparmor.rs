@@ -1,7 +1,7 @@
 //! Selects a container's AppArmor profile from its configuration and the profiles loaded in the
 //! kernel.
 
-use container::ContainerConfig;
+use container::{ContainerConfig, SecurityOption};
 
 /// Names of the AppArmor profiles that can serve as the default for containers, in order of
 /// preference. The last one is podman's, and is loaded with a version number appended.
@@ -35,10 +35,15 @@ impl Default {
 /// with `--security-opt` takes precedence. Without that option, unprivileged containers get the
 /// host's default profile and privileged containers get none.
 pub fn profile(config: &ContainerConfig, default: Default) -> Option<String> {
-    let requested = |text: &String| Some(text.strip_prefix("apparmor")?.strip_prefix(['=', ':'])?.to_owned());
-    match (config.security_opt.iter().rev().find_map(requested), default) {
-        (Some(requested), _) => Some(requested).filter(|profile| profile != "unconfined"),
-        (None, Default::Loaded(profile)) if !config.privileged => Some(profile),
+    for option in config.security_options().rev() {
+        match option {
+            SecurityOption::AppArmorUnconfined => return None,
+            SecurityOption::AppArmor(Some(profile)) => return Some(profile.clone()),
+            _ => {}
+        }
+    }
+    match default {
+        Default::Loaded(profile) if !config.privileged => Some(profile),
         _ => None,
     }
 }

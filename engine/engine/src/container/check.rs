@@ -1,8 +1,8 @@
 //! Validation of a container's configuration, without I/O.
 
 use crate::error::EngineError;
-use container::{ContainerConfig, Endpoint, Limits, Ulimit};
-use network::{Mode, publish, usernet};
+use container::{ContainerConfig, Endpoint, Limits, NamespaceMode};
+use network::{Mode, usernet};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Component, Path};
@@ -115,10 +115,10 @@ pub(crate) fn config(
         }
     }
     for limit in &config.ulimits {
-        limit.parse::<Ulimit>()?;
+        limit.checked()?;
     }
     for mac in config.endpoints.values().filter_map(|endpoint| endpoint.mac.as_ref()).chain(&config.mac) {
-        mac_address(mac)?;
+        mac.checked()?;
     }
     config.endpoints.values().try_for_each(|endpoint| container::InterfaceSettings::of(endpoint).map(drop))?;
     if config.hostname.len() > 64 {
@@ -141,17 +141,14 @@ pub(crate) fn config(
             return Err(EngineError::Invalid(format!("{flag} cannot be used with --network container:NAME")));
         }
     }
-    for text in &config.publish {
-        publish::parse(text).map_err(|error| EngineError::Invalid(format!("-p {text}: {error}")))?;
+    for ports in &config.publish {
+        ports.checked().map_err(|error| EngineError::Invalid(format!("-p {ports}: {error}")))?;
     }
-    for text in &config.expose {
-        publish::parse_exposed(text).map_err(|error| EngineError::Invalid(format!("--expose {text}: {error}")))?;
+    for ports in &config.expose {
+        ports.checked().map_err(|error| EngineError::Invalid(format!("--expose {ports}: {error}")))?;
     }
     for entry in &config.hosts {
-        let address = entry.split_once([':', '=']).map(|(_, address)| address.trim_matches(['[', ']']));
-        if !address.is_some_and(|text| text == "host-gateway" || text.parse::<IpAddr>().is_ok()) {
-            return Err(EngineError::Invalid(format!("--add-host {entry:?}: expected NAME:ADDRESS")));
-        }
+        entry.checked()?;
     }
     for text in &config.dns {
         if text.parse::<IpAddr>().is_err() {
@@ -180,8 +177,13 @@ pub(crate) fn config(
 pub(crate) fn namespaces(config: &ContainerConfig) -> Result<(), EngineError> {
     let modes = [("pid", &config.pid), ("ipc", &config.ipc), ("uts", &config.uts), ("cgroupns", &config.cgroupns)];
     for (kind, mode) in modes {
-        if !matches!((kind, mode.as_str()), (_, "" | "host" | "private") | ("ipc", "shareable" | "none")) {
-            return Err(EngineError::Invalid(format!("--{kind} {mode:?}: use host or private")));
+        let is_supported = match mode {
+            NamespaceMode::Unset | NamespaceMode::Host | NamespaceMode::Private => true,
+            NamespaceMode::Shareable | NamespaceMode::None => kind == "ipc",
+            NamespaceMode::Container(_) | NamespaceMode::Unknown(_) => false,
+        };
+        if !is_supported {
+            return Err(EngineError::Invalid(format!("--{kind} {:?}: use host or private", mode.to_string())));
         }
     }
     Ok(())
@@ -194,18 +196,4 @@ pub(crate) fn subpath(text: &str) -> Result<&Path, EngineError> {
         return Err(EngineError::Invalid(format!("volume-subpath {text:?} must be a relative path inside the volume")));
     }
     Ok(path)
-}
-
-/// Parses a unicast MAC address such as `02:42:ac:11:00:02`.
-pub(crate) fn mac_address(text: &str) -> Result<[u8; 6], EngineError> {
-    let refuse = || {
-        EngineError::Invalid(format!("--mac-address {text:?}: expected a unicast address such as 02:42:ac:11:00:02"))
-    };
-    let bytes: Vec<u8> = text
-        .split([':', '-'])
-        .map(|part| u8::from_str_radix(part, 16).ok().filter(|_| part.len() == 2))
-        .collect::<Option<_>>()
-        .ok_or_else(refuse)?;
-    let bytes: [u8; 6] = bytes.try_into().map_err(|_| refuse())?;
-    if bytes[0] & 1 == 1 { Err(refuse()) } else { Ok(bytes) }
 }

@@ -3,8 +3,7 @@
 use super::Container;
 use super::record::Status;
 use crate::error::EngineError;
-use container::Protocol;
-use container::port::parse_exposed;
+use container::{PortRange, Setting};
 use network::Attachment;
 use oci::Digest;
 use std::collections::HashMap;
@@ -172,8 +171,8 @@ impl Known {
 }
 
 /// Parses the value of a `publish=` or `expose=` condition: `PORT[-LAST][/PROTOCOL]`.
-fn ports(key: &str, value: &str) -> Result<Vec<(u16, Protocol)>, EngineError> {
-    parse_exposed(value).map_err(|error| EngineError::Invalid(format!("filter {key}={value}: {error}")))
+fn ports(key: &str, value: &str) -> Result<PortRange, EngineError> {
+    value.parse().map_err(|error| EngineError::Invalid(format!("filter {key}={value}: {error}")))
 }
 
 fn one(
@@ -212,22 +211,23 @@ fn one(
             host.networks_of(container)
                 .iter()
                 .any(|attachment| attachment.network == value || attachment.network_id.starts_with(value))
-                || record.config.networks.iter().any(|network| network == value)
+                || record.config.networks.contains(&value.into())
                 || record.config.networks.is_empty() && value == "bridge"
         }
         "publish" => {
             let wanted = ports(key, value)?;
             let attachments = host.networks_of(container);
             let mut published = attachments.iter().flat_map(|attachment| &attachment.ports);
-            published.any(|port| wanted.contains(&(port.host_port, port.protocol)))
-                || record.config.publish.iter().any(|port| {
-                    let number = value.split('/').next().unwrap_or_default();
-                    port.split('/').next().is_some_and(|text| text.split(':').any(|part| part == number))
+            published
+                .any(|port| port.protocol == wanted.protocol && (wanted.first..=wanted.last).contains(&port.host_port))
+                || record.config.publish.iter().filter_map(Setting::value).any(|given| {
+                    [given.host_ports, Some((given.container.first, given.container.last))]
+                        .contains(&Some((wanted.first, wanted.last)))
                 })
         }
         "expose" => {
             let exposed = record.exposed();
-            ports(key, value)?.iter().any(|port| exposed.contains(port))
+            ports(key, value)?.ports().any(|port| exposed.contains(&port))
         }
         "health" => state.health.as_ref().map_or("none", |health| health.status.as_str()) == value,
         "is-task" => record.label(crate::volume::SERVICE).is_some() == matches!(value, "true" | "1"),

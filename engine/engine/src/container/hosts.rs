@@ -1,7 +1,7 @@
 //! The text of a container's `/etc/hosts`.
 
 use super::link::Link;
-use container::ContainerConfig;
+use container::{ContainerConfig, ExtraHost, Setting};
 use network::Attachment;
 use std::net::IpAddr;
 
@@ -19,12 +19,9 @@ pub(crate) fn text(
 ) -> String {
     let mut text = base;
     let gateway = attachments.iter().find_map(|attachment| attachment.gateways.first().copied());
-    for entry in &config.hosts {
-        let Some((host, address)) = entry.split_once([':', '=']) else { continue };
-        let address = match address.trim_matches(['[', ']']) {
-            "host-gateway" => gateway.unwrap_or_else(|| IpAddr::from([127, 0, 0, 1])).to_string(),
-            given => given.to_owned(),
-        };
+    let gateway = Setting::new(gateway.unwrap_or_else(|| IpAddr::from([127, 0, 0, 1])));
+    for ExtraHost { name: host, address } in config.hosts.iter().filter_map(Setting::value) {
+        let address = address.as_ref().unwrap_or(&gateway);
         text.push_str(&format!("{address}\t{host}\n"));
     }
     for link in links {

@@ -3,8 +3,7 @@
 
 use super::record::{ImageDefaults, Record};
 use crate::error::EngineError;
-use container::{ContainerConfig, HealthCheck};
-use network::publish;
+use container::{ContainerConfig, HealthCheck, Setting};
 use oci::Platform;
 use oci::config::{ExecutionConfig, Healthcheck};
 use serde_json::json;
@@ -31,10 +30,10 @@ pub(crate) fn defaults(config: ExecutionConfig) -> ImageDefaults {
         env: config.env,
         workdir: config.working_dir,
         user: config.user,
-        exposed: config.exposed_ports.into_keys().collect(),
+        exposed: config.exposed_ports.into_keys().map(Into::into).collect(),
         volumes: config.volumes.into_keys().collect(),
         labels: config.labels,
-        stop_signal: config.stop_signal.unwrap_or_default(),
+        stop_signal: config.stop_signal.unwrap_or_default().into(),
         health: config.healthcheck.map(check),
         shell: config.shell.unwrap_or_default(),
     }
@@ -107,7 +106,7 @@ pub(crate) fn changed(config: &mut ExecutionConfig, record: &Record) -> Result<(
     let anonymous = container.mounts.iter().filter(|mount| mount.anonymous);
     config.volumes.extend(anonymous.map(|mount| (mount.target.clone(), json!({}))));
     if !container.stop_signal.is_empty() {
-        config.stop_signal = Some(container.stop_signal.clone());
+        config.stop_signal = Some(container.stop_signal.to_string());
     }
     if let Some(check) = record.health().filter(|_| container.healthcheck.is_some()) {
         let nanos = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
@@ -168,15 +167,11 @@ pub(crate) fn overlay(config: &mut ExecutionConfig, given: ExecutionConfig) {
 
 /// Returns the container's exposed and published ports in the form `80/tcp`.
 fn exposed(container: &ContainerConfig) -> Result<Vec<String>, EngineError> {
-    let invalid = |error: publish::PortError| EngineError::Invalid(error.to_string());
+    let published = container.publish.iter().map(|ports| Ok(ports.checked()?.container));
     let mut ports = Vec::new();
-    for text in &container.expose {
-        let all = publish::parse_exposed(text).map_err(invalid)?;
-        ports.extend(all.into_iter().map(|(port, protocol)| format!("{port}/{protocol}")));
-    }
-    for text in &container.publish {
-        let all = publish::parse(text).map_err(invalid)?;
-        ports.extend(all.into_iter().map(|port| format!("{}/{}", port.container_port, port.protocol)));
+    for range in container.expose.iter().map(Setting::checked).chain(published) {
+        let range = range.map_err(|error| EngineError::Invalid(error.to_string()))?;
+        ports.extend(range.ports().map(|(port, protocol)| format!("{port}/{protocol}")));
     }
     Ok(ports)
 }

@@ -3,7 +3,6 @@
 use super::record::Record;
 use container::Protocol;
 use container::conversion::environment;
-use network::publish::parse_exposed;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -57,12 +56,7 @@ impl Link {
 
     /// Returns the target's exposed and published ports in ascending order, with TCP first.
     fn ports(&self) -> Vec<(Protocol, u16)> {
-        let Record { config, defaults, .. } = &*self.target;
-        let exposed =
-            config.expose.iter().chain(&defaults.exposed).flat_map(|text| parse_exposed(text).unwrap_or_default());
-        let mut ports: BTreeSet<_> = exposed.map(|(port, protocol)| (protocol, port)).collect();
-        let published = config.publish.iter().flat_map(|text| container::port::parse(text).unwrap_or_default());
-        ports.extend(published.map(|mapping| (mapping.protocol, mapping.container_port)));
+        let ports: BTreeSet<_> = self.target.exposed().into_iter().map(|(port, protocol)| (protocol, port)).collect();
         ports.into_iter().collect()
     }
 }

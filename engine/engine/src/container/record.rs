@@ -11,7 +11,7 @@ use crate::container::health::Health;
 use crate::container::restart::Backoff;
 #[cfg(feature = "client")]
 use crate::error::EngineError;
-use container::ContainerConfig;
+use container::{ContainerConfig, PortRange, Setting, Signal};
 #[cfg(feature = "client")]
 use container::{HealthCheck, LogNames};
 use kernel::process::ProcessId;
@@ -101,11 +101,11 @@ pub struct ImageDefaults {
     pub workdir: String,
     pub user: String,
     /// Exposed ports in the form `80/tcp`.
-    pub exposed: Vec<String>,
+    pub exposed: Vec<Setting<PortRange>>,
     /// `Volumes`: paths that get an anonymous volume.
     pub volumes: Vec<String>,
     pub labels: BTreeMap<String, String>,
-    pub stop_signal: String,
+    pub stop_signal: Setting<Signal>,
     #[serde(with = "crate::container::health::stored")]
     pub health: Option<container::HealthCheck>,
     /// The shell that runs a health check's command line.
@@ -254,11 +254,23 @@ impl Record {
 
     /// Returns the container ports that the image or the user exposes or publishes.
     pub fn exposed(&self) -> std::collections::BTreeSet<(u16, container::Protocol)> {
-        use container::port::{parse, parse_exposed};
-        let exposed = self.config.expose.iter().chain(&self.defaults.exposed);
-        let published = self.config.publish.iter().flat_map(|text| parse(text).unwrap_or_default());
-        let exposed = exposed.flat_map(|text| parse_exposed(text).unwrap_or_default());
-        exposed.chain(published.map(|port| (port.container_port, port.protocol))).collect()
+        let published = self.config.publish.iter().filter_map(Setting::value).flat_map(|range| range.container.ports());
+        self.declared_ports().chain(published).collect()
+    }
+
+    /// Returns the ports of `--expose` and of the image's `EXPOSE`.
+    pub fn declared_ports(&self) -> impl Iterator<Item = (u16, container::Protocol)> {
+        self.config
+            .expose
+            .iter()
+            .chain(&self.defaults.exposed)
+            .filter_map(Setting::value)
+            .flat_map(|range| range.ports())
+    }
+
+    /// Returns the user's stop signal, or else the image's. It is empty if neither has one.
+    pub fn stop_signal(&self) -> &Setting<Signal> {
+        if self.config.stop_signal.is_empty() { &self.defaults.stop_signal } else { &self.config.stop_signal }
     }
 
     /// Returns the entrypoint and the command that apply: the user's, or else the image's.

@@ -4,8 +4,8 @@
 use super::apparmor::{self, Default as Profile};
 use super::selinux::Labels;
 use crate::error::EngineError;
-use container::ContainerConfig;
 use container::conversion::{Seccomp, capability};
+use container::{ContainerConfig, SecurityOption};
 use image::store::label::Contexts;
 use oci::spec::LinuxSeccomp;
 
@@ -34,49 +34,33 @@ pub(crate) struct Security {
 impl Security {
     pub(crate) fn parse(config: &ContainerConfig, host: Confinement) -> Result<Self, EngineError> {
         let mut security = Self { apparmor: apparmor::profile(config, host.profile), ..Self::default() };
-        for text in &config.security_opt {
-            let (key, value) = text.split_once(['=', ':']).unwrap_or((text, ""));
-            let paths = || value.split(':').map(str::to_owned);
-            match (key, value) {
-                ("no-new-privileges", "" | "true") => security.no_new_privileges = true,
-                ("no-new-privileges", "false") => security.no_new_privileges = false,
-                ("seccomp", "unconfined") => security.seccomp = Seccomp::Unconfined,
-                ("seccomp", "builtin" | "default") => security.seccomp = Seccomp::Default,
-                ("seccomp", _) => {
+        for option in &config.security_opt {
+            match option.checked()? {
+                SecurityOption::NoNewPrivileges(value) => security.no_new_privileges = value,
+                SecurityOption::SeccompUnconfined => security.seccomp = Seccomp::Unconfined,
+                SecurityOption::SeccompDefault => security.seccomp = Seccomp::Default,
+                SecurityOption::SeccompFile(_) => {
                     let profile = config.seccomp_profile.as_deref().unwrap_or_default();
                     security.seccomp = Seccomp::Profile(seccomp_profile(profile, config, host.kernel)?);
                 }
-                ("apparmor", profile) => {
-                    if profile == "unconfined" || host.has_apparmor {
-                        continue;
-                    }
-                    return Err(EngineError::Invalid(format!("--security-opt {text}: this host has no AppArmor")));
+                SecurityOption::AppArmor(_) if !host.has_apparmor => {
+                    return Err(EngineError::Invalid(format!("--security-opt {option}: this host has no AppArmor")));
                 }
+                SecurityOption::AppArmor(_) | SecurityOption::AppArmorUnconfined => {}
                 // Parse the SELinux `label=` option and discard the result, so that an invalid
                 // value is reported even on hosts without SELinux. The option is applied elsewhere,
                 // in `selinux.rs`.
-                ("label", part) => {
-                    Labels::new(&Contexts::default(), 0, &[part])
+                SecurityOption::Label(part) => {
+                    Labels::new(&Contexts::default(), 0, &[&part])
                         .map_err(|error| EngineError::Invalid(format!("--security-opt {error}")))?;
                 }
-                ("systempaths", "unconfined") => security.unmask.push("ALL".to_owned()),
-                ("unmask", _) => security.unmask.extend(paths()),
-                ("mask", _) => security.mask.extend(paths()),
-                _ => {
-                    return Err(EngineError::Invalid(format!(
-                        "--security-opt {text:?}: use seccomp=, apparmor=, label=, no-new-privileges, systempaths=, mask= or unmask="
-                    )));
-                }
+                SecurityOption::UnmaskAll => security.unmask.push("ALL".to_owned()),
+                SecurityOption::Unmask(paths) => security.unmask.extend(paths),
+                SecurityOption::Mask(paths) => security.mask.extend(paths),
             }
         }
         Ok(security)
     }
-}
-
-/// Returns the path of the seccomp profile that a `--security-opt` value names, if any.
-pub fn seccomp_file(option: &str) -> Option<&str> {
-    let value = option.strip_prefix("seccomp")?.strip_prefix(['=', ':'])?;
-    (!["unconfined", "builtin", "default"].contains(&value)).then_some(value)
 }
 
 /// Parses a seccomp profile in docker's format, resolving `archMap`, `includes` and `excludes`.

@@ -4,7 +4,7 @@
 use super::Keys;
 use crate::Report;
 use crate::model::{FileReference, FileSource, Project, Service, ServiceNetwork};
-use container::{Amount, ContainerConfig, Endpoint, Mount, MountKind, RestartPolicy};
+use container::{Amount, ContainerConfig, Endpoint, Mount, MountKind, NamespaceMode, NetworkRef, RestartPolicy};
 use std::cmp::Reverse;
 
 impl Project {
@@ -30,11 +30,13 @@ impl Project {
         config.detach = true;
         config.interactive = service.stdin_open;
         config.restart_policy = restart_policy(keys);
-        config.publish = service.ports.iter().map(crate::model::Port::flag).collect();
-        config.expose.clone_from(&service.expose);
-        config.mac = Some(service.mac_address.clone()).filter(|address| !address.is_empty());
-        for namespace in [&mut config.pid, &mut config.ipc, &mut config.uts] {
-            *namespace = self.namespace(namespace);
+        config.publish = service.ports.iter().map(|port| port.flag().into()).collect();
+        config.expose = service.expose.iter().map(Into::into).collect();
+        config.mac = (!service.mac_address.is_empty()).then(|| service.mac_address.as_str().into());
+        for (mode, text) in
+            [(&mut config.pid, &service.pid), (&mut config.ipc, &service.ipc), (&mut config.uts, &service.uts)]
+        {
+            *mode = self.joined_container(text).map_or_else(|| text.into(), NamespaceMode::Container);
         }
         config.volumes_from = service.volumes_from.iter().map(|from| self.volumes_from(from)).collect();
         self.connect(&mut config, keys);
@@ -53,10 +55,9 @@ impl Project {
         config
     }
 
-    /// Replaces `service:NAME` with the first container of that service.
-    fn namespace(&self, mode: &str) -> String {
-        let container = |service| format!("container:{}", self.container_name(service, 1));
-        mode.strip_prefix("service:").map_or_else(|| mode.to_owned(), container)
+    /// Returns the first container of the service that a mode `service:NAME` names.
+    fn joined_container(&self, mode: &str) -> Option<String> {
+        mode.strip_prefix("service:").map(|service| self.container_name(service, 1))
     }
 
     /// Translates `SERVICE[:MODE]` or `container:NAME[:MODE]` to `NAME[:MODE]`.
@@ -81,7 +82,8 @@ impl Project {
         config.links = links.map(|text| link(text, &|service| self.container_name(service, 1))).collect();
         config.links.extend(service.external_links.iter().map(|text| link(text, &str::to_owned)));
         if !service.network_mode.is_empty() {
-            config.networks = vec![self.namespace(&service.network_mode)];
+            let mode = &service.network_mode;
+            config.networks = vec![self.joined_container(mode).map_or_else(|| mode.into(), NetworkRef::Container)];
             return;
         }
         let mut networks: Vec<_> =
@@ -91,12 +93,13 @@ impl Project {
         networks.sort_by_key(|(_, own)| Reverse((own.gw_priority, own.priority)));
         for (key, own) in networks {
             let name = self.networks.get(key).map_or(key, |network| &network.name).clone();
-            if !["host", "none", "bridge"].contains(&name.as_str()) {
+            let network = NetworkRef::from(&name);
+            if !matches!(network, NetworkRef::Host | NetworkRef::None) && name != "bridge" {
                 let mut endpoint = endpoint(own, keys);
                 endpoint.mac = endpoint.mac.or_else(|| config.mac.take());
-                config.endpoints.insert(name.clone(), endpoint);
+                config.endpoints.insert(name, endpoint);
             }
-            config.networks.push(name);
+            config.networks.push(network);
         }
     }
 }
@@ -125,7 +128,7 @@ fn endpoint(network: ServiceNetwork, keys: &mut Keys<'_>) -> Endpoint {
         ip6: given(ipv6_address).and_then(|text| keys.report.check(origin.of("ipv6_address"), &subject, text.parse())),
         aliases: [keys.name.to_owned()].into_iter().chain(aliases).collect(),
         links: Vec::new(),
-        mac: given(mac_address),
+        mac: given(mac_address).map(Into::into),
         link_local: link_local_ips
             .iter()
             .filter_map(|text| {

@@ -6,6 +6,7 @@
 use super::{Keys, Unencrypted};
 use crate::Report;
 use crate::model::{self, Ipam, Network, Project, Service, ServiceNetwork};
+use container::NetworkRef;
 use service::{Port, PortMode};
 
 /// The name of the host's network. Swarm files declare it as an external network.
@@ -96,7 +97,7 @@ pub(super) fn external<'a>(project: &'a Project, service: &Service) -> Vec<&'a s
 }
 
 /// Returns the networks of a service's containers. An empty list selects the mesh's network.
-pub(super) fn networks(project: &Project, service: &Service, keys: &mut Keys<'_>) -> Vec<String> {
+pub(super) fn networks(project: &Project, service: &Service, keys: &mut Keys<'_>) -> Vec<NetworkRef> {
     for (key, own) in service.networks.iter().filter_map(|(key, own)| Some((key, own.as_ref()?))) {
         check_attachment(own, &mut keys.below(&format!("networks.{key}"), &own.origin));
     }
@@ -108,7 +109,7 @@ pub(super) fn networks(project: &Project, service: &Service, keys: &mut Keys<'_>
         "bridge" | "default" => keys.warn("network_mode", "has no effect: instances join the mesh's network"),
         _ => keys.fail("network_mode", "not supported in services: use host or none, or leave the key out"),
     }
-    outside_mesh(project, service).map(str::to_owned).into_iter().collect()
+    outside_mesh(project, service).map(NetworkRef::from).into_iter().collect()
 }
 
 fn check_attachment(attachment: &ServiceNetwork, keys: &mut Keys<'_>) {

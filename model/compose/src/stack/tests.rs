@@ -66,7 +66,7 @@ networks: {node: {external: true, name: host}}
     );
     let [agent, migrate, web] = stack.services.as_slice() else { panic!("three services") };
     assert_eq!((agent.mode, agent.template.restart.condition), (Mode::Global, RestartCondition::None));
-    assert_eq!(agent.template.container.networks, ["host"]);
+    assert_eq!(agent.template.container.networks, [container::NetworkRef::Host]);
     assert_eq!(migrate.mode, Mode::ReplicatedJob { completions: 2, max_concurrent: 0 });
     assert_eq!(migrate.placement.constraints, ["node.platform.os == linux", "node.platform.arch == arm64"]);
     assert_eq!((web.name.as_str(), web.replicas(), web.endpoint_mode), ("shop_web", Some(5), EndpointMode::Dnsrr));
@@ -152,7 +152,7 @@ fn a_port_keeps_the_address_of_the_file() {
 fn a_network_named_none_isolates_the_service() {
     let (stack, _) =
         accepted("services: {a: {image: a, networks: [off]}}\nnetworks: {off: {external: true, name: none}}");
-    assert_eq!(stack.services[0].template.container.networks, ["none"]);
+    assert_eq!(stack.services[0].template.container.networks, [container::NetworkRef::None]);
 }
 
 #[test]

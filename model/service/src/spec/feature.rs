@@ -11,7 +11,7 @@
 //!   would keep applying the last row that it understood.
 
 use super::{Constraint, ServiceSpec};
-use container::{ContainerConfig, Limits, Mount};
+use container::{ContainerConfig, Limits, Mount, NamespaceMode};
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -156,7 +156,7 @@ fn has_mount_options(mount: &Mount) -> bool {
 }
 
 fn has_container_options(container: &ContainerConfig) -> bool {
-    let namespaces = [&container.pid, &container.ipc, &container.uts, &container.userns, &container.cgroupns];
+    let namespaces = [&container.pid, &container.ipc, &container.uts, &container.cgroupns];
     let limits = &container.resources.limits;
     let Limits { cpu_nanos, memory_bytes, pids, .. } = *limits;
     container.privileged
@@ -166,7 +166,8 @@ fn has_container_options(container: &ContainerConfig) -> bool {
         || !container.devices.is_empty()
         || !container.device_cgroup_rules.is_empty()
         || container.oom_score_adj.is_some()
-        || namespaces.iter().any(|mode| !mode.is_empty())
+        || namespaces.iter().any(|mode| **mode != NamespaceMode::Unset)
+        || !container.userns.is_empty()
         || *limits != Limits { cpu_nanos, memory_bytes, pids: pids.max(0), ..Limits::default() }
 }
 

@@ -1,6 +1,6 @@
 //! The published ports of a service and their validation.
 
-use container::{HostPort, Protocol};
+use container::{HostPort, NetworkRef, Protocol};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -76,7 +76,7 @@ impl Port {
 }
 
 /// Validates the ports of a service. `networks` are the networks that its containers join.
-pub(super) fn check(ports: &[Port], networks: &[String]) -> Result<(), String> {
+pub(super) fn check(ports: &[Port], networks: &[NetworkRef]) -> Result<(), String> {
     for (index, port) in ports.iter().enumerate() {
         if port.target == 0 {
             return Err("the target port must not be 0".to_owned());
@@ -95,9 +95,9 @@ pub(super) fn check(ports: &[Port], networks: &[String]) -> Result<(), String> {
 }
 
 /// Returns the reason why a port cannot be restricted to `address`, if there is one.
-fn unusable(address: IpAddr, mode: PortMode, networks: &[String]) -> Option<&'static str> {
+fn unusable(address: IpAddr, mode: PortMode, networks: &[NetworkRef]) -> Option<&'static str> {
     Some(match address {
-        _ if networks.iter().any(|network| network == "host") => {
+        _ if networks.contains(&NetworkRef::Host) => {
             "on the host's network the program chooses its addresses; remove the address or the network"
         }
         _ if address.is_unspecified() => "name one address, or omit it to publish on all IPv4 and IPv6 addresses",
@@ -131,7 +131,7 @@ mod tests {
             assert!(check(&[on(address)], &[]).is_err(), "{address}");
         }
         assert_eq!(check(&[Port { mode: PortMode::Host, ..on("::1") }], &[]), Ok(()));
-        assert!(check(&[on("127.0.0.1")], &["host".to_owned()]).is_err());
+        assert!(check(&[on("127.0.0.1")], &[NetworkRef::Host]).is_err());
     }
 
     #[test]

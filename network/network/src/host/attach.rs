@@ -507,7 +507,7 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
             .step(|| format!("give {} the address {address}", out.interface))?;
     }
     link::up(inside, interface).step(|| format!("set {} up", out.interface))?;
-    if !request.default_route && network.name == overlay::NETWORK && network.routed() {
+    if !request.default_route && network.name == container::overlay::NETWORK && network.routed() {
         for (address, gateway) in out.addresses.iter().zip(&out.gateways) {
             let destination = overlay::mesh(*address);
             route::route_add(inside, &route::Route { destination, ..route::Route::default(*gateway, interface) })

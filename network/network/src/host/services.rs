@@ -52,9 +52,9 @@ impl Networks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::publish::parse;
     use crate::services::refuse;
     use container::Protocol;
+    use container::port::parse;
 
     fn refused(text: &str, services: &ServicePorts) -> Option<String> {
         let wanted = parse(text).expect("a port mapping");

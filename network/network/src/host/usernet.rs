@@ -9,6 +9,7 @@ mod slirp;
 
 use crate::PublishedPort;
 use crate::usernet::{Connected, Program, UsernetError, Wanted};
+use container::NetworkRef;
 use ipnet::IpNet;
 use kernel::netlink::{Family, Socket, link, route};
 use kernel::process::ProcessId;
@@ -148,7 +149,7 @@ fn configuration(netns: &Path, interface: &str) -> io::Result<(Vec<IpNet>, Vec<I
 
 /// Returns the pasta or slirp4netns settings that these `--network` values select, or `None` if
 /// neither program is used. The result depends on whether shoal runs rootless.
-pub fn wanted(networks: &[String]) -> Result<Option<Wanted>, UsernetError> {
+pub fn wanted(networks: &[NetworkRef]) -> Result<Option<Wanted>, UsernetError> {
     crate::usernet::wanted(networks, kernel::user::rootless().is_some())
 }
 

@@ -12,7 +12,7 @@ use crate::host::traits::Images;
 use crate::images::pin::pin as pin_image;
 use crate::instances::requests;
 use crate::network::traffic;
-use container::HostPort;
+use container::{HostPort, NetworkRef};
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::conflict::LostVersion;
@@ -166,20 +166,20 @@ fn check_template(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> 
 
 /// Fails if the spec uses a network that exists on no node. The networks in `before` were already
 /// used by the service before this update and are not checked.
-async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[String]) -> Result<(), Problem> {
+async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[NetworkRef]) -> Result<(), Problem> {
     let port = context.worker.port();
     let own = tokio::task::spawn_blocking(move || port.inventory()).await.ok().flatten();
     let own: BTreeSet<String> = own.map(|inventory| inventory.networks.into_iter().collect()).unwrap_or_default();
-    let new: Vec<String> = spec
+    let new: Vec<NetworkRef> = spec
         .template
         .container
         .networks
         .iter()
-        .filter(|name| !before.contains(name) && !own.contains(*name))
+        .filter(|name| !before.contains(name) && !own.contains(&name.to_string()))
         .cloned()
         .collect();
-    let look = move |core: &Core, _| -> Option<String> {
-        let lacks = |name: &String, node: &Node| lacks_network(std::slice::from_ref(name), node).is_some();
+    let look = move |core: &Core, _| -> Option<NetworkRef> {
+        let lacks = |name: &NetworkRef, node: &Node| lacks_network(std::slice::from_ref(name), node).is_some();
         new.into_iter().find(|name| core.placeable().all(|node| lacks(name, node)))
     };
     match context.handle.query(look).await.ok_or_else(Problem::ending)? {

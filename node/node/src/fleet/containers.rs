@@ -328,7 +328,7 @@ fn details(
         env: container::conversion::environment(&record.defaults.env, &record.config.env, "", false),
         labels: record.labels(),
         mounts: record.config.mounts.clone(),
-        ports: record.config.publish.clone(),
+        ports: record.config.publish.iter().map(ToString::to_string).collect(),
         addresses: Vec::new(),
         limits: record.config.resources.limits.clone(),
         error: state.error.clone(),

@@ -11,7 +11,7 @@ use crate::document::container::types::{Config, Endpoint, Healthcheck, HostConfi
 use crate::error::ApiError;
 use crate::json::decode;
 use container::conversion::{DEFAULT_SHM_BYTES, capability};
-use container::{Amount, ContainerConfig, FOREVER, HealthCheck, Limits, LogConfig, Mount, RestartPolicy};
+use container::{Amount, ContainerConfig, FOREVER, HealthCheck, Limits, LogConfig, Mount, RestartPolicy, Setting};
 use engine::EngineError;
 use serde::Deserialize;
 use serde_json::Value;
@@ -208,7 +208,7 @@ fn translate(
         restart_policy: resources::restart_policy(&restart_policy)?,
         healthcheck: healthcheck.map(health_check).transpose()?.and_then(given),
         logging: LogConfig { driver: log_config.r#type, options: log_config.config },
-        stop_signal,
+        stop_signal: stop_signal.into(),
         stop_grace_ms: stop_timeout.map(|seconds| u64::try_from(seconds).map_or(FOREVER, |s| s.saturating_mul(1000))),
         timeout: 0,
         networks,
@@ -216,13 +216,13 @@ fn translate(
         network_aliases: Vec::new(),
         publish: networks::publish(port_bindings)?,
         publish_all: publish_all_ports,
-        expose: exposed_ports.into_iter().map(|(port, _)| port).collect(),
+        expose: exposed_ports.into_iter().map(|(port, _)| port.into()).collect(),
         ip: None,
         ip6: None,
         mac,
         hostname,
         domainname,
-        hosts: extra_hosts,
+        hosts: extra_hosts.iter().map(Into::into).collect(),
         dns,
         dns_search,
         dns_options,
@@ -242,11 +242,11 @@ fn translate(
         device_requests: device_requests.into_iter().flatten().map(security::request).collect::<Result<_, _>>()?,
         ulimits: ulimits.into_iter().map(ulimit).collect(),
         sysctls,
-        pid: pid_mode,
-        ipc: ipc_mode,
-        uts: uts_mode,
-        userns: userns_mode,
-        cgroupns: cgroupns_mode,
+        pid: pid_mode.into(),
+        ipc: ipc_mode.into(),
+        uts: uts_mode.into(),
+        userns: userns_mode.into(),
+        cgroupns: cgroupns_mode.into(),
         cgroup_parent,
         resources: container::Resources { reservations: Amount::default(), limits },
         oom_score_adj: given(oom_score_adj),
@@ -268,7 +268,7 @@ pub(crate) fn health_check(check: Healthcheck) -> Result<HealthCheck, ApiError> 
     Ok(check)
 }
 
-/// Converts a limit to the syntax of `--ulimit`.
-pub(crate) fn ulimit(Ulimit { name, soft, hard }: Ulimit) -> String {
-    container::Ulimit { name, soft, hard }.to_string()
+/// Translates a limit. It passes through the parser of `--ulimit`, which validates it.
+pub(crate) fn ulimit(Ulimit { name, soft, hard }: Ulimit) -> Setting<container::Ulimit> {
+    container::Ulimit { name, soft, hard }.to_string().into()
 }

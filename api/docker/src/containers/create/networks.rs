@@ -3,7 +3,7 @@
 use crate::containers::resources::given;
 use crate::document::container::types::{self, IpamConfig, PortBinding};
 use crate::error::ApiError;
-use container::Endpoint;
+use container::{Endpoint, MacAddress, NetworkRef, PublishedRange, Setting};
 use network::DEFAULT;
 use network::plan::container_mac;
 use std::cmp::Reverse;
@@ -12,9 +12,9 @@ use std::str::FromStr;
 
 /// The network settings of a request, as fields of `ContainerConfig`.
 pub(super) struct Networks {
-    pub(super) networks: Vec<String>,
+    pub(super) networks: Vec<NetworkRef>,
     pub(super) endpoints: BTreeMap<String, Endpoint>,
-    pub(super) mac: Option<String>,
+    pub(super) mac: Option<Setting<MacAddress>>,
     pub(super) links: Vec<String>,
 }
 
@@ -35,7 +35,8 @@ impl Networks {
         let mut wanted: Vec<(String, types::Endpoint)> = endpoints.into_iter().map(named).collect();
         // The first network provides the default route.
         wanted.sort_by_key(|(name, endpoint)| Reverse((endpoint.gw_priority, name == mode)));
-        let mut own = Self { networks: Vec::new(), endpoints: BTreeMap::new(), mac: given(mac), links: Vec::new() };
+        let mut own =
+            Self { networks: Vec::new(), endpoints: BTreeMap::new(), mac: given(mac.into()), links: Vec::new() };
         for (name, endpoint) in wanted {
             if let Some(mut endpoint) = given(self::endpoint(endpoint)?) {
                 if own.networks.is_empty() {
@@ -43,12 +44,12 @@ impl Networks {
                 }
                 own.endpoints.insert(name.clone(), endpoint);
             }
-            own.networks.push(name);
+            own.networks.push(name.into());
         }
         // The engine refuses to combine one of these modes with a network.
-        let is_exclusive = matches!(mode, "host" | "none") || mode.starts_with("container:");
-        if own.networks.is_empty() || is_exclusive && !own.networks.iter().any(|name| name == mode) {
-            own.networks.insert(0, mode.to_owned());
+        let mode = NetworkRef::from(mode);
+        if own.networks.is_empty() || mode.is_exclusive() && !own.networks.contains(&mode) {
+            own.networks.insert(0, mode);
         }
         for link in links.into_iter().map(|text| link(&text)) {
             if !own.links.contains(&link) {
@@ -91,7 +92,7 @@ pub(crate) fn endpoint(wanted: types::Endpoint) -> Result<Endpoint, ApiError> {
         ip6: address(&ipv6_address, "IPv6")?,
         aliases: aliases.unwrap_or_default(),
         links: links.iter().flatten().map(|text| if text.contains('/') { link(text) } else { text.clone() }).collect(),
-        mac: given(mac_address).filter(|_| !is_generated),
+        mac: given(mac_address.into()).filter(|_| !is_generated),
         link_local: link_local.collect::<Result<_, _>>()?,
         driver_options: driver_opts.unwrap_or_default(),
         gw_priority: given(gw_priority),
@@ -110,7 +111,7 @@ fn link(text: &str) -> String {
 }
 
 /// Converts `PortBindings` to the syntax of `-p`.
-pub(super) fn publish(bindings: BTreeMap<String, Vec<PortBinding>>) -> Result<Vec<String>, ApiError> {
+pub(super) fn publish(bindings: BTreeMap<String, Vec<PortBinding>>) -> Result<Vec<Setting<PublishedRange>>, ApiError> {
     let mut publish = Vec::new();
     for (port, hosts) in bindings {
         for PortBinding { host_ip, host_port } in hosts {
@@ -121,10 +122,11 @@ pub(super) fn publish(bindings: BTreeMap<String, Vec<PortBinding>>) -> Result<Ve
                 ("", _) => format!("{host_port}:{port}"),
                 _ => format!("{host_ip}:{host_port}:{port}"),
             };
-            if port.contains(':') || host_port.contains(':') || container::port::parse(&text).is_err() {
+            let ports = Setting::from(&text);
+            if port.contains(':') || host_port.contains(':') || ports.value().is_none() {
                 return Err(ApiError::bad_request(format!("invalid port specification: {text:?}")));
             }
-            publish.push(text);
+            publish.push(ports);
         }
     }
     Ok(publish)

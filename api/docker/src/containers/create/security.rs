@@ -1,38 +1,37 @@
 //! Translates the security options and devices of a `create` request.
 
 use crate::containers::resources::given;
-use crate::document::container::settings::UNMASK_ALL;
 use crate::document::container::types;
 use crate::error::ApiError;
 use container::conversion::{MASKED_PATHS, READONLY_PATHS};
-use container::{Device, DeviceRequest};
+use container::{Device, DeviceRequest, SecurityOption, Setting};
 use engine::EngineError;
-use engine::container::security::seccomp_file;
 
 /// The security settings of a request, as fields of `ContainerConfig`.
 pub(super) struct Security {
-    pub(super) security_opt: Vec<String>,
+    pub(super) security_opt: Vec<Setting<SecurityOption>>,
     pub(super) seccomp_profile: Option<String>,
 }
 
 impl Security {
     /// Reads `SecurityOpt`, `MaskedPaths` and `ReadonlyPaths`.
     pub(super) fn parse(
-        mut security_opt: Vec<String>,
+        options: Vec<String>,
         masked: Option<Vec<String>>,
         read_only: Option<Vec<String>>,
     ) -> Result<Self, ApiError> {
+        let mut security_opt: Vec<Setting<SecurityOption>> = options.into_iter().map(Setting::from).collect();
         let mut seccomp_profile = None;
         for option in &mut security_opt {
             // A client sends the profile itself. The server never opens a file that it names.
-            if let Some(profile) = seccomp_file(option) {
+            if let Some(profile) = option.seccomp_file() {
                 serde_json::from_str::<serde_json::Map<_, _>>(profile)
                     .map_err(|error| ApiError::bad_request(format!("Decoding seccomp profile failed: {error}")))?;
                 seccomp_profile = Some(profile.to_owned());
-                "seccomp=profile.json".clone_into(option);
+                *option = "seccomp=profile.json".into();
             }
         }
-        for option in path_options(masked.as_deref(), read_only.as_deref())? {
+        for option in path_options(masked.as_deref(), read_only.as_deref())?.iter().map(Setting::from) {
             if !security_opt.contains(&option) {
                 security_opt.push(option);
             }
@@ -45,7 +44,7 @@ impl Security {
 /// default list.
 fn path_options(masked: Option<&[String]>, read_only: Option<&[String]>) -> Result<Vec<String>, ApiError> {
     if let (Some([]), Some([])) = (masked, read_only) {
-        return Ok(vec![UNMASK_ALL.to_owned()]);
+        return Ok(vec!["systempaths=unconfined".to_owned()]);
     }
     if let Some(path) = read_only.into_iter().flatten().find(|path| !READONLY_PATHS.contains(&path.as_str())) {
         return Err(ApiError::bad_request(format!("ReadonlyPaths: adding {path} is not supported")));

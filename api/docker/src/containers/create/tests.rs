@@ -92,6 +92,9 @@ fn endpoints_take_precedence_over_the_network_mode() {
     let networks = |mode: &str, endpoints: Value| {
         config(json!({"HostConfig": {"NetworkMode": mode}, "NetworkingConfig": {"EndpointsConfig": endpoints}}))
             .networks
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
     };
     assert_eq!(networks("default", json!({"default": {}})), ["bridge"]);
     assert_eq!(networks("host", json!({"host": null})), ["host"]);
@@ -106,7 +109,7 @@ fn a_copy_keeps_a_chosen_mac_address_but_not_a_derived_one() {
         config(json!({"NetworkingConfig": {"EndpointsConfig": endpoints}})).endpoints["a"].mac.clone()
     };
     assert_eq!(mac("02:73:0a:01:00:02"), None);
-    assert_eq!(mac("02:73:0a:01:00:03").as_deref(), Some("02:73:0a:01:00:03"));
+    assert_eq!(mac("02:73:0a:01:00:03"), Some("02:73:0a:01:00:03".into()));
 }
 
 #[test]

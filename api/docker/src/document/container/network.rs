@@ -84,16 +84,10 @@ pub(super) fn endpoints(
 /// Returns the addresses and aliases that the user requested on `network`.
 fn requested(record: &Record, network: &str) -> Endpoint {
     let config = &record.config;
-    let is_first = config.networks.first().is_none_or(|first| first == network);
-    let from_flags = || container::Endpoint {
-        ip: config.ip.as_ref().filter(|_| is_first).and_then(|text| text.parse().ok()),
-        ip6: config.ip6.as_ref().filter(|_| is_first).and_then(|text| text.parse().ok()),
-        aliases: config.network_aliases.clone(),
-        mac: config.mac.clone().filter(|_| is_first),
-        ..container::Endpoint::default()
-    };
+    let is_first = config.networks.first().is_none_or(|first| *first == network.into());
+
     let container::Endpoint { ip, ip6, aliases, links, mac, link_local, driver_options, gw_priority } =
-        config.endpoints.get(network).cloned().unwrap_or_else(from_flags);
+        config.endpoint(network, is_first).unwrap_or_default();
     let ipam_config = (ip.is_some() || ip6.is_some() || !link_local.is_empty()).then(|| IpamConfig {
         ipv4_address: ip.map(|ip| ip.to_string()).unwrap_or_default(),
         ipv6_address: ip6.map(|ip| ip.to_string()).unwrap_or_default(),
@@ -103,7 +97,7 @@ fn requested(record: &Record, network: &str) -> Endpoint {
         ipam_config,
         links: (!links.is_empty()).then_some(links),
         aliases: Some(aliases),
-        mac_address: mac.unwrap_or_default(),
+        mac_address: mac.unwrap_or_default().to_string(),
         driver_opts: (!driver_options.is_empty()).then_some(driver_options),
         gw_priority: gw_priority.unwrap_or(0),
         ..Endpoint::default()

@@ -90,8 +90,8 @@ impl Sent {
         }
         // docker repeats the MAC address that was chosen for the main network.
         let main = document["HostConfig"]["NetworkMode"].as_str().and_then(|name| record.config.endpoints.get(name));
-        if let Some(mac) = main.and_then(|endpoint| endpoint.mac.as_deref()) {
-            document["Config"]["MacAddress"] = mac.into();
+        if let Some(mac) = main.and_then(|endpoint| endpoint.mac.as_ref()) {
+            document["Config"]["MacAddress"] = mac.as_str().into();
         }
         add_image_defaults(record, &mut document["Config"]);
         if let Some(points) = document["Mounts"].as_array_mut() {
@@ -123,7 +123,8 @@ fn add_image_defaults(record: &Record, config: &mut Value) {
             }
         }
     }
-    for (field, keys) in [("ExposedPorts", &image.exposed), ("Volumes", &image.volumes)] {
+    let exposed: Vec<String> = image.exposed.iter().map(ToString::to_string).collect();
+    for (field, keys) in [("ExposedPorts", &exposed), ("Volumes", &image.volumes)] {
         let own = config[field].as_object().into_iter().flat_map(Map::keys);
         let all: Map<_, _> = own.chain(keys).map(|key| (key.clone(), json!({}))).collect();
         if !all.is_empty() {

@@ -3,17 +3,17 @@
 use super::mounts::Requested;
 use super::types::{self, Config, Healthcheck, HostConfig, PortBinding, Resources, Set, Words};
 use container::conversion::{DEFAULT_SHM_BYTES, MASKED_PATHS, READONLY_PATHS, environment};
-use container::{ContainerConfig, DeviceRate, DeviceSelection, FOREVER, HealthCheck, Limits, RestartPolicy, Ulimit};
+use container::{
+    ContainerConfig, DeviceRate, DeviceSelection, FOREVER, HealthCheck, Limits, NamespaceMode, PublishedRange,
+    RestartPolicy, SecurityOption, Setting, Ulimit,
+};
 use engine::container::record::Record;
-use engine::container::security::seccomp_file;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
 
 /// The name under which docker's documents show shoal's OCI runtime.
 pub(crate) const RUNTIME: &str = "shoal-runtime";
-/// The security option that turns off the masked and read-only paths.
-pub(crate) const UNMASK_ALL: &str = "systempaths=unconfined";
 
 /// Builds `Config`, in which the user's settings are merged with the image's.
 pub(super) fn config(record: &Record) -> Config {
@@ -42,10 +42,10 @@ pub(super) fn config(record: &Record) -> Config {
         // An empty list tells that the user cleared the image's entrypoint.
         entrypoint: (config.entrypoint.is_some() || !entrypoint.is_empty()).then(|| Words(entrypoint.to_vec())),
         network_disabled: false,
-        mac_address: config.mac.clone().unwrap_or_default(),
+        mac_address: config.mac.clone().unwrap_or_default().to_string(),
         on_build: (),
         labels: record.labels(),
-        stop_signal: if config.stop_signal.is_empty() { &image.stop_signal } else { &config.stop_signal }.clone(),
+        stop_signal: record.stop_signal().to_string(),
         stop_timeout: config.stop_grace_ms.map(|ms| if ms == FOREVER { -1 } else { ms.div_ceil(1000).cast_signed() }),
         umask: format!("{:04o}", config.umask.unwrap_or(0o022)),
     }
@@ -152,17 +152,16 @@ pub(super) fn host_config(record: &Record) -> HostSettings {
         secrets: _,
     } = record.config.clone();
     let Requested { binds, mounts, tmpfs } = Requested::of(&mounts);
-    let is_unmasked = security_opt.iter().any(|option| option == UNMASK_ALL);
+    let is_unmasked = security_opt.iter().any(|option| option.value() == Some(&SecurityOption::UnmaskAll));
     let paths = |paths: &[&str]| {
         let paths = paths.iter().filter(|_| !is_unmasked).map(|path| (*path).to_owned());
         (!privileged).then(|| paths.collect())
     };
-    let or = |mode: String, default: &str| if mode.is_empty() { default.to_owned() } else { mode };
     let config = HostConfig {
         binds,
         container_id_file: String::new(),
         log_config: types::LogConfig { r#type: logging.driver().to_owned(), config: logging.options },
-        network_mode: network_mode(record).to_owned(),
+        network_mode: network_mode(record),
         port_bindings: bindings(&publish),
         restart_policy: restart(restart_policy),
         auto_remove: remove,
@@ -172,25 +171,25 @@ pub(super) fn host_config(record: &Record) -> HostSettings {
         annotations,
         cap_add: Words(cap_add),
         cap_drop: Words(cap_drop),
-        cgroupns_mode: or(cgroupns, if privileged { "host" } else { "private" }),
+        cgroupns_mode: cgroupns.or(if privileged { NamespaceMode::Host } else { NamespaceMode::Private }).to_string(),
         dns,
         dns_options,
         dns_search,
-        extra_hosts: hosts,
+        extra_hosts: hosts.iter().map(ToString::to_string).collect(),
         group_add,
-        ipc_mode: or(ipc, "private"),
+        ipc_mode: ipc.or(NamespaceMode::Private).to_string(),
         cgroup: String::new(),
         links: links.iter().map(|text| link(text, &record.name)).collect(),
         oom_score_adj: oom_score_adj.unwrap_or(0),
-        pid_mode: pid,
+        pid_mode: pid.to_string(),
         privileged,
         publish_all_ports: publish_all,
         readonly_rootfs: read_only,
-        security_opt: security_opt.into_iter().map(|option| inline(option, seccomp_profile.as_deref())).collect(),
+        security_opt: security_opt.iter().map(|option| inline(option, seccomp_profile.as_deref())).collect(),
         storage_opt: BTreeMap::new(),
         tmpfs,
-        uts_mode: uts,
-        userns_mode: userns,
+        uts_mode: uts.to_string(),
+        userns_mode: userns.to_string(),
         shm_size: if shm_size == 0 { DEFAULT_SHM_BYTES } else { shm_size },
         sysctls,
         runtime: RUNTIME.to_owned(),
@@ -203,14 +202,14 @@ pub(super) fn host_config(record: &Record) -> HostSettings {
         devices: devices.into_iter().map(device).collect(),
         device_cgroup_rules,
         device_requests: (!device_requests.is_empty()).then(|| device_requests.iter().map(device_request).collect()),
-        ulimits: ulimits.iter().filter_map(|text| text.parse().ok()).map(ulimit).collect(),
+        ulimits: ulimits.iter().filter_map(Setting::value).cloned().map(ulimit).collect(),
     };
     HostSettings { config, resources: limits(resources.limits) }
 }
 
 /// Returns `HostConfig.NetworkMode`: the first network, or a mode such as `host`.
-pub(super) fn network_mode(record: &Record) -> &str {
-    record.config.networks.first().map_or(network::DEFAULT, String::as_str)
+pub(super) fn network_mode(record: &Record) -> String {
+    record.config.networks.first().map_or_else(|| network::DEFAULT.to_owned(), ToString::to_string)
 }
 
 fn limits(limits: Limits) -> Resources {
@@ -267,9 +266,9 @@ fn limits(limits: Limits) -> Resources {
 }
 
 /// Returns the port bindings requested with `-p`, keyed by container port.
-fn bindings(publish: &[String]) -> BTreeMap<String, Vec<PortBinding>> {
+fn bindings(publish: &[Setting<PublishedRange>]) -> BTreeMap<String, Vec<PortBinding>> {
     let mut bindings = BTreeMap::<_, Vec<_>>::new();
-    for port in publish.iter().filter_map(|text| container::port::parse(text).ok()).flatten() {
+    for port in publish.iter().filter_map(Setting::value).flat_map(|range| range.mappings()) {
         let host_ip = port.host_ip.map(|address| address.to_string()).unwrap_or_default();
         let host_port = match port.host_ports {
             None => String::new(),
@@ -294,8 +293,8 @@ fn link(text: &str, own: &str) -> String {
 }
 
 /// Replaces the path in the security option `seccomp=FILE` with the profile, as docker does.
-fn inline(option: String, profile: Option<&str>) -> String {
-    profile.filter(|_| seccomp_file(&option).is_some()).map_or(option, |profile| format!("seccomp={profile}"))
+fn inline(option: &Setting<SecurityOption>, profile: Option<&str>) -> String {
+    option.seccomp_file().and(profile).map_or_else(|| option.to_string(), |profile| format!("seccomp={profile}"))
 }
 
 fn device(container::Device { host, container, access }: container::Device) -> types::Device {

@@ -2,11 +2,10 @@
 //! and persist across restarts.
 
 use super::{Container, Engine};
-use crate::container::check::mac_address;
 use crate::error::EngineError;
 use crate::host::monitor::client::{Client, ReplyOutcome};
 use crate::monitor::protocol::{Reply, Request};
-use container::{Endpoint, InterfaceSettings};
+use container::{Endpoint, InterfaceSettings, NetworkRef, Setting};
 use network::host::Networks;
 use network::host::usernet;
 use network::{Attach, Attachment, Mode};
@@ -31,7 +30,7 @@ impl Engine {
         container: &str,
         wanted: &Endpoint,
     ) -> Result<Vec<String>, EngineError> {
-        if matches!(network, "host" | "none") {
+        if matches!(network.into(), NetworkRef::Host | NetworkRef::None) {
             return Err(EngineError::Invalid(format!(
                 "cannot connect an existing container to network {network}: run it with --network {network}"
             )));
@@ -47,7 +46,7 @@ impl Engine {
         }
         // Validate the MAC address even if the container is stopped, so that an error is reported
         // now and not at the next start.
-        let mac = wanted.mac.as_deref().map(mac_address).transpose()?;
+        let mac = wanted.mac.as_ref().map(Setting::checked).transpose()?.map(|mac| mac.0);
         let interface = InterfaceSettings::of(wanted)?;
         let mut warnings = Vec::new();
         if locked.is_active() {
@@ -96,7 +95,7 @@ impl Engine {
             names.push(network.name.clone());
         }
         let config = &mut locked.container.record.config;
-        config.networks = names;
+        config.networks = names.iter().map(NetworkRef::from).collect();
         if !is_member || *wanted != Endpoint::default() {
             config.endpoints.insert(network.name.clone(), wanted.clone());
         }
@@ -143,9 +142,9 @@ impl Engine {
         if names.is_empty() {
             // Store `none` explicitly, because an empty list would connect the container to the
             // default network at its next start.
-            names.push("none".to_owned());
+            names.push(NetworkRef::None.to_string());
         }
-        locked.container.record.config.networks = names;
+        locked.container.record.config.networks = names.iter().map(NetworkRef::from).collect();
         locked.container.record.config.endpoints.remove(&network.name);
         locked.save_record()?;
         let warnings = notify_monitor(&locked.container).into_iter().collect();

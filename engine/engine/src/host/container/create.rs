@@ -7,7 +7,7 @@ use crate::container::check::{self, Processors};
 use crate::container::name;
 use crate::container::record::{RECORD_VERSION, Record, State};
 use crate::error::EngineError;
-use container::{ContainerConfig, MountKind};
+use container::{ContainerConfig, MountKind, NamespaceMode};
 use image::store::label::Contexts;
 use kernel::file::{self, Durable};
 use kernel::random;
@@ -69,7 +69,7 @@ impl Engine {
         let config = &config;
         let image = self.stored_image_of(config)?;
         self.check_links(config)?;
-        for name in [&config.pid, &config.ipc].into_iter().filter_map(|mode| mode.strip_prefix("container:")) {
+        for name in [&config.pid, &config.ipc].into_iter().filter_map(NamespaceMode::container) {
             self.find(name)?;
         }
         let id = random::new_id();
@@ -98,10 +98,10 @@ impl Engine {
         let endpoints = std::mem::take(&mut config.endpoints);
         for (given, name) in config.networks.iter_mut().zip(names) {
             let name = networks.find(&name)?.name;
-            if let Some(endpoint) = endpoints.get(given) {
+            if let Some(endpoint) = endpoints.get(&given.to_string()) {
                 config.endpoints.insert(name.clone(), endpoint.clone());
             }
-            *given = name;
+            *given = name.into();
         }
         // Validate the network list again. Now that ids are replaced with names, this detects a
         // network that was given once by name and once by id.

@@ -5,6 +5,7 @@ use crate::container::hosts::{self, edited};
 use crate::container::link::Link;
 use crate::container::record::Record;
 use crate::error::EngineError;
+use container::{NamespaceMode, NetworkRef};
 use network::host::resolver::embedded;
 use network::{Attachment, Mode, resolv};
 use oci::spec::Mount;
@@ -23,7 +24,7 @@ const JOINS_MAX: usize = 16;
 /// Returns a container's host name. On the host's network, the default is the host's name.
 pub fn hostname(record: &Record) -> String {
     let config = &record.config;
-    if config.hostname.is_empty() && (config.uts == "host" || config.networks == ["host"]) {
+    if config.hostname.is_empty() && (config.uts == NamespaceMode::Host || config.networks == [NetworkRef::Host]) {
         return nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
     }
     record.hostname()

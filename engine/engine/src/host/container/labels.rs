@@ -6,7 +6,7 @@ use super::{Container, Engine};
 use crate::container::selinux::{self, Labels, PAIRS};
 use crate::error::EngineError;
 use crate::host::apparmor;
-use container::{ContainerConfig, Mount, MountKind};
+use container::{ContainerConfig, Mount, MountKind, NamespaceMode, SecurityOption};
 use image::store::label::{self, Contexts};
 use oci::spec::{Mount as SpecMount, Spec};
 use std::fs;
@@ -35,12 +35,14 @@ impl Engine {
         let config = &container.record.config;
         let options = options(config);
         let refuse = |error| EngineError::Invalid(format!("--security-opt {error}"));
-        if options.is_empty() && (config.privileged || config.pid == "host" || config.ipc == "host") {
+        if options.is_empty()
+            && (config.privileged || config.pid == NamespaceMode::Host || config.ipc == NamespaceMode::Host)
+        {
             return Labels::separate_from_none(contexts).map_err(refuse);
         }
         // When joining the IPC or PID namespace of another container, reuse that container's
         // SELinux labels. SELinux would otherwise deny access to its processes and IPC objects.
-        let others = [&config.ipc, &config.pid].into_iter().find_map(|text| text.strip_prefix("container:"));
+        let others = config.ipc.container().or_else(|| config.pid.container());
         let joined = others.map(|name| self.find(name)).transpose()?.and_then(|other| running(&other));
         match joined {
             Some(labels) => labels.changed(contexts, &options),
@@ -85,15 +87,19 @@ impl Engine {
         if config.privileged || kernel::user::rootless().is_some() {
             return;
         }
-        let is_requested = |key: &str| config.security_opt.iter().any(|text| text.starts_with(key));
-        let hints = [("apparmor", apparmor::for_containers().hint()), ("label", crate::host::selinux::hint())];
+        let sets_apparmor = config
+            .security_options()
+            .any(|option| matches!(option, SecurityOption::AppArmor(_) | SecurityOption::AppArmorUnconfined));
+        let hints = [
+            ("apparmor", apparmor::for_containers().hint().filter(|_| !sets_apparmor)),
+            ("label", crate::host::selinux::hint().filter(|_| options(config).is_empty())),
+        ];
         for (name, hint) in hints.into_iter().filter_map(|(name, hint)| Some((name, hint?))) {
             let folder = self.roots.run.join(HINTS);
             // Show the hint only if its marker file was newly created. If the marker cannot be
             // written, stay silent, because the hint would otherwise appear at every container
             // start.
-            let first = || fs::create_dir_all(&folder).and_then(|()| fs::File::create_new(folder.join(name))).is_ok();
-            if !is_requested(name) && first() {
+            if fs::create_dir_all(&folder).and_then(|()| fs::File::create_new(folder.join(name))).is_ok() {
                 warnings.push(hint.to_owned());
             }
         }
@@ -129,7 +135,11 @@ fn relabelled(mount: &Mount) -> Option<char> {
 
 /// Returns the values of `--security-opt label=`.
 fn options(config: &ContainerConfig) -> Vec<&str> {
-    config.security_opt.iter().filter_map(|text| text.strip_prefix("label")?.strip_prefix(['=', ':'])).collect()
+    let labels = config.security_options().filter_map(|option| match option {
+        SecurityOption::Label(part) => Some(part.as_str()),
+        _ => None,
+    });
+    labels.collect()
 }
 
 /// Reads a running container's SELinux labels from its `config.json`.

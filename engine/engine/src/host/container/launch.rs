@@ -3,7 +3,6 @@
 use super::early_attach::WaitingClients;
 use super::prepare::Prepared;
 use super::{Container, Engine, Locked};
-use crate::container::check::mac_address;
 use crate::container::record::{State, Status};
 use crate::container::stop::stop_signal;
 use crate::error::EngineError;
@@ -11,7 +10,7 @@ use crate::host::monitor::client::Client;
 use crate::host::monitor::lock;
 use crate::monitor::protocol::{Reply, Request};
 use crate::monitor::{Join, PLAN_VERSION, Plan};
-use container::{ContainerConfig, Endpoint, LogConfig};
+use container::{ContainerConfig, LogConfig, Setting};
 use kernel::file::{self, Durable};
 use kernel::process::ProcessId;
 use kernel::process::spawn_orphan;
@@ -309,17 +308,7 @@ impl Engine {
             // first that is not internal. If all networks are internal, pick the first one anyway.
             // Attaching to it then warns the user that `-p` has no effect.
             let leads_out = outward.unwrap_or(0) == at;
-            let own = match config.endpoints.get(&network.name) {
-                Some(own) => own.clone(),
-                None => Endpoint {
-                    ip: config.ip.as_deref().filter(|_| first).map(|text| parse(text, "--ip")).transpose()?,
-                    ip6: config.ip6.as_deref().filter(|_| first).map(|text| parse(text, "--ip6")).transpose()?,
-                    aliases: config.network_aliases.clone(),
-                    links: Vec::new(),
-                    mac: config.mac.clone().filter(|_| first),
-                    ..Endpoint::default()
-                },
-            };
+            let own = config.endpoint(&network.name, first)?;
             let request = Attach {
                 container: container.record.id.clone(),
                 name: container.record.name.clone(),
@@ -327,7 +316,7 @@ impl Engine {
                 netns: file.clone(),
                 ip: own.ip,
                 ip6: own.ip6,
-                mac: own.mac.as_deref().map(mac_address).transpose()?,
+                mac: own.mac.as_ref().map(Setting::checked).transpose()?.map(|mac| mac.0),
                 interface: container::InterfaceSettings::of(&own)?,
                 reserved_names: config.interface_names(),
                 aliases: own.aliases,
@@ -379,12 +368,12 @@ impl Engine {
         let (config, image) = (&container.record.config, &container.record.defaults);
         let invalid = |error: network::PortError| EngineError::Invalid(error.to_string());
         let mut ports = Vec::new();
-        for text in &config.publish {
-            ports.extend(network::publish::parse(text).map_err(invalid)?);
+        for range in &config.publish {
+            ports.extend(range.checked().map_err(invalid)?.mappings());
         }
         if config.publish_all {
-            for text in config.expose.iter().chain(&image.exposed) {
-                for (container_port, protocol) in network::publish::parse_exposed(text).map_err(invalid)? {
+            for range in config.expose.iter().chain(&image.exposed) {
+                for (container_port, protocol) in range.checked().map_err(invalid)?.ports() {
                     let same = |port: &network::PortMapping| {
                         port.container_port == container_port && port.protocol == protocol
                     };
@@ -475,11 +464,12 @@ impl Engine {
     /// Returns the containers named in `--pid container:NAME` and `--ipc container:NAME`. The
     /// monitor process needs them to join their namespaces again when it restarts this container.
     fn joins(&self, config: &ContainerConfig) -> Result<Vec<Join>, EngineError> {
-        let of = |(kind, text): (&str, &str)| {
-            let other = text.strip_prefix("container:").map(|name| self.find(name));
-            other.map(|other| Ok(Join { kind: kind.to_owned(), state: other?.data.join("state.json") }))
-        };
-        [("pid", config.pid.as_str()), ("ipc", config.ipc.as_str())].into_iter().filter_map(of).collect()
+        let mut joins = Vec::new();
+        for (kind, mode) in [("pid", &config.pid), ("ipc", &config.ipc)] {
+            let Some(name) = mode.container() else { continue };
+            joins.push(Join { kind: kind.to_owned(), state: self.find(name)?.data.join("state.json") });
+        }
+        Ok(joins)
     }
 
     /// Spawns `shoal-monitor` and waits until the container has started or failed to start.
@@ -566,10 +556,6 @@ fn start_reply(client: &mut Client) -> io::Result<Option<Reply>> {
             other => return other,
         }
     }
-}
-
-fn parse<T: std::str::FromStr>(text: &str, flag: &str) -> Result<T, EngineError> {
-    text.parse().map_err(|_| EngineError::Invalid(format!("{flag} {text:?}: not an address")))
 }
 
 /// Returns a copy of the logging configuration in which the syslog server's host name is replaced

@@ -11,8 +11,8 @@ use crate::container::selinux::Labels;
 use crate::error::EngineError;
 use crate::host::process;
 use crate::host::rootfs::{Program, Rootfs};
-use container::Device;
 use container::conversion::{self, Namespace, Resolved, capability};
+use container::{Device, NamespaceMode, UserNamespace};
 use network::Mode;
 use network::host::netns;
 use oci::spec::{LinuxDevice, LinuxDeviceCgroup, LinuxIdMapping, Mount, Spec};
@@ -56,7 +56,8 @@ impl Engine {
         let (record, config) = (&container.record, &container.record.config);
         let root = Rootfs::open(Path::new(&prepared.rootfs))
             .map_err(EngineError::io(format!("open the root file system {}", prepared.rootfs)))?;
-        let kept = config.user.is_empty() && config.userns == "keep-id";
+        let kept =
+            config.user.is_empty() && config.userns.value() == Some(&UserNamespace::KeepId { has_options: false });
         let own = kept.then(kernel::user::rootless).flatten().map(|user| format!("{user}:{}", keep_group(user)));
         let user_text = own.as_deref().unwrap_or_else(|| record.user());
         let read = |path: &str| root.text(path).map_err(EngineError::io(format!("read the image's {path}")));
@@ -122,14 +123,19 @@ impl Engine {
             pid: self.namespace(container, "pid", &config.pid)?,
             ipc: self.namespace(container, "ipc", &config.ipc)?,
             uts,
-            cgroup: match config.cgroupns.as_str() {
-                "host" => Namespace::Host,
-                "private" => Namespace::Private,
+            cgroup: match &config.cgroupns {
+                NamespaceMode::Host => Namespace::Host,
+                NamespaceMode::Private => Namespace::Private,
                 // Without `--cgroupns`, a privileged container uses the host's cgroup namespace.
                 // docker does the same on cgroup v1 hosts.
-                "" if config.privileged => Namespace::Host,
-                "" => Namespace::Private,
-                other => return Err(EngineError::Invalid(format!("--cgroupns {other:?}: use private or host"))),
+                NamespaceMode::Unset if config.privileged => Namespace::Host,
+                NamespaceMode::Unset => Namespace::Private,
+                other => {
+                    return Err(EngineError::Invalid(format!(
+                        "--cgroupns {:?}: use private or host",
+                        other.to_string()
+                    )));
+                }
             },
             uid_mappings,
             gid_mappings,
@@ -174,13 +180,13 @@ impl Engine {
     /// other containers can bind-mount.
     fn shared_memory(&self, container: &Container, labels: &Labels, spec: &mut Spec) -> Result<(), EngineError> {
         let config = &container.record.config;
-        let source = match config.ipc.as_str() {
-            "" | "private" | "host" => return Ok(()),
-            "none" => {
+        let source = match &config.ipc {
+            NamespaceMode::Unset | NamespaceMode::Private | NamespaceMode::Host => return Ok(()),
+            NamespaceMode::None => {
                 spec.mounts.retain(|mount| mount.destination != "/dev/shm");
                 return Ok(());
             }
-            "shareable" => {
+            NamespaceMode::Shareable => {
                 let folder = container.run.join("shm");
                 fs::create_dir_all(&folder).map_err(EngineError::io(format!("create {}", folder.display())))?;
                 let size = if config.shm_size == 0 { conversion::DEFAULT_SHM_BYTES } else { config.shm_size };
@@ -193,11 +199,11 @@ impl Engine {
                     .map_err(EngineError::io(format!("mount shared memory at {}", folder.display())))?;
                 folder
             }
-            other => {
-                let target = self.find(other.strip_prefix("container:").unwrap_or(other))?;
-                match target.record.config.ipc.as_str() {
-                    "host" => Path::new("/dev/shm").to_owned(),
-                    "shareable" => target.run.join("shm"),
+            NamespaceMode::Container(name) | NamespaceMode::Unknown(name) => {
+                let target = self.find(name)?;
+                match &target.record.config.ipc {
+                    NamespaceMode::Host => Path::new("/dev/shm").to_owned(),
+                    NamespaceMode::Shareable => target.run.join("shm"),
                     _ => {
                         return Err(
                             target.state_error("does not share its IPC namespace: start it with --ipc shareable")
@@ -233,24 +239,26 @@ impl Engine {
 
     /// Resolves a namespace option such as `--pid`. Another container's namespace is pinned with a
     /// bind mount, because a `/proc/PID` path could refer to a different process after PID reuse.
-    fn namespace(&self, container: &Container, kind: &str, text: &str) -> Result<Namespace, EngineError> {
-        match text {
-            "" | "private" | "shareable" | "none" => Ok(Namespace::Private),
-            "host" => Ok(Namespace::Host),
-            other => match other.strip_prefix("container:") {
-                Some(name) => {
-                    let target = self.find(name)?;
-                    let file = container.run.join(format!("ns-{kind}"));
-                    let hold = || EngineError::io(format!("pin the {kind} namespace of {}", target.name()));
-                    if !target.state.status.is_active()
-                        || !netns::pin_of(target.state.process, kind, &file).map_err(hold())?
-                    {
-                        return Err(target.state_error("is not running: its namespaces cannot be joined"));
-                    }
-                    Ok(Namespace::Path(file.to_string_lossy().into_owned()))
+    fn namespace(&self, container: &Container, kind: &str, mode: &NamespaceMode) -> Result<Namespace, EngineError> {
+        match mode {
+            NamespaceMode::Unset | NamespaceMode::Private | NamespaceMode::Shareable | NamespaceMode::None => {
+                Ok(Namespace::Private)
+            }
+            NamespaceMode::Host => Ok(Namespace::Host),
+            NamespaceMode::Container(name) => {
+                let target = self.find(name)?;
+                let file = container.run.join(format!("ns-{kind}"));
+                let hold = || EngineError::io(format!("pin the {kind} namespace of {}", target.name()));
+                if !target.state.status.is_active()
+                    || !netns::pin_of(target.state.process, kind, &file).map_err(hold())?
+                {
+                    return Err(target.state_error("is not running: its namespaces cannot be joined"));
                 }
-                None => Err(EngineError::Invalid(format!("--{kind} {other:?}: use host or container:NAME"))),
-            },
+                Ok(Namespace::Path(file.to_string_lossy().into_owned()))
+            }
+            NamespaceMode::Unknown(other) => {
+                Err(EngineError::Invalid(format!("--{kind} {other:?}: use host or container:NAME")))
+            }
         }
     }
 
@@ -258,14 +266,16 @@ impl Engine {
     /// network also shares its host name.
     fn uts(&self, container: &Container, mode: &Mode) -> Result<Namespace, EngineError> {
         let config = &container.record.config;
-        match (config.uts.as_str(), mode) {
-            ("host", _) if !config.hostname.is_empty() => {
+        match (&config.uts, mode) {
+            (NamespaceMode::Host, _) if !config.hostname.is_empty() => {
                 Err(EngineError::Invalid("-h and --uts host cannot be used together".to_owned()))
             }
-            ("host", _) => Ok(Namespace::Host),
-            ("" | "private", Mode::Container(name)) => self.namespace(container, "uts", &format!("container:{name}")),
-            ("" | "private", _) => Ok(Namespace::Private),
-            (other, _) => Err(EngineError::Invalid(format!("--uts {other:?}: use host or private"))),
+            (NamespaceMode::Host, _) => Ok(Namespace::Host),
+            (NamespaceMode::Unset | NamespaceMode::Private, Mode::Container(name)) => {
+                self.namespace(container, "uts", &NamespaceMode::Container(name.clone()))
+            }
+            (NamespaceMode::Unset | NamespaceMode::Private, _) => Ok(Namespace::Private),
+            (other, _) => Err(EngineError::Invalid(format!("--uts {:?}: use host or private", other.to_string()))),
         }
     }
 
@@ -301,10 +311,9 @@ impl Engine {
     ) -> Result<(Vec<LinuxIdMapping>, Vec<LinuxIdMapping>), EngineError> {
         let config = &container.record.config;
         let one = |container_id, host_id, size| LinuxIdMapping { container_id, host_id, size };
-        let (mode, options) = config.userns.split_once(':').unwrap_or((&config.userns, ""));
-        match mode {
-            "" | "host" => Ok((Vec::new(), Vec::new())),
-            "keep-id" => {
+        match config.userns.checked()? {
+            UserNamespace::Host => Ok((Vec::new(), Vec::new())),
+            UserNamespace::KeepId { .. } => {
                 let Some(user) = kernel::user::rootless() else {
                     return Err(EngineError::Invalid("--userns keep-id is for users other than root".to_owned()));
                 };
@@ -321,17 +330,10 @@ impl Engine {
                 let group = keep_group(user);
                 Ok((keep(user, ids_known("uid_map")), keep(group, ids_known("gid_map"))))
             }
-            "auto" if kernel::user::rootless().is_some() => {
+            UserNamespace::Auto { .. } if kernel::user::rootless().is_some() => {
                 Err(EngineError::Invalid("--userns auto needs root: in rootless mode, use keep-id or host".to_owned()))
             }
-            "auto" => {
-                let size = match options.strip_prefix("size=") {
-                    Some(text) => text
-                        .parse()
-                        .map_err(|_| EngineError::Invalid(format!("--userns {}: expected size=N", config.userns)))?,
-                    None if options.is_empty() => 65_536,
-                    None => return Err(EngineError::Invalid(format!("--userns {}: expected size=N", config.userns))),
-                };
+            UserNamespace::Auto { size } => {
                 if size == 0 || size > IDS {
                     return Err(EngineError::Invalid(format!(
                         "--userns {}: size must be from 1 to {IDS}",
@@ -341,7 +343,6 @@ impl Engine {
                 let start = IDS_FIRST + self.claim(USER_IDS, container)? * IDS;
                 Ok((vec![one(0, start, size)], vec![one(0, start, size)]))
             }
-            other => Err(EngineError::Invalid(format!("--userns {other:?}: use host, auto or keep-id"))),
         }
     }
 

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     fn port(text: &str) -> PublishedPort {
-        let mapping = crate::publish::parse(text).unwrap().remove(0);
+        let mapping = container::port::parse(text).unwrap().remove(0);
         let host_port = mapping.host_ports.unwrap().0;
         let (host_ip, container_port) = (mapping.host_ip, mapping.container_port);
         PublishedPort { host_ip, host_port, container_port, protocol: mapping.protocol }

@@ -1,6 +1,6 @@
 //! The part of the scheduler's state from which routes and backends are derived.
 
-use container::HostPort;
+use container::{HostPort, NetworkRef};
 use routes::Route;
 use routes::traefik::{Workload, is_traefik};
 use routes::upstream::Endpoint;
@@ -100,8 +100,8 @@ impl Service {
             }
         }
         let published = spec.ports.iter().filter(|port| port.protocol == container::Protocol::Tcp);
-        let exposed = container.expose.iter().filter_map(|text| text.trim_end_matches("/tcp").parse::<u16>().ok());
-        let ports = published.map(|port| port.target).chain(exposed).collect();
+
+        let ports = published.map(|port| port.target).collect();
         let (stack, inner) = spec.stack_and_name().unzip();
         Self {
             stack: stack.map(str::to_owned),
@@ -117,7 +117,7 @@ impl Service {
 /// Returns an instance with the address at which this node reaches it, if there is one.
 fn instance(spec: &ServiceSpec, row: &InstanceRow, node: &Node, me: &NodeId) -> Option<Instance> {
     let is_local = node.id == *me;
-    let address = if spec.template.container.networks.iter().any(|network| network == "host") {
+    let address = if spec.template.container.networks.contains(&NetworkRef::Host) {
         if is_local { Ipv4Addr::LOCALHOST } else { node.facts.overlay?.underlay }.into()
     } else if is_local {
         row.addresses.iter().copied().min()?
