@@ -1,6 +1,14 @@
 //! The CLI's error type, with causes, hints and an exit code.
 
+use builder::BuildError;
+use builder::excerpt::{self, printable};
+use engine::EngineError;
+use project::ErrorKind;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
+
+/// The exit code after SIGINT or SIGTERM.
+pub(crate) const INTERRUPTED: u8 = 130;
 
 /// A failed command: one message, its causes, hints, and the exit code.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,16 +71,9 @@ impl Error {
         self
     }
 
-    /// Sets lines to print after the causes. Each must end with a line break.
-    #[must_use]
-    pub(crate) fn details(mut self, lines: String) -> Self {
-        self.details = lines.into();
-        self
-    }
-
     /// Applies `change` to the message and to each cause.
     #[must_use]
-    pub(crate) fn map_texts(mut self, change: impl Fn(&str) -> String) -> Self {
+    fn map_texts(mut self, change: impl Fn(&str) -> String) -> Self {
         for text in self.causes.iter_mut().chain([&mut self.message]) {
             *text = change(text);
         }
@@ -94,11 +95,6 @@ impl Error {
     /// Returns `true` for a conflict (exit code 5), such as a concurrent modification.
     pub(crate) fn is_conflict(&self) -> bool {
         self.code == 5
-    }
-
-    /// Returns `true` if SIGINT or SIGTERM ended the operation (exit code 130).
-    pub(crate) fn is_interrupted(&self) -> bool {
-        self.code == 130
     }
 
     /// Prints the error on stderr and returns its exit code.
@@ -128,8 +124,20 @@ pub(crate) fn plain(text: &str) -> String {
     out
 }
 
-impl<E: std::error::Error> From<E> for Error {
-    fn from(error: E) -> Self {
+/// Conversions from the errors of other crates.
+impl Error {
+    /// Converts any error. Errors of projects and builds keep their hints.
+    pub(crate) fn of(error: &(dyn std::error::Error + 'static)) -> Self {
+        if let Some(Wrapped(error)) = error.downcast_ref() {
+            return error.clone();
+        }
+        if let Some(error) = error.downcast_ref() {
+            return Self::of_project(error);
+        }
+        error.downcast_ref().map_or_else(|| Self::of_chain(error), |error| Self::of_build(error, ""))
+    }
+
+    fn of_chain(error: &dyn std::error::Error) -> Self {
         let message = error.to_string();
         let mut causes = Vec::new();
         let mut next = error.source();
@@ -141,7 +149,88 @@ impl<E: std::error::Error> From<E> for Error {
             }
             next = cause.source();
         }
-        Self { message, causes, hints: Vec::new(), place: None, details: Box::default(), code: 1 }
+        Self { causes, ..Self::new(message) }
+    }
+
+    /// Converts an engine error, adding a hint where one applies.
+    pub(crate) fn of_engine(error: &EngineError) -> Self {
+        let hint = match error {
+            EngineError::NoSuchContainer { similar: Some(name), .. } => Some(format!("did you mean {name:?}?")),
+            EngineError::NoSuchContainer { .. } => Some("`shoal ps -a` lists containers".to_owned()),
+            EngineError::NameTaken { name, .. } => {
+                Some(format!("remove it with `shoal rm -f {name}`, rename it, or use another name"))
+            }
+            EngineError::NoSource { path } if container::is_socket(path) => {
+                Some("start the program that listens on this socket first".to_owned())
+            }
+            EngineError::NoSource { path } => {
+                Some(format!("create it with `mkdir -p {path}`, or bind it with `-v {path}:…`, which creates it"))
+            }
+            EngineError::Cdi(error) => Some(error.hint().to_owned()),
+            EngineError::Image { missing: true, .. } => {
+                Some("`shoal images` lists images; `shoal pull` fetches one".to_owned())
+            }
+            _ => None,
+        };
+        Self::of_chain(error).maybe_hint(hint)
+    }
+
+    /// Converts the error of a build. `output` is the last output of the step that failed.
+    pub(crate) fn of_build(error: &BuildError, output: &str) -> Self {
+        if let BuildError::Context { message, source } = error {
+            return Self::of_build(source, output).context(printable(message));
+        }
+        let details = excerpt::details(error, output).into();
+        Self { details, ..Self::of_chain(error) }.map_texts(printable).maybe_hint(error.hint().map(printable))
+    }
+
+    /// Converts the errors in compose files.
+    pub(crate) fn of_compose(errors: &BTreeSet<compose::Diagnostic>) -> Self {
+        let errors: Vec<String> = errors.iter().map(|error| plain(&error.to_string())).collect();
+        match errors.as_slice() {
+            [error] => Self::new(error),
+            _ => Self::new(format!("the compose project has {} errors:\n  {}", errors.len(), errors.join("\n  "))),
+        }
+    }
+
+    fn of_project(error: &project::Error) -> Self {
+        let cause = match &*error.kind {
+            ErrorKind::Invalid { message } => Self::new(message),
+            ErrorKind::Files { errors } => Self::of_compose(errors),
+            ErrorKind::Setting { place, source } => Self::of_engine(source).map_texts(project::in_file_terms).at(
+                std::path::Path::new(&*place.file),
+                place.line,
+                place.column,
+            ),
+            ErrorKind::Interrupted => Self::new(error.kind.to_string()).code(INTERRUPTED),
+            ErrorKind::Engine(source) => Self::of_engine(source),
+            ErrorKind::Other(source) => Self::of(&**source),
+        };
+        error.hints.iter().fold(error.steps.iter().fold(cause, Self::context), Self::hint)
+    }
+}
+
+impl<E: std::error::Error + 'static> From<E> for Error {
+    fn from(error: E) -> Self {
+        Self::of(&error)
+    }
+}
+
+/// An [`Error`] on its way through the `project` crate. [`Error::of`] unwraps it.
+#[derive(Debug)]
+struct Wrapped(Error);
+
+impl std::fmt::Display for Wrapped {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(&self.0.message)
+    }
+}
+
+impl std::error::Error for Wrapped {}
+
+impl From<Error> for project::Error {
+    fn from(error: Error) -> Self {
+        if error.code == INTERRUPTED { ErrorKind::Interrupted.into() } else { Self::other(Wrapped(error)) }
     }
 }
 

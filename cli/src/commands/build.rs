@@ -4,8 +4,6 @@ pub(super) mod about;
 pub(super) mod bake;
 pub(super) mod cache;
 mod call;
-pub(crate) mod environment;
-pub(super) mod explain;
 mod flags;
 mod interrupt;
 pub(super) mod member;
@@ -13,14 +11,13 @@ pub(crate) mod plugin;
 pub(crate) mod progress;
 pub(crate) mod session;
 
-pub(crate) use explain::explain;
-
 use crate::commands::Global;
 use crate::error::Error;
 use builder::host::Built;
+use builder::host::batch::Job;
 use builder::request::Output;
 use progress::Mode;
-use session::{Job, Session};
+use session::Session;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -46,7 +43,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    environment::require_local()?;
+    session::require_local()?;
     let call = args.call.parse()?;
     let job = Job::new("", args.request.request().map_err(|error| error.code(2))?);
     let mode = match args.session.progress {
@@ -74,10 +71,10 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     // As with buildx, scripts use the ID of an index as its digest in the registry.
     let image_id = sent.filter(|_| is_index).map(|index| index.digest).or(image_id);
     if let Some(path) = &args.metadata_file {
-        environment::write_text(path, &serde_json::to_string_pretty(&metadata)?)?;
+        session::write_text(path, &serde_json::to_string_pretty(&metadata)?)?;
     }
     if let Some((path, id)) = args.iidfile.as_ref().zip(image_id) {
-        environment::write_text(path, &id.to_string())?;
+        session::write_text(path, &id.to_string())?;
     }
     if let Some(id) = image_id.filter(|_| mode == Mode::Quiet && !uses_stdout) {
         println!("{id}");

@@ -1,37 +1,23 @@
-//! `shoal compose`: runs the services of a compose file as containers on this host.
-//!
-//! A command opens a [`session::Session`], from the compose files or from the labels of existing
-//! containers. `up` then runs [`converge`] to create containers and [`order`] to start them. Both
-//! work on independent services in parallel, and leave their decisions to the `compose` crate.
+//! `shoal compose`: the flags and the output of the commands. The `project` crate does their work.
 
-pub(super) mod adopt;
 pub(super) mod build;
 pub(crate) mod config;
-mod converge;
+pub(super) mod console;
 pub(super) mod down;
 pub(super) mod exec;
 pub(crate) mod files;
-mod foreground;
 pub(super) mod images;
 pub(super) mod lifecycle;
-mod lock;
 pub(super) mod logs;
-mod member;
 pub(super) mod observe;
-mod order;
-mod parallel;
 mod printer;
-mod progress;
 pub(super) mod ps;
-mod resources;
 pub(super) mod run;
-mod session;
-mod source;
-mod template;
 pub(super) mod up;
 pub(super) mod watch;
 
 use crate::error::Error;
+use std::io::IsTerminal;
 
 /// The flags between `compose` and its subcommand.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -47,13 +33,21 @@ pub(crate) struct Flags {
     parallel: Option<i64>,
     /// Style of progress output
     #[arg(long, value_name = "STYLE", value_enum, default_value_t, env = "COMPOSE_PROGRESS", hide_env_values = true)]
-    progress: progress::Style,
+    progress: Style,
     /// When to colour the container names in logs
     #[arg(long, value_name = "WHEN", default_value = "auto", value_parser = ["auto", "always", "never"], env = "COMPOSE_ANSI", hide_env_values = true)]
     ansi: String,
 }
 
 impl Flags {
+    /// Returns true if stdout may contain colours.
+    fn has_colours(&self) -> bool {
+        match self.ansi.as_str() {
+            "auto" => std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|set| set.is_empty()),
+            other => other == "always",
+        }
+    }
+
     /// Returns the limit of `--parallel`, if one is set.
     fn parallel(&self) -> Option<usize> {
         usize::try_from(self.parallel?).ok().filter(|limit| *limit > 0)
@@ -67,4 +61,19 @@ impl Flags {
         compose::check_project_name(&name)?;
         Ok(Some(name))
     }
+}
+
+/// The value of `--progress`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Style {
+    /// One line of text per step; builds on a terminal update their lines
+    #[default]
+    #[value(alias = "tty")]
+    Auto,
+    /// One line of text per step
+    Plain,
+    /// One JSON object per step
+    Json,
+    /// No progress output
+    Quiet,
 }

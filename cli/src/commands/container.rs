@@ -49,29 +49,7 @@ pub(crate) fn enter_rootless(global: &Global) -> Result<(), Error> {
 
 /// Converts an engine error to a CLI error, adding a hint where one applies.
 pub(crate) fn explain(error: EngineError) -> Error {
-    let hint = match &error {
-        EngineError::NoSuchContainer { similar: Some(name), .. } => Some(format!("did you mean {name:?}?")),
-        EngineError::NoSuchContainer { .. } => Some("`shoal ps -a` lists containers".to_owned()),
-        EngineError::NameTaken { name, .. } => {
-            Some(format!("remove it with `shoal rm -f {name}`, rename it, or use another name"))
-        }
-        EngineError::NoSource { path } if ::container::is_socket(path) => {
-            Some("start the program that listens on this socket first".to_owned())
-        }
-        EngineError::NoSource { path } => {
-            Some(format!("create it with `mkdir -p {path}`, or bind it with `-v {path}:…`, which creates it"))
-        }
-        EngineError::Cdi(error) => Some(error.hint().to_owned()),
-        EngineError::Image { missing: true, .. } => {
-            Some("`shoal images` lists images; `shoal pull` fetches one".to_owned())
-        }
-        _ => None,
-    };
-    let error = Error::from(error);
-    match hint {
-        Some(hint) => error.hint(hint),
-        None => error,
-    }
+    Error::of_engine(&error)
 }
 
 /// Calls `act` for each name and prints its result. Continues after errors, and returns exit code 1

@@ -1,24 +1,10 @@
 //! `shoal migrate docker`: copies images, volumes and compose projects from Docker.
-//!
-//! The command reads an [`Inventory`] from Docker, makes a plan for each selected object, and
-//! carries out the plans: images first, then volumes, then the projects that need both. It stores
-//! no progress. A repeated run finds the finished objects in shoal and skips them.
 
-pub(super) mod docker;
-mod images;
-mod plan;
-mod projects;
-mod select;
-mod volumes;
-
+use super::compose::console;
 use crate::commands::Global;
-use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::table;
-use docker::{Docker, Inventory};
-use engine::host::images::Images;
-use plan::Row;
-use select::Selection;
+use project::migrate::{self, Docker, Filter, Inventory, Migration, Row};
 use std::process::ExitCode;
 
 /// The address at which dockerd listens by default.
@@ -37,57 +23,78 @@ pub(crate) struct Args {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    select: select::Flags,
+    select: Flags,
     /// Copy volumes even if running containers can write to them. Such a copy can be inconsistent,
     /// and a database in it may be corrupt
     #[arg(long)]
     allow_running: bool,
 }
 
-pub(crate) fn docker(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let Args { from, dry_run, select, allow_running } = args;
-    let docker = Docker::new(from)?;
-    let inventory = Inventory::read(&docker)?;
-    let engine = open(global)?;
-    let ours = Images::open(engine.roots())?;
-
-    let mut selection = Selection::new(select, &inventory)?;
-    let mut projects = projects::plan(global, &inventory, &selection.projects);
-    for project in &projects {
-        selection.images.extend(project.images.iter().cloned());
-        selection.volumes.extend(project.volumes.iter().cloned());
-    }
-    let mut images = images::plan(&ours.store, &inventory, &selection.images)?;
-    let copier = volumes::Copier { docker: &docker, engine: &engine, allow_running: *allow_running };
-    let mut volumes = copier.plan(&inventory, &selection.volumes);
-    projects::check_needs(&mut projects, &images, &volumes);
-
-    print_plan(rows(&images, &volumes, &projects));
-    if !dry_run {
-        images::copy(&docker, &ours, &mut images);
-        copier.copy(&mut volumes)?;
-        projects::check_needs(&mut projects, &images, &volumes);
-        projects::create(&docker, &inventory, &mut projects);
-    }
-    print_list("Not migrated:", &selection.left_out(&inventory));
-    if !dry_run {
-        print_list("To switch from Docker to shoal, run:", &projects::switch_commands(global, from, &projects));
-    }
-    finish(rows(&images, &volumes, &projects), *dry_run)
+/// The flags that select objects.
+#[derive(Debug, clap::Args)]
+struct Flags {
+    /// Migrate all objects of these kinds, separated by commas [default: every kind, unless objects
+    /// are selected by name]
+    #[arg(long, value_name = "KINDS", value_enum, value_delimiter = ',')]
+    only: Vec<Kind>,
+    /// Migrate the image with this tag or id, with all its tags (can be repeated)
+    #[arg(long, value_name = "NAME")]
+    image: Vec<String>,
+    /// Migrate this volume (can be repeated)
+    #[arg(long, value_name = "NAME")]
+    volume: Vec<String>,
+    /// Migrate this compose project with its images and volumes (can be repeated)
+    #[arg(long, value_name = "NAME")]
+    project: Vec<String>,
 }
 
-fn rows<'a>(
-    images: &'a [images::Plan<'_>],
-    volumes: &'a [volumes::Plan<'_>],
-    projects: &'a [projects::Plan<'_>],
-) -> impl Iterator<Item = &'a Row> {
-    let (images, volumes) = (images.iter().map(|plan| &plan.row), volumes.iter().map(|plan| &plan.row));
-    images.chain(volumes).chain(projects.iter().map(|plan| &plan.row))
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Kind {
+    /// Images that have a tag
+    Images,
+    /// Named volumes
+    Volumes,
+    /// Compose projects, with their images and volumes
+    Projects,
+}
+
+pub(crate) fn docker(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+    let Args { from, dry_run, select, allow_running } = args;
+    let only = select.only.iter().map(|kind| match kind {
+        Kind::Images => migrate::Kind::Images,
+        Kind::Volumes => migrate::Kind::Volumes,
+        Kind::Projects => migrate::Kind::Projects,
+    });
+    let filter = Filter {
+        only: only.collect(),
+        image: select.image.clone(),
+        volume: select.volume.clone(),
+        project: select.project.clone(),
+    };
+    let docker = Docker::new(from).map_err(|error| Error::from(error).code(2))?;
+    let inventory = Inventory::read(&docker)?;
+    let host = console::host(global)?;
+    let mut migration = Migration::plan(&host, &docker, &inventory, &filter, *allow_running)?;
+    print_plan(migration.rows());
+    if !dry_run {
+        migration.run()?;
+    }
+    print_list("Not migrated:", &migration.left_out());
+    if !dry_run {
+        print_list("To switch from Docker to shoal, run:", &migration.switch_commands(global.root.as_deref(), from));
+    }
+    finish(migration.rows(), *dry_run)
 }
 
 fn print_plan<'a>(rows: impl Iterator<Item = &'a Row>) {
     let header = ["KIND", "NAME", "SIZE", "ACTION"].map(str::to_owned).to_vec();
-    print!("{}", table::aligned(&std::iter::once(header).chain(rows.map(Row::cells)).collect::<Vec<_>>()));
+    print!("{}", table::aligned(&std::iter::once(header).chain(rows.map(cells)).collect::<Vec<_>>()));
+}
+
+fn cells(row: &Row) -> Vec<String> {
+    let action = row.action.as_deref().unwrap_or("fail: see the error below");
+    let size = row.bytes.map_or_else(|| "-".to_owned(), text::quantity::show_size);
+    vec![row.kind.to_owned(), row.name.clone(), size, action.to_owned()]
 }
 
 fn print_list(title: &str, lines: &[String]) {
@@ -98,7 +105,7 @@ fn print_list(title: &str, lines: &[String]) {
 
 /// Prints the error of each failed object, and fails if there is one.
 fn finish<'a>(rows: impl Iterator<Item = &'a Row>, dry_run: bool) -> Result<ExitCode, Error> {
-    let errors: Vec<&Error> = rows.filter_map(Row::error).collect();
+    let errors: Vec<Error> = rows.filter_map(|row| Some(Error::of(row.action.as_ref().err()?))).collect();
     if errors.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }

@@ -47,6 +47,9 @@ pub enum BuildError {
     /// An operation of the system, the store, the engine or a registry failed.
     #[error("failed to {action}")]
     Failed { action: String, source: Box<dyn std::error::Error + Send + Sync> },
+    /// A job, a target or a bake file has an error. `message` names it.
+    #[error("{message}")]
+    Context { message: String, source: Box<Self> },
     #[error("the build was cancelled")]
     Cancelled,
 }
@@ -68,12 +71,24 @@ impl BuildError {
         text::error::chain(self)
     }
 
+    /// Sets the hint of an [`Invalid`](Self::Invalid) error.
+    pub(crate) fn with_hint(mut self, text: impl Into<String>) -> Self {
+        if let Self::Invalid { hint, .. } = &mut self {
+            *hint = Some(text.into());
+        }
+        self
+    }
+
+    pub(crate) fn context(self, message: String) -> Self {
+        Self::Context { message, source: Box::new(self) }
+    }
+
     /// Returns advice on how to fix the error, if there is any.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         match self {
             Self::Dockerfile { diagnostic, .. } => diagnostic.hint.as_deref(),
-            Self::Step { source, .. } => source.hint(),
+            Self::Step { source, .. } | Self::Context { source, .. } => source.hint(),
             Self::Invalid { hint, .. } => hint.as_deref(),
             Self::Exit { code: KILLED } => Some("the command was killed, which often means that it ran out of memory"),
             Self::Exit { .. } | Self::Failed { .. } | Self::Cancelled => None,

@@ -1,8 +1,6 @@
 //! Formats the errors and warnings of a build with an excerpt of the Dockerfile.
 
-use crate::error::Error;
-use builder::error::{Diagnostic, Location};
-use builder::{BuildError, Request};
+use crate::error::{BuildError, Diagnostic, Location};
 use std::fmt::Write as _;
 
 /// The number of lines of one instruction that an excerpt shows.
@@ -10,8 +8,8 @@ const EXCERPT_LINES_MAX: usize = 8;
 /// The number of characters of one line that an excerpt shows.
 const EXCERPT_WIDTH_MAX: usize = 160;
 
-/// Converts the error of a build. `output` is the last output of the step that failed.
-pub(crate) fn explain(error: &BuildError, output: &str) -> Error {
+/// Returns the lines of the Dockerfile that caused an error, and the failed step's last `output`.
+pub fn details(error: &BuildError, output: &str) -> String {
     let mut details = match error {
         BuildError::Dockerfile { text, diagnostic, .. } => excerpt(text, diagnostic.location),
         BuildError::Step { text, location, .. } => excerpt(text, *location),
@@ -21,23 +19,11 @@ pub(crate) fn explain(error: &BuildError, output: &str) -> Error {
         details.push_str("  last output:\n");
         details.extend(output.lines().map(|line| format!("    {line}\n")));
     }
-    Error::from(error).map_texts(printable).details(details).maybe_hint(error.hint().map(printable))
-}
-
-/// Like [`explain`] for the build of `request`, with a hint at the shell if that could have helped.
-pub(super) fn explain_build(error: &BuildError, output: &str, request: &Request) -> Error {
-    let has_exited = matches!(error, BuildError::Step { source, .. } if matches!(**source, BuildError::Exit { .. }));
-    let may_help = has_exited && error.hint().is_none() && !request.run.shell_on_failure;
-    let explained = explain(error, output);
-    if may_help {
-        explained.hint("`shoal build --shell-on-failure` opens a shell in the failed step")
-    } else {
-        explained
-    }
+    details
 }
 
 /// Formats a warning as `docker build --check` does, with the place, an excerpt and a hint.
-pub(super) fn warning(file: &str, text: &str, diagnostic: &Diagnostic) -> String {
+pub fn warning(file: &str, text: &str, diagnostic: &Diagnostic) -> String {
     let Diagnostic { location, message, hint, rule } = diagnostic;
     let rule = rule.as_ref().map_or_else(String::new, |rule| format!("{rule} - "));
     let mut out = printable(&format!("WARNING: {rule}{message}"));
@@ -72,12 +58,12 @@ fn excerpt(text: &str, location: Location) -> String {
 }
 
 /// Returns a text as one line without terminal escape sequences and other control characters.
-pub(super) fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     without_controls(text, false)
 }
 
 /// Like [`printable`], but keeps colours, tabs and carriage returns, for the output of a step.
-pub(super) fn harmless(line: &str) -> String {
+pub fn harmless(line: &str) -> String {
     without_controls(line, true)
 }
 

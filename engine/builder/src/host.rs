@@ -1,7 +1,9 @@
 //! The parts of a build that touch the system.
 
+pub mod batch;
 mod builder;
 pub mod cache;
+pub mod environment;
 pub mod export;
 pub mod files;
 mod filter;

@@ -4,11 +4,13 @@
 //! pure. [`host`] runs the steps that are not cached and exports the result.
 
 pub mod address;
+pub mod bake;
 pub mod budget;
 mod chmod;
 pub mod dockerfile;
 pub mod document;
 pub mod error;
+pub mod excerpt;
 pub mod graph;
 pub mod host;
 pub mod ignore;

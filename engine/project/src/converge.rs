@@ -1,47 +1,45 @@
 //! Creates, recreates and removes containers until they match the compose file. Nothing is started.
 
-use super::images::{Images, Pull};
-use super::lifecycle::Timeout;
-use super::member::{Member, of_service};
-use super::parallel::{self, locked};
-use super::session::{OneOffs, Session, unless_gone};
-use super::template::Template;
-use super::{images, order, resources};
-use crate::commands::container::{explain, warn};
 use crate::error::Error;
+use crate::frontend::Object;
+use crate::images::{self, Images, Pull};
+use crate::member::{Member, of_service};
+use crate::session::{OneOffs, Session, Timeout, unless_gone};
+use crate::template::Template;
+use crate::{order, resources};
 use compose::graph::{Direction, Graph};
 use compose::labels;
 use compose::plan::{self, Action, Existing, Recreate, Wanted};
 use engine::container::record::Status;
+use kernel::sync::locked;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Mutex;
 
 /// For each service, the mounts of the anonymous volumes of each replica, starting with replica 1.
-pub(crate) type Replicas = BTreeMap<String, Vec<Vec<container::Mount>>>;
+pub type Replicas = BTreeMap<String, Vec<Vec<container::Mount>>>;
 
 /// The options of [`run`].
 #[derive(Debug)]
-pub(super) struct Options<'a> {
+pub struct Options<'a> {
     /// The services that the user named, or none for the whole project.
-    pub(super) named: &'a [String],
+    pub named: &'a [String],
     /// Which containers of the named services are recreated.
-    pub(super) recreate: Recreate,
+    pub recreate: Recreate,
     /// Which containers are recreated for the services that the named ones depend on.
-    pub(super) recreate_dependencies: Recreate,
+    pub recreate_dependencies: Recreate,
     /// If true, a recreated container gets new anonymous volumes.
-    pub(super) renew_volumes: bool,
+    pub renew_volumes: bool,
     /// Existing anonymous volumes that new containers get in place of empty ones.
-    pub(super) inherited: Option<&'a Replicas>,
-    pub(super) remove_orphans: bool,
+    pub inherited: Option<&'a Replicas>,
+    pub remove_orphans: bool,
     /// If true, a volume whose options have changed is recreated without a prompt.
-    pub(super) yes: bool,
-    pub(super) timeout: Timeout,
-    pub(super) pull: Pull,
+    pub yes: bool,
+    pub timeout: Timeout,
+    pub pull: Pull,
 }
 
-impl Options<'_> {
-    /// Returns the options that apply if the user gives no flags.
-    pub(super) fn standard() -> Self {
+impl Default for Options<'_> {
+    fn default() -> Self {
         Self {
             named: &[],
             recreate: Recreate::Changed,
@@ -50,25 +48,30 @@ impl Options<'_> {
             inherited: None,
             remove_orphans: false,
             yes: false,
-            timeout: Timeout::default(),
+            timeout: None,
             pull: Pull::default(),
         }
     }
 }
 
-/// The result of [`run`].
+/// The result of [`run_with`].
 #[derive(Debug)]
-pub(super) struct Converged {
+pub(crate) struct Converged {
     /// The containers of the services.
-    pub(super) members: Vec<Member>,
-    pub(super) images: Images,
+    pub(crate) members: Vec<Member>,
+    pub(crate) images: Images,
 }
 
 /// Creates, recreates and removes containers of the services in `graph` until they match the
-/// compose file. `needed` is a superset of `graph`. The images, networks and volumes of all
-/// services in `needed` are pulled or created first.
-pub(super) fn run(
-    session: &Session<'_>,
+/// compose file, and returns the containers.
+pub fn run(session: &Session, graph: &Graph, options: &Options<'_>) -> Result<Vec<Member>, Error> {
+    Ok(run_with(session, graph, graph, options)?.members)
+}
+
+/// Like [`run`], but provides the images, networks and volumes of all services in `needed`, which
+/// is a superset of `graph`.
+pub(crate) fn run_with(
+    session: &Session,
     graph: &Graph,
     needed: &Graph,
     options: &Options<'_>,
@@ -103,23 +106,23 @@ pub(super) fn run(
 
 /// Removes the project's orphans if the user asked for that, and otherwise warns about them. See
 /// [`Session::is_orphan`] for which containers are orphans.
-fn handle_orphans(session: &Session<'_>, members: &[Member], options: &Options<'_>) -> Result<(), Error> {
+fn handle_orphans(session: &Session, members: &[Member], options: &Options<'_>) -> Result<(), Error> {
     let orphans: Vec<&Member> = members.iter().filter(|member| session.is_orphan(member)).collect();
     if session.removes_orphans(options.remove_orphans) {
-        return parallel::each(&orphans, |member| session.stop_and_remove(member, options.timeout, false));
+        return session.each(&orphans, |member| session.stop_and_remove(member, options.timeout, false));
     }
     if !orphans.is_empty() && !session.is_enabled("COMPOSE_IGNORE_ORPHANS") {
         let names = orphans.iter().map(|member| member.name()).collect::<Vec<_>>().join(" ");
-        warn(&[format!(
+        session.frontend.warn(&format!(
             "Found orphan containers ([{names}]) for this project. If you removed or renamed this service in your \
              compose file, you can run this command with the --remove-orphans flag to clean it up."
-        )]);
+        ));
     }
     Ok(())
 }
 
 struct Converger<'a> {
-    session: &'a Session<'a>,
+    session: &'a Session,
     graph: &'a Graph,
     options: &'a Options<'a>,
     images: &'a Images,
@@ -145,7 +148,7 @@ struct ServicePlan<'a> {
 
 impl<'a> Converger<'a> {
     fn new(
-        session: &'a Session<'a>,
+        session: &'a Session,
         graph: &'a Graph,
         options: &'a Options<'a>,
         images: &'a Images,
@@ -186,7 +189,7 @@ impl<'a> Converger<'a> {
 
     /// Applies the plans of all services and returns their containers.
     fn converge(&self) -> Result<Vec<Member>, Error> {
-        parallel::in_order(self.graph, Direction::DependenciesFirst, |service| self.service(service))?;
+        self.session.in_order(self.graph, Direction::DependenciesFirst, |service| self.service(service))?;
         if self.session.progress.dry_run {
             return Ok(locked(&self.planned).clone());
         }
@@ -214,7 +217,7 @@ impl<'a> Converger<'a> {
         let (removals, others): (Vec<Action>, Vec<Action>) =
             actions.into_iter().partition(|action| matches!(action, Action::Remove(_)));
         for actions in [removals, others] {
-            parallel::each(&actions, |action| self.apply(&template, &members, *action))?;
+            self.session.each(&actions, |action| self.apply(&template, &members, *action))?;
         }
         let planned = locked(&self.planned);
         let first = of_service(&planned, service).into_iter().min_by_key(|member| member.number);
@@ -248,7 +251,7 @@ impl<'a> Converger<'a> {
 
     fn keep(&self, member: &Member) -> Member {
         if member.is_up() && !locked(&self.stopped).contains(member.id()) {
-            self.session.progress.report("Container", member.name(), "Running");
+            self.session.progress.report(Object::Container, member.name(), "Running");
         }
         member.clone()
     }
@@ -269,7 +272,7 @@ impl<'a> Converger<'a> {
             if !locked(&self.stopped).contains(old.id()) {
                 self.session.stop_silently(old, self.options.timeout)?;
             }
-            unless_gone(self.session.limited(|| self.session.engine.remove(old.id(), true, false))).map_err(explain)
+            unless_gone(self.session.limited(|| self.session.engine.remove(old.id(), true, false))).map_err(Error::from)
         };
         template.create(config, Some(["Recreate", "Recreated"]), Some(&remove_old))
     }
@@ -278,7 +281,7 @@ impl<'a> Converger<'a> {
     /// with the rest of the project.
     fn stop_dependants(&self, service: &str) -> Result<(), Error> {
         let dependants = self.graph.with_restarted(&[service.to_owned()]).without(service);
-        parallel::in_order(&dependants, Direction::DependantsFirst, |dependant| {
+        self.session.in_order(&dependants, Direction::DependantsFirst, |dependant| {
             if !self.graph.dependencies(dependant).any(|(name, edge)| name == service && edge.restart) {
                 return Ok(());
             }
@@ -286,13 +289,13 @@ impl<'a> Converger<'a> {
             running.retain(|member| {
                 member.is_active() && !member.is_one_off() && locked(&self.stopped).insert(member.id().to_owned())
             });
-            parallel::each(&running, |member| self.session.stop(member, self.options.timeout))
+            self.session.each(&running, |member| self.session.stop(member, self.options.timeout))
         })
     }
 }
 
 /// Returns the id of the first replica of each service. `members` must be sorted by replica number.
-pub(super) fn first_ids(members: &[Member]) -> BTreeMap<String, String> {
+pub(crate) fn first_ids(members: &[Member]) -> BTreeMap<String, String> {
     let replicas = members.iter().rev().filter(|member| !member.is_one_off());
     replicas.map(|member| (member.service.clone(), member.id().to_owned())).collect()
 }

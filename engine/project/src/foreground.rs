@@ -1,27 +1,23 @@
-//! `compose up` without `--detach`: prints the containers' output, and stops them on Ctrl-C.
+//! Runs a project in the foreground: relays its containers' output, and stops them on an interrupt.
 
-use super::lifecycle::{KILLED, Timeout, exit_code};
-use super::logs;
-use super::member::Member;
-use super::order;
-use super::parallel::{self, locked};
-use super::printer::{PrefixFlags, Printer, Printers, RESCAN, Starts};
-use super::session::{OneOffs, Session};
-use super::watch::Watch;
-use crate::commands::container::{explain, warn};
 use crate::error::Error;
+use crate::frontend::{Event, Frontend, Object};
+use crate::logs::{Log, RESCAN, Sink, Starts};
+use crate::member::{KILLED, Member};
+use crate::order;
+use crate::session::{OneOffs, Session, Timeout};
+use crate::watch::Watch;
 use compose::graph::Graph;
 use engine::container::record::Status;
 use engine::host::monitor::client::Received;
 use engine::log::{Lines, Query};
 use engine::monitor::protocol::{Kind, Reply};
-use engine::{Engine, EngineError, Launch, Streams};
+use engine::{EngineError, Launch, Streams};
+use kernel::sync::locked;
 use std::collections::{BTreeSet, HashSet};
-use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::Scope;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Exit code after Ctrl-C: 128 + SIGINT.
 const INTERRUPTED: i32 = 130;
@@ -30,7 +26,7 @@ const MESSAGES_MAX: usize = 64;
 
 /// Selects which container exits make `up` stop the whole project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Abort {
+pub enum Abort {
     Never,
     OnFailure,
     OnExit,
@@ -38,16 +34,14 @@ pub(super) enum Abort {
 
 /// The options of a foreground `up`.
 #[derive(Debug)]
-pub(super) struct Options {
+pub struct Options {
     /// The services on the command line, or none for the whole project.
-    pub(super) named: Vec<String>,
-    /// The services whose output is printed.
-    pub(super) attached: BTreeSet<String>,
-    pub(super) abort: Abort,
-    pub(super) exit_code_from: Option<String>,
-    pub(super) timeout: Timeout,
-    pub(super) prefix: PrefixFlags,
-    pub(super) timestamps: bool,
+    pub named: Vec<String>,
+    /// The services whose output is relayed.
+    pub attached: BTreeSet<String>,
+    pub abort: Abort,
+    pub exit_code_from: Option<String>,
+    pub timeout: Timeout,
 }
 
 impl Options {
@@ -59,15 +53,21 @@ impl Options {
     /// Returns the command's exit code. `cause` is the code of the event that stopped the project,
     /// and `chosen` that of the `--exit-code-from` service. The success of one container hides
     /// neither that another one could not be `started`, nor that the chosen one never ran.
-    fn outcome(&self, started: Result<(), Error>, cause: Option<i32>, chosen: Option<i32>) -> Result<i32, Error> {
+    fn outcome(
+        &self,
+        frontend: &dyn Frontend,
+        started: Result<(), Error>,
+        cause: Option<i32>,
+        chosen: Option<i32>,
+    ) -> Result<i32, Error> {
         if cause != Some(INTERRUPTED) {
             started?;
         }
         let (Some(service), None) = (&self.exit_code_from, chosen) else { return Ok(chosen.or(cause).unwrap_or(0)) };
-        warn(&[format!(
+        frontend.warn(&format!(
             "service {service:?} did not run; with `up --exit-code-from {service} {service}`, the exits of other \
              services do not stop the project"
-        )]);
+        ));
         Ok(cause.filter(|code| *code != 0).unwrap_or(KILLED))
     }
 }
@@ -86,6 +86,28 @@ enum Message {
     Disconnected(String),
 }
 
+/// The message queue of [`run`].
+#[derive(Debug)]
+pub struct Inbox {
+    sender: SyncSender<Message>,
+    messages: Receiver<Message>,
+}
+
+/// Returns an inbox, and a function that interrupts the [`run`] that has it. The function returns
+/// false once that has ended.
+pub fn inbox() -> (Inbox, impl Fn() -> bool + Send) {
+    let (sender, messages) = mpsc::sync_channel(MESSAGES_MAX);
+    (Inbox { sender: sender.clone(), messages }, move || sender.send(Message::Interrupt).is_ok())
+}
+
+/// The receivers of the results of [`run`].
+pub trait Observer: Sync {
+    /// Returns the sink for a container's output.
+    fn sink(&self, member: &Member) -> Sink;
+    /// Is called once all containers have started.
+    fn started(&self);
+}
+
 /// The activity of the command's worker thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -96,10 +118,10 @@ enum Stage {
 }
 
 struct Foreground<'a> {
-    session: &'a Session<'a>,
+    session: &'a Session,
     graph: &'a Graph,
     options: &'a Options,
-    printers: Mutex<Printers>,
+    observer: &'a dyn Observer,
     /// The ids of the containers that this command is attached to, or is about to start.
     watched: Mutex<HashSet<String>>,
     /// The ids of the containers that this command began with or has followed since.
@@ -107,31 +129,28 @@ struct Foreground<'a> {
     sender: SyncSender<Message>,
 }
 
-/// Starts `members` and stays attached until they have exited or the user interrupts. With a
-/// `watch`, the stage stays [`Stage::Starting`] until the user interrupts.
-pub(super) fn run(
-    session: &Session<'_>,
+/// Starts `members`, stays attached until they have exited or the user interrupts, and returns an
+/// exit code. With a `watch`, only an interrupt ends the call.
+pub fn run(
+    session: &Session,
     graph: &Graph,
     members: &[Member],
     options: &Options,
     watch: Option<Watch>,
-) -> Result<ExitCode, Error> {
-    let attached: Vec<Member> =
-        members.iter().filter(|member| options.attached.contains(&member.service)).cloned().collect();
-    println!("Attaching to {}", attached.iter().map(Member::short_name).collect::<Vec<_>>().join(", "));
-    let (sender, messages) = mpsc::sync_channel(MESSAGES_MAX);
-    forward_signals(sender.clone())?;
-    let printers = Mutex::new(Printers::new(session, options.prefix, options.timestamps, &attached));
+    observer: &dyn Observer,
+    inbox: Inbox,
+) -> Result<i32, Error> {
+    let Inbox { sender, messages } = inbox;
     let known = Mutex::new(members.iter().map(|member| member.id().to_owned()).collect());
-    let foreground = Foreground { session, graph, options, printers, watched: Mutex::default(), known, sender };
+    let foreground = Foreground { session, graph, options, observer, watched: Mutex::default(), known, sender };
     let starts = Starts::from_now(session)?;
     foreground.attach_to_running(false)?;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let launch = |member: &Member| foreground.launch(member);
-            let started = order::start(session, graph, members, &launch)
-                .inspect(|()| super::up::warn_of_faulty_routes(session, members))
-                .and_then(|()| watch.map_or(Ok(()), |watch| watch.run(session, &launch)));
+            let started = order::start_with(session, graph, members, &launch)
+                .inspect(|()| observer.started())
+                .and_then(|()| watch.map_or(Ok(()), |watch| watch.run_with(session, &launch)));
             foreground.sender.send(Message::Finished(started)).ok();
         });
         foreground.supervise(scope, messages, starts).inspect_err(|_| session.cancel())
@@ -145,7 +164,7 @@ impl Foreground<'_> {
         scope: &'scope Scope<'scope, '_>,
         messages: Receiver<Message>,
         mut starts: Starts,
-    ) -> Result<ExitCode, Error> {
+    ) -> Result<i32, Error> {
         let mut stage = Stage::Starting;
         // `code` is set by the first Ctrl-C or container exit that stops the project. `chosen_code`
         // is the exit code of the `--exit-code-from` service, and takes precedence.
@@ -158,7 +177,7 @@ impl Foreground<'_> {
                     interrupts += 1;
                     code.get_or_insert(INTERRUPTED);
                     match interrupts {
-                        1 => eprintln!("Gracefully Stopping... press Ctrl+C again to force"),
+                        1 => self.session.frontend.event(Event::Interrupted),
                         _ => self.kill()?,
                     }
                 }
@@ -169,7 +188,7 @@ impl Foreground<'_> {
                     let aborts =
                         self.options.abort == Abort::OnExit || self.options.abort == Abort::OnFailure && own != 0;
                     if aborts && code.is_none() {
-                        eprintln!("Aborting on container exit...");
+                        self.session.frontend.event(Event::Aborted);
                         code = Some(own);
                     }
                 }
@@ -195,7 +214,7 @@ impl Foreground<'_> {
                 _ => {}
             }
             if matches!(stage, Stage::Running | Stage::Stopped) && !awaits_start && locked(&self.watched).is_empty() {
-                return self.options.outcome(started, code, chosen_code).map(exit_code);
+                return self.options.outcome(&*self.session.frontend, started, code, chosen_code);
             }
         }
     }
@@ -234,7 +253,7 @@ impl Foreground<'_> {
             if is_new && member.status() == Status::Created {
                 awaits_start = true;
             } else if is_new && self.options.attached.contains(&member.service) {
-                self.follow_log(member);
+                self.follow_log(&member);
             } else if member.is_up() && !is_starting {
                 // Attaching fails if the container has exited since it was listed.
                 if let Ok(launch) = self.session.engine.attach(member.id(), self.streams(&member)) {
@@ -245,25 +264,21 @@ impl Foreground<'_> {
         Ok(awaits_start)
     }
 
-    /// Starts a thread that prints the log of a container that another command has created, and
-    /// reports its exit. Attaching would miss the first output.
-    fn follow_log(&self, member: Member) {
+    /// Follows the log of a container that another command has created. Attaching would miss the
+    /// first output.
+    fn follow_log(&self, member: &Member) {
         locked(&self.known).insert(member.id().to_owned());
+        self.spawn_relay(member, Relay::follow_log);
+    }
+
+    /// Runs `work` on a new thread. The container counts as watched until `work` returns.
+    fn spawn_relay(&self, member: &Member, work: impl FnOnce(&mut Relay) + Send + 'static) {
         locked(&self.watched).insert(member.id().to_owned());
-        let printer = locked(&self.printers).printer(&member);
-        let (engine, sender) = (self.session.engine.clone(), self.sender.clone());
+        let mut relay =
+            Relay { log: Log::of(self.session, member), sink: self.observer.sink(member), sender: self.sender.clone() };
         std::thread::spawn(move || {
-            let all = Query { tail: None, since: None, until: None };
-            if let Err(error) = logs::copy(&engine, &member, &all, true, &printer, &mut std::io::stdout()) {
-                error.report();
-            }
-            // If the container keeps no log and still runs, the next scan attaches to it.
-            if let Some(ended) = engine.find(member.id()).ok().filter(|now| !now.state.status.is_active()) {
-                let code = ended.state.exit_code;
-                println!("{} exited with code {code}", member.short_name());
-                sender.send(Message::Exited { service: member.service.clone(), code }).ok();
-            }
-            sender.send(Message::Disconnected(member.id().to_owned())).ok();
+            work(&mut relay);
+            relay.sender.send(Message::Disconnected(relay.log.member.id().to_owned())).ok();
         });
     }
 
@@ -275,20 +290,14 @@ impl Foreground<'_> {
     /// Starts a thread that relays the container's output and exits. `cleans_up` is true if this
     /// command started the container and must therefore release its resources.
     fn watch(&self, member: &Member, mut launch: Launch, cleans_up: bool) {
-        locked(&self.watched).insert(member.id().to_owned());
-        let printer = locked(&self.printers).printer(member);
-        let (engine, member, sender): (Engine, _, _) =
-            (self.session.engine.clone(), member.clone(), self.sender.clone());
         let needs_code = self.options.abort != Abort::Never;
-        std::thread::spawn(move || {
-            if !relay(&member, &mut launch, &printer, &sender) && needs_code {
-                let code = engine.wait(member.id()).unwrap_or(KILLED);
-                sender.send(Message::Exited { service: member.service.clone(), code }).ok();
+        self.spawn_relay(member, move |relay| {
+            if !relay.follow_monitor(&mut launch) && needs_code {
+                relay.send_exit(relay.log.engine.wait(relay.log.member.id()).unwrap_or(KILLED));
             }
-            if cleans_up && let Err(error) = engine.after_end(launch) {
-                explain(error).report();
+            if cleans_up && let Err(error) = relay.log.engine.after_end(launch) {
+                relay.log.frontend.event(Event::Failed(&error.into()));
             }
-            sender.send(Message::Disconnected(member.id().to_owned())).ok();
         });
     }
 
@@ -305,59 +314,67 @@ impl Foreground<'_> {
     fn kill(&self) -> Result<(), Error> {
         let mut members = self.session.members_of(&self.owned(), OneOffs::Exclude)?;
         members.retain(Member::is_active);
-        parallel::each(&members, |member| {
+        self.session.each(&members, |member| {
             let kill = || self.session.engine.stop(member.id(), Some("KILL"), Some(0));
-            self.session.progress.step("Container", member.name(), ["Killing", "Killed"], kill).map_err(explain)
+            self.session
+                .progress
+                .step(Object::Container, member.name(), ["Killing", "Killed"], kill)
+                .map_err(Error::from)
         })
     }
 }
 
-/// Prints a container's output and reports its exits, until it has exited for the last time.
-/// Returns false if the connection to its monitor ends before that.
-fn relay(member: &Member, launch: &mut Launch, printer: &Printer, sender: &SyncSender<Message>) -> bool {
-    // Ignore write errors, such as a closed stdout, and keep reading. The container would block if
-    // nobody read its output.
-    let mut print = |text: &[u8]| crate::output::write(|out| printer.write(out, kernel::time::now(), text));
-    let (mut stdout, mut stderr) = (Lines::default(), Lines::default());
-    while let Ok(Some(received)) = launch.client.receive() {
-        match received {
-            Received::Output(Kind::Stderr, bytes) => stderr.push(&bytes, &mut print),
-            Received::Output(_, bytes) => stdout.push(&bytes, &mut print),
-            Received::Reply(Reply::Exited { code, last }) => {
-                stdout.finish(&mut print);
-                stderr.finish(&mut print);
-                println!("{} exited with code {code}{}", member.short_name(), if last { "" } else { " (restarting)" });
-                sender.send(Message::Exited { service: member.service.clone(), code }).ok();
-                if last {
-                    return true;
-                }
-            }
-            Received::Reply(_) => {}
-        }
-    }
-    false
+/// Passes on the output and the exits of one container.
+struct Relay {
+    log: Log,
+    sink: Sink,
+    sender: SyncSender<Message>,
 }
 
-/// Sends [`Message::Interrupt`] for each SIGINT and SIGTERM. This uses handlers and not a blocked
-/// signal mask, because the monitors of the containers would inherit the mask.
-fn forward_signals(sender: SyncSender<Message>) -> Result<(), Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let (mut interrupt, mut terminate) = {
-        let _context = runtime.enter();
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
-    };
-    std::thread::spawn(move || {
-        loop {
-            runtime.block_on(async {
-                tokio::select! {
-                    _ = interrupt.recv() => {}
-                    _ = terminate.recv() => {}
+impl Relay {
+    fn follow_log(&mut self) {
+        let all = Query { tail: None, since: None, until: None };
+        if let Err(error) = self.log.copy(&all, true, &mut self.sink) {
+            self.log.frontend.event(Event::Failed(&error));
+        }
+        // If the container keeps no log and still runs, the next scan attaches to it.
+        if let Some(ended) = self.log.engine.find(self.log.member.id()).ok().filter(|now| !now.state.status.is_active())
+        {
+            self.report_exit(ended.state.exit_code, false);
+        }
+    }
+
+    /// Returns true when the container has exited for the last time, or false if the connection to
+    /// its monitor ends before that.
+    fn follow_monitor(&mut self, launch: &mut Launch) -> bool {
+        let mut stdout = Lines::default();
+        let mut stderr = Lines::default();
+        while let Ok(Some(received)) = launch.client.receive() {
+            // Keep reading after a write error. The container would block if nobody read its output.
+            let mut write = |text: &[u8]| drop((self.sink)(kernel::time::now(), text));
+            match received {
+                Received::Output(Kind::Stderr, bytes) => stderr.push(&bytes, &mut write),
+                Received::Output(_, bytes) => stdout.push(&bytes, &mut write),
+                Received::Reply(Reply::Exited { code, last }) => {
+                    stdout.finish(&mut write);
+                    stderr.finish(&mut write);
+                    self.report_exit(code, !last);
+                    if last {
+                        return true;
+                    }
                 }
-            });
-            if sender.send(Message::Interrupt).is_err() {
-                return;
+                Received::Reply(_) => {}
             }
         }
-    });
-    Ok(())
+        false
+    }
+
+    fn report_exit(&self, code: i32, restarts: bool) {
+        self.log.frontend.event(Event::Exited { name: self.log.member.short_name(), code, restarts });
+        self.send_exit(code);
+    }
+
+    fn send_exit(&self, code: i32) {
+        self.sender.send(Message::Exited { service: self.log.member.service.clone(), code }).ok();
+    }
 }

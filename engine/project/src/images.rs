@@ -1,124 +1,72 @@
 //! The images of a project: `compose pull` and `push`, pull policies, and `down --rmi`.
 
-use super::lifecycle::Services;
-use super::member::Member;
-use super::session::Session;
-use super::source::{Policy, ServiceImage};
-use super::{build, parallel};
-use crate::commands::Global;
-use crate::commands::container::{explain, warn};
+use crate::build;
 use crate::error::Error;
+use crate::frontend::Object;
+use crate::member::Member;
+use crate::session::Session;
+use crate::source::{Policy, ServiceImage};
 use compose::graph::Graph;
 use compose::labels;
 use container::ContainerConfig;
 use engine::{EngineError, FoundImage};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 
 /// The local image of each service.
-pub(super) type Images = BTreeMap<String, FoundImage>;
+pub(crate) type Images = BTreeMap<String, FoundImage>;
 
-/// Flags that control how `up`, `create` and `run` get images.
-#[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct Pull {
-    /// When to pull images [default: the service's pull_policy]
-    #[arg(long, value_name = "POLICY", value_parser = ["always", "missing", "never", "policy"])]
-    pull: Option<String>,
-    /// Do not print the progress of pulls
-    #[arg(long)]
-    quiet_pull: bool,
-    /// Build the images of services that have a `build` section, even if they exist
-    #[arg(long)]
-    build: bool,
-    /// Do not build images, even if they are missing
-    #[arg(long, conflicts_with = "build")]
-    no_build: bool,
-    /// Do not print the progress of builds
-    #[arg(long)]
-    quiet_build: bool,
+/// Settings that control how images are pulled and built.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Pull {
+    /// Overrides the `pull_policy` of each service.
+    pub policy: Option<Policy>,
+    pub builds: Builds,
+    pub quiet_pull: bool,
+    pub quiet_build: bool,
 }
 
-impl Pull {
-    /// Returns flags that download only the images that are not stored locally.
-    pub(super) fn missing() -> Self {
-        Self { pull: Some("missing".to_owned()), ..Self::default() }
-    }
-
-    /// Returns the flags of `--no-build`.
-    pub(super) fn without_builds() -> Self {
-        Self { no_build: true, ..Self::default() }
-    }
-
-    /// Returns these flags with `--build`. `quiet` adds `--quiet-build`.
-    pub(super) fn building(self, quiet: bool) -> Self {
-        Self { build: true, quiet_build: self.quiet_build || quiet, ..self }
-    }
+/// Selects when the image of a service with a `build` section is built.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Builds {
+    Never,
+    #[default]
+    IfNeeded,
+    Always,
 }
 
-/// Download the images of services
-#[derive(Debug, clap::Args)]
-pub(crate) struct PullArgs {
-    /// Skip services that have a `build` section
-    #[arg(long)]
-    ignore_buildable: bool,
-    /// Succeed even if some images cannot be downloaded
-    #[arg(long)]
-    ignore_pull_failures: bool,
-    /// Also download the images of the services that the named ones depend on
-    #[arg(long)]
-    include_deps: bool,
-    /// Download every image (always) or only those that are not stored locally (missing)
-    #[arg(long, value_parser = ["always", "missing"])]
-    policy: Option<String>,
-    /// Do not print progress
-    #[arg(short, long)]
-    quiet: bool,
-    #[command(flatten)]
-    names: Services,
+/// Images by name and platform.
+type ByKey<'a> = BTreeMap<(&'a str, &'a str), &'a ServiceImage>;
+
+/// The pulls and builds that some services need.
+#[derive(Debug)]
+struct Plan<'a> {
+    pulls: ByKey<'a>,
+    builds: ByKey<'a>,
+    /// The images that can be built if their pull fails.
+    buildable: ByKey<'a>,
 }
 
-/// Upload the images of services that have both `build` and `image`
-#[derive(Debug, clap::Args)]
-pub(crate) struct PushArgs {
-    /// Succeed even if some images cannot be uploaded
-    #[arg(long)]
-    ignore_push_failures: bool,
-    /// Also upload the images of the services that the named ones depend on
-    #[arg(long)]
-    include_deps: bool,
-    /// Do not print progress
-    #[arg(short, long)]
-    quiet: bool,
-    #[command(flatten)]
-    names: Services,
-}
-
-/// Pulls and builds images as the pull policies of the services in `graph` require, and returns the
-/// local image of each service.
-pub(super) fn provide(session: &Session<'_>, graph: &Graph, flags: &Pull) -> Result<Images, Error> {
-    let services = of_services(session, graph, flags.pull.as_deref())?;
-    let mut found: BTreeMap<(&str, &str), Option<FoundImage>> = BTreeMap::new();
-    for image in &services {
-        if let Entry::Vacant(entry) = found.entry(image.key()) {
-            entry.insert(find(session, image)?);
-        }
-    }
+fn plan<'a>(
+    services: &'a [ServiceImage],
+    mode: Builds,
+    is_stored: &dyn Fn(&ServiceImage) -> bool,
+) -> Result<Plan<'a>, Error> {
     // One service may build an image that others only name. Of several, the first one builds it.
     let buildable: BTreeMap<_, _> = services
         .iter()
         .rev()
-        .filter(|image| image.is_buildable && !flags.no_build)
+        .filter(|image| image.is_buildable && mode != Builds::Never)
         .map(|image| (image.key(), image))
         .collect();
     let mut builds = buildable.clone();
-    builds.retain(|key, image| {
+    builds.retain(|_, image| {
         let may_pull = image.is_named && image.policy != Policy::Never;
-        flags.build || image.policy == Policy::Build || found[key].is_none() && !may_pull
+        mode == Builds::Always || image.policy == Policy::Build || !is_stored(image) && !may_pull
     });
     let mut pulls = BTreeMap::new();
     for image in services.iter().filter(|image| !builds.contains_key(&image.key())) {
-        let is_stored = found[&image.key()].is_some();
+        let is_stored = is_stored(image);
         match image.policy {
             Policy::Always if image.is_named => _ = pulls.insert(image.key(), image),
             Policy::Default | Policy::Missing if image.is_named && !is_stored => _ = pulls.insert(image.key(), image),
@@ -126,8 +74,23 @@ pub(super) fn provide(session: &Session<'_>, graph: &Graph, flags: &Pull) -> Res
             _ => return Err(not_stored(image)),
         }
     }
-    parallel::each(&pulls.values().collect::<Vec<_>>(), |image| {
-        match transfer(session, "pull", image, flags.quiet_pull) {
+    Ok(Plan { pulls, builds, buildable })
+}
+
+/// Pulls and builds images as the pull policies of the services in `graph` require, and returns the
+/// local image of each service.
+pub(crate) fn provide(session: &Session, graph: &Graph, options: &Pull) -> Result<Images, Error> {
+    let services = of_services(session, graph, options.policy)?;
+    let mut found: BTreeMap<(&str, &str), Option<FoundImage>> = BTreeMap::new();
+    for image in &services {
+        if let Entry::Vacant(entry) = found.entry(image.key()) {
+            entry.insert(find(session, image)?);
+        }
+    }
+    let Plan { pulls, mut builds, buildable } =
+        plan(&services, options.builds, &|image| found[&image.key()].is_some())?;
+    session.each(&pulls.values().collect::<Vec<_>>(), |image| {
+        match transfer(session, "pull", image, options.quiet_pull) {
             Err(_) if buildable.contains_key(&image.key()) || image.is_buildable && found[&image.key()].is_some() => {
                 Ok(())
             }
@@ -139,7 +102,7 @@ pub(super) fn provide(session: &Session<'_>, graph: &Graph, flags: &Pull) -> Res
     }
     builds.extend(buildable.into_iter().filter(|(key, _)| found[key].is_none() && !session.progress.dry_run));
     let names: Vec<&str> = builds.values().map(|image| image.service.as_str()).collect();
-    build::for_containers(session, &names, flags.quiet_build)?;
+    build::for_containers(session, &names, options.quiet_build)?;
     for (key, image) in builds {
         found.insert(key, find(session, image)?);
     }
@@ -156,37 +119,40 @@ fn not_stored(image: &ServiceImage) -> Error {
 }
 
 /// Returns the images of the services in `graph`. `policy` overrides their pull policies.
-fn of_services(session: &Session<'_>, graph: &Graph, policy: Option<&str>) -> Result<Vec<ServiceImage>, Error> {
-    let of_service = |service| {
-        let image = session.files()?.image(service)?;
-        let policy = policy.filter(|text| *text != "policy").map_or(image.policy, Policy::parse);
-        Ok(ServiceImage { policy, ..image })
-    };
-    graph.services().map(of_service).collect()
+fn of_services(session: &Session, graph: &Graph, policy: Option<Policy>) -> Result<Vec<ServiceImage>, Error> {
+    graph
+        .services()
+        .map(|service| {
+            session
+                .files()?
+                .image(service)
+                .map(|image| ServiceImage { policy: policy.unwrap_or(image.policy), ..image })
+        })
+        .collect()
 }
 
-fn find(session: &Session<'_>, image: &ServiceImage) -> Result<Option<FoundImage>, Error> {
+fn find(session: &Session, image: &ServiceImage) -> Result<Option<FoundImage>, Error> {
     let config =
         ContainerConfig { image: image.name.clone(), platform: image.platform.clone(), ..ContainerConfig::default() };
     match session.engine.image_of(&config) {
         Ok(found) => Ok(Some(found)),
         Err(EngineError::Image { missing: true, .. }) => Ok(None),
-        Err(error) => Err(explain(error)),
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Runs `shoal pull` or `shoal push` for an image. The child's progress output is turned off,
 /// because several transfers run at once.
-fn transfer(session: &Session<'_>, verb: &str, image: &ServiceImage, quiet: bool) -> Result<(), Error> {
+fn transfer(session: &Session, verb: &str, image: &ServiceImage, quiet: bool) -> Result<(), Error> {
     let progress = session.progress.quiet_if(quiet);
-    let mut command = session.shoal()?;
+    let mut command = session.frontend.shoal()?;
     command.args([verb, "--quiet"]);
     if verb == "pull" && !image.platform.is_empty() {
         command.arg(format!("--platform={}", image.platform));
     }
     command.args(["--", &image.name]);
     progress.step(
-        "Image",
+        Object::Image,
         &image.name,
         if verb == "pull" { ["Pulling", "Pulled"] } else { ["Pushing", "Pushed"] },
         || {
@@ -207,63 +173,63 @@ fn transfer(session: &Session<'_>, verb: &str, image: &ServiceImage, quiet: bool
     )
 }
 
-pub(crate) fn pull(global: &Global, args: &PullArgs) -> Result<ExitCode, Error> {
-    let session = Session::load(global, &args.names.services)?;
-    let graph = session.selection(&args.names.services, !args.include_deps);
+/// Pulls the images of the services in `graph`. `policy` overrides their pull policies.
+pub fn pull(
+    session: &Session,
+    graph: &Graph,
+    policy: Option<Policy>,
+    ignore_buildable: bool,
+    ignore_failures: bool,
+) -> Result<(), Error> {
     let mut images = Vec::new();
-    for image in of_services(&session, &graph, args.policy.as_deref())? {
+    for image in of_services(session, graph, policy)? {
         let skipped = match image.policy {
             _ if !image.is_named => "No image to be pulled",
-            _ if args.ignore_buildable && image.is_buildable => "Image can be built",
+            _ if ignore_buildable && image.is_buildable => "Image can be built",
             Policy::Never | Policy::Build => "The pull policy forbids it",
-            Policy::Missing if find(&session, &image)?.is_some() => "Image is already present locally",
+            Policy::Missing if find(session, &image)?.is_some() => "Image is already present locally",
             _ => {
                 images.push(image);
                 continue;
             }
         };
-        if !args.quiet {
-            session.progress.report("Image", &image.name, &format!("Skipped - {skipped}"));
-        }
+        session.progress.report(Object::Image, &image.name, &format!("Skipped - {skipped}"));
     }
-    transfer_all(&session, "pull", images, args.quiet, &|image| args.ignore_pull_failures || image.is_buildable)
+    transfer_all(session, "pull", images, &|image| ignore_failures || image.is_buildable)
 }
 
-pub(crate) fn push(global: &Global, args: &PushArgs) -> Result<ExitCode, Error> {
-    let session = Session::load(global, &args.names.services)?;
-    let graph = session.selection(&args.names.services, !args.include_deps);
+/// Pushes the images of those services in `graph` that have both `build` and `image`.
+pub fn push(session: &Session, graph: &Graph, ignore_failures: bool) -> Result<(), Error> {
     let (images, skipped): (Vec<_>, Vec<_>) =
-        of_services(&session, &graph, None)?.into_iter().partition(|image| image.is_named && image.is_buildable);
-    for image in skipped.iter().filter(|_| !args.quiet) {
-        session.progress.report("Image", &image.name, "Skipped - The service needs both `build` and `image`");
+        of_services(session, graph, None)?.into_iter().partition(|image| image.is_named && image.is_buildable);
+    for image in skipped {
+        session.progress.report(Object::Image, &image.name, "Skipped - The service needs both `build` and `image`");
     }
-    transfer_all(&session, "push", images, args.quiet, &|_| args.ignore_push_failures)
+    transfer_all(session, "push", images, &|_| ignore_failures)
 }
 
 /// Transfers each distinct image once. A failure is only a warning if `may_fail` returns true.
 fn transfer_all(
-    session: &Session<'_>,
+    session: &Session,
     verb: &str,
     mut images: Vec<ServiceImage>,
-    quiet: bool,
     may_fail: &(dyn Fn(&ServiceImage) -> bool + Sync),
-) -> Result<ExitCode, Error> {
+) -> Result<(), Error> {
     images.sort_by(|a, b| a.key().cmp(&b.key()));
     images.dedup_by(|a, b| a.key() == b.key());
-    parallel::each(&images, |image| match transfer(session, verb, image, quiet) {
+    session.each(&images, |image| match transfer(session, verb, image, false) {
         Err(error) if may_fail(image) => {
-            warn(&[error.message().to_owned()]);
+            session.frontend.warn(&error.to_string());
             Ok(())
         }
         other => other,
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Returns the image names of the services in `graph`: `all`, or only default names of the form
 /// `PROJECT-SERVICE`. Without a compose file, they come from the containers that `down` `removed`.
-pub(super) fn names(
-    session: &Session<'_>,
+pub(crate) fn names(
+    session: &Session,
     graph: &Graph,
     removed: &[Member],
     all: bool,
@@ -284,8 +250,8 @@ pub(super) fn names(
 
 /// Returns the images that were built for the services that `selects` accepts, whatever the file
 /// says now: the default name of each, or its id if a later build has taken its name.
-pub(super) fn built(session: &Session<'_>, selects: impl Fn(&str) -> bool) -> Result<Vec<String>, Error> {
-    let store = session.engine.images().map_err(explain)?;
+pub(crate) fn built(session: &Session, selects: impl Fn(&str) -> bool) -> Result<Vec<String>, Error> {
+    let store = session.engine.images()?;
     let built = store.images()?.into_iter().filter_map(|image| {
         let own = store.config(&image).ok()?.config.labels;
         let project = own.get(labels::PROJECT).filter(|project| **project == session.name)?;
@@ -299,14 +265,14 @@ pub(super) fn built(session: &Session<'_>, selects: impl Fn(&str) -> bool) -> Re
 }
 
 /// Removes those of the images that exist and that no container uses (`down --rmi`).
-pub(super) fn remove(session: &Session<'_>, names: &BTreeSet<String>) -> Result<(), Error> {
-    let store = session.engine.images().map_err(explain)?;
+pub(crate) fn remove(session: &Session, names: &BTreeSet<String>) -> Result<(), Error> {
+    let store = session.engine.images()?;
     for name in names.iter().filter(|name| store.find(name).is_ok()) {
-        session.progress.report("Image", name, "Removing");
+        session.progress.report(Object::Image, name, "Removing");
         if session.progress.dry_run {
             continue;
         }
-        let output = session.shoal()?.args(["rmi", "--", name]).output()?;
+        let output = session.frontend.shoal()?.args(["rmi", "--", name]).output()?;
         let status = match output.status.code() {
             Some(0) => "Removed",
             Some(CONFLICT) => "Resource is still in use",
@@ -317,7 +283,7 @@ pub(super) fn remove(session: &Session<'_>, names: &BTreeSet<String>) -> Result<
                 )));
             }
         };
-        session.progress.report("Image", name, status);
+        session.progress.report(Object::Image, name, status);
     }
     Ok(())
 }

@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 /// An exclusive lock on the file `compose/PROJECT.lock` in the run directory. Dropping it deletes
 /// the file.
 #[derive(Debug)]
-pub(super) struct ProjectLock {
+pub(crate) struct ProjectLock {
     path: PathBuf,
     _file: File,
 }
 
 impl ProjectLock {
     /// Waits for the lock of `project`, which must be a valid project name.
-    pub(super) fn take(run: &Path, project: &str) -> Result<Self, Error> {
+    pub(crate) fn take(run: &Path, project: &str) -> Result<Self, Error> {
         let folder = run.join("compose");
         let path = folder.join(format!("{project}.lock"));
         let take = || -> io::Result<File> {

@@ -1,16 +1,14 @@
 //! Starts and stops services in dependency order, and waits for the conditions of `depends_on`.
 
-use super::lifecycle::{KILLED, Timeout};
-use super::member::{Member, of_service};
-use super::parallel;
-use super::session::{OneOffs, Session};
-use crate::commands::container::{explain, warn};
 use crate::error::Error;
+use crate::frontend::Object;
+use crate::member::{KILLED, Member, of_service};
+use crate::session::{Launcher, OneOffs, Session, Timeout};
 use compose::graph::{Direction, Graph};
 use compose::readiness::{Goal, Observed, Phase, Readiness};
+use engine::Container;
 use engine::container::record::Status;
 use engine::container::stop::STOP_TIMEOUT_S;
-use engine::{Container, EngineError};
 use std::time::{Duration, Instant};
 
 /// Shortest and longest pause between two reads of a container's state. The pause is a twentieth of
@@ -20,12 +18,14 @@ const POLL_MAX: Duration = Duration::from_millis(100);
 /// Time that a container may need to exit after its grace period has ended with SIGKILL.
 const KILL_TIME: Duration = Duration::from_secs(2);
 
-/// A function that starts a container and returns the engine's warnings.
-pub(super) type Launcher<'a> = &'a (dyn Fn(&Member) -> Result<Vec<String>, EngineError> + Sync);
-
 /// Starts those of `members` that are not running. Each service waits for its dependencies.
-pub(super) fn start(
-    session: &Session<'_>,
+pub fn start(session: &Session, graph: &Graph, members: &[Member]) -> Result<(), Error> {
+    start_with(session, graph, members, &|member| session.engine.start(member.id()))
+}
+
+/// Like [`start`], but starts each container with `launch`.
+pub(crate) fn start_with(
+    session: &Session,
     graph: &Graph,
     members: &[Member],
     launch: Launcher<'_>,
@@ -34,11 +34,11 @@ pub(super) fn start(
         // There is nothing to start, so the conditions can be checked without a thread per service.
         return graph.services().try_for_each(|service| await_dependencies(session, graph, members, service));
     }
-    parallel::in_order(graph, Direction::DependenciesFirst, |service| {
+    session.in_order(graph, Direction::DependenciesFirst, |service| {
         let mut stopped = of_service(members, service);
         stopped.retain(|member| !member.is_up());
         let started = await_dependencies(session, graph, members, service)
-            .and_then(|()| parallel::each(&stopped, |member| session.start(member, launch)));
+            .and_then(|()| session.each(&stopped, |member| session.start(member, launch)));
         // If this service fails, cancel the command. Other services could otherwise keep waiting
         // for their dependencies for minutes.
         started.inspect_err(|_| session.cancel())
@@ -46,17 +46,17 @@ pub(super) fn start(
 }
 
 /// Stops the containers of the services in `graph`, dependants before their dependencies.
-pub(super) fn stop(session: &Session<'_>, graph: &Graph, timeout: Timeout) -> Result<(), Error> {
+pub fn stop(session: &Session, graph: &Graph, timeout: Timeout) -> Result<(), Error> {
     let mut members = session.members_of(graph, OneOffs::Exclude)?;
     members.retain(Member::is_active);
-    parallel::in_order(graph, Direction::DependantsFirst, |service| {
-        parallel::each(&of_service(&members, service), |member| session.stop(member, timeout))
+    session.in_order(graph, Direction::DependantsFirst, |service| {
+        session.each(&of_service(&members, service), |member| session.stop(member, timeout))
     })
 }
 
 /// Returns all containers of the project, once the pending stops in `graph` have finished. A stop
 /// continues even if the command that began it is interrupted.
-pub(super) fn settled_members(session: &Session<'_>, graph: &Graph) -> Result<Vec<Member>, Error> {
+pub(crate) fn settled_members(session: &Session, graph: &Graph) -> Result<Vec<Member>, Error> {
     let members = session.members()?;
     let replicas = members.iter().filter(|member| graph.contains(&member.service) && !member.is_one_off());
     let stopping: Vec<&Member> = replicas.filter(|member| member.is_stopping()).collect();
@@ -72,25 +72,27 @@ pub(super) fn settled_members(session: &Session<'_>, graph: &Graph) -> Result<Ve
 
 /// Waits for a container's exit, for at most its grace period since `began`. The limit is needed
 /// because a container that has survived `kill -s TERM` has the same state and may never exit.
-fn await_stop(session: &Session<'_>, member: &Member, began: Instant) {
+fn await_stop(session: &Session, member: &Member, began: Instant) {
     let grace_ms = member.container.record.config.stop_grace_ms.filter(|grace| *grace != container::FOREVER);
     let limit = grace_ms.map_or(Duration::from_secs(STOP_TIMEOUT_S), Duration::from_millis) + KILL_TIME;
     let name = member.name();
-    session.progress.report("Container", name, "Stopping");
+    session.progress.report(Object::Container, name, "Stopping");
     while session.engine.load(member.id()).ok().and_then(Member::of).is_some_and(|now| now.is_stopping()) {
         if began.elapsed() >= limit {
-            warn(&[format!("container {name} was told to stop and may still exit; run `shoal restart {name}`")]);
+            session
+                .frontend
+                .warn(&format!("container {name} was told to stop and may still exit; run `shoal restart {name}`"));
             return;
         }
         std::thread::sleep(POLL_MAX);
     }
-    session.progress.report("Container", name, "Stopped");
+    session.progress.report(Object::Container, name, "Stopped");
 }
 
 /// Waits until the dependencies of `service` meet their conditions. An optional dependency that
 /// fails causes only a warning.
-pub(super) fn await_dependencies(
-    session: &Session<'_>,
+pub(crate) fn await_dependencies(
+    session: &Session,
     graph: &Graph,
     members: &[Member],
     service: &str,
@@ -99,7 +101,7 @@ pub(super) fn await_dependencies(
         .dependencies(service)
         .filter_map(|(name, dependency)| Some((name, Goal::of(dependency.condition)?, dependency.required)))
         .collect();
-    parallel::each(&awaited, |(name, goal, required)| {
+    session.each(&awaited, |(name, goal, required)| {
         let replicas = of_service(members, name);
         let reached = match replicas.is_empty() && session.wants_containers(name) {
             true => Err(Error::new("it has no container").hint(format!("`shoal compose up -d {name}` creates it"))),
@@ -112,7 +114,7 @@ pub(super) fn await_dependencies(
                 Err(error.context(format!("dependency {name:?} failed to start")))
             }
             (Err(error), false) => {
-                warn(&[format!("optional dependency {name:?} failed to start: {}", error.message())]);
+                session.frontend.warn(&format!("optional dependency {name:?} failed to start: {error}"));
                 Ok(())
             }
         }
@@ -120,8 +122,8 @@ pub(super) fn await_dependencies(
 }
 
 /// Waits until every service of `graph` is running, healthy or complete (`up --wait`).
-pub(super) fn await_project(session: &Session<'_>, graph: &Graph, members: &[Member]) -> Result<(), Error> {
-    parallel::each(&graph.services().collect::<Vec<_>>(), |service| {
+pub fn await_project(session: &Session, graph: &Graph, members: &[Member]) -> Result<(), Error> {
+    session.each(&graph.services().collect::<Vec<_>>(), |service| {
         let goal = if graph.is_awaited_to_complete(service) { Goal::Completed } else { Goal::RunningOrHealthy };
         await_goal(session, &of_service(members, service), goal).inspect_err(|_| session.cancel())
     })
@@ -129,10 +131,10 @@ pub(super) fn await_project(session: &Session<'_>, graph: &Graph, members: &[Mem
 
 /// Waits until all `members` have reached `goal`. Returns early, without an error, if the command
 /// is cancelled.
-fn await_goal(session: &Session<'_>, members: &[&Member], goal: Goal) -> Result<(), Error> {
+fn await_goal(session: &Session, members: &[&Member], goal: Goal) -> Result<(), Error> {
     let reached = if goal == Goal::Completed { "Exited" } else { "Healthy" };
     for member in members {
-        let report = |status| session.progress.report("Container", member.name(), status);
+        let report = |status| session.progress.report(Object::Container, member.name(), status);
         report("Waiting");
         if session.progress.dry_run || poll(session, member, goal).inspect_err(|_| report("Error"))? {
             report(reached);
@@ -142,14 +144,14 @@ fn await_goal(session: &Session<'_>, members: &[&Member], goal: Goal) -> Result<
 }
 
 /// Returns true once the container has reached `goal`, or false if the command was cancelled.
-fn poll(session: &Session<'_>, member: &Member, goal: Goal) -> Result<bool, Error> {
+fn poll(session: &Session, member: &Member, goal: Goal) -> Result<bool, Error> {
     let began = Instant::now();
     let failed = |reason: &str| {
         Error::new(format!("container {} {reason}", member.name()))
             .hint(format!("`shoal logs {}` shows its output", member.name()))
     };
     while !session.is_cancelled() {
-        match goal.check(&observe(&session.engine.load(member.id()).map_err(explain)?)) {
+        match goal.check(&observe(&session.engine.load(member.id())?)) {
             Readiness::Reached => return Ok(true),
             Readiness::Failed(reason) => return Err(failed(&reason.to_string())),
             Readiness::Pending if session.deadline.is_some_and(|end| Instant::now() >= end) => {

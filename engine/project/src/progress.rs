@@ -1,59 +1,43 @@
-//! Progress lines on stderr, such as ` Container app-web-1  Started`.
+//! Reports the steps of an operation, and skips them in a dry run.
 
-use serde_json::json;
-
-/// The value of `--progress`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Style {
-    /// One line of text per step; builds on a terminal update their lines
-    #[default]
-    #[value(alias = "tty")]
-    Auto,
-    /// One line of text per step
-    Plain,
-    /// One JSON object per step
-    Json,
-    /// No progress output
-    Quiet,
-}
+use crate::frontend::{Event, Frontend, Object};
+use std::sync::Arc;
 
 /// Reports the steps of a command in docker compose's wording.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Progress {
-    pub(super) style: Style,
+#[derive(Debug, Clone)]
+pub struct Progress {
+    pub(crate) frontend: Arc<dyn Frontend>,
+    /// If true, steps are performed but not reported.
+    pub quiet: bool,
     /// If true, steps are reported but not performed.
-    pub(super) dry_run: bool,
+    pub dry_run: bool,
 }
 
 impl Progress {
-    /// Returns a copy that prints nothing if `quiet` is true.
-    pub(super) fn quiet_if(self, quiet: bool) -> Self {
-        Self { style: if quiet { Style::Quiet } else { self.style }, ..self }
+    /// Returns a copy that reports nothing if `quiet` is true.
+    #[must_use]
+    pub fn quiet_if(&self, quiet: bool) -> Self {
+        Self { quiet: self.quiet || quiet, ..self.clone() }
     }
 
-    /// Reports that the object `name` of type `kind`, such as `Network`, has reached `status`.
-    pub(super) fn report(self, kind: &str, name: &str, status: &str) {
-        let id = format!("{kind} {name}");
-        match (self.style, self.dry_run) {
-            (Style::Quiet, _) => {}
-            (Style::Auto | Style::Plain, false) => eprintln!(" {id}  {status}"),
-            (Style::Auto | Style::Plain, true) => eprintln!(" DRY-RUN MODE -  {id}  {status}"),
-            (Style::Json, false) => eprintln!("{}", json!({"id": id, "status": status})),
-            (Style::Json, true) => eprintln!("{}", json!({"dry-run": true, "id": id, "status": status})),
+    /// Reports that an object has reached `status`.
+    pub fn report(&self, object: Object, name: &str, status: &str) {
+        if !self.quiet {
+            self.frontend.event(Event::Step { object, name, status });
         }
     }
 
     /// Reports `before`, calls `action` unless this is a dry run, and reports `after` or `Error`.
-    pub(super) fn step<E>(
-        self,
-        kind: &str,
+    pub fn step<E>(
+        &self,
+        object: Object,
         name: &str,
         [before, after]: [&str; 2],
         action: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
-        self.report(kind, name, before);
+        self.report(object, name, before);
         let result = if self.dry_run { Ok(()) } else { action() };
-        self.report(kind, name, if result.is_ok() { after } else { "Error" });
+        self.report(object, name, if result.is_ok() { after } else { "Error" });
         result
     }
 }

@@ -1,31 +1,27 @@
 //! The networks and volumes of a project: checking, creating, recreating and removing them.
 
-use super::lifecycle::Timeout;
-use super::member::Member;
-use super::parallel;
-use super::session::Session;
-use super::source::{self, Resource, Source, VolumeSettings};
-use super::template::hash;
-use crate::commands::container::prune::confirmed;
-use crate::commands::container::warn;
 use crate::error::Error;
+use crate::frontend::Object;
+use crate::member::Member;
+use crate::session::Session;
+use crate::source::{self, Resource, Source, VolumeSettings};
+use crate::template::hash;
 use compose::graph::Graph;
 use compose::labels;
 use container::{MountKind, NetworkRef};
 use engine::volume;
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
 
 /// The networks and volumes that some services use.
 #[derive(Debug)]
-pub(super) struct Needed {
+pub(crate) struct Needed {
     networks: Vec<Resource<network::Create>>,
     volumes: Vec<Resource<VolumeSettings>>,
 }
 
-/// Tells whether [`Needed::provide`] had to stop containers.
+/// Indicates whether [`Needed::provide`] had to stop containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Effect {
+pub(crate) enum Effect {
     None,
     /// Containers were stopped or removed, because their network or volume was recreated.
     ContainersStopped,
@@ -33,15 +29,15 @@ pub(super) enum Effect {
 
 impl Needed {
     /// Collects the networks and volumes of the services in `graph` and of their dependencies.
-    pub(super) fn of(session: &Session<'_>, graph: &Graph) -> Result<Self, Error> {
+    pub(crate) fn of(session: &Session, graph: &Graph) -> Result<Self, Error> {
         let graph = &session.graph.with_dependencies(&graph.services().map(str::to_owned).collect::<Vec<_>>());
-        let (source, only) = (session.files()?, Some(graph).filter(|_| !session.global.compose.project.all_resources));
+        let (source, only) = (session.files()?, Some(graph).filter(|_| !session.all_resources));
         let networks = source.networks(only).map(source::network).collect::<Result<_, _>>()?;
         Ok(Self { networks, volumes: source.volumes(only).map(source::volume).collect::<Result<_, _>>()? })
     }
 
     /// Fails if a network or volume that is declared as external does not exist.
-    pub(super) fn check_external(&self, session: &Session<'_>) -> Result<(), Error> {
+    pub(crate) fn check_external(&self, session: &Session) -> Result<(), Error> {
         self.check_external_networks(session)?;
         for name in self.volumes.iter().filter(|volume| volume.settings.is_none()).map(|volume| &volume.name) {
             find_volume(session, name)?.ok_or_else(|| missing_external("volume", name))?;
@@ -50,7 +46,7 @@ impl Needed {
     }
 
     /// Fails if a network that is declared as external does not exist.
-    pub(super) fn check_external_networks(&self, session: &Session<'_>) -> Result<(), Error> {
+    pub(crate) fn check_external_networks(&self, session: &Session) -> Result<(), Error> {
         for name in self.networks.iter().filter(|network| network.settings.is_none()).map(|network| &network.name) {
             if !matches!(name.as_str(), "host" | "none") && find_network(session, name)?.is_none() {
                 return Err(missing_external("network", name));
@@ -62,7 +58,7 @@ impl Needed {
     /// Creates the missing networks and volumes, and recreates those whose settings have changed.
     /// A new network may stop only the services in `graph`, because nothing would start the others.
     /// `yes` allows recreating a volume without a prompt.
-    pub(super) fn provide(&self, session: &Session<'_>, graph: &Graph, yes: bool) -> Result<Effect, Error> {
+    pub(crate) fn provide(&self, session: &Session, graph: &Graph, yes: bool) -> Result<Effect, Error> {
         let mut effect = Effect::None;
         for Resource { key, name, settings } in &self.networks {
             let Some(settings) = settings else { continue };
@@ -83,12 +79,7 @@ fn missing_external(kind: &str, name: &str) -> Error {
         .hint(format!("create it with `shoal {kind} create {name}`"))
 }
 
-fn provide_network(
-    session: &Session<'_>,
-    graph: &Graph,
-    key: &str,
-    settings: &network::Create,
-) -> Result<Effect, Error> {
+fn provide_network(session: &Session, graph: &Graph, key: &str, settings: &network::Create) -> Result<Effect, Error> {
     // `attachable` changes no behaviour, so a new value is no reason to recreate the network.
     let network::Create {
         name,
@@ -115,21 +106,21 @@ fn provide_network(
         let mut attached = running_on(session, name)?;
         attached.retain(|member| graph.contains(&member.service) && !member.is_one_off());
         check_replaceable(session, &found, &attached)?;
-        parallel::each(&attached, |member| session.stop(member, Timeout::default()))?;
-        session.progress.step("Network", name, ["Removing", "Removed"], || remove_network(session, name))?;
+        session.each(&attached, |member| session.stop(member, None))?;
+        session.progress.step(Object::Network, name, ["Removing", "Removed"], || remove_network(session, name))?;
         effect = Effect::ContainersStopped;
     }
     let request =
         network::Create { labels: with_labels(session, labels, (labels::NETWORK, key), hash), ..settings.clone() };
     session
         .progress
-        .step("Network", name, ["Creating", "Created"], || session.engine.create_network(&request).map(drop))?;
+        .step(Object::Network, name, ["Creating", "Created"], || session.engine.create_network(&request).map(drop))?;
     Ok(effect)
 }
 
 /// Returns the project's running containers that are attached to a network, or that share the
 /// network namespace of such a container.
-fn running_on(session: &Session<'_>, network: &str) -> Result<Vec<Member>, Error> {
+fn running_on(session: &Session, network: &str) -> Result<Vec<Member>, Error> {
     let mut members = session.members()?;
     let network = NetworkRef::from(network);
     let uses = |member: &Member, mode: &NetworkRef| member.container.record.config.networks.contains(mode);
@@ -141,7 +132,7 @@ fn running_on(session: &Session<'_>, network: &str) -> Result<Vec<Member>, Error
 }
 
 /// Fails if a container other than `ours` is attached to a network that has to be recreated.
-fn check_replaceable(session: &Session<'_>, network: &network::Network, ours: &[Member]) -> Result<(), Error> {
+fn check_replaceable(session: &Session, network: &network::Network, ours: &[Member]) -> Result<(), Error> {
     let members = session.engine.networks().members(network)?;
     match members.iter().find(|member| ours.iter().all(|own| own.id() != member.attachment.container)) {
         Some(other) => {
@@ -153,7 +144,7 @@ fn check_replaceable(session: &Session<'_>, network: &network::Network, ours: &[
 }
 
 fn provide_volume(
-    session: &Session<'_>,
+    session: &Session,
     key: &str,
     name: &str,
     settings: &VolumeSettings,
@@ -166,8 +157,8 @@ fn provide_volume(
             return Ok(effect);
         }
         let change = format!("The driver options of volume {name} have changed. Recreating it deletes its data.");
-        if !(yes || std::io::stdin().is_terminal() && confirmed(&change)?) {
-            warn(&[format!("{change} The volume is kept; use --yes to recreate it.")]);
+        if !(yes || session.frontend.confirm(&change)?) {
+            session.frontend.warn(&format!("{change} The volume is kept; use --yes to recreate it."));
             return Ok(effect);
         }
         let mut users = session.members()?;
@@ -180,25 +171,25 @@ fn provide_volume(
                 .iter()
                 .any(|mount| mount.kind == MountKind::Volume && mount.source == name)
         });
-        parallel::each(&users, |member| session.stop_and_remove(member, Timeout::default(), false))?;
-        session.progress.step("Volume", name, ["Removing", "Removed"], || remove_volume(session, name))?;
+        session.each(&users, |member| session.stop_and_remove(member, None, false))?;
+        session.progress.step(Object::Volume, name, ["Removing", "Removed"], || remove_volume(session, name))?;
         effect = Effect::ContainersStopped;
     }
     let labels = with_labels(session, labels, (labels::VOLUME, key), hash(&(options, labels))?);
-    session.progress.step("Volume", name, ["Creating", "Created"], || {
+    session.progress.step(Object::Volume, name, ["Creating", "Created"], || {
         session.engine.create_volume(name, options, &labels).map(drop)
     })?;
     Ok(effect)
 }
 
 /// Returns true if an existing network or volume belongs to this project, and warns if it does not.
-fn is_ours(session: &Session<'_>, kind: &str, name: &str, labels: &BTreeMap<String, String>) -> bool {
+fn is_ours(session: &Session, kind: &str, name: &str, labels: &BTreeMap<String, String>) -> bool {
     let is_ours = labels.get(labels::PROJECT) == Some(&session.name);
     if !is_ours {
         let project = &session.name;
-        warn(&[format!(
+        session.frontend.warn(&format!(
             "{kind} {name} exists but was not created for project {project}; set `external: true` to use it"
-        )]);
+        ));
     }
     is_ours
 }
@@ -206,7 +197,7 @@ fn is_ours(session: &Session<'_>, kind: &str, name: &str, labels: &BTreeMap<Stri
 /// Adds the compose labels to the `own` labels of a network or volume. `key` is one more label, as
 /// name and value. It records what the network or volume is called in the compose file.
 fn with_labels(
-    session: &Session<'_>,
+    session: &Session,
     own: &BTreeMap<String, String>,
     key: (&str, &str),
     hash: String,
@@ -220,7 +211,7 @@ fn with_labels(
 
 /// Removes the project's networks, and returns how many it found. If `only` is given, this is
 /// limited to the networks that its services use.
-pub(super) fn remove_networks(session: &Session<'_>, only: Option<&Graph>) -> Result<usize, Error> {
+pub(crate) fn remove_networks(session: &Session, only: Option<&Graph>) -> Result<usize, Error> {
     let networks = session.engine.networks().list()?;
     let owned = owned(session, networks.iter().map(|network| (&network.name, &network.labels)), |source| {
         source
@@ -229,7 +220,7 @@ pub(super) fn remove_networks(session: &Session<'_>, only: Option<&Graph>) -> Re
             .map(|(_, network)| network.name.clone())
             .collect()
     });
-    remove_all(session, "Network", &owned, |name| match remove_network(session, name) {
+    remove_all(session, Object::Network, &owned, |name| match remove_network(session, name) {
         Err(network::Error::InUse { .. }) => Ok(false),
         Ok(()) | Err(network::Error::NotFound { .. }) => Ok(true),
         Err(error) => Err(error.into()),
@@ -238,16 +229,16 @@ pub(super) fn remove_networks(session: &Session<'_>, only: Option<&Graph>) -> Re
 
 /// Removes the project's volumes, and returns how many it found. If `only` is given, this is
 /// limited to the volumes that its services use.
-pub(super) fn remove_volumes(session: &Session<'_>, only: Option<&Graph>) -> Result<usize, Error> {
+pub(crate) fn remove_volumes(session: &Session, only: Option<&Graph>) -> Result<usize, Error> {
     if only.is_some() && session.source.is_none() {
-        warn(&["named volumes are kept: without a compose file, their services are unknown".to_owned()]);
+        session.frontend.warn("named volumes are kept: without a compose file, their services are unknown");
         return Ok(0);
     }
     let volumes = session.engine.volumes().list()?;
     let owned = owned(session, volumes.iter().map(|volume| (&volume.name, &volume.labels)), |source| {
         source.volumes(only).filter(|(_, volume)| !volume.external).map(|(_, volume)| volume.name.clone()).collect()
     });
-    remove_all(session, "Volume", &owned, |name| match remove_volume(session, name) {
+    remove_all(session, Object::Volume, &owned, |name| match remove_volume(session, name) {
         Err(volume::Error::InUse { .. }) => Ok(false),
         Ok(()) | Err(volume::Error::NotFound { .. }) => Ok(true),
         Err(error) => Err(error.into()),
@@ -257,7 +248,7 @@ pub(super) fn remove_volumes(session: &Session<'_>, only: Option<&Graph>) -> Res
 /// Returns the names of those objects that carry the project's label. If there is a compose file,
 /// they must also be among the names that `declared` returns for it.
 fn owned<'a>(
-    session: &Session<'_>,
+    session: &Session,
     objects: impl Iterator<Item = (&'a String, &'a BTreeMap<String, String>)>,
     declared: impl FnOnce(&Source) -> Vec<String>,
 ) -> Vec<&'a String> {
@@ -269,28 +260,28 @@ fn owned<'a>(
 
 /// Removes and reports each of `names`. `remove` returns false if the object is still in use.
 fn remove_all(
-    session: &Session<'_>,
-    kind: &str,
+    session: &Session,
+    object: Object,
     names: &[&String],
     remove: impl Fn(&str) -> Result<bool, Error>,
 ) -> Result<usize, Error> {
     for name in names {
-        session.progress.report(kind, name, "Removing");
+        session.progress.report(object, name, "Removing");
         let is_removed = session.progress.dry_run || remove(name)?;
-        session.progress.report(kind, name, if is_removed { "Removed" } else { "Resource is still in use" });
+        session.progress.report(object, name, if is_removed { "Removed" } else { "Resource is still in use" });
     }
     Ok(names.len())
 }
 
-fn remove_network(session: &Session<'_>, name: &str) -> Result<(), network::Error> {
+fn remove_network(session: &Session, name: &str) -> Result<(), network::Error> {
     session.engine.remove_network(name).map(drop)
 }
 
-fn remove_volume(session: &Session<'_>, name: &str) -> Result<(), volume::Error> {
+fn remove_volume(session: &Session, name: &str) -> Result<(), volume::Error> {
     session.engine.remove_volume(name).map(drop)
 }
 
-fn find_network(session: &Session<'_>, name: &str) -> Result<Option<network::Network>, Error> {
+fn find_network(session: &Session, name: &str) -> Result<Option<network::Network>, Error> {
     match session.engine.networks().find(name) {
         Ok(network) => Ok(Some(network)),
         Err(network::Error::NotFound { .. }) => Ok(None),
@@ -298,7 +289,7 @@ fn find_network(session: &Session<'_>, name: &str) -> Result<Option<network::Net
     }
 }
 
-fn find_volume(session: &Session<'_>, name: &str) -> Result<Option<volume::Volume>, Error> {
+fn find_volume(session: &Session, name: &str) -> Result<Option<volume::Volume>, Error> {
     match session.engine.volumes().find(name) {
         Ok(volume) => Ok(Some(volume)),
         Err(volume::Error::NotFound { .. }) => Ok(None),

@@ -1,32 +1,32 @@
 //! A project's compose files, translated into the engine's terms.
 
-use super::files::{self, ProjectFlags};
-use crate::commands::container::flags;
-use crate::error::Error;
-use crate::remote::stored;
+use crate::error::{Error, ErrorKind};
+use crate::frontend::Frontend;
 use compose::graph::Graph;
 use compose::model::{self, FileReference, FileSource, MountType};
 use compose::{Project, Report, Service};
 use container::ContainerConfig;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
+use std::sync::Arc;
 
 /// A loaded project.
 #[derive(Debug)]
-pub(super) struct Source {
-    pub(super) project: Project,
+pub struct Source {
+    pub project: Project,
+    frontend: Arc<dyn Frontend>,
 }
 
 /// The moment at which a hook runs.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Hook {
+pub enum Hook {
     PostStart,
     PreStop,
 }
 
 impl Hook {
     /// Returns the key in the compose file.
-    pub(super) fn key(self) -> &'static str {
+    pub(crate) fn key(self) -> &'static str {
         match self {
             Self::PostStart => "post_start",
             Self::PreStop => "pre_stop",
@@ -36,18 +36,18 @@ impl Hook {
 
 /// A secret or config whose content comes from a variable or from the compose file.
 #[derive(Debug, serde::Serialize)]
-pub(super) struct InlineFile {
+pub(crate) struct InlineFile {
     /// The absolute path in the container.
-    pub(super) path: String,
-    pub(super) content: String,
-    pub(super) uid: u32,
-    pub(super) gid: u32,
-    pub(super) mode: u32,
+    pub(crate) path: String,
+    pub(crate) content: String,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) mode: u32,
 }
 
 /// A `pull_policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Policy {
+pub enum Policy {
     /// `compose pull` always downloads the image, and other commands do so if it is missing.
     Default,
     Missing,
@@ -58,7 +58,7 @@ pub(super) enum Policy {
 
 impl Policy {
     /// Parses a policy. Periodic policies such as `daily` count as the default.
-    pub(super) fn parse(text: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         match text {
             "missing" => Self::Missing,
             "always" => Self::Always,
@@ -71,76 +71,72 @@ impl Policy {
 
 /// The image of a service.
 #[derive(Debug)]
-pub(super) struct ServiceImage {
-    pub(super) service: String,
-    pub(super) name: String,
-    pub(super) platform: String,
+pub(crate) struct ServiceImage {
+    pub(crate) service: String,
+    pub(crate) name: String,
+    pub(crate) platform: String,
     /// False if the service has no `image`, so that the name is derived from the project.
-    pub(super) is_named: bool,
-    pub(super) policy: Policy,
+    pub(crate) is_named: bool,
+    pub(crate) policy: Policy,
     /// True if the service has a `build` section.
-    pub(super) is_buildable: bool,
+    pub(crate) is_buildable: bool,
 }
 
 impl ServiceImage {
     /// Returns the name and platform, which are equal for services that share an image.
-    pub(super) fn key(&self) -> (&str, &str) {
+    pub(crate) fn key(&self) -> (&str, &str) {
         (&self.name, &self.platform)
     }
 }
 
 /// A top-level network or volume.
 #[derive(Debug)]
-pub(super) struct Resource<T> {
+pub(crate) struct Resource<T> {
     /// The key in the compose file.
-    pub(super) key: String,
+    pub(crate) key: String,
     /// The name on the host.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The settings to create it with, or `None` if it is external.
-    pub(super) settings: Option<T>,
+    pub(crate) settings: Option<T>,
 }
 
 /// The settings of a volume.
 #[derive(Debug)]
-pub(super) struct VolumeSettings {
-    pub(super) options: BTreeMap<String, String>,
-    pub(super) labels: BTreeMap<String, String>,
+pub(crate) struct VolumeSettings {
+    pub(crate) options: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
 }
 
 impl Source {
-    /// Reads the compose files. The profiles of the named `services` are enabled.
-    pub(super) fn load(flags: &ProjectFlags, services: &[String]) -> Result<Self, Error> {
-        Self::of_options(&flags.options(services)?)
-    }
-
     /// Reads the compose files that `options` select.
-    pub(super) fn of_options(options: &compose::Options) -> Result<Self, Error> {
-        let mut project = files::load_with(options, |project, _| project)?;
+    pub fn load(options: &compose::Options, frontend: Arc<dyn Frontend>) -> Result<Self, Error> {
+        let mut project = frontend.load(options)?;
         if let Some(platform) = project.environment.get("DOCKER_DEFAULT_PLATFORM") {
             for service in project.services.values_mut().filter(|service| service.platform.is_empty()) {
                 service.platform.clone_from(platform);
             }
         }
-        Ok(Self { project })
+        Ok(Self { project, frontend })
     }
 
-    pub(super) fn service(&self, name: &str) -> Result<&Service, Error> {
+    pub(crate) fn service(&self, name: &str) -> Result<&Service, Error> {
         self.project.services.get(name).ok_or_else(|| Error::new(format!("no such service: {name}")))
     }
 
     /// Reports all problems that keep the services in `graph` from running on one host.
-    pub(super) fn check(&self, graph: &Graph) -> Result<(), Error> {
+    pub(crate) fn check(&self, graph: &Graph) -> Result<(), Error> {
         let mut report = Report::default();
         for name in graph.services() {
             let service = self.service(name)?;
             self.project.container(name, service, 1, &mut report);
             for source in self.mounted_files(service) {
                 let subject = format!("failed to read {}", source.file);
-                let found = stored::mountable(source.file.as_ref()).and_then(std::fs::metadata);
+                let found = self.frontend.mountable(source.file.as_ref()).and_then(std::fs::metadata);
                 report.check(source.origin.of("file"), &subject, found);
             }
         }
-        files::finish(&report, Some(()))
+        report.warnings.iter().for_each(|warning| self.frontend.warn(&warning.to_string()));
+        if report.errors.is_empty() { Ok(()) } else { Err(ErrorKind::Files { errors: report.errors }.into()) }
     }
 
     /// Returns the secrets and configs of a service that come from a file.
@@ -152,13 +148,13 @@ impl Source {
 
     /// Returns the configuration that the containers of a service share. Call [`Self::check`]
     /// first. References to other services use the container ids in `first_ids`.
-    pub(super) fn container(&self, name: &str, first_ids: &BTreeMap<String, String>) -> Result<ContainerConfig, Error> {
+    pub(crate) fn container(&self, name: &str, first_ids: &BTreeMap<String, String>) -> Result<ContainerConfig, Error> {
         let service = self.service(name)?;
         let mut config = self.project.container(name, service, 1, &mut Report::default());
-        config.seccomp_profile = flags::seccomp_profile(&config.security_opt, &self.project.folder)?;
+        config.seccomp_profile = self.frontend.seccomp_profile(&config, &self.project.folder)?;
         for mount in config.mounts.iter_mut().filter(|mount| mount.read_only) {
             if self.mounted_files(service).any(|source| source.file == mount.source) {
-                mount.source = stored::mountable(mount.source.as_ref())?.to_string_lossy().into_owned();
+                mount.source = self.frontend.mountable(mount.source.as_ref())?.to_string_lossy().into_owned();
             }
         }
         // Drop the driver options from the mounts. Named volumes are created separately, with their
@@ -171,7 +167,7 @@ impl Source {
     }
 
     /// Returns the secrets and configs of a service that are not files on the host.
-    pub(super) fn inline_files(&self, name: &str) -> Result<Vec<InlineFile>, Error> {
+    pub(crate) fn inline_files(&self, name: &str) -> Result<Vec<InlineFile>, Error> {
         let (project, service) = (&self.project, self.service(name)?);
         let secrets = service.secrets.iter().map(|file| (file, project.secrets.get(&file.source), true));
         let configs = service.configs.iter().map(|file| (file, project.configs.get(&file.source), false));
@@ -194,7 +190,7 @@ impl Source {
     }
 
     /// Returns the arguments of `shoal exec` for each of a service's hooks.
-    pub(super) fn hooks(&self, name: &str, moment: Hook, container: &str) -> Vec<Vec<String>> {
+    pub(crate) fn hooks(&self, name: &str, moment: Hook, container: &str) -> Vec<Vec<String>> {
         let hooks = self.project.services.get(name).into_iter().flat_map(|service| match moment {
             Hook::PostStart => &service.post_start,
             Hook::PreStop => &service.pre_stop,
@@ -203,7 +199,7 @@ impl Source {
     }
 
     /// Returns the arguments of `shoal exec` for one hook.
-    pub(super) fn hook_arguments(&self, hook: &model::Hook, container: &str) -> Vec<String> {
+    pub(crate) fn hook_arguments(&self, hook: &model::Hook, container: &str) -> Vec<String> {
         let model::Hook { command, user, privileged, working_dir, environment, extensions: _, origin: _ } = hook;
         let mut words = vec![format!("--user={user}"), format!("--workdir={working_dir}")];
         words.extend(privileged.then(|| "--privileged".to_owned()));
@@ -215,7 +211,7 @@ impl Source {
         words
     }
 
-    pub(super) fn image(&self, name: &str) -> Result<ServiceImage, Error> {
+    pub(crate) fn image(&self, name: &str) -> Result<ServiceImage, Error> {
         let service = self.service(name)?;
         Ok(ServiceImage {
             service: name.to_owned(),
@@ -229,13 +225,13 @@ impl Source {
 
     /// Returns the top-level networks. If `only` is given, returns just those that its services
     /// use.
-    pub(super) fn networks(&self, only: Option<&Graph>) -> impl Iterator<Item = (&String, &model::Network)> {
+    pub(crate) fn networks(&self, only: Option<&Graph>) -> impl Iterator<Item = (&String, &model::Network)> {
         let used: BTreeSet<&String> = self.services_in(only).flat_map(|service| service.networks.keys()).collect();
         self.project.networks.iter().filter(move |(key, _)| only.is_none() || used.contains(key))
     }
 
     /// Returns the top-level volumes. If `only` is given, returns just those that its services use.
-    pub(super) fn volumes(&self, only: Option<&Graph>) -> impl Iterator<Item = (&String, &model::Volume)> {
+    pub(crate) fn volumes(&self, only: Option<&Graph>) -> impl Iterator<Item = (&String, &model::Volume)> {
         let mounts = self.services_in(only).flat_map(|service| &service.volumes);
         let used: BTreeSet<&String> =
             mounts.filter(|mount| mount.kind == Some(MountType::Volume)).map(|mount| &mount.source).collect();
@@ -248,7 +244,7 @@ impl Source {
 }
 
 /// Translates a top-level network.
-pub(super) fn network((key, network): (&String, &model::Network)) -> Result<Resource<network::Create>, Error> {
+pub(crate) fn network((key, network): (&String, &model::Network)) -> Result<Resource<network::Create>, Error> {
     let failed = |error: Error| error.context(format!("failed to create network {}", network.name));
     let settings = (!network.external).then(|| network_settings(network)).transpose().map_err(failed)?;
     Ok(Resource { key: key.clone(), name: network.name.clone(), settings })
@@ -309,7 +305,7 @@ fn network_settings(network: &model::Network) -> Result<network::Create, Error> 
 }
 
 /// Translates a top-level volume.
-pub(super) fn volume((key, volume): (&String, &model::Volume)) -> Result<Resource<VolumeSettings>, Error> {
+pub(crate) fn volume((key, volume): (&String, &model::Volume)) -> Result<Resource<VolumeSettings>, Error> {
     let model::Volume { name, driver, driver_opts, external, labels, extensions: _, origin: _ } = volume;
     if !external && !matches!(driver.as_str(), "" | "local") {
         return Err(Error::new(format!("failed to create volume {name}: driver {driver} is not supported"))

@@ -1,11 +1,11 @@
 //! Creates containers from a service: their names, labels, configuration hash and inline files.
 
-use super::images::Images;
-use super::member::Member;
-use super::session::Session;
-use super::source::InlineFile;
-use crate::commands::container::{explain, warn};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
+use crate::frontend::Object;
+use crate::images::Images;
+use crate::member::Member;
+use crate::session::Session;
+use crate::source::{InlineFile, Source};
 use compose::graph::Graph;
 use compose::{labels, plan};
 use container::ContainerConfig;
@@ -16,25 +16,25 @@ use std::path::{Path, PathBuf};
 
 /// Everything that the containers of one service have in common.
 #[derive(Debug)]
-pub(super) struct Template<'a> {
-    session: &'a Session<'a>,
-    pub(super) service: &'a str,
+pub(crate) struct Template<'a> {
+    session: &'a Session,
+    pub(crate) service: &'a str,
     config: ContainerConfig,
     files: Vec<InlineFile>,
-    pub(super) image: FoundImage,
+    pub(crate) image: FoundImage,
     /// The hash of `config` and `files`. A container with another hash is outdated.
-    pub(super) hash: String,
+    pub(crate) hash: String,
 }
 
 impl<'a> Template<'a> {
     /// Fails if the containers of a service in `graph` cannot be created.
-    pub(super) fn check_all(session: &Session<'_>, graph: &Graph) -> Result<(), Error> {
+    pub(crate) fn check_all(session: &Session, graph: &Graph) -> Result<(), Error> {
         graph
             .services()
-            .try_for_each(|service| Self::check(session, service).map_err(|error| of_service(service, error)))
+            .try_for_each(|service| Self::check(session, service).map_err(|error| in_service(service, error)))
     }
 
-    fn check(session: &Session<'_>, service: &str) -> Result<(), Error> {
+    fn check(session: &Session, service: &str) -> Result<(), Error> {
         let source = session.files()?;
         let mut config = source.container(service, &BTreeMap::new())?;
         Self::locate_api_socket(session, service, &mut config)?;
@@ -46,21 +46,21 @@ impl<'a> Template<'a> {
         }
         // Validate the capability names now. The engine would reject an unknown one only when the
         // container starts.
-        container::conversion::capability::effective(config.privileged, &config.cap_add, &config.cap_drop)?;
+        container::conversion::capability::effective(config.privileged, &config.cap_add, &config.cap_drop)
+            .map_err(Error::other)?;
         match session.engine.check_without_image(&config) {
             // The project's networks may not have been created yet.
             Ok(()) | Err(EngineError::Network(network::Error::NotFound { .. })) => Ok(()),
-            Err(error) => Err(in_file_terms(explain(error), source.service(service)?)),
+            Err(error) => Err(invalid_setting(error, source.service(service)?)),
         }
     }
 
     /// Points the mount of `use_api_socket` at this engine's socket, which is at another path in
     /// rootless mode and with `--root`.
-    fn locate_api_socket(session: &Session<'_>, service: &str, config: &mut ContainerConfig) -> Result<(), Error> {
+    fn locate_api_socket(session: &Session, service: &str, config: &mut ContainerConfig) -> Result<(), Error> {
         if session.files()?.service(service)?.use_api_socket {
-            let socket = crate::commands::system::service::default_path(session.engine.roots());
             for mount in config.mounts.iter_mut().filter(|mount| mount.source == compose::API_SOCKET) {
-                mount.source = socket.to_string_lossy().into_owned();
+                mount.source = session.api_socket.to_string_lossy().into_owned();
             }
         }
         Ok(())
@@ -69,8 +69,8 @@ impl<'a> Template<'a> {
     /// Builds the template of a service. `first_ids` holds a container id for each service whose
     /// namespaces or volumes this one may share. The id of a shared container goes into
     /// [`Self::hash`], so recreating that container also recreates the containers of this service.
-    pub(super) fn of(
-        session: &'a Session<'a>,
+    pub(crate) fn of(
+        session: &'a Session,
         service: &'a str,
         images: &Images,
         first_ids: &BTreeMap<String, String>,
@@ -87,7 +87,7 @@ impl<'a> Template<'a> {
     }
 
     /// Returns the configuration of the replica with this number.
-    pub(super) fn replica(&self, number: u32) -> ContainerConfig {
+    pub(crate) fn replica(&self, number: u32) -> ContainerConfig {
         let mut config = self.config.clone();
         config.name = self
             .session
@@ -101,7 +101,7 @@ impl<'a> Template<'a> {
     }
 
     /// Returns the configuration of a container for `compose run`.
-    pub(super) fn one_off(&self) -> ContainerConfig {
+    pub(crate) fn one_off(&self) -> ContainerConfig {
         let mut config = self.config.clone();
         let slug = kernel::random::new_id();
         config.name = format!("{}-{}-run-{}", self.session.name, self.service, &slug[..12]);
@@ -111,10 +111,10 @@ impl<'a> Template<'a> {
         config
     }
 
-    /// Creates a container. `words`, if given, are the progress statuses to print before and after.
+    /// Creates a container. `words`, if given, are the progress statuses before and after.
     /// If the container replaces another one, `remove_old` must remove the old one. In a dry run,
     /// the result describes a container that does not exist.
-    pub(super) fn create(
+    pub(crate) fn create(
         &self,
         config: ContainerConfig,
         words: Option<[&str; 2]>,
@@ -127,9 +127,9 @@ impl<'a> Template<'a> {
         self.session
             .progress
             .quiet_if(words.is_none())
-            .step("Container", &name, words.unwrap_or_default(), create)
+            .step(Object::Container, &name, words.unwrap_or_default(), create)
             .map_err(failed)?;
-        Member::of(created.unwrap_or_else(|| imagined(config)))
+        Member::of(created.unwrap_or_else(|| planned_container(config)))
             .ok_or_else(|| failed(Error::new("its compose labels are invalid")))
     }
 
@@ -147,8 +147,8 @@ impl<'a> Template<'a> {
         if is_draft {
             first.name = plan::draft_name(&config.name, u32::from_be_bytes(kernel::random::bytes()));
         }
-        let created = self.session.limited(|| engine.create(&first)).map_err(explain)?;
-        warn(&created.warnings.iter().map(|text| format!("{}: {text}", config.name)).collect::<Vec<_>>());
+        let created = self.session.limited(|| engine.create(&first))?;
+        created.warnings.iter().for_each(|text| self.session.frontend.warn(&format!("{}: {text}", config.name)));
         if is_draft {
             let prepared = self.copy_files(&created.id).and_then(|()| remove_old.map_or(Ok(()), |remove| remove()));
             if prepared.is_err() {
@@ -157,9 +157,9 @@ impl<'a> Template<'a> {
                 engine.remove(&created.id, true, remove_old.is_none()).ok();
             }
             prepared?;
-            engine.rename(&created.id, &config.name).map_err(explain)?;
+            engine.rename(&created.id, &config.name)?;
         }
-        engine.load(&created.id).map_err(explain)
+        engine.load(&created.id).map_err(Error::from)
     }
 
     /// Writes the inline files into the container's file system, as docker compose does.
@@ -179,24 +179,29 @@ impl<'a> Template<'a> {
         }
         let bytes = archive.into_inner()?;
         let copy = || self.session.engine.copy_in_tar(id, bytes.as_slice(), Path::new("/"), UnpackOptions::default());
-        self.session.limited(copy).map(drop).map_err(explain)
+        self.session.limited(copy).map(drop).map_err(Error::from)
     }
 }
 
-/// Replaces the flags of `run` in an error of the engine with the keys of a compose file, and adds
-/// the position of the first key, or else that of the service.
-fn in_file_terms(error: Error, service: &compose::Service) -> Error {
-    let first = error.message().split([' ', ':']).find_map(key_of).unwrap_or_default();
-    let place = service.origin.of(first.split('.').next().unwrap_or_default());
-    let translate = |word: &str| {
+/// Locates an error of the engine at the first key that it names, or else at the service.
+fn invalid_setting(source: EngineError, service: &compose::Service) -> Error {
+    let first = source.to_string().split([' ', ':']).find_map(key_of).unwrap_or_default();
+    let place = service.origin.of(first.split('.').next().unwrap_or_default()).clone();
+    ErrorKind::Setting { place, source }.into()
+}
+
+/// Replaces the flags of `run` in a message of the engine with the keys of a compose file.
+pub fn in_file_terms(message: &str) -> String {
+    let words = message.split_inclusive(' ').map(|word| {
         let flag = word.trim_end_matches([' ', ':']);
         key_of(flag).map_or_else(|| word.to_owned(), |key| word.replacen(flag, &key, 1))
-    };
-    error.map_texts(|text| text.split_inclusive(' ').map(translate).collect()).at(
-        Path::new(&*place.file),
-        place.line,
-        place.column,
-    )
+    });
+    words.collect()
+}
+
+/// Returns the configuration hash of a service, without the ids of containers that it refers to.
+pub fn config_hash(source: &Source, name: &str) -> Result<String, Error> {
+    service_hash(source.service(name)?, source.container(name, &BTreeMap::new())?, &source.inline_files(name)?)
 }
 
 /// Returns the key of a service that stands for a flag of `run`.
@@ -220,13 +225,13 @@ fn key_of(flag: &str) -> Option<String> {
     Some(key.to_owned())
 }
 
-fn of_service(service: &str, error: Error) -> Error {
+fn in_service(service: &str, error: Error) -> Error {
     error.context(format!("failed to create service {service}"))
 }
 
 /// Returns the configuration hash of a service. It leaves out the settings that older versions did
 /// not derive from the same file, so that an upgrade recreates no container.
-pub(super) fn service_hash(
+fn service_hash(
     service: &compose::Service,
     mut config: ContainerConfig,
     files: &[InlineFile],
@@ -241,12 +246,12 @@ pub(super) fn service_hash(
 }
 
 /// Returns the SHA-256 of the JSON form of `value`, in hexadecimal.
-pub(super) fn hash(value: &impl serde::Serialize) -> Result<String, Error> {
+pub(crate) fn hash(value: &impl serde::Serialize) -> Result<String, Error> {
     Ok(oci::Digest::sha256(&serde_json::to_vec(value)?).hex())
 }
 
 /// Returns the container that a dry run would have created.
-fn imagined(config: ContainerConfig) -> Container {
+fn planned_container(config: ContainerConfig) -> Container {
     let record =
         Box::new(Record { id: kernel::random::new_id(), name: config.name.clone(), config, ..Record::default() });
     Container {

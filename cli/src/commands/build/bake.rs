@@ -1,29 +1,19 @@
 //! `shoal builder bake`: builds the targets of bake files and compose files.
 
-mod definition;
-mod files;
-mod grants;
-mod section;
-mod target;
-
-pub(crate) use section::job as section_job;
-
 use super::call::{self, Call};
 use super::flags::CommonFlags;
 use super::progress::{self, Mode};
-use super::session::{self, Job};
-use super::{environment, explain::explain};
+use super::session;
 use crate::commands::Global;
+use crate::commands::compose::files::{ProjectFlags, finish, reader};
 use crate::error::Error;
 use crate::output::table::aligned;
-use builder::host::Built;
-use builder::request::Output;
-use definition::Override;
-use grants::Grants;
-use serde_json::{Map, Value, json};
+use builder::bake::{self, Grants, Override};
+use builder::host::batch::Job;
+use compose::{Project, Report};
+use serde_json::{Map, json};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use target::Target;
 
 /// Build the targets of bake files in JSON, or the services of compose files
 #[derive(Debug, clap::Args)]
@@ -70,8 +60,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 }
 
 fn bake(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    environment::require_local()?;
-    let definition = files::load(&args.file)?;
+    session::require_local()?;
+    let definition = bake::load(&args.file, load_project)?;
     if let Some(kind) = &args.list {
         print!("{}", aligned(&if kind == "targets" { definition.list_targets() } else { definition.list_variables() }));
         return Ok(ExitCode::SUCCESS);
@@ -88,7 +78,10 @@ fn bake(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let grants = args.grants(&overrides)?;
     let (mut jobs, mut calls) = (Vec::new(), Vec::new());
     for (name, attributes) in targets {
-        let prepared = prepare(&name, attributes, wanted.contains(&name), &grants);
+        let is_wanted = wanted.contains(&name);
+        let prepared = bake::prepare(&name, attributes, is_wanted, &grants)
+            .map_err(Error::from)
+            .and_then(|(job, call)| Ok((job, Call::parse(&call)?.filter(|_| is_wanted))));
         match prepared.map_err(|error| error.context(format!("failed to use the target {name}")))? {
             (job, Some(call)) => calls.push((job, call)),
             (job, None) => jobs.push(job),
@@ -113,16 +106,14 @@ impl Args {
         let attestations = self.common.attestations().map(|text| format!("*.attest+={text}"));
         let call = self.call.text().map(|text| format!("*.call={text}"));
         let texts = self.set.iter().cloned().chain(switches).chain(attestations).chain(call);
-        texts.map(|text| Override::parse(&text)).collect()
+        texts.map(|text| Override::parse(&text).map_err(|error| Error::from(error).code(2))).collect()
     }
 
     fn grants(&self, overrides: &[Override]) -> Result<Grants, Error> {
         // A definition on stdin comes from a program that the user started, such as docker compose.
-        let mut grants = Grants::new(&self.allow, self.file == [Path::new("-")])?;
-        // The user typed these values, so they need no further permission.
-        for one in overrides {
-            grants.cover(&Target::parse(one.attributes())?.job("").map_err(|error| explain(&error, ""))?.request);
-        }
+        let mut grants =
+            Grants::new(&self.allow, self.file == [Path::new("-")]).map_err(|error| Error::from(error).code(2))?;
+        overrides.iter().try_for_each(|one| grants.cover(one))?;
         Ok(grants)
     }
 
@@ -141,35 +132,24 @@ impl Args {
         }
         if !jobs.is_empty() {
             let results = jobs.iter().zip(session.build(jobs)?);
-            metadata.extend(results.map(|(job, built)| (job.name.clone(), describe(job, built))));
+            metadata.extend(results.map(|(job, built)| (job.name.clone(), bake::metadata(job, built))));
         }
         if let Some(path) = &self.metadata_file {
-            environment::write_text(path, &serde_json::to_string_pretty(&metadata)?)?;
+            session::write_text(path, &serde_json::to_string_pretty(&metadata)?)?;
         }
         Ok(code)
     }
 }
 
-/// Returns a target's entry in the metadata file.
-fn describe(job: &Job, mut built: Built) -> Value {
-    // Docker compose compares this digest with the image's ID, and recreates containers if they
-    // differ. Docker reports the ID too for an image that exists only in its store.
-    let is_only_stored = job.request.outputs.iter().all(|output| *output == Output::Image { push: false });
-    if let Some(id) = built.image_id.filter(|_| is_only_stored) {
-        built.metadata.insert("containerimage.digest".to_owned(), json!(id));
-        built.metadata.remove("containerimage.descriptor");
-    }
-    built.metadata.into()
-}
-
-/// Returns the build of a target, and the call that replaces the build, if there is one.
-fn prepare(name: &str, attributes: Value, is_wanted: bool, grants: &Grants) -> Result<(Job, Option<Call>), Error> {
-    let target = Target::parse(attributes)?;
-    let mut job = target.job(name).map_err(|error| explain(&error, ""))?;
-    if !is_wanted {
-        job.request.outputs = vec![Output::CacheOnly];
-    }
-    grants.apply(&mut job.request)?;
-    environment::complete(&mut job.request)?;
-    Ok((job, Call::parse(&target.call)?.filter(|_| is_wanted)))
+/// Loads compose files, whose texts have been read already, with all profiles.
+fn load_project(files: &[(PathBuf, String)]) -> Result<Project, Error> {
+    let file = files.iter().map(|(path, _)| path.clone()).collect();
+    let mut options = ProjectFlags { file, profile: vec!["*".to_owned()], ..ProjectFlags::default() }.options(&[])?;
+    (options.any_name, options.skip_env_files, options.skip_consistency) = (true, true, true);
+    let (read, mut report) = (reader(), Report::default());
+    // Standard input cannot be read a second time.
+    let read =
+        |path: &Path| files.iter().find(|file| file.0 == path).map_or_else(|| read(path), |file| Ok(file.1.clone()));
+    let project = compose::load(&options, &read, &mut report);
+    finish(&report, project)
 }

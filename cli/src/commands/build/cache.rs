@@ -1,12 +1,12 @@
 //! `shoal builder du` and `shoal builder prune`, and the build cache in `shoal system`.
 
-use super::explain::{explain, printable};
 use super::session::BuilderFlag;
 use crate::commands::Global;
 use crate::commands::container::prune::confirmed;
 use crate::commands::container::{open, warn};
 use crate::error::Error;
 use crate::output::{Column, Format};
+use builder::excerpt::printable;
 use builder::host::cache::{self, Item, Kind, Prune};
 use engine::Engine;
 use serde_json::{Value, json};
@@ -102,7 +102,7 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
         let keep = list(&engine)?.iter().map(Item::reclaimable).sum::<u64>().saturating_sub(missing);
         options.keep_bytes = Some(options.keep_bytes.map_or(keep, |given| given.min(keep)));
     }
-    let removed = cache::prune(&engine, &options).map_err(|error| explain(&error, ""))?;
+    let removed = cache::prune(&engine, &options)?;
     if !removed.is_empty() {
         print!("{}", table(&removed, args.selection.verbose)?);
     }
@@ -117,7 +117,7 @@ pub(crate) fn prune_for_system(engine: &Engine, all: bool, given: &[String]) -> 
         return Ok(0);
     }
     let times: Vec<String> = given.iter().filter(|filter| filter.starts_with("until=")).cloned().collect();
-    let removed = cache::prune(engine, &Prune { all, ..filters(&times)? }).map_err(|error| explain(&error, ""))?;
+    let removed = cache::prune(engine, &Prune { all, ..filters(&times)? })?;
     if !removed.is_empty() {
         println!("Deleted build cache objects:");
         removed.iter().for_each(|item| println!("{}", short_id(item)));
@@ -136,7 +136,7 @@ pub(crate) fn enforce_limit(global: &Global) {
 
 /// Lists the cache, most recently used first.
 pub(crate) fn list(engine: &Engine) -> Result<Vec<Item>, Error> {
-    cache::list(engine).map_err(|error| explain(&error, ""))
+    cache::list(engine).map_err(Error::from)
 }
 
 /// Formats entries as a table, or with one line for each property.
@@ -179,7 +179,7 @@ fn age(time: SystemTime) -> Duration {
 fn filters(texts: &[String]) -> Result<Prune, Error> {
     let mut options = Prune::default();
     for text in texts {
-        options.add_filter(text).map_err(|error| super::explain::explain(&error, "").code(2))?;
+        options.add_filter(text).map_err(|error| Error::from(error).code(2))?;
     }
     Ok(options)
 }

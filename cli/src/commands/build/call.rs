@@ -1,11 +1,12 @@
 //! `--check` and `--call`, which describe a Dockerfile instead of building it.
 
-use super::explain::printable;
 use super::progress::Mode;
-use super::session::{Job, Session};
+use super::session::Session;
 use crate::error::Error;
 use crate::output::table::aligned;
 use builder::Builder;
+use builder::excerpt::printable;
+use builder::host::batch::Job;
 use builder::plan::{Credential, Outline, Target};
 use serde_json::json;
 use std::process::ExitCode;
@@ -86,15 +87,15 @@ impl Call {
     pub(super) fn run(self, session: &Session, job: &Job) -> Result<ExitCode, Error> {
         let (value, text, has_failed) = match self.method {
             Method::Check => {
-                let (found, warnings) = session.ask(job, Builder::check)?;
+                let (found, warnings) = session.inspect(job, Builder::check)?;
                 (json!({"warnings": found}), check_text(found.len(), &warnings), !found.is_empty())
             }
             Method::Outline => {
-                let (outline, _) = session.ask(job, Builder::outline)?;
+                let (outline, _) = session.inspect(job, Builder::outline)?;
                 (json!(outline), outline_text(&outline), false)
             }
             Method::Targets => {
-                let (targets, _) = session.ask(job, Builder::targets)?;
+                let (targets, _) = session.inspect(job, Builder::targets)?;
                 (json!({"targets": targets}), targets_text(&targets), false)
             }
         };

@@ -1,10 +1,9 @@
 //! The flags of `shoal build` that describe the build, and their conversion to a request.
 
-use super::environment;
-use super::explain::explain;
 use crate::commands::container::flags::reason_only;
 use crate::error::Error;
 use crate::remote::caller;
+use builder::host::environment;
 use builder::request::{DockerfileSource, Source, attestation};
 use builder::{BuildError, Request};
 use std::io::IsTerminal;
@@ -180,8 +179,7 @@ impl Flags {
         };
         self.apply(&mut request)
             .and_then(|()| self.classic.apply(&mut request))
-            .and_then(|()| self.steps.apply(&mut request))
-            .map_err(|error| explain(&error, ""))?;
+            .and_then(|()| self.steps.apply(&mut request))?;
         request.dockerfile = self.dockerfile(&request.context)?;
         environment::complete(&mut request)?;
         Ok(request)

@@ -1,5 +1,6 @@
 //! Cancels builds when the process receives SIGINT or SIGTERM, or when docker asks its plugin to.
 
+use crate::error::INTERRUPTED;
 use builder::progress::Cancel;
 use kernel::process::Interrupts;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -10,8 +11,6 @@ use std::os::unix::net::{SocketAddr, UnixStream};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The exit code of an interrupted build.
-pub(super) const INTERRUPTED: u8 = 130;
 /// A signal that comes this long after the first one ends the process at once. Earlier ones are
 /// copies: `timeout` and docker's command line signal both the process and its group.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);

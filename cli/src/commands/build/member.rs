@@ -1,6 +1,5 @@
 //! The process that a node starts to answer the build of another member.
 
-use super::explain::explain;
 use crate::commands::Global;
 use crate::error::Error;
 use std::io;
@@ -13,6 +12,6 @@ pub(crate) struct Args;
 pub(crate) fn serve(global: &Global, _: &Args) -> Result<ExitCode, Error> {
     let engine = crate::commands::container::open(global)?;
     let platforms = || docker::mesh::builders::own_platforms(engine.roots());
-    builder::host::mesh::serve(&engine, &platforms, io::stdin(), io::stdout()).map_err(|error| explain(&error, ""))?;
+    builder::host::mesh::serve(&engine, &platforms, io::stdin(), io::stdout())?;
     Ok(ExitCode::SUCCESS)
 }

@@ -7,8 +7,8 @@ mod plain;
 mod task;
 mod terminal;
 
-use super::environment::variable;
-use super::explain::{printable, warning};
+use builder::excerpt::{printable, warning};
+use builder::host::environment::variable;
 use builder::progress::{Event, Outcome, Progress, TaskId};
 use rustix::fs::FileType;
 use std::collections::BTreeMap;

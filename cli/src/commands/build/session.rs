@@ -1,27 +1,21 @@
-//! Runs builds side by side, with progress output and cancellation.
+//! Runs builds with progress output and cancellation.
 
-use super::explain::{explain, explain_build};
-use super::interrupt::{INTERRUPTED, Watcher};
+use super::interrupt::Watcher;
 use super::progress::{Display, Mode, Reporter};
 use crate::commands::Global;
 use crate::commands::container::warn;
 use crate::commands::image::registry_args::{RegistryArgs, policy};
-use crate::error::Error;
+use crate::error::{Error, INTERRUPTED};
+use crate::remote::caller;
 use builder::host::Built;
+use builder::host::batch::{Batch, Job};
 use builder::progress::{Cancel, Progress};
-use builder::request::{Output, Source};
 use builder::{BuildError, Builder, Request};
 use image::pull::PullOptions;
-use oci::Reference;
-use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-/// The number of builds that are in progress at once. The builder limits their running steps.
-const BUILDS_AT_ONCE_MAX: usize = 16;
 /// The names of the only builder.
 pub(super) const BUILDER_NAMES: [&str; 2] = ["default", "shoal"];
 
@@ -66,41 +60,6 @@ impl Flags {
     }
 }
 
-/// One of the builds of a [`Session`].
-#[derive(Debug, Clone)]
-pub(crate) struct Job {
-    /// The name of the service or bake target. The progress output shows it if there are several.
-    pub(crate) name: String,
-    pub(crate) request: Request,
-    /// Named contexts that are the results of other jobs: the context's name, then the job's.
-    pub(crate) needs: BTreeMap<String, String>,
-}
-
-impl Job {
-    /// Returns a job that needs no other one.
-    pub(crate) fn new(name: &str, request: Request) -> Self {
-        Self { name: name.to_owned(), request, needs: BTreeMap::new() }
-    }
-
-    /// Returns the request with an empty tree in place of each result of another job.
-    fn standalone(&self) -> Request {
-        let mut request = self.request.clone();
-        request.named_contexts.extend(self.needs.keys().map(|name| (name.clone(), Source::Image("scratch".into()))));
-        request
-    }
-
-    /// Returns true if the job stores its result under the name `image`.
-    fn stores(&self, image: &Reference) -> bool {
-        self.request.stores_image() && self.request.tags.contains(image)
-    }
-
-    /// Returns true if the job must wait for `other`.
-    fn follows(&self, other: &Self) -> bool {
-        self.needs.values().any(|name| *name == other.name)
-            || self.request.just_built.iter().any(|image| other.stores(image))
-    }
-}
-
 /// A builder with a style of progress output.
 #[derive(Debug)]
 pub(crate) struct Session {
@@ -108,14 +67,11 @@ pub(crate) struct Session {
     mode: Mode,
 }
 
-/// The result of a job, and the image that other jobs use as their context.
-type Slot = OnceLock<Option<(Built, Option<Source>)>>;
-
 impl Session {
     /// Opens the builder. `jobs` limits the steps that run at once.
     pub(crate) fn new(global: &Global, registry: PullOptions, mode: Mode, jobs: Option<usize>) -> Result<Self, Error> {
         let engine = crate::commands::container::open(global)?;
-        let mut builder = Builder::new(engine.clone(), registry, jobs).map_err(|error| explain(&error, ""))?;
+        let mut builder = Builder::new(engine.clone(), registry, jobs)?;
         docker::mesh::builders::attach(&mut builder, engine.roots());
         Ok(Self { builder, mode })
     }
@@ -124,39 +80,20 @@ impl Session {
     /// the given order. The first failure cancels the others. SIGINT and SIGTERM cancel all, with
     /// exit code 130.
     pub(crate) fn build(&self, jobs: &[Job]) -> Result<Vec<Built>, Error> {
-        let slots: Vec<Slot> = jobs.iter().map(|_| OnceLock::new()).collect();
-        let (next, failure) = (AtomicUsize::new(0), OnceLock::new());
         self.watched(|display, cancel| {
-            let jobs: &[Job] = &self.link(jobs, display, cancel)?;
-            let order = order(jobs)?;
-            let work = || {
-                while let Some(&at) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let job = &jobs[at];
-                    let reporter = Reporter::new(display, if jobs.len() > 1 { &job.name } else { "" });
-                    // Other workers may wait for this slot, so even a panic must fill it.
-                    let result = catch_unwind(AssertUnwindSafe(|| self.run(job, jobs, &slots, &reporter, cancel)));
-                    let result = result.unwrap_or_else(|_| Err(BuildError::invalid("internal error in the builder")));
-                    if let Err(error) = &result {
-                        failure
-                            .get_or_init(|| failed(job, explain_build(error, &reporter.failed_output(), &job.request)));
-                        cancel.cancel();
-                    }
-                    slots[at].set(result.ok()).ok();
-                }
-            };
-            std::thread::scope(|scope| {
-                for _ in 1..jobs.len().min(BUILDS_AT_ONCE_MAX) {
-                    scope.spawn(work);
-                }
-                work();
-            });
-            failure.get().cloned().map_or(Ok(()), Err)
-        })?;
-        Ok(slots.into_iter().filter_map(|slot| Some(slot.into_inner()??.0)).collect())
+            let batch = Batch::new(&self.builder, jobs, &|job| Reporter::new(display, &job.name), cancel)?;
+            warn(&batch.warnings);
+            let names = jobs.iter().map(|job| if jobs.len() > 1 { job.name.as_str() } else { "" });
+            let reporters: Vec<_> = names.map(|name| Reporter::new(display, name)).collect();
+            let progress: Vec<_> = reporters.iter().map(|reporter| reporter.clone() as Arc<dyn Progress>).collect();
+            batch
+                .build(&progress, cancel)
+                .map_err(|failure| explain(&jobs[failure.job], failure.error, &reporters[failure.job].failed_output()))
+        })
     }
 
     /// Calls a method of the builder that builds nothing. Also returns the warnings, as text.
-    pub(crate) fn ask<T>(
+    pub(crate) fn inspect<T>(
         &self,
         job: &Job,
         call: impl FnOnce(&Builder, &Request, Arc<dyn Progress>, &Cancel) -> Result<T, BuildError>,
@@ -164,29 +101,8 @@ impl Session {
         let request = job.standalone();
         self.watched(|display, cancel| {
             let answer = call(&self.builder, &request, Reporter::new(display, ""), cancel);
-            Ok((answer.map_err(|error| failed(job, explain(&error, "")))?, display.warnings()))
+            Ok((answer.map_err(|error| job.failed(error))?, display.warnings()))
         })
-    }
-
-    /// Returns the jobs, each with the images that it reads and that another one is about to store.
-    fn link(&self, jobs: &[Job], display: &Arc<Display>, cancel: &Cancel) -> Result<Vec<Job>, Error> {
-        order(jobs)?;
-        let mut linked = jobs.to_vec();
-        for (at, job) in jobs.iter().enumerate().filter(|_| jobs.len() > 1) {
-            let images = self.builder.images(&job.standalone(), &*Reporter::new(display, &job.name), cancel);
-            let images = images.map_err(|error| failed(job, explain(&error, "")))?;
-            for image in
-                images.iter().filter(|image| !job.stores(image) && jobs.iter().any(|other| other.stores(image)))
-            {
-                linked[at].request.just_built.push(image.clone());
-                if order(&linked).is_err() {
-                    linked[at].request.just_built.pop();
-                    let (name, image) = (&job.name, image.familiar());
-                    warn(&[format!("{name} uses the previous {image}, because the new one needs {name}")]);
-                }
-            }
-        }
-        Ok(linked)
     }
 
     fn watched<T>(&self, work: impl FnOnce(&Arc<Display>, &Cancel) -> Result<T, Error>) -> Result<T, Error> {
@@ -196,75 +112,29 @@ impl Session {
         // Ctrl-C also reaches the programs that a build has started, and they may fail first.
         if watcher.finish() { Err(Error::from(BuildError::Cancelled).code(INTERRUPTED)) } else { result }
     }
+}
 
-    fn run(
-        &self,
-        job: &Job,
-        jobs: &[Job],
-        slots: &[Slot],
-        reporter: &Arc<Reporter>,
-        cancel: &Cancel,
-    ) -> Result<(Built, Option<Source>), BuildError> {
-        if jobs.iter().zip(slots).any(|(other, slot)| job.follows(other) && slot.wait().is_none()) {
-            return Err(BuildError::Cancelled);
-        }
-        let mut request = job.request.clone();
-        for (context, name) in &job.needs {
-            let result = jobs.iter().position(|other| other.name == *name).and_then(|at| slots[at].wait().as_ref());
-            let image = result.and_then(|(_, image)| image.clone()).ok_or(BuildError::Cancelled)?;
-            request.named_contexts.insert(context.clone(), image);
-        }
-        if cancel.is_cancelled() {
-            return Err(BuildError::Cancelled);
-        }
-        if !jobs.iter().any(|other| other.needs.values().any(|name| *name == job.name)) {
-            return Ok((self.builder.build(&request, reporter.clone(), cancel)?, None));
-        }
-        // Other jobs find the result in the store, by its ID.
-        if request.outputs == [Output::CacheOnly] {
-            request.outputs.clear();
-            request.tags.clear();
-        }
-        request.load();
-        let built = self.builder.build(&request, reporter.clone(), cancel)?;
-        let id = built.image_id.ok_or_else(|| BuildError::invalid("the build made no image"))?;
-        Ok((built, Some(Source::Image(id.to_string()))))
+/// Refuses a build that a remote client sent, because its paths are not those of this host.
+pub(super) fn require_local() -> Result<(), Error> {
+    match caller::is_remote() {
+        true => Err(Error::new("builds on a remote host are not supported")
+            .hint("build here and push: shoal --context default build --push -t REGISTRY/NAME .")
+            .hint("or send the context yourself: tar -c . | ssh HOST shoal build -t NAME -")),
+        false => Ok(()),
     }
 }
 
-fn failed(job: &Job, error: Error) -> Error {
-    if job.name.is_empty() { error } else { error.context(format!("failed to build {}", job.name)) }
+/// Writes a text file.
+pub(super) fn write_text(path: &Path, text: &str) -> Result<(), Error> {
+    std::fs::write(path, text)
+        .map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
 }
 
-/// Returns the indices of the jobs, each after those that it needs.
-fn order(jobs: &[Job]) -> Result<Vec<usize>, Error> {
-    let (mut order, mut left): (Vec<usize>, Vec<usize>) = (Vec::new(), (0..jobs.len()).collect());
-    while let Some(&first) = left.first() {
-        let is_placed = |name: &String| order.iter().any(|at| jobs[*at].name == *name);
-        let is_ready = |job: &Job| job.needs.values().all(is_placed) && !left.iter().any(|at| job.follows(&jobs[*at]));
-        let (ready, blocked): (Vec<usize>, _) = left.iter().partition(|at| is_ready(&jobs[**at]));
-        if ready.is_empty() {
-            let name = &jobs[first].name;
-            return Err(Error::new(format!("{name} needs the result of a build that is unknown or needs {name}")));
-        }
-        order.extend(ready);
-        left = blocked;
-    }
-    Ok(order)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn jobs_come_after_those_that_they_need() {
-        let job = |name: &str, needs: &[&str]| Job {
-            needs: needs.iter().map(|name| ((*name).to_owned(), (*name).to_owned())).collect(),
-            ..Job::new(name, Request::default())
-        };
-        assert_eq!(order(&[job("a", &["b", "c"]), job("b", &["c"]), job("c", &[])]), Ok(vec![2, 1, 0]));
-        assert!(order(&[job("a", &["b"]), job("b", &["a"])]).is_err());
-        assert!(order(&[job("a", &["x"])]).is_err());
-    }
+/// Converts the error of a job, with a hint at the shell if that could have helped. `output` is the
+/// last output of the step that failed.
+fn explain(job: &Job, error: BuildError, output: &str) -> Error {
+    let has_exited = matches!(&error, BuildError::Step { source, .. } if matches!(**source, BuildError::Exit { .. }));
+    let may_help = has_exited && error.hint().is_none() && !job.request.run.shell_on_failure;
+    let hint = may_help.then(|| "`shoal build --shell-on-failure` opens a shell in the failed step".to_owned());
+    Error::of_build(&job.failed(error), output).maybe_hint(hint)
 }

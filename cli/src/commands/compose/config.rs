@@ -1,8 +1,6 @@
 //! `shoal compose config`: prints a project in canonical form, or lists its parts.
 
-use super::files;
-use super::source::Source;
-use super::template::service_hash;
+use super::{console, files};
 use crate::commands::Global;
 use crate::commands::image::open_store;
 use crate::commands::image::registry_args::{self, block_on};
@@ -11,7 +9,7 @@ use crate::output::file::{FOR_ALL, write_file};
 use crate::output::table::aligned;
 use clap::ValueEnum;
 use compose::{Options, Project, Report, Service};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -129,15 +127,11 @@ fn merged(global: &Global, args: &Args, options: &Options) -> Result<String, Err
 /// Returns a line with the name and the configuration hash of each service in the list `services`.
 fn hashes(global: &Global, services: &str) -> Result<String, Error> {
     let mut names: Vec<String> = services.split(',').filter(|name| *name != "*").map(str::to_owned).collect();
-    let source = Source::load(&global.compose.project, &names)?;
+    let source = console::source(global, &names)?;
     if names.is_empty() {
         names = source.project.services.keys().cloned().collect();
     }
-    let line = |name: &String| {
-        let (config, files) = (source.container(name, &BTreeMap::new())?, source.inline_files(name)?);
-        Ok(format!("{name} {}\n", service_hash(source.service(name)?, config, &files)?))
-    };
-    names.iter().map(line).collect()
+    names.iter().map(|name| Ok(format!("{name} {}\n", project::config_hash(&source, name)?))).collect()
 }
 
 /// Returns the lines of the list that the flags ask for, if any.

@@ -1,11 +1,12 @@
 //! `compose exec` and `compose cp`: commands that reach into the containers of a service.
 
-use super::session::{OneOffs, Session};
+use super::console;
 use crate::commands::Global;
 use crate::commands::container::copy::{self, End};
 use crate::commands::container::{exec, explain};
 use crate::error::Error;
 use engine::{CopyOptions, ExecOptions};
+use project::{Object, OneOffs};
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
@@ -89,10 +90,10 @@ pub(super) fn detach_keys() -> Result<Vec<u8>, Error> {
 
 pub(crate) fn exec(global: &Global, args: Exec) -> Result<ExitCode, Error> {
     let Exec { detach, env, index, privileged, user, workdir, terminal, service, command } = args;
-    let session = Session::open(global, std::slice::from_ref(&service))?;
+    let session = console::open(global, std::slice::from_ref(&service))?;
     let member = session.running(&service, index)?;
     if session.progress.dry_run {
-        session.progress.report("Container", member.name(), &format!("Executing {}", command.join(" ")));
+        session.progress.report(Object::Container, member.name(), &format!("Executing {}", command.join(" ")));
         return Ok(ExitCode::SUCCESS);
     }
     let options = ExecOptions {
@@ -124,7 +125,7 @@ pub(crate) fn cp(global: &Global, args: &Cp) -> Result<ExitCode, Error> {
             );
         }
     };
-    let session = Session::open(global, &service)?;
+    let session = console::open(global, &service)?;
     let mut members = session.select(&service, if args.all { OneOffs::Include } else { OneOffs::Exclude })?;
     members.retain(|member| args.index.is_none() || member.number == args.index);
     match (source, members.len()) {
@@ -139,7 +140,7 @@ pub(crate) fn cp(global: &Global, args: &Cp) -> Result<ExitCode, Error> {
     for member in &members {
         let (from, to) = (source.in_container(member.id()), destination.in_container(member.id()));
         let transfer = || copy::transfer(&session.engine, from, to, options).map(drop);
-        session.progress.step("Container", member.name(), ["Copying", "Copied"], transfer)?;
+        session.progress.step(Object::Container, member.name(), ["Copying", "Copied"], transfer)?;
     }
     Ok(ExitCode::SUCCESS)
 }

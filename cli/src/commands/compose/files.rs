@@ -1,6 +1,6 @@
 //! Loads a compose project from the files of this host, and prints its errors and warnings.
 
-use crate::error::{Error, plain};
+use crate::error::Error;
 use crate::remote::caller;
 use compose::{Options, Project, Report};
 use std::cell::RefCell;
@@ -71,12 +71,7 @@ pub(crate) fn finish<T>(report: &Report, value: Option<T>) -> Result<T, Error> {
     for warning in &report.warnings {
         eprintln!("WARNING: {warning}");
     }
-    let errors: Vec<String> = report.errors.iter().map(|error| plain(&error.to_string())).collect();
-    match (errors.as_slice(), value) {
-        ([], Some(value)) => Ok(value),
-        ([error], _) => Err(Error::new(error)),
-        _ => Err(Error::new(format!("the compose project has {} errors:\n  {}", errors.len(), errors.join("\n  ")))),
-    }
+    value.filter(|_| report.errors.is_empty()).ok_or_else(|| Error::of_compose(&report.errors))
 }
 
 /// Returns a function that reads files for the `compose` crate. It keeps each file's content,

@@ -1,7 +1,7 @@
 //! `compose top`, `stats`, `port`, `events` and `version`.
 
+use super::console;
 use super::lifecycle::Services;
-use super::session::{OneOffs, Session};
 use crate::commands::Global;
 use crate::commands::container::stats;
 use crate::commands::system::events;
@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::output::table::aligned_to;
 use compose::labels;
 use engine::event::Event;
+use project::OneOffs;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -61,7 +62,7 @@ pub(crate) struct Version {
 }
 
 pub(crate) fn top(global: &Global, args: &Services) -> Result<ExitCode, Error> {
-    let session = Session::open(global, &args.services)?;
+    let session = console::open(global, &args.services)?;
     let mut table: Vec<Vec<String>> = Vec::new();
     for member in session.select(&args.services, OneOffs::Include)?.iter().filter(|member| member.is_active()) {
         let number = member.number.map_or_else(|| "-".to_owned(), |number| number.to_string());
@@ -77,7 +78,7 @@ pub(crate) fn top(global: &Global, args: &Services) -> Result<ExitCode, Error> {
 }
 
 pub(crate) fn stats(global: &Global, args: &Stats) -> Result<ExitCode, Error> {
-    let session = Session::open(global, &args.names.services)?;
+    let session = console::open(global, &args.names.services)?;
     stats::show(&session.engine, &args.flags, &|| {
         let members = session.select(&args.names.services, OneOffs::Include)?.into_iter();
         Ok(members.filter(|member| args.flags.all || member.is_active()).map(|member| member.container).collect())
@@ -85,7 +86,7 @@ pub(crate) fn stats(global: &Global, args: &Stats) -> Result<ExitCode, Error> {
 }
 
 pub(crate) fn port(global: &Global, args: &Port) -> Result<ExitCode, Error> {
-    let session = Session::open(global, std::slice::from_ref(&args.service))?;
+    let session = console::open(global, std::slice::from_ref(&args.service))?;
     let member = session.running(&args.service, args.index)?;
     let attachments = session.engine.attachments(&member.container);
     let address = attachments
@@ -104,7 +105,7 @@ pub(crate) fn port(global: &Global, args: &Port) -> Result<ExitCode, Error> {
 
 pub(crate) fn events(global: &Global, args: &Events) -> Result<ExitCode, Error> {
     let services = &args.names.services;
-    let session = Session::open(global, services)?;
+    let session = console::open(global, services)?;
     events::stream(&session.engine, &args.period, &mut |event| {
         let label = |key: &str| event.attributes.get(key).map_or("", String::as_str);
         let service = label(labels::SERVICE);

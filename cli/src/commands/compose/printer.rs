@@ -1,16 +1,12 @@
 //! Prints the output of several containers, each line prefixed with its container's name.
 
-use super::member::Member;
-use super::session::Session;
-use engine::host::events::{self, Follower};
+use crate::commands::Global;
+use project::Member;
 use std::io::{self, Write};
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// ANSI colour codes for prefixes. Red is left out, because it would look like an error.
 const COLOURS: [&str; 10] = ["36", "33", "32", "35", "34", "36;1", "33;1", "32;1", "35;1", "34;1"];
-
-/// Interval at which commands that follow output look for newly started containers.
-pub(super) const RESCAN: Duration = Duration::from_millis(200);
 
 /// Flags that control the prefix of log lines.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -30,27 +26,28 @@ pub(super) struct Printers {
     width: Option<usize>,
     colour: bool,
     timestamps: bool,
-    count: usize,
+    count: AtomicUsize,
 }
 
 impl Printers {
-    pub(super) fn new(session: &Session<'_>, flags: PrefixFlags, timestamps: bool, members: &[Member]) -> Self {
+    pub(super) fn new(global: &Global, flags: PrefixFlags, timestamps: bool, members: &[Member]) -> Self {
         let PrefixFlags { no_color, no_log_prefix } = flags;
         let width = members.iter().map(|member| member.short_name().len()).max().unwrap_or(0);
         Self {
             width: (!no_log_prefix).then_some(width),
-            colour: !no_color && session.has_colours(),
+            colour: !no_color && global.compose.has_colours(),
             timestamps,
-            count: 0,
+            count: AtomicUsize::new(0),
         }
     }
 
-    pub(super) fn printer(&mut self, member: &Member) -> Printer {
+    pub(super) fn printer(&self, member: &Member) -> Printer {
+        let index = self.count.fetch_add(1, Ordering::Relaxed);
         let mut prefix = self.width.map(|width| format!("{:width$}  | ", member.short_name())).unwrap_or_default();
         if self.colour && !prefix.is_empty() {
-            prefix = format!("\x1b[{}m{prefix}\x1b[0m", COLOURS[self.count % COLOURS.len()]);
+            prefix = format!("\x1b[{}m{prefix}\x1b[0m", COLOURS[index % COLOURS.len()]);
         }
-        self.count += 1;
+
         Printer { prefix, timestamps: self.timestamps }
     }
 }
@@ -75,20 +72,5 @@ impl Printer {
             lines.push(b'\n');
         }
         out.write_all(&lines)
-    }
-}
-
-/// Detects that containers have started, by reading the host's event log.
-#[derive(Debug)]
-pub(super) struct Starts(Follower);
-
-impl Starts {
-    pub(super) fn from_now(session: &Session<'_>) -> io::Result<Self> {
-        Follower::new(&events::file(&session.engine.roots().run), false).map(Self)
-    }
-
-    /// Returns true if any container has started since the previous call.
-    pub(super) fn any(&mut self) -> io::Result<bool> {
-        Ok(self.0.news()?.iter().any(|event| event.action == "start"))
     }
 }

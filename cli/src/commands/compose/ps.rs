@@ -1,8 +1,7 @@
 //! `compose ps`, `ls` and `images`: tables of containers, projects and images.
 
+use super::console;
 use super::lifecycle::Services;
-use super::member::Member;
-use super::session::Session;
 use crate::commands::Global;
 use crate::commands::container::{explain, open, ps};
 use crate::commands::image::list::age;
@@ -13,6 +12,7 @@ use compose::labels;
 use engine::Engine;
 use engine::host::images::{created, size};
 use oci::Reference;
+use project::Member;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -113,7 +113,7 @@ const MORE: [Column; 4] = [
 
 pub(crate) fn ps(global: &Global, args: &Ps) -> Result<ExitCode, Error> {
     let services = &args.names.services;
-    let session = Session::open(global, services)?;
+    let session = console::open(global, services)?;
     let statuses: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
     let mut members = session.members()?;
     members.retain(|member| {
@@ -176,7 +176,7 @@ fn publishers(engine: &Engine, member: &Member) -> Vec<Value> {
 
 pub(crate) fn ls(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
     let mut projects: BTreeMap<String, Vec<Member>> = BTreeMap::new();
-    for member in Member::all(&open(global)?)? {
+    for member in Member::all(&open(global)?, &console::Console(global.clone()))? {
         let is_named = args.filter.is_empty() || args.filter.iter().any(|text| member.project.contains(text));
         if is_named && (args.all || member.is_active()) {
             projects.entry(member.project.clone()).or_default().push(member);
@@ -215,7 +215,7 @@ fn config_files(members: &[Member]) -> String {
 
 pub(crate) fn images(global: &Global, args: &Images) -> Result<ExitCode, Error> {
     let services = &args.names.services;
-    let session = Session::open(global, services)?;
+    let session = console::open(global, services)?;
     let mut members = session.members()?;
     members.retain(|member| services.is_empty() || services.contains(&member.service));
     members.sort_by(|a, b| a.name().cmp(b.name()));

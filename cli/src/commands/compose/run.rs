@@ -1,13 +1,8 @@
 //! `compose run`: a one-off container of a service.
 
-use super::converge::{self, Converged, Options};
 use super::exec::{Terminal, detach_keys};
 use super::images::Pull;
-use super::member::Member;
-use super::session::Session;
-use super::source::Hook;
-use super::template::Template;
-use super::{files, order};
+use super::{console, files};
 use crate::commands::Global;
 use crate::commands::container::attach::finish;
 use crate::commands::container::run::{detached, failed, unless_interrupted};
@@ -18,6 +13,8 @@ use compose::labels;
 use container::{ContainerConfig, MountKind, RestartPolicy};
 use engine::AttachOptions;
 use kernel::process::DeferredSignals;
+use project::converge::Options;
+use project::{Hook, Member, Session};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -98,28 +95,23 @@ struct Overrides {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let service = std::slice::from_ref(&args.service);
-    let mut session = Session::load(global, service)?;
-    session.progress = session.progress.quiet_if(args.quiet);
-    let needed = session.selection(service, args.no_deps);
-    let dependencies = needed.clone().without(&args.service);
-    let options = Options { remove_orphans: args.remove_orphans, pull: args.pull.clone(), ..Options::standard() };
-    let Converged { members, images } = converge::run(&session, &dependencies, &needed, &options)?;
-    let template = Template::of(&session, &args.service, &images, &converge::first_ids(&session.members()?))?;
-    let config = args.overrides.apply(&session, template.one_off(), &args.command)?;
-    order::start(&session, &dependencies, &members, &|member| session.engine.start(member.id()))?;
-    order::await_dependencies(&session, &needed, &members, &args.service)?;
-    let signals = config.remove.then(DeferredSignals::begin);
-    let member = template.create(config, session.progress.dry_run.then_some(["Creating", "Created"]), None)?;
+    let mut session = console::load(global, service)?;
+    session.progress.quiet = args.quiet;
+
+    let options = Options { remove_orphans: args.remove_orphans, pull: args.pull.options(), ..Options::default() };
+    let configure = |config| Ok(args.overrides.apply(&session, config, &args.command)?);
+    let (member, signals) = project::one_off::create(&session, &args.service, args.no_deps, &options, &configure)?;
     if session.progress.dry_run { Ok(ExitCode::SUCCESS) } else { start(&session, &member, signals) }
 }
 
 /// Starts the container and, unless it is detached, relays its streams until it exits.
-fn start(session: &Session<'_>, member: &Member, signals: Option<DeferredSignals>) -> Result<ExitCode, Error> {
+fn start(session: &Session, member: &Member, signals: Option<DeferredSignals>) -> Result<ExitCode, Error> {
     let (engine, config) = (&session.engine, &member.container.record.config);
     if config.detach {
         let code = detached(engine, member.id(), config.remove)?;
         drop(signals);
-        return session.run_hooks(member, Hook::PostStart).map(|()| code);
+        session.run_hooks(member, Hook::PostStart)?;
+        return Ok(code);
     }
     let options =
         AttachOptions { stdin: config.interactive, tty: config.tty, signals: true, detach_keys: detach_keys()? };
@@ -131,7 +123,7 @@ fn start(session: &Session<'_>, member: &Member, signals: Option<DeferredSignals
     warn(&launch.warnings);
     // A short command may have exited before its hooks could run, so a failure is only a warning.
     if let Err(error) = session.run_hooks(member, Hook::PostStart) {
-        warn(&[error.message().to_owned()]);
+        warn(&[error.to_string()]);
     }
     finish(engine, launch, &options)
 }
@@ -139,7 +131,7 @@ fn start(session: &Session<'_>, member: &Member, signals: Option<DeferredSignals
 impl Overrides {
     fn apply(
         &self,
-        session: &Session<'_>,
+        session: &Session,
         mut config: ContainerConfig,
         command: &[String],
     ) -> Result<ContainerConfig, Error> {

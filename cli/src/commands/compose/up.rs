@@ -1,25 +1,26 @@
 //! `compose up`, `create` and `scale`.
 
-use super::converge::{self, Options};
-use super::foreground::{self, Abort};
+use super::console;
 use super::images::Pull;
-use super::lifecycle::{Services, Timeout};
-use super::member::Member;
-use super::order;
-use super::printer::PrefixFlags;
-use super::session::Session;
-use super::watch::Watch;
+use super::lifecycle::{Services, Timeout, exit_code};
+use super::printer::{PrefixFlags, Printers};
 use crate::commands::Global;
 use crate::commands::container::warn;
 use crate::commands::mesh::client::{Client, HostFlag};
 use crate::error::Error;
 use compose::graph::Graph;
 use compose::plan::Recreate;
+use project::converge::{self, Options};
+use project::foreground::{self, Abort};
+use project::images::Builds;
+use project::watch::Watch;
+use project::{Member, Session, logs, order};
 use routes::declared::Declared;
 use routes::traefik::{is_traefik, wants_routes};
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Create the containers of services without starting them
 #[derive(Debug, clap::Args)]
@@ -136,26 +137,27 @@ impl Create {
             recreate_dependencies: unforced,
             remove_orphans: self.remove_orphans,
             yes: self.yes,
-            pull: self.pull.clone(),
-            ..Options::standard()
+            pull: self.pull.options(),
+            ..Options::default()
         }
     }
 }
 
 pub(crate) fn create(global: &Global, args: &Create) -> Result<ExitCode, Error> {
-    let session = Session::load(global, &args.names.services)?.scaled(&args.scale)?;
+    let session = console::load(global, &args.names.services)?.scaled(&args.scale)?;
     let graph = session.graph.with_dependencies(&args.names.services);
-    converge::run(&session, &graph, &graph, &args.options())?;
+    converge::run(&session, &graph, &args.options())?;
     Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn scale(global: &Global, args: &Scale) -> Result<ExitCode, Error> {
     let names: Vec<String> = args.scale.iter().map(|(service, _)| service.clone()).collect();
-    let session = Session::load(global, &names)?.scaled(&args.scale)?;
+    let session = console::load(global, &names)?.scaled(&args.scale)?;
     let graph = session.selection(&names, args.no_deps);
-    let options = Options { pull: Pull::without_builds(), ..Options::standard() };
-    let members = converge::run(&session, &graph, &graph, &options)?.members;
-    order::start(&session, &graph, &members, &|member| session.engine.start(member.id()))?;
+    let mut options = Options::default();
+    options.pull.builds = Builds::Never;
+    let members = converge::run(&session, &graph, &options)?;
+    order::start(&session, &graph, &members)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -164,14 +166,14 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
         return Err(Error::new("--menu is not supported").hint("use Ctrl-C to stop the project, or -d to detach"));
     }
     let names = &args.create.names.services;
-    let mut session = Session::load(global, names)?.scaled(&args.create.scale)?;
+    let mut session = console::load(global, names)?.scaled(&args.create.scale)?;
     let graph = session.selection(names, args.no_deps);
     if graph.services().next().is_none() {
         return Err(Error::new("no service selected").hint("name a service, or enable its profile with --profile"));
     }
     let attached = foreground_options(&session, &graph, args)?;
     let mut options =
-        Options { renew_volumes: args.renew_anon_volumes, timeout: args.timeout, ..args.create.options() };
+        Options { renew_volumes: args.renew_anon_volumes, timeout: args.timeout.timeout, ..args.create.options() };
     if args.renew_anon_volumes {
         options.recreate = Recreate::Always;
     }
@@ -179,30 +181,58 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
         options.recreate_dependencies = Recreate::Always;
     }
     if args.watch {
-        options.pull = options.pull.building(false);
+        options.pull.builds = Builds::Always;
     }
-    let watch = args.watch.then(|| Watch::new(&session, &graph, options.pull.clone())).transpose()?;
-    let members = converge::run(&session, &graph, &graph, &options)?.members;
+    let watch = args.watch.then(|| Watch::new(&session, &graph, options.pull, true)).transpose()?;
+    let members = converge::run(&session, &graph, &options)?;
     if args.no_start {
         return Ok(ExitCode::SUCCESS);
     }
-    warn_of_unserved_routes(&session, &members);
+    warn_of_unserved_routes(global, &session, &members);
     let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
     session.deadline = timeout.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
     if !args.detach && !args.wait && !session.progress.dry_run {
-        return foreground::run(&session, &graph, &members, &attached, watch);
+        let shown: Vec<Member> =
+            members.iter().filter(|member| attached.attached.contains(&member.service)).cloned().collect();
+        println!("Attaching to {}", shown.iter().map(Member::short_name).collect::<Vec<_>>().join(", "));
+        let (inbox, interrupt) = foreground::inbox();
+        forward_signals(interrupt)?;
+        let output =
+            Output { global, members: &members, printers: Printers::new(global, args.prefix, args.timestamps, &shown) };
+        return Ok(exit_code(foreground::run(&session, &graph, &members, &attached, watch, &output, inbox)?));
     }
-    order::start(&session, &graph, &members, &|member| session.engine.start(member.id()))?;
-    warn_of_faulty_routes(&session, &members);
+    order::start(&session, &graph, &members)?;
+    warn_of_faulty_routes(global, &members);
     if args.wait {
         order::await_project(&session, &graph, &members)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
+/// Prints the output of a foreground `up`.
+struct Output<'a> {
+    global: &'a Global,
+    members: &'a [Member],
+    printers: Printers,
+}
+
+impl foreground::Observer for Output<'_> {
+    fn sink(&self, member: &Member) -> logs::Sink {
+        let printer = self.printers.printer(member);
+        Box::new(move |time, text| {
+            crate::output::write(|out| printer.write(out, time, text));
+            Ok(())
+        })
+    }
+
+    fn started(&self) {
+        warn_of_faulty_routes(self.global, self.members);
+    }
+}
+
 /// Warns if the project has HTTP routes and no node runs to serve them. Traefik's labels need no
 /// node if a Traefik container serves them.
-fn warn_of_unserved_routes(session: &Session<'_>, members: &[Member]) {
+fn warn_of_unserved_routes(global: &Global, session: &Session, members: &[Member]) {
     let labels = || members.iter().map(|member| member.container.record.labels());
     let has_traefik = || {
         let (all, _damaged) = session.engine.all().unwrap_or_default();
@@ -212,27 +242,27 @@ fn warn_of_unserved_routes(session: &Session<'_>, members: &[Member]) {
     let mut declared = labels().filter_map(|labels| Declared::from_labels(&labels).ok().flatten());
     let needs_node = declared.any(|declared| !declared.routes.is_empty())
         || labels().any(|labels| wants_routes(&labels)) && !has_traefik();
-    if needs_node && Client::new(session.global, &HostFlag::default()).is_ok_and(|node| node.0.connect().is_err()) {
+    if needs_node && Client::new(global, &HostFlag::default()).is_ok_and(|node| node.0.connect().is_err()) {
         let hint = "no node runs to serve the project's HTTP routes; start one with `shoal mesh up --detach`";
         warn(&[hint.to_owned()]);
     }
 }
 
 /// Warns of Traefik's labels that the node cannot honour. It reads only started containers.
-pub(super) fn warn_of_faulty_routes(session: &Session<'_>, members: &[Member]) {
+fn warn_of_faulty_routes(global: &Global, members: &[Member]) {
     let owner = |member: &Member| {
         ["com.docker.compose.project", "com.docker.compose.service"].map(|key| member.label(key)).join("_")
     };
     let owners: Vec<String> =
         members.iter().filter(|member| wants_routes(&member.container.record.labels())).map(owner).collect();
     if !owners.is_empty()
-        && let Ok(node) = Client::new(session.global, &HostFlag::default())
+        && let Ok(node) = Client::new(global, &HostFlag::default())
     {
         crate::commands::route::list::warn_of_faults(&node, &owners);
     }
 }
 
-fn foreground_options(session: &Session<'_>, graph: &Graph, args: &Up) -> Result<foreground::Options, Error> {
+fn foreground_options(session: &Session, graph: &Graph, args: &Up) -> Result<foreground::Options, Error> {
     let Attached { abort_on_container_exit, abort_on_container_failure, exit_code_from, attach, attach_dependencies } =
         &args.attached;
     if let Some(service) = attach.iter().chain(exit_code_from).find(|service| !graph.contains(service)) {
@@ -244,7 +274,8 @@ fn foreground_options(session: &Session<'_>, graph: &Graph, args: &Up) -> Result
     let by_default = if *attach_dependencies { graph.clone() } else { graph.only(&args.create.names.services) };
     let mut attached: BTreeSet<String> = attach.iter().cloned().collect();
     if attach.is_empty() {
-        attached.extend(by_default.services().filter(|service| session.attaches(service)).map(str::to_owned));
+        let services = &session.files()?.project.services;
+        attached.extend(by_default.services().filter(|name| services[*name].attach != Some(false)).map(str::to_owned));
     }
     attached.retain(|service| !args.no_attach.contains(service));
     let abort = match (*abort_on_container_failure, *abort_on_container_exit || exit_code_from.is_some()) {
@@ -253,7 +284,31 @@ fn foreground_options(session: &Session<'_>, graph: &Graph, args: &Up) -> Result
         (false, false) => Abort::Never,
     };
     let exit_code_from = exit_code_from.clone();
-    let (timeout, prefix, timestamps) = (args.timeout, args.prefix, args.timestamps);
+
     let named = args.create.names.services.clone();
-    Ok(foreground::Options { named, attached, abort, exit_code_from, timeout, prefix, timestamps })
+    Ok(foreground::Options { named, attached, abort, exit_code_from, timeout: args.timeout.timeout })
+}
+
+/// Calls `on_signal` for each SIGINT and SIGTERM. This uses handlers and not a blocked
+/// signal mask, because the monitors of the containers would inherit the mask.
+fn forward_signals(on_signal: impl Fn() -> bool + Send + 'static) -> Result<(), Error> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    std::thread::spawn(move || {
+        loop {
+            runtime.block_on(async {
+                tokio::select! {
+                    _ = interrupt.recv() => {}
+                    _ = terminate.recv() => {}
+                }
+            });
+            if !on_signal() {
+                return;
+            }
+        }
+    });
+    Ok(())
 }

@@ -1,13 +1,12 @@
 //! The targets, groups and variables of bake files: merging, inheritance, selection and `--set`.
 
-use crate::commands::build::explain::printable;
-use crate::error::Error;
+use crate::error::BuildError;
+use crate::excerpt::printable;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use text::boolean;
-use text::wildcard;
+use text::{boolean, wildcard};
 
 /// The longest chain of `inherits`. The limit also ends a cycle.
 const INHERITANCE_DEPTH_MAX: usize = 64;
@@ -23,7 +22,7 @@ pub(super) type Attributes = Map<String, Value>;
 /// The content of one bake file, or of several merged ones.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Definition {
+pub struct Definition {
     pub(super) target: BTreeMap<String, Attributes>,
     pub(super) group: BTreeMap<String, Group>,
     pub(super) variable: BTreeMap<String, Variable>,
@@ -61,7 +60,7 @@ impl Definition {
     }
 
     /// Gives the variables their values from the environment, or else from their defaults.
-    pub(super) fn set_variables(&mut self, environment: impl Fn(&str) -> Option<String>) -> Result<(), Error> {
+    pub(super) fn set_variables(&mut self, environment: impl Fn(&str) -> Option<String>) -> Result<(), BuildError> {
         for (name, variable) in &mut self.variable {
             match (environment(name), &variable.value) {
                 (Some(text), Value::Bool(_)) => {
@@ -77,13 +76,13 @@ impl Definition {
     }
 
     /// Replaces `${NAME}` in the targets of a later file with the variables of this definition.
-    pub(super) fn expand(&self, later: &mut Self) -> Result<(), Error> {
+    pub(super) fn expand(&self, later: &mut Self) -> Result<(), BuildError> {
         let mut values = later.target.values_mut().flat_map(Map::values_mut);
         values.try_for_each(|value| expand(value, &self.variable))
     }
 
     /// Returns the targets that the names of targets and groups, or patterns, stand for.
-    pub(super) fn select(&self, names: &[String]) -> Result<BTreeSet<String>, Error> {
+    pub fn select(&self, names: &[String]) -> Result<BTreeSet<String>, BuildError> {
         let mut left = if names.is_empty() { vec!["default".to_owned()] } else { names.to_vec() };
         let (mut seen, mut selected) = (BTreeSet::new(), BTreeSet::new());
         while let Some(name) = left.pop() {
@@ -99,11 +98,11 @@ impl Definition {
     }
 
     /// Returns the final attributes of the `wanted` targets and of those that they use as contexts.
-    pub(super) fn resolve(
+    pub fn resolve(
         &self,
         wanted: &BTreeSet<String>,
         overrides: &[Override],
-    ) -> Result<BTreeMap<String, Value>, Error> {
+    ) -> Result<BTreeMap<String, Value>, BuildError> {
         overrides.iter().filter(|one| one.pattern != "*").try_for_each(|one| self.matching(&one.pattern).map(drop))?;
         let (mut resolved, mut known) = (BTreeMap::<String, Value>::new(), BTreeMap::new());
         let mut left: Vec<String> = wanted.iter().cloned().collect();
@@ -119,7 +118,7 @@ impl Definition {
     }
 
     /// Returns the rows of `--list targets`.
-    pub(super) fn list_targets(&self) -> Vec<Vec<String>> {
+    pub fn list_targets(&self) -> Vec<Vec<String>> {
         let groups = self.group.iter().map(|(name, group)| match group.description.as_str() {
             "" => [name.clone(), group.targets.as_deref().unwrap_or_default().join(", ")],
             description => [name.clone(), description.to_owned()],
@@ -130,12 +129,12 @@ impl Definition {
     }
 
     /// Returns the rows of `--list variables`.
-    pub(super) fn list_variables(&self) -> Vec<Vec<String>> {
+    pub fn list_variables(&self) -> Vec<Vec<String>> {
         let all = self.variable.iter().map(|(name, own)| [name.clone(), text(&own.value), own.description.clone()]);
         rows(["VARIABLE", "VALUE", "DESCRIPTION"], all)
     }
 
-    fn matching(&self, pattern: &str) -> Result<Vec<String>, Error> {
+    fn matching(&self, pattern: &str) -> Result<Vec<String>, BuildError> {
         let found: Vec<String> = self.target.keys().filter(|name| wildcard::matches(pattern, name)).cloned().collect();
         if found.is_empty() { Err(unknown(pattern)) } else { Ok(found) }
     }
@@ -147,16 +146,20 @@ impl Definition {
         overrides: &[Override],
         known: &mut BTreeMap<String, Attributes>,
         depth: usize,
-    ) -> Result<Attributes, Error> {
+    ) -> Result<Attributes, BuildError> {
         if let Some(attributes) = known.get(name) {
             return Ok(attributes.clone());
         }
         if depth > INHERITANCE_DEPTH_MAX {
-            return Err(Error::new(format!("the target {name:?} inherits from itself, or from too many others")));
+            return Err(BuildError::invalid(format!(
+                "the target {name:?} inherits from itself, or from too many others"
+            )));
         }
         let (mut own, mut all) = (self.target.get(name).ok_or_else(|| unknown(name))?.clone(), Attributes::new());
-        let parents: Option<Vec<String>> = serde_json::from_value(own.remove("inherits").unwrap_or_default())
-            .map_err(|error| Error::from(error).context(format!("invalid attribute inherits in {name:?}")))?;
+        let parents: Option<Vec<String>> =
+            serde_json::from_value(own.remove("inherits").unwrap_or_default()).map_err(|error| {
+                BuildError::invalid(error.to_string()).context(format!("invalid attribute inherits in {name:?}"))
+            })?;
         for parent in parents.iter().flatten() {
             merge(&mut all, self.inherited(parent, overrides, known, depth + 1)?);
         }
@@ -176,7 +179,7 @@ impl Definition {
 
 /// A value of `--set`.
 #[derive(Debug)]
-pub(super) struct Override {
+pub struct Override {
     pattern: String,
     key: String,
     value: Value,
@@ -186,8 +189,8 @@ pub(super) struct Override {
 
 impl Override {
     /// Parses `PATTERN.KEY[.NAME][+]=VALUE`.
-    pub(super) fn parse(text: &str) -> Result<Self, Error> {
-        let refused = |reason: &str| Error::new(format!("invalid --set {text:?}: {reason}")).code(2);
+    pub fn parse(text: &str) -> Result<Self, BuildError> {
+        let refused = |reason: &str| BuildError::invalid(format!("invalid --set {text:?}: {reason}"));
         let parts = text.split_once('=').and_then(|(path, value)| Some((path.split_once('.')?, value)));
         let ((pattern, path), value) = parts.ok_or_else(|| refused("expected PATTERN.KEY=VALUE"))?;
         let (path, adds) = path.strip_suffix('+').map_or((path, false), |path| (path, true));
@@ -239,7 +242,7 @@ pub(super) fn combine(earlier: &mut Value, later: Value, adds_to_lists: bool) {
 }
 
 /// Evaluates the strings in a value as templates of HCL, of which only `${NAME}` is supported.
-fn expand(value: &mut Value, variables: &BTreeMap<String, Variable>) -> Result<(), Error> {
+fn expand(value: &mut Value, variables: &BTreeMap<String, Variable>) -> Result<(), BuildError> {
     let template = match value {
         Value::String(template) => template.replace("%%{", "%{"),
         Value::Array(items) => return items.iter_mut().try_for_each(|item| expand(item, variables)),
@@ -256,8 +259,8 @@ fn expand(value: &mut Value, variables: &BTreeMap<String, Variable>) -> Result<(
         }
         let (name, after) = after.split_once('}').unwrap_or((after, ""));
         let variable = variables.get(name.trim()).ok_or_else(|| {
-            Error::new(printable(&format!("${{{name:.80}}} is not a declared variable")))
-                .hint("functions and operators are not supported; write $${ for a literal ${")
+            BuildError::invalid(printable(&format!("${{{name:.80}}} is not a declared variable")))
+                .with_hint("functions and operators are not supported; write $${ for a literal ${")
         })?;
         if out.is_empty() && after.is_empty() {
             // A template that is only a variable has that variable's type.
@@ -284,16 +287,17 @@ fn rows<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String;
     rows.map(|row| row.iter().map(|cell| printable(cell)).collect()).collect()
 }
 
-fn unknown(name: &str) -> Error {
-    Error::new(format!("no such target: {name:?}")).hint("`shoal builder bake --list targets` lists the targets")
+fn unknown(name: &str) -> BuildError {
+    BuildError::invalid(format!("no such target: {name:?}"))
+        .with_hint("`shoal builder bake --list targets` lists the targets")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn resolve(file: Value, names: &[&str], set: &[&str]) -> Result<Value, Error> {
-        let definition: Definition = serde_json::from_value(file)?;
+    fn resolve(file: Value, names: &[&str], set: &[&str]) -> Result<Value, BuildError> {
+        let definition: Definition = serde_json::from_value(file).unwrap();
         let wanted = definition.select(&names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())?;
         let overrides: Vec<Override> = set.iter().map(|text| Override::parse(text)).collect::<Result<_, _>>()?;
         Ok(json!(definition.resolve(&wanted, &overrides)?))
@@ -313,7 +317,7 @@ mod tests {
             "args": {"A": "3", "B": "2"}, "tags": ["a", "b"], "ssh": ["x", "y"], "contexts": {"l": "target:lib"},
         });
         let resolved = resolve(file, &[], &["app.tags=a", "a*.tags=b", "common.args.A=3"]);
-        assert_eq!(resolved, Ok(json!({"app": app, "lib": {}})));
+        assert_eq!(resolved.unwrap(), json!({"app": app, "lib": {}}));
     }
 
     #[test]

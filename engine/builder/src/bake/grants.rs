@@ -1,17 +1,18 @@
 //! Keeps bake files from using files, agents and entitlements that the user did not grant.
 
-use crate::commands::build::environment::variable;
-use crate::commands::build::explain::{explain, printable};
-use crate::error::Error;
-use builder::Request;
-use builder::address::GitAddress;
-use builder::request::{CacheLocation, DockerfileSource, Entitlement, Output, SecretSource, Source};
+use super::definition::Override;
+use super::target::Target;
+use crate::address::GitAddress;
+use crate::error::BuildError;
+use crate::excerpt::printable;
+use crate::host::environment::variable;
+use crate::request::{CacheLocation, DockerfileSource, Entitlement, Output, Request, SecretSource, Source};
 use std::path::{Path, PathBuf};
 use text::boolean;
 
 /// The privileges that the user gives to the targets.
 #[derive(Debug, Default)]
-pub(super) struct Grants {
+pub struct Grants {
     /// The targets get every privilege that they ask for.
     is_trusted: bool,
     entitlements: Vec<Entitlement>,
@@ -22,7 +23,7 @@ pub(super) struct Grants {
 
 impl Grants {
     /// Returns the privileges of the values of `--allow`, and access to the current directory.
-    pub(super) fn new(allowed: &[String], is_trusted: bool) -> Result<Self, Error> {
+    pub fn new(allowed: &[String], is_trusted: bool) -> Result<Self, BuildError> {
         let mut grants = Self { is_trusted, ..Self::default() };
         let checks_paths = variable("BUILDX_BAKE_ENTITLEMENTS_FS").and_then(|text| boolean(&text)) != Some(false);
         grants.add(if checks_paths { "fs=." } else { "fs=*" })?;
@@ -30,16 +31,18 @@ impl Grants {
         Ok(grants)
     }
 
-    /// Adds the privileges that a request needs.
-    pub(super) fn cover(&mut self, request: &Request) {
+    /// Adds the privileges that an override needs. The user typed it, so it needs no permission.
+    pub fn cover(&mut self, value: &Override) -> Result<(), BuildError> {
+        let request = &Target::parse(value.attributes())?.job("")?.request;
         let (read, written) = paths(request);
         self.read.extend(read);
         self.written.extend(written);
         self.entitlements.extend(needed(request));
         self.has_ssh |= !request.run.ssh.is_empty() || uses_agent(request);
+        Ok(())
     }
 
-    fn add(&mut self, text: &str) -> Result<(), Error> {
+    fn add(&mut self, text: &str) -> Result<(), BuildError> {
         let (kind, path) = text.split_once('=').unwrap_or((text, "*"));
         let path = resolved(Path::new(if path == "*" { "/" } else { path }));
         match kind {
@@ -49,7 +52,7 @@ impl Grants {
             "fs" => [&mut self.read, &mut self.written].into_iter().for_each(|paths| paths.push(path.clone())),
             _ => {
                 let mut request = Request::default();
-                request.allow(text).map_err(|error| explain(&error, "").code(2))?;
+                request.allow(text)?;
                 self.entitlements.extend(request.run.entitlements);
             }
         }
@@ -57,7 +60,7 @@ impl Grants {
     }
 
     /// Gives a request the granted entitlements, or refuses it if it needs further privileges.
-    pub(super) fn apply(&self, request: &mut Request) -> Result<(), Error> {
+    pub(super) fn apply(&self, request: &mut Request) -> Result<(), BuildError> {
         let (read, written) = paths(request);
         let outside = |kind: &str, used: Vec<PathBuf>, allowed: &[PathBuf]| -> Vec<String> {
             let used = used.iter().filter(|path| !allowed.iter().any(|top| path.starts_with(top)));
@@ -75,7 +78,7 @@ impl Grants {
         }
         missing.dedup();
         let hint = printable(&format!("if you trust the file, add {}", missing.join(" ")));
-        Err(Error::new("it needs privileges that were not granted").hint(hint))
+        Err(BuildError::invalid("it needs privileges that were not granted").with_hint(hint))
     }
 }
 

@@ -1,20 +1,18 @@
 //! Translates the `build` section of a compose file, for `bake` and for `compose build`.
 
 use super::definition::Attributes;
-use super::target::{Target, field};
-use crate::commands::build::explain;
-use crate::commands::build::session::Job;
-use crate::error::Error;
-use builder::request::attestation;
+use super::target::{Target, field, malformed};
+use crate::error::BuildError;
+use crate::host::batch::Job;
+use crate::request::attestation;
 use compose::Project;
 use compose::model::{Build, FileReference};
 use serde_json::json;
 use std::collections::BTreeMap;
 
 /// Returns the build of the service `name`. Other jobs have the names of their services.
-pub(crate) fn job(project: &Project, name: &str, section: &Build) -> Result<Job, Error> {
-    let target = Target::parse(serde_json::to_value(attributes(project, section, str::to_owned)?)?)?;
-    target.job(name).map_err(|error| explain(&error, ""))
+pub fn job(project: &Project, name: &str, section: &Build) -> Result<Job, BuildError> {
+    Target::parse(attributes(project, section, str::to_owned)?.into())?.job(name)
 }
 
 /// Returns a section as a target, without its `x-bake`. `target_name` names a service's target.
@@ -22,7 +20,7 @@ pub(super) fn attributes(
     project: &Project,
     section: &Build,
     target_name: fn(&str) -> String,
-) -> Result<Attributes, Error> {
+) -> Result<Attributes, BuildError> {
     let Build {
         context,
         dockerfile,
@@ -74,18 +72,18 @@ pub(super) fn attributes(
         "shm-size": Some(shm_size.or_zero()).filter(|bytes| *bytes > 0).map(|bytes| bytes.to_string()),
         "ulimits": ulimits.iter().map(|(name, limit)| limit.flag(name)).collect::<Vec<_>>(),
     });
-    let mut all: Attributes = serde_json::from_value(all)?;
+    let mut all: Attributes = serde_json::from_value(all).map_err(malformed)?;
     all.retain(|_, value| ![json!(null), json!(false), json!(""), json!([]), json!({})].contains(value));
     Ok(all)
 }
 
 /// Returns a build secret as a value of `--secret`. Its `target` is the id in the Dockerfile.
-fn secret(project: &Project, file: &FileReference) -> Result<String, Error> {
+fn secret(project: &Project, file: &FileReference) -> Result<String, BuildError> {
     let id = field("id", if file.target.is_empty() { &file.source } else { &file.target });
     match project.secrets.get(&file.source) {
         Some(source) if !source.file.is_empty() => Ok(format!("{id},{}", field("src", &source.file))),
         Some(source) if !source.environment.is_empty() => Ok(format!("{id},{}", field("env", &source.environment))),
-        None => Err(Error::new(format!("the secret {} is not defined", file.source))),
-        Some(_) => Err(Error::new(format!("the secret {} needs `file` or `environment`", file.source))),
+        None => Err(BuildError::invalid(format!("the secret {} is not defined", file.source))),
+        Some(_) => Err(BuildError::invalid(format!("the secret {} needs `file` or `environment`", file.source))),
     }
 }

@@ -1,11 +1,10 @@
 //! The attributes of a bake target, and their conversion to a build.
 
-use crate::commands::build::environment;
-use crate::commands::build::explain::printable;
-use crate::commands::build::session::Job;
-use crate::error::Error;
-use builder::request::{DockerfileSource, Source};
-use builder::{BuildError, Request};
+use crate::error::BuildError;
+use crate::excerpt::printable;
+use crate::host::batch::Job;
+use crate::host::environment;
+use crate::request::{DockerfileSource, Request, Source};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -63,16 +62,16 @@ enum Agent {
 }
 
 impl Target {
-    pub(super) fn parse(attributes: Value) -> Result<Self, Error> {
+    pub(super) fn parse(attributes: Value) -> Result<Self, BuildError> {
         // Try each attribute alone, because serde's errors do not name the field.
         for (key, value) in attributes.as_object().into_iter().flatten() {
             if let Err(error) = Self::deserialize(serde_json::json!({key: value})) {
                 let reason = error.to_string();
                 let reason = if reason.starts_with("unknown field") { "it is not supported" } else { &reason };
-                return Err(Error::new(printable(&format!("invalid attribute {key}: {reason}"))));
+                return Err(BuildError::invalid(printable(&format!("invalid attribute {key}: {reason}"))));
             }
         }
-        Ok(Self::deserialize(attributes)?)
+        Self::deserialize(attributes).map_err(malformed)
     }
 
     pub(super) fn job(&self, name: &str) -> Result<Job, BuildError> {
@@ -178,4 +177,9 @@ fn given(values: &[Text]) -> impl Iterator<Item = &str> {
 /// Skips null values.
 fn present(pairs: &BTreeMap<String, Option<Text>>) -> BTreeMap<String, String> {
     pairs.iter().filter_map(|(key, value)| Some((key.clone(), value.as_ref()?.0.clone()))).collect()
+}
+
+/// Converts the error of a value that has the wrong form.
+pub(super) fn malformed(error: serde_json::Error) -> BuildError {
+    BuildError::invalid(error.to_string())
 }

@@ -1,15 +1,13 @@
 //! The parts of a request that come from the user's variables and files instead of from flags.
 
-use crate::error::Error;
-use crate::remote::caller;
-use builder::Request;
-use builder::graph::Network;
-use builder::request::Source;
+use crate::error::BuildError;
+use crate::graph::Network;
+use crate::request::{Request, Source};
 use serde_json::Value;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
-/// The largest Dockerfile or bake file that the command line reads. BuildKit has the same limit.
+/// The largest Dockerfile or bake file that is read. BuildKit has the same limit.
 const TEXT_BYTES_MAX: u64 = 16 << 20;
 
 /// The proxy variables, and their keys in docker's `config.json`.
@@ -22,9 +20,10 @@ const PROXIES: [(&str, &str); 5] = [
 ];
 
 /// Adds proxies and `SOURCE_DATE_EPOCH`. Refuses outputs that stdout cannot take.
-pub(crate) fn complete(request: &mut Request) -> Result<(), Error> {
+pub fn complete(request: &mut Request) -> Result<(), BuildError> {
     if variable("EXPERIMENTAL_BUILDKIT_SOURCE_POLICY").is_some() {
-        return Err(Error::new("source policies are not supported").hint("unset EXPERIMENTAL_BUILDKIT_SOURCE_POLICY"));
+        return Err(BuildError::invalid("source policies are not supported")
+            .with_hint("unset EXPERIMENTAL_BUILDKIT_SOURCE_POLICY"));
     }
     add_proxies(request, &docker_config()["proxies"], variable);
     if let Some(time) = variable("SOURCE_DATE_EPOCH") {
@@ -33,23 +32,14 @@ pub(crate) fn complete(request: &mut Request) -> Result<(), Error> {
     match request.outputs.iter().filter(|output| output.is_stdout()).count() {
         0 => Ok(()),
         1 if !std::io::stdout().is_terminal() => Ok(()),
-        1 => Err(Error::new("refusing to write an archive to a terminal").hint("add dest=FILE, or redirect stdout")),
-        _ => Err(Error::new("only one output can go to stdout").hint("add dest=FILE to the others")),
-    }
-}
-
-/// Refuses a build that a remote client sent, because its paths are not those of this host.
-pub(super) fn require_local() -> Result<(), Error> {
-    match caller::is_remote() {
-        true => Err(Error::new("builds on a remote host are not supported")
-            .hint("build here and push: shoal --context default build --push -t REGISTRY/NAME .")
-            .hint("or send the context yourself: tar -c . | ssh HOST shoal build -t NAME -")),
-        false => Ok(()),
+        1 => Err(BuildError::invalid("refusing to write an archive to a terminal")
+            .with_hint("add dest=FILE, or redirect stdout")),
+        _ => Err(BuildError::invalid("only one output can go to stdout").with_hint("add dest=FILE to the others")),
     }
 }
 
 /// Parses the location of a context. A path may name a directory or an archive.
-pub(crate) fn source(text: &str) -> Source {
+pub fn source(text: &str) -> Source {
     match Source::parse(text) {
         Source::Directory(path) if path.is_file() => Source::Archive(path),
         Source::Git(_) if Path::new(text).is_dir() => Source::Directory(text.into()),
@@ -58,20 +48,21 @@ pub(crate) fn source(text: &str) -> Source {
 }
 
 /// Returns true if the user has this environment variable.
-pub(crate) fn is_set(name: &str) -> bool {
-    caller::variable(name).is_some()
+pub fn is_set(name: &str) -> bool {
+    std::env::var(name).is_ok()
 }
 
 /// Returns one of the user's environment variables, unless it is empty.
-pub(super) fn variable(name: &str) -> Option<String> {
-    caller::variable(name).filter(|value| !value.is_empty())
+pub fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Reads a text file, or stdin for the path `-`.
-pub(super) fn read_text(path: &Path) -> Result<String, Error> {
+pub fn read_text(path: &Path) -> Result<String, BuildError> {
     let is_stdin = path == Path::new("-");
     let read = || {
-        let file: Box<dyn Read + Send> = if is_stdin { Box::new(std::io::stdin()) } else { caller::open(path)? };
+        let file: Box<dyn Read + Send> =
+            if is_stdin { Box::new(std::io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
         let mut text = String::new();
         match file.take(TEXT_BYTES_MAX + 1).read_to_string(&mut text)? as u64 > TEXT_BYTES_MAX {
             true => Err(std::io::Error::other("it is larger than 16 MiB")),
@@ -79,22 +70,16 @@ pub(super) fn read_text(path: &Path) -> Result<String, Error> {
         }
     };
     let name = if is_stdin { Path::new("stdin") } else { path };
-    read().map_err(|error| Error::from(error).context(format!("failed to read {}", name.display())))
-}
-
-/// Writes a text file.
-pub(super) fn write_text(path: &Path, text: &str) -> Result<(), Error> {
-    std::fs::write(path, text)
-        .map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
+    read().map_err(BuildError::failed(format!("read {}", name.display())))
 }
 
 /// Returns docker's configuration directory.
-pub(super) fn docker_directory() -> Option<PathBuf> {
+pub fn docker_directory() -> Option<PathBuf> {
     variable("DOCKER_CONFIG").map(PathBuf::from).or_else(|| Some(Path::new(&variable("HOME")?).join(".docker")))
 }
 
 /// Returns the content of docker's `config.json`, or null if there is no valid one.
-pub(super) fn docker_config() -> Value {
+fn docker_config() -> Value {
     let bytes = docker_directory().and_then(|directory| std::fs::read(directory.join("config.json")).ok());
     bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }

@@ -1,42 +1,39 @@
 //! Creates the containers of a project that another engine has run, for `shoal migrate`.
 
-use super::converge::{self, Options};
-use super::files::ProjectFlags;
-use super::images::Pull;
-use super::member::{Member, of_service};
-use super::resources::Needed;
-use super::session::Session;
-use super::source::Source;
-use super::template::Template;
-use crate::commands::Global;
+use crate::converge::{self, Options, Replicas};
 use crate::error::Error;
+use crate::images::Pull;
+use crate::member::{Member, of_service};
+use crate::resources::Needed;
+use crate::session::{Host, Session};
+use crate::source::{Policy, Source};
+use crate::template::Template;
 use compose::graph::Graph;
 use compose::labels;
 use compose::plan::{Recreate, is_draft_name};
 use engine::container::record::{Record, Status};
 use std::collections::BTreeMap;
 
-pub(crate) use super::converge::Replicas;
-
 /// A loaded project, with the services that had containers in the other engine.
 #[derive(Debug)]
-pub(crate) struct Adoption<'a> {
-    session: Session<'a>,
+pub(super) struct Adoption {
+    session: Session,
     /// The services that had containers, and their dependencies.
     graph: Graph,
     replicas: Replicas,
 }
 
-impl<'a> Adoption<'a> {
+impl Adoption {
     /// Reads the compose files as if the command ran in the project directory. The profiles of the
     /// services in `replicas` are enabled, and services that the files lack are left out.
-    pub(crate) fn load(global: &'a Global, flags: &ProjectFlags, mut replicas: Replicas) -> Result<Self, Error> {
-        let mut options = flags.options(&replicas.keys().cloned().collect::<Vec<_>>())?;
-        if let Some(folder) = &flags.project_directory {
-            options.current_dir.clone_from(folder);
-            options.environment.insert("PWD".to_owned(), folder.to_string_lossy().into_owned());
-        }
-        let session = Session::of_files(global, Source::of_options(&options)?)?;
+    pub(super) fn load(host: &Host, files: &compose::Options, mut replicas: Replicas) -> Result<Self, Error> {
+        let mut options = compose::Options {
+            environment: host.frontend.variables(),
+            services: replicas.keys().cloned().collect(),
+            ..files.clone()
+        };
+        options.environment.insert("PWD".to_owned(), files.current_dir.to_string_lossy().into_owned());
+        let session = Session::of_files(Source::load(&options, host.frontend.clone())?, host.clone());
         replicas.retain(|service, _| session.graph.contains(service));
         if replicas.is_empty() {
             return Err(Error::new("its compose files have none of the services of its containers"));
@@ -48,22 +45,22 @@ impl<'a> Adoption<'a> {
     }
 
     /// Returns the services that get containers.
-    pub(crate) fn services(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn services(&self) -> impl Iterator<Item = &str> {
         self.graph.services()
     }
 
     /// Returns the image names of the services that get containers.
-    pub(crate) fn images(&self) -> Vec<String> {
+    pub(super) fn images(&self) -> Vec<String> {
         self.services().filter_map(|service| Some(self.session.source.as_ref()?.image(service).ok()?.name)).collect()
     }
 
     /// Returns the names of all volumes that the compose files declare.
-    pub(crate) fn volumes(&self) -> impl Iterator<Item = String> {
+    pub(super) fn volumes(&self) -> impl Iterator<Item = String> {
         self.session.source.iter().flat_map(|source| source.volumes(None)).map(|(_, volume)| volume.name.clone())
     }
 
     /// Fails if the containers cannot be created even when their images and volumes exist.
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    pub(super) fn check(&self) -> Result<(), Error> {
         self.session.files()?.check(&self.graph)?;
         Needed::of(&self.session, &self.graph)?.check_external_networks(&self.session)?;
         Template::check_all(&self.session, &self.graph)
@@ -71,7 +68,7 @@ impl<'a> Adoption<'a> {
 
     /// Returns true if this host has all containers of the project, or has started one of them.
     /// Fails if it has a project with the same name from another directory.
-    pub(crate) fn is_complete(&self) -> Result<bool, Error> {
+    pub(super) fn is_complete(&self) -> Result<bool, Error> {
         let members = self.session.members()?;
         let folder = self.session.files()?.project.folder.to_string_lossy();
         let mut folders = members.iter().map(|member| member.label(labels::WORKING_DIR));
@@ -87,18 +84,16 @@ impl<'a> Adoption<'a> {
 
     /// Creates the missing networks, volumes and containers, and starts nothing. Returns the
     /// containers of each service, sorted by replica number.
-    pub(crate) fn create(&self) -> Result<BTreeMap<String, Vec<Record>>, Error> {
+    pub(super) fn create(&self) -> Result<BTreeMap<String, Vec<Record>>, Error> {
         let options = Options {
             recreate: Recreate::Never,
             recreate_dependencies: Recreate::Never,
             inherited: Some(&self.replicas),
-            pull: Pull::missing(),
-            ..Options::standard()
+            pull: Pull { policy: Some(Policy::Missing), ..Pull::default() },
+            ..Options::default()
         };
         let mut records = BTreeMap::<String, Vec<Record>>::new();
-        for Member { container, service, .. } in
-            converge::run(&self.session, &self.graph, &self.graph, &options)?.members
-        {
+        for Member { container, service, .. } in converge::run(&self.session, &self.graph, &options)? {
             records.entry(service).or_default().push(*container.record);
         }
         Ok(records)

@@ -6,12 +6,12 @@
 use crate::error::Error;
 use compose::labels;
 use container::MountKind;
-use docker::mesh::client::{Client, ClientError, encode};
 use oci::{Digest, Reference};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
 use std::io::{BufReader, Read};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -30,18 +30,17 @@ pub(super) type Pairs = BTreeMap<String, String>;
 
 /// A client of one Docker daemon.
 #[derive(Debug)]
-pub(super) struct Docker {
+pub struct Docker {
     socket: PathBuf,
 }
 
 impl Docker {
     /// Creates a client for an address of the form `unix://PATH`.
-    pub(super) fn new(address: &str) -> Result<Self, Error> {
+    pub fn new(address: &str) -> Result<Self, Error> {
         let wrong = || {
             Error::new(format!("{address:?} is not unix:///PATH"))
                 .hint("write a socket's path with its prefix, as in unix:///var/run/docker.sock")
                 .hint("for a remote Docker, run the command on its host, because volumes are read from its disk")
-                .code(2)
         };
         Ok(Self { socket: address.strip_prefix("unix://").ok_or_else(wrong)?.into() })
     }
@@ -53,9 +52,9 @@ impl Docker {
 
     /// Returns a container's environment, as `NAME=VALUE` entries.
     pub(super) fn environment(&self, container: &Container) -> Result<Vec<String>, Error> {
-        let mut document: serde_json::Value = self.get(&format!("/containers/{}/json", encode(&container.id)))?;
+        let mut document: serde_json::Value = self.get(&format!("/containers/{}/json", container.id))?;
         let entries = document.pointer_mut("/Config/Env").map(serde_json::Value::take).unwrap_or_default();
-        Ok(or_default(entries)?)
+        Ok(oci::null_is_default(entries)?)
     }
 
     /// Returns one archive with these images. It contains each layer once, and no image names.
@@ -71,15 +70,15 @@ impl Docker {
     }
 
     fn request(&self, path: &str, timeout: Duration) -> Result<impl Read + Send + use<>, Error> {
-        let client = Client::new(self.socket.clone()).with_timeout(timeout);
-        let (status, body) = client.download(path).map_err(|error| match error {
-            ClientError::Connect { socket, source } => {
-                Error::new(format!("failed to connect to Docker at {}: {source}", socket.display()))
-                    .hint("start Docker, or name its socket with --from")
-            }
-            ClientError::Io(source) => Error::from(source).context("failed to read Docker's response"),
-            _ => Error::new(format!("the server at {} does not speak HTTP", self.socket.display())),
+        let socket = UnixStream::connect(&self.socket).map_err(|source| {
+            Error::new(format!("failed to connect to Docker at {}: {source}", self.socket.display()))
+                .hint("start Docker, or name its socket with --from")
         })?;
+        let request = serve::Request::get(path).header("host", "docker").body(Vec::new()).map_err(Error::other)?;
+        let response = serve::blocking::send(socket, request, Some(timeout))
+            .map_err(|error| Error::from(error).context("failed to read Docker's response"))?;
+        let status = response.status().as_u16();
+        let body = response.into_body();
         if status == 200 {
             return Ok(body);
         }
@@ -91,7 +90,7 @@ impl Docker {
 
 /// The objects of a Docker installation.
 #[derive(Debug, Default)]
-pub(super) struct Inventory {
+pub struct Inventory {
     pub(super) info: Info,
     pub(super) images: Vec<Image>,
     pub(super) volumes: Vec<Volume>,
@@ -102,7 +101,8 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    pub(super) fn read(docker: &Docker) -> Result<Self, Error> {
+    /// Lists the objects of a daemon. Fails if the daemon is shoal.
+    pub fn read(docker: &Docker) -> Result<Self, Error> {
         let version: serde_json::Value = docker.get("/version")?;
         if version["Platform"]["Name"].as_str().is_some_and(|name| name.starts_with("shoal ")) {
             return Err(Error::new("the socket to migrate from is served by shoal, not by Docker")
@@ -146,7 +146,7 @@ impl Inventory {
 pub(super) struct Info {
     /// The host name of the daemon's machine.
     pub(super) name: String,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "oci::null_is_default")]
     security_options: Vec<String>,
     swarm: Swarm,
 }
@@ -171,9 +171,9 @@ pub(super) struct Image {
     /// The digest of the image's config or, with Docker's containerd store, of its manifest or
     /// index.
     pub(super) id: Digest,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "oci::null_is_default")]
     repo_tags: Vec<String>,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "oci::null_is_default")]
     labels: Pairs,
     #[serde(default)]
     pub(super) size: i64,
@@ -190,7 +190,7 @@ impl Image {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct VolumeList {
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "oci::null_is_default")]
     volumes: Vec<Volume>,
 }
 
@@ -202,9 +202,9 @@ pub(super) struct Volume {
     pub(super) driver: String,
     /// The directory on Docker's host that holds the content.
     pub(super) mountpoint: PathBuf,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "oci::null_is_default")]
     pub(super) labels: Pairs,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "oci::null_is_default")]
     pub(super) options: Pairs,
 }
 
@@ -222,16 +222,16 @@ impl Volume {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Container {
     id: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "oci::null_is_default")]
     names: Vec<String>,
     #[serde(rename = "ImageID")]
     pub(super) image_id: Digest,
     /// The time of creation, in seconds since 1970.
     pub(super) created: i64,
     state: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "oci::null_is_default")]
     labels: Pairs,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "oci::null_is_default")]
     pub(super) mounts: Vec<Mount>,
 }
 
@@ -291,7 +291,7 @@ impl Mount {
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Network {
     pub(super) name: String,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "oci::null_is_default")]
     pub(super) labels: Pairs,
 }
 
@@ -307,11 +307,6 @@ pub(super) struct Service {
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct ServiceSpec {
     pub(super) name: String,
-}
-
-/// Reads `null` as an empty value, because Docker writes `null` for empty lists and maps.
-fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 #[cfg(test)]

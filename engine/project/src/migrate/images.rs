@@ -5,8 +5,8 @@
 
 use super::docker::{Docker, Image, Inventory};
 use super::plan::Row;
-use crate::commands::image::registry_args::policy;
 use crate::error::Error;
+use crate::frontend::Frontend;
 use engine::host::images::Images;
 use image::store::ImageRecord;
 use image::{Store, archive};
@@ -76,15 +76,18 @@ fn tag_taken(tag: &Reference, ours: &ImageRecord, theirs: &Image) -> Error {
 
 /// Copies and tags the images. An image of which one tag is taken is still copied, and gets its
 /// other tags.
-pub(super) fn copy(docker: &Docker, ours: &Images, plans: &mut [Plan<'_>]) {
+pub(super) fn copy(frontend: &dyn Frontend, docker: &Docker, ours: &Images, plans: &mut [Plan<'_>]) {
     let mut missing: Vec<&mut Plan<'_>> = plans.iter_mut().filter(|plan| !plan.is_stored).collect();
     for batch in missing.chunks_mut(IMAGES_PER_REQUEST) {
         load(docker, ours, batch);
     }
     let stored = ours.store.images();
     for plan in plans.iter_mut().filter(|plan| !plan.is_stored || !plan.new_tags.is_empty()) {
-        let tagged = stored.as_ref().map_err(Error::from).and_then(|stored| add_tags(ours, stored, plan));
-        plan.row.record(if plan.is_stored { "Tagged" } else { "Copied" }, tagged);
+        let tagged = stored
+            .as_ref()
+            .map_err(|error| Error::new(text::error::chain(error)))
+            .and_then(|stored| add_tags(ours, stored, plan));
+        plan.row.record(frontend, if plan.is_stored { "Tagged" } else { "Copied" }, tagged);
     }
 }
 
@@ -92,8 +95,9 @@ pub(super) fn copy(docker: &Docker, ours: &Images, plans: &mut [Plan<'_>]) {
 /// damaged image does not keep the others from being copied.
 fn load(docker: &Docker, ours: &Images, batch: &mut [&mut Plan<'_>]) {
     let ids: Vec<Digest> = batch.iter().map(|plan| plan.image.id).collect();
-    let loaded = policy(None).and_then(|policy| {
-        Ok(archive::load_with_policy(&ours.store, docker.save(&ids)?, None, policy.as_ref(), Path::new("-"))?)
+    let loaded = image::policy::Policy::of_host(image::remote::environment).map_err(Error::other).and_then(|policy| {
+        archive::load_with_policy(&ours.store, docker.save(&ids)?, None, policy.as_ref(), Path::new("-"))
+            .map_err(Error::other)
     });
     match (loaded, batch) {
         (Ok(loaded), _) => loaded.iter().for_each(|image| drop(ours.loaded(image))),
@@ -110,7 +114,7 @@ fn add_tags(ours: &Images, stored: &[ImageRecord], plan: &Plan<'_>) -> Result<()
         if let Some(other) = ours.store.image(tag)?.filter(|other| !is_same(other, plan.image)) {
             return Err(tag_taken(tag, &other, plan.image));
         }
-        ours.tag(&record.target.digest.to_string(), tag)?;
+        ours.tag(&record.target.digest.to_string(), tag).map_err(Error::other)?;
     }
     Ok(())
 }

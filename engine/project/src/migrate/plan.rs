@@ -1,17 +1,17 @@
 //! The part of a plan that images, volumes and projects have in common.
 
 use crate::error::Error;
-use text::quantity::show_size;
+use crate::frontend::{Event, Frontend};
 
-/// One object of the migration, as a row of the printed plan.
+/// One object of the migration, as a row of the plan.
 #[derive(Debug)]
-pub(super) struct Row {
-    kind: &'static str,
-    pub(super) name: String,
+pub struct Row {
+    pub kind: &'static str,
+    pub name: String,
     /// The size of the object's data in Docker, if it has data to copy.
-    pub(super) bytes: Option<u64>,
+    pub bytes: Option<u64>,
     /// A description of the planned action, or the reason why the object cannot be migrated.
-    action: Result<String, Error>,
+    pub action: Result<String, Error>,
 }
 
 impl Row {
@@ -34,10 +34,10 @@ impl Row {
         }
     }
 
-    /// Records the result of the planned action. On success, prints `done`, such as `Copied`.
-    pub(super) fn record(&mut self, done: &str, result: Result<(), Error>) {
+    /// Records the result of the planned action. On success, reports `status`, such as `Copied`.
+    pub(super) fn record(&mut self, frontend: &dyn Frontend, status: &str, result: Result<(), Error>) {
         match result {
-            Ok(()) => println!("{done} {} {}", self.kind, self.name),
+            Ok(()) => frontend.event(Event::Migrated { kind: self.kind, name: &self.name, status }),
             Err(error) => self.fail(error),
         }
     }
@@ -49,12 +49,5 @@ impl Row {
     /// Returns the kind and name of the object if it has failed.
     pub(super) fn failed_object(&self) -> Option<String> {
         self.error().map(|_| format!("{} {}", self.kind, self.name))
-    }
-
-    /// Returns the values of the columns KIND, NAME, SIZE and ACTION.
-    pub(super) fn cells(&self) -> Vec<String> {
-        let action = self.action.as_deref().unwrap_or("fail: see the error below");
-        let size = self.bytes.map_or_else(|| "-".to_owned(), show_size);
-        vec![self.kind.to_owned(), self.name.clone(), size, action.to_owned()]
     }
 }

@@ -1,13 +1,13 @@
 //! Creates Docker's compose projects in shoal, from the files that their container labels name.
 
+use super::adopt::Adoption;
 use super::docker::{Container, Docker, Inventory, Volume};
 use super::plan::Row;
 use super::{images, volumes};
-use crate::commands::Global;
-use crate::commands::compose::adopt::{Adoption, Replicas};
-use crate::commands::compose::files::ProjectFlags;
-use crate::commands::container::warn;
+use crate::converge::Replicas;
 use crate::error::Error;
+use crate::frontend::Frontend;
+use crate::session::Host;
 use compose::labels;
 use container::{Mount, MountKind};
 use engine::container::record::Record;
@@ -25,18 +25,18 @@ pub(super) struct Plan<'a> {
     pub(super) volumes: BTreeSet<String>,
     /// Docker's containers of each service, sorted by replica number.
     services: BTreeMap<&'a str, Vec<&'a Container>>,
-    flags: ProjectFlags,
+    options: compose::Options,
     /// The loaded project, or `None` if it could not be loaded.
-    adoption: Option<Adoption<'a>>,
+    adoption: Option<Adoption>,
 }
 
 /// Plans the migration of the projects with the names in `selected`.
-pub(super) fn plan<'a>(global: &'a Global, inventory: &'a Inventory, selected: &BTreeSet<String>) -> Vec<Plan<'a>> {
-    selected.iter().map(|name| Plan::new(global, inventory, name)).collect()
+pub(super) fn plan<'a>(host: &Host, inventory: &'a Inventory, selected: &BTreeSet<String>) -> Vec<Plan<'a>> {
+    selected.iter().map(|name| Plan::new(host, inventory, name)).collect()
 }
 
 impl<'a> Plan<'a> {
-    fn new(global: &'a Global, inventory: &'a Inventory, name: &str) -> Self {
+    fn new(host: &Host, inventory: &'a Inventory, name: &str) -> Self {
         let mut containers: Vec<&Container> =
             inventory.containers.iter().filter(|container| inventory.project_of(container) == Some(name)).collect();
         containers.sort_by_key(|container| container.label(labels::NUMBER).parse::<u32>().ok());
@@ -49,30 +49,34 @@ impl<'a> Plan<'a> {
             row: Row::new("project", name),
             images: containers.iter().map(|container| container.image_id).collect(),
             volumes: mounts.filter(|mount| !mount.name.is_empty()).map(|mount| mount.name.clone()).collect(),
-            // The containers may have been created with different flags. Use the latest ones.
-            flags: containers.iter().max_by_key(|container| container.created).map(|c| flags(c)).unwrap_or_default(),
+            // The containers may have been created with different options. Use the latest ones.
+            options: containers
+                .iter()
+                .max_by_key(|container| container.created)
+                .map(|c| options(c))
+                .unwrap_or_default(),
             services,
             adoption: None,
         };
-        if let Err(error) = plan.load(global, inventory) {
+        if let Err(error) = plan.load(host, inventory) {
             plan.row.fail(error);
         }
         plan
     }
 
     /// Loads the compose files, and adds the images and volumes that they name to the plan.
-    fn load(&mut self, global: &'a Global, inventory: &Inventory) -> Result<(), Error> {
-        check_files(&self.flags)?;
+    fn load(&mut self, host: &Host, inventory: &Inventory) -> Result<(), Error> {
+        check_files(&self.options)?;
         let of_service = |(service, containers): (&&str, &Vec<&Container>)| {
             ((*service).to_owned(), containers.iter().map(|one| anonymous_volumes(inventory, one)).collect())
         };
         let replicas: Replicas = self.services.iter().map(of_service).collect();
-        let adoption = Adoption::load(global, &self.flags, replicas)?;
+        let adoption = Adoption::load(host, &self.options, replicas)?;
         self.images.extend(adoption.images().iter().filter_map(|name| inventory.image(name)).map(|image| image.id));
         self.volumes.extend(adoption.volumes());
         adoption.check()?;
         if !adoption.is_complete()? {
-            let files: Vec<_> = self.flags.file.iter().map(|file| file.to_string_lossy()).collect();
+            let files: Vec<_> = self.options.files.iter().map(|file| file.to_string_lossy()).collect();
             self.row.describe(format!("create from {}", files.join(", ")));
         }
         self.adoption = Some(adoption);
@@ -80,13 +84,13 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the loaded project, unless its migration has failed.
-    fn adoption(&self) -> Option<&Adoption<'a>> {
+    fn adoption(&self) -> Option<&Adoption> {
         self.adoption.as_ref().filter(|_| self.row.error().is_none())
     }
 
     /// Creates the containers, and warns where they differ from Docker's. Returns false if they
     /// existed already.
-    fn create(&self, docker: &Docker, inventory: &Inventory) -> Result<bool, Error> {
+    fn create(&self, frontend: &dyn Frontend, docker: &Docker, inventory: &Inventory) -> Result<bool, Error> {
         let Some(adoption) = self.adoption() else { return Ok(false) };
         if adoption.is_complete()? {
             return Ok(false);
@@ -95,7 +99,9 @@ impl<'a> Plan<'a> {
         for (service, containers) in &self.services {
             let Some(records) = created.get(*service) else {
                 let name = &self.row.name;
-                warn(&[format!("service {service} of project {name} is not in the compose files and was not created")]);
+                frontend.warn(&format!(
+                    "service {service} of project {name} is not in the compose files and was not created"
+                ));
                 continue;
             };
             for (theirs, ours) in containers.iter().zip(records) {
@@ -104,38 +110,38 @@ impl<'a> Plan<'a> {
                     let (name, id) = (&ours.config.image, theirs.image_id.short());
                     differences.push(format!("it uses {name}, which may not be the image {id} of Docker's container"));
                 }
-                warn(&differences.iter().map(|text| format!("container {}: {text}", ours.name)).collect::<Vec<_>>());
+                differences.iter().for_each(|text| frontend.warn(&format!("container {}: {text}", ours.name)));
             }
         }
         Ok(true)
     }
 }
 
-/// Returns the flags with which docker compose created `container`. Paths are made absolute,
+/// Returns the options with which docker compose created `container`. Paths are made absolute,
 /// because docker compose 1 stores them as the user wrote them.
-fn flags(container: &Container) -> ProjectFlags {
+fn options(container: &Container) -> compose::Options {
     let folder = Path::new(container.label(labels::WORKING_DIR));
     let paths = |key| {
         let listed = container.label(key).split(',').filter(|path| !path.is_empty());
         listed.map(|path| folder.join(path)).collect()
     };
-    ProjectFlags {
-        file: paths(labels::CONFIG_FILES),
-        project_name: Some(container.label(labels::PROJECT).to_owned()),
-        project_directory: Some(folder.to_owned()),
-        env_file: paths(labels::ENVIRONMENT_FILE),
-        // No label stores the profiles. They follow from the services that have containers.
-        profile: Vec::new(),
-        all_resources: false,
+    // No label stores the profiles. They follow from the services that have containers.
+    compose::Options {
+        current_dir: folder.to_owned(),
+        files: paths(labels::CONFIG_FILES),
+        name: Some(container.label(labels::PROJECT).to_owned()),
+        project_dir: Some(folder.to_owned()),
+        env_files: paths(labels::ENVIRONMENT_FILE),
+        ..compose::Options::default()
     }
 }
 
 /// Fails unless the compose files and env files of a project exist on this host.
-fn check_files(flags: &ProjectFlags) -> Result<(), Error> {
-    let mut files = flags.file.iter().chain(&flags.env_file);
+fn check_files(options: &compose::Options) -> Result<(), Error> {
+    let mut files = options.files.iter().chain(&options.env_files);
     let reason = match files.find(|file| !file.is_absolute() || !file.is_file()) {
         Some(file) => format!("its file {} is gone", file.display()),
-        None if flags.file.is_empty() => "the labels of its containers name no compose file".to_owned(),
+        None if options.files.is_empty() => "the labels of its containers name no compose file".to_owned(),
         None => return Ok(()),
     };
     Err(Error::new(reason).hint("restore the file and migrate again, or run `shoal compose -p NAME up` with another"))
@@ -169,11 +175,11 @@ pub(super) fn check_needs(plans: &mut [Plan<'_>], images: &[images::Plan<'_>], v
 }
 
 /// Creates the networks and containers of the projects, and starts nothing.
-pub(super) fn create(docker: &Docker, inventory: &Inventory, plans: &mut [Plan<'_>]) {
+pub(super) fn create(frontend: &dyn Frontend, docker: &Docker, inventory: &Inventory, plans: &mut [Plan<'_>]) {
     for plan in plans {
-        match plan.create(docker, inventory) {
+        match plan.create(frontend, docker, inventory) {
             Ok(false) => {}
-            result => plan.row.record("Created", result.map(drop)),
+            result => plan.row.record(frontend, "Created", result.map(drop)),
         }
     }
 }
@@ -203,18 +209,18 @@ fn differences(theirs: &Container, environment: &[String], ours: &Record) -> Vec
 }
 
 /// Returns the shell commands that stop each migrated project in Docker and start it in shoal.
-pub(super) fn switch_commands(global: &Global, docker: &str, plans: &[Plan<'_>]) -> Vec<String> {
+pub(super) fn switch_commands(root: Option<&Path>, docker: &str, plans: &[Plan<'_>]) -> Vec<String> {
     let flag = |name: &str, path: &PathBuf| format!(" {name} {}", quoted(&path.to_string_lossy()));
-    let root = global.root.iter().filter_map(|root| std::path::absolute(root).ok());
+    let root = root.iter().filter_map(|root| std::path::absolute(root).ok());
     let root: String = root.map(|root| flag("--root", &root)).collect();
     let mut lines = Vec::new();
     for plan in plans {
         let Some(adoption) = plan.adoption() else { continue };
         let containers = plan.services.values().flatten().map(|container| quoted(container.name()));
         lines.push(format!("docker -H {} stop {}", quoted(docker), containers.collect::<Vec<_>>().join(" ")));
-        let folder = plan.flags.project_directory.iter().map(|folder| flag("--project-directory", folder));
-        let files = plan.flags.file.iter().map(|file| flag("-f", file));
-        let env_files = plan.flags.env_file.iter().map(|file| flag("--env-file", file));
+        let folder = plan.options.project_dir.iter().map(|folder| flag("--project-directory", folder));
+        let files = plan.options.files.iter().map(|file| flag("-f", file));
+        let env_files = plan.options.env_files.iter().map(|file| flag("--env-file", file));
         let flags: String = folder.chain(files).chain(env_files).collect();
         let services = adoption.services().map(quoted).collect::<Vec<_>>().join(" ");
         lines.push(format!("shoal{root} compose -p {}{flags} start {services}", quoted(&plan.row.name)));
@@ -239,10 +245,10 @@ mod tests {
     #[test]
     fn relative_paths_in_labels_start_at_the_working_directory() {
         let labels = json!({labels::WORKING_DIR: "/srv/app", labels::CONFIG_FILES: "a.yaml,/etc/b.yaml"});
-        let found = flags(&container("web", &labels, &Value::Null));
-        assert_eq!(found.file, [Path::new("/srv/app/a.yaml"), Path::new("/etc/b.yaml")]);
-        assert!(found.env_file.is_empty());
-        assert!(check_files(&flags(&container("web", &Value::Null, &Value::Null))).is_err());
+        let found = options(&container("web", &labels, &Value::Null));
+        assert_eq!(found.files, [Path::new("/srv/app/a.yaml"), Path::new("/etc/b.yaml")]);
+        assert!(found.env_files.is_empty());
+        assert!(check_files(&options(&container("web", &Value::Null, &Value::Null))).is_err());
     }
 
     #[test]

@@ -9,31 +9,22 @@ use std::collections::BTreeSet;
 /// The networks that Docker creates by itself.
 const BUILT_IN_NETWORKS: [&str; 5] = ["bridge", "host", "none", "ingress", "docker_gwbridge"];
 
-/// The flags that select objects.
-#[derive(Debug, Default, clap::Args)]
-pub(super) struct Flags {
-    /// Migrate all objects of these kinds, separated by commas [default: every kind, unless objects
-    /// are selected by name]
-    #[arg(long, value_name = "KINDS", value_enum, value_delimiter = ',')]
-    only: Vec<Kind>,
-    /// Migrate the image with this tag or id, with all its tags (can be repeated)
-    #[arg(long, value_name = "NAME")]
-    image: Vec<String>,
-    /// Migrate this volume (can be repeated)
-    #[arg(long, value_name = "NAME")]
-    volume: Vec<String>,
-    /// Migrate this compose project with its images and volumes (can be repeated)
-    #[arg(long, value_name = "NAME")]
-    project: Vec<String>,
+/// The objects that the user wants to migrate. An empty filter selects everything.
+#[derive(Debug, Default)]
+pub struct Filter {
+    /// The kinds of which all objects are selected.
+    pub only: Vec<Kind>,
+    /// Tags or ids of images.
+    pub image: Vec<String>,
+    pub volume: Vec<String>,
+    pub project: Vec<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Kind {
-    /// Images that have a tag
+/// A kind of object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
     Images,
-    /// Named volumes
     Volumes,
-    /// Compose projects, with their images and volumes
     Projects,
 }
 
@@ -43,14 +34,14 @@ pub(super) struct Selection {
     pub(super) images: BTreeSet<Digest>,
     pub(super) volumes: BTreeSet<String>,
     pub(super) projects: BTreeSet<String>,
-    /// True if no flag limits the migration.
+    /// True if no filter limits the migration.
     is_everything: bool,
 }
 
 impl Selection {
-    /// Applies the flags to Docker's objects. Fails if a flag names an object that Docker lacks.
-    pub(super) fn new(flags: &Flags, inventory: &Inventory) -> Result<Self, Error> {
-        let Flags { only, image, volume, project } = flags;
+    /// Applies the filter to Docker's objects. Fails if it names an object that Docker lacks.
+    pub(super) fn new(filter: &Filter, inventory: &Inventory) -> Result<Self, Error> {
+        let Filter { only, image, volume, project } = filter;
         let is_everything = only.is_empty() && image.is_empty() && volume.is_empty() && project.is_empty();
         let all = |kind| is_everything || only.contains(&kind);
         let missing = |kind: &str, name: &str| Error::new(format!("Docker has no {kind} {name}"));
@@ -140,23 +131,25 @@ mod tests {
         }
     }
 
-    fn counts(flags: &Flags) -> Result<[usize; 3], Error> {
-        Selection::new(flags, &inventory()).map(|found| [found.images.len(), found.volumes.len(), found.projects.len()])
+    fn counts(filter: &Filter) -> Option<[usize; 3]> {
+        Selection::new(filter, &inventory())
+            .ok()
+            .map(|found| [found.images.len(), found.volumes.len(), found.projects.len()])
     }
 
     #[test]
     fn kinds_and_names_select_objects() {
-        assert_eq!(counts(&Flags::default()), Ok([1, 1, 1]));
-        assert_eq!(counts(&Flags { only: vec![Kind::Volumes], ..Flags::default() }), Ok([0, 1, 0]));
+        assert_eq!(counts(&Filter::default()), Some([1, 1, 1]));
+        assert_eq!(counts(&Filter { only: vec![Kind::Volumes], ..Filter::default() }), Some([0, 1, 0]));
         let image = vec!["docker.io/library/web:1".to_owned(), Digest::sha256(b"old").short()];
-        assert_eq!(counts(&Flags { image, volume: vec!["a".repeat(64)], ..Flags::default() }), Ok([2, 1, 0]));
-        assert!(counts(&Flags { project: vec!["other".to_owned()], ..Flags::default() }).is_err());
+        assert_eq!(counts(&Filter { image, volume: vec!["a".repeat(64)], ..Filter::default() }), Some([2, 1, 0]));
+        assert!(counts(&Filter { project: vec!["other".to_owned()], ..Filter::default() }).is_none());
     }
 
     #[test]
     fn every_object_that_is_not_selected_is_listed() {
         let inventory = inventory();
-        let lines = Selection::new(&Flags::default(), &inventory).unwrap().left_out(&inventory);
+        let lines = Selection::new(&Filter::default(), &inventory).unwrap().left_out(&inventory);
         let starts = ["container alone:", "Swarm service proxy:", "network shared:", "anonymous volume a", "image "];
         assert_eq!(lines.len(), starts.len(), "{lines:#?}");
         assert!(lines.iter().zip(starts).all(|(line, start)| line.starts_with(start)), "{lines:#?}");

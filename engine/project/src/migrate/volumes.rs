@@ -5,8 +5,8 @@
 
 use super::docker::{Container, Docker, Info, Inventory, Pairs, Volume};
 use super::plan::Row;
-use crate::commands::container::warn;
 use crate::error::Error;
+use crate::frontend::Frontend;
 use engine::{Engine, volume};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -42,6 +42,7 @@ enum Action {
 pub(super) struct Copier<'a> {
     pub(super) docker: &'a Docker,
     pub(super) engine: &'a Engine,
+    pub(super) frontend: &'a dyn Frontend,
     /// If true, volumes are copied even while containers can write to them.
     pub(super) allow_running: bool,
 }
@@ -137,7 +138,7 @@ impl Copier<'_> {
                 Action::Recreate => ("Created", self.recreate(volume)),
                 Action::Copy => ("Copied", self.copy_content(volume)),
             };
-            row.record(done, result);
+            row.record(self.frontend, done, result);
         }
         Ok(())
     }
@@ -153,7 +154,8 @@ impl Copier<'_> {
         self.check_writers(&containers, volume)?;
         let writers = writers(&containers, volume);
         if !writers.is_empty() {
-            warn(&[format!("the copy of volume {} can be inconsistent: {writers} can write to it", volume.name)]);
+            self.frontend
+                .warn(&format!("the copy of volume {} can be inconsistent: {writers} can write to it", volume.name));
         }
         let begun = kernel::time::now();
         let (reader, writer) = io::pipe()?;
@@ -183,8 +185,7 @@ impl Copier<'_> {
 /// Fails unless this process sees the files of Docker's volumes with the owners that containers
 /// see.
 fn check_readable(docker: &Info) -> Result<(), Error> {
-    let host = fs::read_to_string("/proc/sys/kernel/hostname")?;
-    let reason = if docker.name != host.trim_end() {
+    let reason = if docker.name != kernel::machine::hostname() {
         format!("Docker runs on another host or in a virtual machine ({})", docker.name)
     } else if docker.uses("userns") {
         "Docker shifts the owners of its files (userns-remap)".to_owned()

@@ -15,6 +15,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// A batch ends after this time even if files go on changing. This also bounds its size.
 const BATCH_MAX: Duration = Duration::from_secs(2);
 
+#[derive(Debug)]
 pub(super) struct Notifier {
     inotify: Inotify,
     directories: HashMap<WatchDescriptor, PathBuf>,

@@ -1,7 +1,7 @@
 //! The rules of `develop.watch`, and the paths that each of them covers.
 
-use crate::commands::container::warn;
 use crate::error::Error;
+use crate::frontend::Frontend;
 use builder::ignore::Ignore;
 use compose::Service;
 use compose::model::{Hook, MountType, WatchAction, WatchRule};
@@ -39,12 +39,12 @@ pub(super) struct Rule {
 
 impl Rule {
     /// Returns the rules of a service.
-    pub(super) fn all(name: &str, service: &Service) -> Result<Vec<Self>, Error> {
+    pub(super) fn all(name: &str, service: &Service, frontend: &dyn Frontend) -> Result<Vec<Self>, Error> {
         let mut rules = Vec::new();
         for written in service.develop.iter().flat_map(|develop| &develop.watch) {
             let rule = Self::new(name, service, written)?;
             if rule.syncs() && rule.is_mounted(service) {
-                warn(&[format!("service {name}: {} is a bind mount already, and is not synced", written.path)]);
+                frontend.warn(&format!("service {name}: {} is a bind mount already, and is not synced", written.path));
                 if rule.action == WatchAction::Sync {
                     continue;
                 }

@@ -1,10 +1,9 @@
 //! Copies changed files into containers, and removes deleted ones.
 
 use super::rule::Rule;
-use crate::commands::compose::member::Member;
-use crate::commands::compose::session::Session;
-use crate::commands::container::explain;
 use crate::error::Error;
+use crate::member::Member;
+use crate::session::Session;
 use engine::UnpackOptions;
 use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
@@ -18,7 +17,7 @@ const PATHS_PER_COMMAND: usize = 200;
 /// Makes the targets of `paths` in each container equal to the files on the host. A directory
 /// is written through a symlink of the container, unless it is one of the host's `former_links`.
 pub(super) fn apply(
-    session: &Session<'_>,
+    session: &Session,
     rule: &Rule,
     paths: &[&PathBuf],
     former_links: &BTreeSet<PathBuf>,
@@ -40,7 +39,11 @@ pub(super) fn apply(
         }
         (&archive).rewind()?;
         let options = UnpackOptions { replaces: true, keeps_links: true, as_user: true };
-        session.engine.copy_in_tar(member.id(), &archive, Path::new("/"), options).map_err(explain).map_err(failed)?;
+        session
+            .engine
+            .copy_in_tar(member.id(), &archive, Path::new("/"), options)
+            .map_err(Error::from)
+            .map_err(failed)?;
     }
     Ok(())
 }
@@ -86,8 +89,9 @@ fn add(archive: &mut tar::Builder<BufWriter<File>>, path: &Path, name: &Path, me
 }
 
 /// Runs `rm` in the container, as docker compose does.
-fn remove(session: &Session<'_>, member: &Member, paths: &[PathBuf]) -> Result<(), Error> {
-    let output = session.shoal()?.args(["exec", "--user=0", member.id(), "rm", "-rf", "--"]).args(paths).output()?;
+fn remove(session: &Session, member: &Member, paths: &[PathBuf]) -> Result<(), Error> {
+    let output =
+        session.frontend.shoal()?.args(["exec", "--user=0", member.id(), "rm", "-rf", "--"]).args(paths).output()?;
     if output.status.success() {
         return Ok(());
     }

@@ -1,8 +1,8 @@
 //! `shoal builder install` and `uninstall`, which manage the link that makes shoal a plugin.
 
 use crate::commands::Global;
-use crate::commands::build::environment::docker_directory;
 use crate::error::Error;
+use builder::host::environment::docker_directory;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -1,8 +1,8 @@
 //! Progress as numbered lines, in the form of BuildKit's plain output.
 
 use super::task::{Status, Style, Task, warning_line};
-use crate::commands::build::explain::{harmless, printable};
 use builder::error::Diagnostic;
+use builder::excerpt::{harmless, printable};
 use builder::progress::Outcome;
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! The state of a running task, and the interface of the styles that show it.
 
-use crate::commands::build::explain::printable;
 use builder::error::Diagnostic;
+use builder::excerpt::printable;
 use builder::progress::Outcome;
 use std::borrow::Cow;
 use std::time::{Duration, Instant};

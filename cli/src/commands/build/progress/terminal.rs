@@ -2,8 +2,8 @@
 //! has a line with the end of its output.
 
 use super::task::{Status, Style, Task, warning_line};
-use crate::commands::build::environment::variable;
 use builder::error::Diagnostic;
+use builder::host::environment::variable;
 use builder::progress::Outcome;
 use std::fmt::Write as _;
 use std::os::fd::AsFd;
