@@ -236,7 +236,18 @@ impl From<Error> for project::Error {
 
 #[cfg(test)]
 mod tests {
-    use super::plain;
+    use super::{Error, INTERRUPTED, plain};
+
+    #[test]
+    fn an_error_survives_the_way_through_a_project() {
+        let own = Error::new("cause").context("step").hint("first").code(125);
+        let mut error = project::Error::from(own.clone());
+        error.steps.push("outer".to_owned());
+        error.hints.push("second".to_owned());
+        assert_eq!(Error::from(error), own.context("outer").hint("second"));
+        let interrupted = Error::from(builder::BuildError::Cancelled).code(INTERRUPTED);
+        assert_eq!(Error::from(project::Error::from(interrupted.clone())), interrupted);
+    }
 
     #[test]
     fn os_error_numbers_are_removed() {

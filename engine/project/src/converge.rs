@@ -308,3 +308,48 @@ fn existing(member: &Member) -> Existing<'_> {
         is_incomplete: plan::is_draft_name(member.name()) || member.status() == Status::Removing,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::Fixture;
+
+    const FILE: &str = "services: {app: {image: a, depends_on: [db]}, db: {image: d}}";
+
+    fn steps(shop: &Fixture, options: &Options<'_>, existing: &[Member]) -> Result<String, Error> {
+        let images = Images::new();
+        let converger = Converger::new(&shop.session, &shop.session.graph, options, &images, existing);
+        converger.check_paused()?;
+        converger.converge()?;
+        Ok(shop.events().join(", ").replace("shop-", ""))
+    }
+
+    #[test]
+    fn surplus_replicas_go_before_missing_ones_are_created() {
+        let shop = Fixture::new(FILE);
+        let existing = [shop.replica("db", 1, Status::Running), shop.replica("db", 2, Status::Exited)];
+        assert_eq!(
+            steps(&shop, &Options::default(), &existing).unwrap(),
+            "db-2 Removing, db-2 Removed, db-1 Running, app-1 Creating, app-1 Created"
+        );
+    }
+
+    #[test]
+    fn only_changed_or_forced_services_are_recreated() {
+        let shop = Fixture::new(FILE);
+        let existing = [shop.replica("app", 1, Status::Running), shop.replica("db", 1, Status::Running)];
+        let expected = "db-1 Running, app-1 Recreate, app-1 Recreated";
+        let forced = Options { named: &["app".to_owned()], recreate: Recreate::Always, ..Options::default() };
+        assert_eq!(steps(&shop, &forced, &existing).unwrap(), expected);
+        let changed = Fixture::new(&FILE.replace("image: a", "image: a, user: nobody"));
+        assert_eq!(steps(&changed, &Options::default(), &existing).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_paused_container_is_an_error_unless_it_is_replaced() {
+        let shop = Fixture::new(FILE);
+        let existing = [shop.replica("db", 1, Status::Paused)];
+        assert!(steps(&shop, &Options::default(), &existing).is_err());
+        assert!(steps(&shop, &Options { recreate: Recreate::Always, ..Options::default() }, &existing).is_ok());
+    }
+}

@@ -378,3 +378,25 @@ impl Relay {
         self.sender.send(Message::Exited { service: self.log.member.service.clone(), code }).ok();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::Recorder;
+
+    #[test]
+    fn a_success_hides_neither_a_failed_start_nor_a_service_that_never_ran() {
+        let options = Options {
+            named: Vec::new(),
+            attached: BTreeSet::new(),
+            abort: Abort::OnExit,
+            exit_code_from: Some("test".to_owned()),
+            timeout: None,
+        };
+        let code = |started, cause, chosen| options.outcome(&Recorder::default(), started, cause, chosen).ok();
+        assert_eq!(code(Ok(()), Some(1), Some(3)), Some(3));
+        assert_eq!(code(Ok(()), Some(0), None), Some(KILLED));
+        assert_eq!(code(Err(Error::new("start")), Some(0), Some(0)), None);
+        assert_eq!(code(Err(Error::new("start")), Some(INTERRUPTED), None), Some(INTERRUPTED));
+    }
+}

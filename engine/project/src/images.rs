@@ -290,3 +290,30 @@ pub(crate) fn remove(session: &Session, names: &BTreeSet<String>) -> Result<(), 
 
 /// The exit code of `shoal rmi` for an image that containers use.
 const CONFLICT: i32 = 5;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::Fixture;
+
+    #[test]
+    fn policies_decide_between_pulls_and_builds() {
+        for (services, mode, is_stored, pulls_and_builds) in [
+            ("a: {image: i}, b: {image: i}", Builds::IfNeeded, false, Some((1, 0))),
+            ("a: {image: i}", Builds::Always, true, Some((0, 0))),
+            ("a: {image: i, pull_policy: always}", Builds::IfNeeded, true, Some((1, 0))),
+            ("a: {image: i, pull_policy: never}", Builds::IfNeeded, false, None),
+            ("a: {image: i, build: .}", Builds::IfNeeded, false, Some((1, 0))),
+            ("a: {image: i, build: .}, b: {image: i}", Builds::Always, false, Some((0, 1))),
+            ("a: {build: ., pull_policy: build}", Builds::IfNeeded, true, Some((0, 1))),
+            ("a: {build: .}", Builds::IfNeeded, false, Some((0, 1))),
+            ("a: {build: .}", Builds::IfNeeded, true, Some((0, 0))),
+            ("a: {build: .}", Builds::Never, false, None),
+        ] {
+            let shop = Fixture::new(&format!("services: {{{services}}}"));
+            let images = of_services(&shop.session, &shop.session.graph, None).unwrap();
+            let plan = plan(&images, mode, &|_| is_stored).ok();
+            assert_eq!(plan.map(|plan| (plan.pulls.len(), plan.builds.len())), pulls_and_builds, "{services} {mode:?}");
+        }
+    }
+}

@@ -35,3 +35,6 @@ pub use progress::Progress;
 pub use session::{Host, OneOffs, Session, Timeout};
 pub use source::{Hook, Policy, Source};
 pub use template::{config_hash, in_file_terms};
+
+#[cfg(test)]
+mod tests;

@@ -148,3 +148,31 @@ fn dockerignore(service: &Service) -> Result<Option<(PathBuf, Ignore)>, Error> {
     }
     Ok(None)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::Fixture;
+
+    fn rules(rule: &str) -> Result<Vec<Rule>, Error> {
+        let shop =
+            Fixture::new(&format!("services: {{a: {{image: a, volumes: ['./m:/m'], develop: {{watch: [{rule}]}}}}}}"));
+        Rule::all("a", shop.session.files()?.service("a")?, &*shop.session.frontend)
+    }
+
+    #[test]
+    fn a_rule_covers_its_path_except_ignored_files() {
+        let rule = rules("{action: sync, path: src, target: /app, ignore: [out]}").unwrap().remove(0);
+        assert!(rule.matches(Path::new("/shop/src/a/b")));
+        assert_eq!(rule.target_of(Path::new("/shop/src/a/b")), Path::new("/app/a/b"));
+        for path in ["/shop/other", "/shop/src/out/a", "/shop/src/a~", "/shop/src/.git/HEAD"] {
+            assert!(!rule.matches(Path::new(path)), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_bind_mount_is_not_synced_but_still_causes_a_restart() {
+        assert!(rules("{action: sync, path: m, target: /m}").unwrap().is_empty());
+        assert!(!rules("{action: sync+restart, path: m, target: /m}").unwrap()[0].syncs());
+    }
+}
