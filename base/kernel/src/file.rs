@@ -4,10 +4,11 @@
 //! renamed over the old file.
 
 mod json;
+mod lock;
 
 pub use json::{DOCUMENT_BYTES_MAX, FileError, load, load_unsynced, read, save, sync};
+pub use lock::{flock, is_locked, open_lock, try_lock};
 
-use nix::fcntl::{Flock, FlockArg};
 use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -191,11 +192,6 @@ pub fn folder_bytes(folder: &Path) -> u64 {
     sum
 }
 
-/// Opens or creates a file in order to lock it. Keeps its contents.
-pub fn open_lock(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
-}
-
 /// Turns "not found" into `None`.
 pub fn absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
@@ -203,11 +199,6 @@ pub fn absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-/// Locks a file with flock(2) until the result is dropped.
-pub fn flock(file: File, how: FlockArg) -> io::Result<Flock<File>> {
-    Flock::lock(file, how).map_err(|(_, errno)| errno.into())
 }
 
 /// Removes a file. Succeeds if it does not exist.

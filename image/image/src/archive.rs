@@ -12,6 +12,7 @@ pub use import::{ImportOptions, import};
 pub use load::{Loaded, load, load_layout, load_unlisted, load_with_policy};
 pub use save::{Format, save, save_labelled, save_layout};
 
+use crate::layer::tar::TarError;
 use crate::store::StoreError;
 
 /// Maximum size of a JSON document in an archive, in bytes.
@@ -36,6 +37,11 @@ pub(crate) struct DockerImage {
 
 fn refused(reason: impl Into<String>) -> StoreError {
     StoreError::Archive { reason: reason.into() }
+}
+
+fn invalid_tar(error: TarError) -> StoreError {
+    let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
+    refused(format!("{error}{cause}"))
 }
 
 #[cfg(test)]

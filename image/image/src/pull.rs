@@ -6,9 +6,10 @@
 use crate::fetch;
 use crate::policy::{Policy, PolicyError};
 use crate::progress::{Content, Event, Progress, Silent};
+use crate::remote::Limits;
 use crate::remote::client::Repository;
 use crate::remote::config::{self, Endpoint};
-use crate::remote::transport::{Identity, Limits, next_chunk, random};
+use crate::remote::transport::{Identity, next_chunk, random};
 use crate::remote::{self, Settings};
 use crate::store::{Claim, ImageRecord, Partial, Store, StoreError};
 use futures::StreamExt as _;

@@ -8,12 +8,14 @@ pub mod challenge;
 pub mod client;
 pub mod config;
 pub mod error;
+mod limits;
 mod settings;
 mod suffix;
 pub(crate) mod tls;
 pub mod transport;
 
 pub use error::{Error, Result};
+pub use limits::Limits;
 pub use settings::Settings;
 pub use tls::web_client;
 

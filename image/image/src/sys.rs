@@ -125,3 +125,22 @@ pub(crate) fn has_trusted_xattrs() -> bool {
     };
     is_host_root() && *IS_ADMIN.get_or_init(is_admin)
 }
+
+/// Lists the names and file types in a directory, without `.` and `..`.
+pub(crate) fn list(directory: &OwnedFd) -> io::Result<Vec<(Vec<u8>, FileType)>> {
+    let mut names = Vec::new();
+    for entry in rustix::fs::Dir::read_from(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_bytes();
+        if name != b"." && name != b".." {
+            let kind = match entry.file_type() {
+                FileType::Unknown => {
+                    stat_at(directory, name)?.map_or(FileType::Unknown, |stat| FileType::from_raw_mode(stat.st_mode))
+                }
+                kind => kind,
+            };
+            names.push((name.to_vec(), kind));
+        }
+    }
+    Ok(names)
+}

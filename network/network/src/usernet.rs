@@ -81,8 +81,8 @@ impl Wanted {
 /// Returns the pasta or slirp4netns settings that these `--network` values select, or `None` if
 /// they name ordinary networks.
 ///
-/// `is_rootless` is true when shoal runs rootless. In that case, pasta or slirp4netns is used when no
-/// network is given.
+/// `is_rootless` is true when shoal runs rootless. In that case, pasta or slirp4netns is used when
+/// no network is given.
 pub fn wanted(networks: &[NetworkRef], is_rootless: bool) -> Result<Option<Wanted>, UsernetError> {
     let invalid =
         |text: &str, reason: &str| Err(UsernetError::Invalid { text: text.to_owned(), reason: reason.to_owned() });

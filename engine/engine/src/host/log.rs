@@ -6,6 +6,7 @@ mod journald;
 mod json_file;
 mod k8s_file;
 mod query;
+mod reader;
 mod rotate;
 mod syslog;
 mod tailing;

@@ -72,8 +72,8 @@ pub(super) fn plain_digest(store: &Store, digest: &Digest) -> Result<(Digest, Co
     let (stream, compression) = compression::plain(file).map_err(StoreError::io("read", &path))?;
     let mut hashed = Hashed { stream, hasher: Hasher::new(Algorithm::Sha256) };
     let mut reader = Reader::new(&mut hashed);
-    while reader.next_entry().map_err(super::load::tar)?.is_some() {}
-    reader.drain().map_err(super::load::tar)?;
+    while reader.next_entry().map_err(super::invalid_tar)?.is_some() {}
+    reader.drain().map_err(super::invalid_tar)?;
     Ok((hashed.hasher.finish(), compression))
 }
 

@@ -4,9 +4,9 @@
 //! are read afterwards. An image is tagged only after its blobs are verified. The next garbage
 //! collection removes blobs that belong to no image.
 
-use crate::archive::{DOCKER_MANIFEST, DOCUMENT_BYTES_MAX, DockerImage, refused};
+use crate::archive::{DOCKER_MANIFEST, DOCUMENT_BYTES_MAX, DockerImage, invalid_tar, refused};
 use crate::layer::compression::{self, Compression};
-use crate::layer::tar::{Kind, Reader, TarError};
+use crate::layer::tar::{Kind, Reader};
 use crate::policy::{Local, Policy};
 use crate::store::names::ANNOTATION_CONTAINERD_NAME;
 use crate::store::{Layout, Store, StoreError};
@@ -66,7 +66,7 @@ pub fn load_with_policy(
     let (stream, _) = compression::plain(stream).map_err(|error| refused(error.to_string()))?;
     let mut reader = Reader::new(stream);
     let (mut files, mut count) = (Files::default(), 0);
-    while let Some(entry) = reader.next_entry().map_err(tar)? {
+    while let Some(entry) = reader.next_entry().map_err(invalid_tar)? {
         let path = String::from_utf8_lossy(&entry.path).into_owned();
         count += usize::from(entry.kind != Kind::Directory);
         if count > FILES_MAX {
@@ -172,7 +172,7 @@ fn take_file<R: Read>(
     let mut ingest = store.ingest(expected, Some(size))?;
     let mut buffer = vec![0; 256 * 1024];
     loop {
-        match reader.read_data(&mut buffer).map_err(tar)? {
+        match reader.read_data(&mut buffer).map_err(invalid_tar)? {
             0 => return ingest.commit(),
             read => ingest.write_all(&buffer[..read]).map_err(StoreError::io("write a blob below", store.path()))?,
         }
@@ -439,9 +439,4 @@ fn sniff(store: &Store, digest: &Digest) -> Result<Compression, StoreError> {
 /// Resolves the target `link` of the symlink at `path`. The result never leaves the archive root.
 fn join(path: &str, link: &str) -> String {
     text::path::absolute(&format!("{path}/.."), link).split_off(1)
-}
-
-pub(super) fn tar(error: TarError) -> StoreError {
-    let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
-    refused(format!("{error}{cause}"))
 }

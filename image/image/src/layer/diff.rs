@@ -10,7 +10,6 @@
 //! The store generates the blobs of built layers with this code, so the same directory must give
 //! the same bytes in every later release. Link counts, inode numbers and ctimes have no effect.
 
-use super::extract::list;
 use super::tar::{Entry, Kind};
 use super::write::Writer;
 use crate::sys;
@@ -102,7 +101,7 @@ impl<'a> Walk<'a> {
         if depth > DEPTH_MAX {
             return Err(io::Error::other(format!("directories nest deeper than {DEPTH_MAX}")));
         }
-        let mut names: Vec<Vec<u8>> = list(folder)?.into_iter().map(|(name, _)| name).collect();
+        let mut names: Vec<Vec<u8>> = sys::list(folder)?.into_iter().map(|(name, _)| name).collect();
         names.sort();
         for name in names {
             let name = OsStr::from_bytes(&name);

@@ -427,7 +427,7 @@ impl Extractor {
         {
             self.cleared += 1;
         }
-        for (name, kind) in list(directory)? {
+        for (name, kind) in sys::list(directory)? {
             if !self.made.contains(&(inode, name.clone())) {
                 remove_at(directory, &name)?;
             } else if kind == FileType::Directory {
@@ -555,24 +555,6 @@ impl Extractor {
         }
         Ok(())
     }
-}
-
-/// Lists the names and file types in a directory, without `.` and `..`.
-pub(crate) fn list(directory: &OwnedFd) -> io::Result<Vec<(Vec<u8>, FileType)>> {
-    let mut names = Vec::new();
-    for entry in rustix::fs::Dir::read_from(directory)? {
-        let entry = entry?;
-        let name = entry.file_name().to_bytes();
-        if name != b"." && name != b".." {
-            let kind = match entry.file_type() {
-                FileType::Unknown => sys::stat_at(directory, name)?
-                    .map_or(FileType::Unknown, |stat| FileType::from_raw_mode(stat.st_mode)),
-                kind => kind,
-            };
-            names.push((name.to_vec(), kind));
-        }
-    }
-    Ok(names)
 }
 
 pub(crate) fn open_directory(parent: &OwnedFd, name: &[u8]) -> Result<OwnedFd, Errno> {

@@ -311,7 +311,7 @@ impl Repository {
             let is_index = header(&response, &CONTENT_TYPE).is_some_and(|kind| kind.starts_with(media::OCI_INDEX));
             if response.status() != StatusCode::OK || !is_index {
                 // A failure of the referrers API does not mean that the registry lacks it.
-                if page > 0 || transport::is_busy(response.status()) {
+                if page > 0 || super::error::is_busy(response.status()) {
                     return Err(transport::refused(&Method::GET, response).await);
                 }
                 return self.referrers_by_tag(target, &subject).await;

@@ -143,7 +143,7 @@ impl Error {
             | Self::Silent { .. }
             | Self::SlowResponse { .. }
             | Self::TooSlow { .. } => true,
-            Self::Status { status, .. } => super::transport::is_busy(*status),
+            Self::Status { status, .. } => is_busy(*status),
             _ => false,
         }
     }
@@ -263,4 +263,9 @@ fn detail(code: &str, message: &str) -> String {
         ("", message) => format!(" ({message})"),
         (code, message) => format!(" ({code}: {message})"),
     }
+}
+
+/// Returns `true` if `status` indicates a temporary failure that is worth retrying.
+pub(crate) fn is_busy(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 408 | 425 | 429 | 500 | 502 | 503 | 504)
 }

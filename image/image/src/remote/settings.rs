@@ -1,8 +1,9 @@
 //! The settings from which every registry client is made.
 
+use super::Limits;
 use super::client::Repository;
 use super::config::{Config, ConfigError};
-use super::transport::{Identity, Limits, Transport};
+use super::transport::{Identity, Transport};
 use super::{Result, auth};
 use oci::Reference;
 use std::path::Path;

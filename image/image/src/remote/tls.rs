@@ -7,7 +7,7 @@ mod trust;
 
 use super::config::Tls;
 use super::error::{Error, Result};
-use super::transport::Limits;
+use super::limits::Limits;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::path::{Path, PathBuf};

@@ -13,7 +13,8 @@ pub(crate) use pace::next_chunk;
 use super::auth::Credentials;
 use super::challenge::{self, Challenge};
 use super::config::{Config, Endpoint, Tls};
-use super::error::{Error, Result};
+use super::error::{Error, Result, is_busy};
+use super::limits::Limits;
 use crate::fetch;
 use bytes::Bytes;
 use kernel::sync::locked;
@@ -42,42 +43,6 @@ const UPLOAD_RATE_MIN: u64 = 16 << 10;
 /// Maximum number of attempts when a mirror returns a temporary error such as 429 or 503. It is low
 /// because the client can fall back to the next mirror or the registry itself.
 const MIRROR_ATTEMPTS_MAX: u32 = 3;
-
-/// Timeouts, retry limits and the bandwidth limit for registry requests.
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// Connect timeout, including the TLS handshake.
-    pub connect: Duration,
-    /// Maximum time without receiving data, and the period in which a minimum must arrive.
-    pub stall: Duration,
-    /// Maximum number of attempts per request.
-    pub attempts: u32,
-    /// Connect timeout for mirrors, including the TLS handshake.
-    pub mirror_connect: Duration,
-    /// Timeout for the first response from a mirror, to detect a dead mirror quickly. Later
-    /// requests use the longer `stall` timeout, because a caching mirror may download a whole layer
-    /// before it responds.
-    pub mirror_answer: Duration,
-    /// Rate limit for blob transfers in bytes per second. `None` means unlimited.
-    pub bandwidth: Option<u64>,
-    /// Callback that shows the user why a transfer is delayed. It is called on the first retry and
-    /// once for each mirror that is skipped.
-    pub on_delay: Option<fn(&str)>,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            connect: Duration::from_secs(10),
-            stall: Duration::from_secs(30),
-            attempts: fetch::ATTEMPTS_MAX,
-            mirror_connect: Duration::from_secs(2),
-            mirror_answer: Duration::from_secs(10),
-            bandwidth: None,
-            on_delay: None,
-        }
-    }
-}
 
 /// A request body that can be sent more than once.
 #[derive(Debug, Clone, Default)]
@@ -530,11 +495,6 @@ pub(crate) fn is_web_page(html: bool, body: &[u8]) -> bool {
         Some(b'{' | b'[' | b'"') | None => false,
         _ => html && !matches!(text.trim_ascii_end(), b"true" | b"null"),
     }
-}
-
-/// Returns `true` if `status` indicates a temporary failure that is worth retrying.
-pub fn is_busy(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 408 | 425 | 429 | 500 | 502 | 503 | 504)
 }
 
 /// Reads `Retry-After`.

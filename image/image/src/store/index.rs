@@ -8,7 +8,7 @@ use crate::layer::tar::Reader;
 use crate::progress::{Progress, Silent};
 use crate::store::erofs::tree::{Tree, TreeError};
 use crate::store::erofs::{self, NotIndexable};
-use crate::store::layers::{Below, Form, LayerMeta, Plain};
+use crate::store::layers::{Below, Form, Indexed, LayerMeta, Plain};
 use crate::store::uncached::Uncached;
 use crate::store::{Store, StoreError, mounts};
 use crate::sys;
@@ -32,13 +32,6 @@ const FORM_VARIABLE: &str = "SHOAL_LAYER_FORM";
 const SMALL_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of files in a small layer, including directories and whiteouts.
 const SMALL_FILES_MAX: usize = 2_000;
-
-/// A layer whose tar and index have been written.
-pub(crate) struct Indexed {
-    pub(crate) meta: LayerMeta,
-    /// True if unpacking the layer once is better than mounting it for every container.
-    pub(crate) is_small: bool,
-}
 
 /// Returns true if the user wants an index even for layers that are faster when unpacked.
 fn is_required() -> bool {

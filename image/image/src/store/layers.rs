@@ -16,7 +16,6 @@ use crate::layer::extract::{ExtractError, Extractor, Options, Whiteouts};
 use crate::layer::tar::Reader;
 use crate::layer::{LayerError, RootEntry, TarError};
 use crate::progress::{Event, Progress};
-use crate::store::index::Indexed;
 use crate::store::record::read_record;
 use crate::store::{BlobReader, Store, StoreError, TemporaryDir, layout};
 use crate::sys;
@@ -148,6 +147,13 @@ impl LayerMeta {
     pub(crate) fn new(form: Form, plain: u64, root: Option<RootEntry>, below: Below) -> Self {
         Self { version: form.version(), form, plain, root, below, boot: None }
     }
+}
+
+/// A layer whose tar and index have been written.
+pub(crate) struct Indexed {
+    pub(crate) meta: LayerMeta,
+    /// True if unpacking the layer once is better than mounting it for every container.
+    pub(crate) is_small: bool,
 }
 
 /// A layer that is ready to be mounted.

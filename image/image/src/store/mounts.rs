@@ -7,7 +7,7 @@
 
 use crate::store::layers::LayerOnDisk;
 use crate::store::record::names;
-use crate::store::{StoreError, label, layout, rootfs};
+use crate::store::{StoreError, label, layout, overlay};
 use crate::sys;
 use oci::Digest;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
@@ -40,7 +40,7 @@ pub(crate) fn hold(holder: Holder<'_>, layer: &LayerOnDisk) -> Result<PathBuf, S
     sys::create_dirs(&held).map_err(StoreError::io("create", &held))?;
     std::fs::File::create(&hold).map_err(StoreError::io("create", &hold))?;
     sys::create_dirs(&target).map_err(StoreError::io("create", &target))?;
-    if !rootfs::is_mount_point(&target)? {
+    if !overlay::is_mount_point(&target)? {
         // Normally read the layer's tar with direct I/O, so that the page cache does not hold the
         // file data twice, for the tar and for the EROFS mount. For a short-lived container, let
         // the kernel cache the tar as well. The mount's cache is lost when the layer is unmounted,
@@ -110,8 +110,8 @@ pub(crate) fn release(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<()
         if !target.try_exists().map_err(StoreError::io("stat", &target))? {
             continue;
         }
-        if rootfs::is_mount_point(&target)? {
-            rootfs::unmount(&target)?;
+        if overlay::is_mount_point(&target)? {
+            overlay::unmount(&target)?;
         }
         // Remove the empty mount point. If something else has put files there, ignore the error and
         // leave them alone.

@@ -10,7 +10,7 @@ use crate::layer::extract::{Extractor, Options, Whiteouts};
 use crate::layer::tar::Reader;
 use crate::layer::{LayerError, RootEntry};
 use crate::progress::{Event, Progress};
-use crate::store::built::Layer;
+use crate::store::layer_ref::Layer;
 use crate::store::layers::{Below, Form, LayerMeta, LayerOnDisk};
 use crate::store::mounts::{self, Holder};
 use crate::store::{Store, StoreError};

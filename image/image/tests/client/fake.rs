@@ -2,7 +2,7 @@
 
 use image::Store;
 use image::pull::{PullError, PullOptions};
-use image::remote::transport::Limits;
+use image::remote::Limits;
 use oci::digest::Digest;
 use oci::manifest::media;
 use oci::reference::Reference;

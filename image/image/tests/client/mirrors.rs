@@ -4,7 +4,7 @@ use crate::fake::{FakeRegistry, Image, Reply, options, store};
 use image::Store;
 use image::progress::Silent;
 use image::pull::{PullOptions, pull};
-use image::remote::transport::Limits;
+use image::remote::Limits;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Mutex;
 use std::time::Duration;

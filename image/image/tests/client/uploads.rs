@@ -1,8 +1,9 @@
 //! Tests uploads through proxies that limit the size or duration of requests.
 
 use crate::fake::{FakeRegistry, Reply, Seen, options};
+use image::remote::Limits;
 use image::remote::client::Repository;
-use image::remote::transport::{Identity, Limits, Transport};
+use image::remote::transport::{Identity, Transport};
 use oci::descriptor::Descriptor;
 use oci::digest::Digest;
 use oci::manifest::media;

@@ -10,8 +10,9 @@ mod services;
 pub use ports::forwarded_ports;
 
 use super::firewall::conntrack;
+use super::firewall::table::LEASE;
 use super::interface::BRIDGE_GROUP;
-use super::sources::{LEASE, Sources};
+use super::sources::Sources;
 use crate::overlay::{
     DEVICE, Local, MARK, MARK_MASK, OpenPort, Peer, RULE_PRIORITY, TABLE, TABLE_BASE, Wanted, device_address,
     device_address6, mac, slot, source_towards_home,

@@ -17,9 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Timeout of an SNAT address in the nftables maps. The kernel removes the entry unless it is
-/// renewed within this time.
-pub(crate) const LEASE: Duration = Duration::from_secs(60);
 /// Interval at which the SNAT addresses are rewritten to reset their timeout. It is a third of
 /// `LEASE`, so one missed renewal does not make them expire.
 const RENEW_EVERY: Duration = Duration::from_secs(20);
@@ -58,8 +55,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Forces the next [`Self::maintain`] to write the SNAT addresses even if they are unchanged. Call
-    /// this after the nftables table has been recreated.
+    /// Forces the next [`Self::maintain`] to write the SNAT addresses even if they are unchanged.
+    /// Call this after the nftables table has been recreated.
     pub(crate) fn rewrite(&mut self) {
         self.written = None;
     }

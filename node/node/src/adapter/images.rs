@@ -9,7 +9,7 @@ use image::Store;
 use image::copy::{CopyOptions, Place};
 use image::mirror::{MirrorOptions, Outcome};
 use image::pull::{PullError, PullOptions};
-use image::remote::transport::Limits;
+use image::remote::Limits;
 use oci::{Descriptor, Digest};
 use scheduler::mirror::{FAILED_MAX, Policy, Report};
 use service::FailureKind;

@@ -9,7 +9,7 @@ use crate::error::BuildError;
 use crate::graph::Http;
 use crate::request::RunSettings;
 use image::Store;
-use image::remote::transport::Limits;
+use image::remote::Limits;
 use image::store::TemporaryDir;
 use kernel::file::Durable;
 use oci::Digest;

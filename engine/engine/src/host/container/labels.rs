@@ -1,7 +1,7 @@
 //! Assigns SELinux labels to containers and relabels their bind mounts and volumes. On hosts
 //! without SELinux, nothing is labelled.
 
-use super::slots::Slots;
+use super::slots::CATEGORIES;
 use super::{Container, Engine};
 use crate::container::selinux::{self, Labels, PAIRS};
 use crate::error::EngineError;
@@ -11,9 +11,6 @@ use image::store::label::{self, Contexts};
 use oci::spec::{Mount as SpecMount, Spec};
 use std::fs;
 use std::path::Path;
-
-/// The allocator of SELinux category pairs.
-pub(super) const CATEGORIES: Slots = Slots { kind: "categories", count: PAIRS, what: "SELinux category pairs" };
 
 /// Name of the subdirectory of the run directory that records which AppArmor and SELinux setup
 /// hints have been printed, with one marker file per hint. This limits each hint to once per boot.

@@ -1,7 +1,7 @@
 //! Builds the OCI runtime spec (`config.json`) from a container's record and the host's properties.
 
 use super::security::confinement;
-use super::slots::Slots;
+use super::slots::USER_IDS;
 use super::{Container, Engine};
 use crate::container::account;
 use crate::container::limits::{device_rule, resources};
@@ -28,8 +28,6 @@ const INIT: &str = "/sbin/docker-init";
 const IDS: u32 = 65_536;
 /// The first host id for `--userns auto`, above ordinary users and the usual subordinate ranges.
 const IDS_FIRST: u32 = 0x1000_0000;
-/// The allocator of `--userns auto` ranges. The last range ends below 2^31.
-pub(super) const USER_IDS: Slots = Slots { kind: "userns", count: 16_000, what: "ranges of user ids (--userns auto)" };
 
 /// Maximum number of device nodes when `--device` names a directory.
 const DEVICES_MAX: usize = 4096;

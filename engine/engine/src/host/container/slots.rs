@@ -5,9 +5,8 @@
 //! container id into it, so no lock is needed. The index is also saved in the container's own
 //! directory, and stays allocated until the container is removed.
 
-use super::labels::CATEGORIES;
-use super::prepare::USER_IDS;
 use super::{Container, Engine};
+use crate::container::selinux::PAIRS;
 use crate::error::EngineError;
 use std::fs;
 use std::io::{self, Write};
@@ -24,6 +23,11 @@ pub(super) struct Slots {
     /// A description for error messages.
     pub(super) what: &'static str,
 }
+
+/// The allocator of SELinux category pairs.
+pub(super) const CATEGORIES: Slots = Slots { kind: "categories", count: PAIRS, what: "SELinux category pairs" };
+/// The allocator of `--userns auto` ranges. The last range ends below 2^31.
+pub(super) const USER_IDS: Slots = Slots { kind: "userns", count: 16_000, what: "ranges of user ids (--userns auto)" };
 
 impl Slots {
     /// Returns the index allocated to the container from this pool, or `None` if it has none or the

@@ -241,8 +241,8 @@ impl Engine {
     }
 
     /// Terminates the init process of a container that has no monitor, and returns the last signal
-    /// sent. If `is_graceful` is true, the stop is graceful: the stop signal comes first, and SIGKILL
-    /// follows after `timeout_ms`. Otherwise SIGKILL is sent immediately.
+    /// sent. If `is_graceful` is true, the stop is graceful: the stop signal comes first, and
+    /// SIGKILL follows after `timeout_ms`. Otherwise SIGKILL is sent immediately.
     pub(super) fn end_process(
         &self,
         container: &Container,

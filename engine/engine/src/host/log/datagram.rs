@@ -78,8 +78,8 @@ impl Sender {
     }
 
     /// Sends one log line, or returns an error if the line had to be dropped. If earlier lines were
-    /// dropped, a notice about them is sent first. The `loss_notice` callback builds that notice from the
-    /// number of dropped lines.
+    /// dropped, a notice about them is sent first. The `loss_notice` callback builds that notice
+    /// from the number of dropped lines.
     pub(super) fn send(&mut self, packet: &[u8], loss_notice: impl FnOnce(u64) -> Vec<u8>) -> io::Result<()> {
         if self.lost > 0 && self.try_send(&loss_notice(self.lost)) {
             self.lost = 0;

@@ -3,7 +3,7 @@
 //! The writer may rotate concurrently. Files are opened from newest to oldest, so a renamed file
 //! may be seen twice but is never missed.
 
-use super::query::Reader;
+use super::reader::Reader;
 use super::rotate;
 use crate::log::Decode;
 use std::fs;

@@ -8,8 +8,6 @@
 //! processes and can be tested without acquiring them, so a check by `ps` never interferes with a
 //! starting container.
 
-use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -22,31 +20,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Tries to take the monitor lock in `run`. Returns `None` if it is already held.
 pub fn take(run: &Path) -> io::Result<Option<File>> {
     let file = kernel::file::open_lock(&run.join(LOCK))?;
-    Ok(try_lock(&file)?.then_some(file))
-}
-
-/// Locks a file until its last descriptor is closed. Returns false if it is already locked.
-pub(crate) fn try_lock(file: &File) -> io::Result<bool> {
-    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole())) {
-        Ok(_) => Ok(true),
-        Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
+    Ok(kernel::file::try_lock(&file)?.then_some(file))
 }
 
 /// Returns whether a monitor holds the lock in the run directory `run`. Returns `None` if there is
 /// no lock file, for example because an older shoal version started the container.
 pub fn held(run: &Path) -> Option<bool> {
     let file = File::open(run.join(LOCK)).ok()?;
-    let mut lock = whole();
-    fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)).ok()?;
-    Some(i32::from(lock.l_type) != libc::F_UNLCK)
-}
-
-/// Returns the `flock` struct that describes a write lock on a whole file.
-fn whole() -> libc::flock {
-    let short = |number: i32| i16::try_from(number).expect("the kernel's constants are small");
-    libc::flock { l_type: short(libc::F_WRLCK), l_whence: short(libc::SEEK_SET), l_start: 0, l_len: 0, l_pid: 0 }
+    kernel::file::is_locked(&file).ok()
 }
 
 /// Waits for the lock to be released. Returns false on timeout.

@@ -104,8 +104,8 @@ impl Ring {
         self.notified = None;
     }
 
-    /// Schedules this monitor to join the ring at the next call of [`Self::refresh`]. The caller must
-    /// save `state.json` before then, because other monitors read this monitor's PID from that
+    /// Schedules this monitor to join the ring at the next call of [`Self::refresh`]. The caller
+    /// must save `state.json` before then, because other monitors read this monitor's PID from that
     /// file.
     pub(super) fn join(&mut self) {
         if self.place == Place::Outside {

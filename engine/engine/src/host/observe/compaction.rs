@@ -6,7 +6,6 @@
 //! a compaction.
 
 use super::{FOLDER, background, create_private, now_ms};
-use crate::host::monitor::lock;
 use crate::observe::schedule::Backlog;
 use crate::observe::{Settings, Setup};
 use std::fs::File;
@@ -36,7 +35,7 @@ pub(crate) fn start_if_due(setup: &Setup, added: u64) -> Option<Child> {
     }
     let is_due = added >= BACKLOG_BYTES_MAX
         || backlog.is_due(time_ms, setup.settings.compaction_period_ms(), bytes_max(&setup.settings));
-    if !is_due || !lock::try_lock(&file).ok()? {
+    if !is_due || !kernel::file::try_lock(&file).ok()? {
         return None;
     }
     save(&file, Backlog { since_ms: time_ms, bytes: 0 });

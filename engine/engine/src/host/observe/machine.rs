@@ -9,7 +9,6 @@
 
 use super::source::Source;
 use super::{HOST_RING, compaction, ring};
-use crate::host::monitor::lock;
 use crate::observe::parse::{self, Sums};
 use crate::observe::{HostField as F, HostPoint, Setup};
 use std::fs::File;
@@ -100,7 +99,7 @@ impl HostSampler {
         if self.lock.is_none() {
             self.lock = kernel::file::open_lock(&run.join(LOCK)).ok();
         }
-        if !self.lock.as_ref().is_some_and(|file| lock::try_lock(file).unwrap_or(false)) {
+        if !self.lock.as_ref().is_some_and(|file| kernel::file::try_lock(file).unwrap_or(false)) {
             return;
         }
         match ring::Writer::open(&run.join(HOST_RING), None) {

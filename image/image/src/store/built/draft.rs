@@ -2,10 +2,10 @@
 
 use super::Layer;
 use crate::layer::diff::DEPTH_MAX;
-use crate::layer::extract::{Extractor, Options, Whiteouts, list, open_directory};
+use crate::layer::extract::{Extractor, Options, Whiteouts, open_directory};
 use crate::layer::whiteout::{self, Name};
 use crate::store::layers::{Below, Form, LayerMeta};
-use crate::store::{Store, StoreError, TemporaryDir, label, rootfs};
+use crate::store::{Store, StoreError, TemporaryDir, label, overlay};
 use crate::sys;
 use oci::Digest;
 use rustix::fs::{AtFlags, FileType, Timespec, Timestamps};
@@ -89,7 +89,7 @@ fn normalize(dir: &OwnedFd, depth: usize, below: &mut Below) -> io::Result<()> {
         return Err(io::Error::other(format!("directories nest deeper than {DEPTH_MAX}")));
     }
     check_marks(dir)?;
-    for (name, kind) in list(dir)? {
+    for (name, kind) in sys::list(dir)? {
         if whiteout::name(&name) != Name::Plain {
             *below = Below::needs("it has a file whose name marks a deletion");
         }
@@ -135,8 +135,8 @@ pub(super) fn unmount_abandoned(path: &Path) -> Result<(), StoreError> {
         // A directory that cannot be listed, for example because it is too deep, has no mounts.
         for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
             let path = entry.path();
-            if rootfs::is_mount_point(&path).unwrap_or(false) {
-                rootfs::unmount(&path)?;
+            if overlay::is_mount_point(&path).unwrap_or(false) {
+                overlay::unmount(&path)?;
             } else if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 todo.push(path);
             }

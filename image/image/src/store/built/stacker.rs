@@ -4,7 +4,7 @@ use super::{Draft, Layer};
 use crate::layer::RootEntry;
 use crate::progress::Progress;
 use crate::store::mounts::{self, Holder};
-use crate::store::rootfs::{self, Overlay};
+use crate::store::overlay::{self, Overlay};
 use crate::store::{Store, StoreError, TemporaryDir, label, remove_tree, stack};
 use crate::sys;
 use std::marker::PhantomData;
@@ -77,7 +77,7 @@ pub struct Stack {
 impl Stack {
     /// Gives the root directory of `draft` the attributes of `/`, for a caller that mounts it.
     pub fn set_root(&self, draft: &Draft) -> Result<(), StoreError> {
-        rootfs::set_root(&draft.tree(), self.root)
+        overlay::set_root(&draft.tree(), self.root)
     }
 
     /// Mounts an overlay of the layers with `draft` on top. `label` is an SELinux context. To read
@@ -94,9 +94,9 @@ impl Stack {
         if let Some(label) = label {
             label::give(&upper, label).map_err(StoreError::io("label", &upper))?;
         }
-        let lower = rootfs::or_empty(self.lower.clone(), &draft.scratch().join("overlay-lower"))?;
+        let lower = overlay::or_empty(self.lower.clone(), &draft.scratch().join("overlay-lower"))?;
         let overlay = Overlay { upper: &upper, work: &work, target: &target, label, is_volatile: true, is_layer: true };
-        rootfs::mount_overlay(&lower, overlay)?;
+        overlay::mount_overlay(&lower, overlay)?;
         Ok(Mounted { target, _draft: PhantomData })
     }
 }
@@ -118,7 +118,7 @@ impl Mounted<'_> {
 
 impl Drop for Mounted<'_> {
     fn drop(&mut self) {
-        if let Err(error) = rootfs::unmount(&self.target) {
+        if let Err(error) = overlay::unmount(&self.target) {
             tracing::warn!(%error, "failed to unmount a build step");
         }
     }

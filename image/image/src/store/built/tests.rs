@@ -8,6 +8,7 @@ use crate::progress::Silent;
 use crate::store::layers::LayerMeta;
 use crate::store::testing::scratch;
 use oci::manifest::{ImageIndex, ImageManifest, media};
+use oci::{Descriptor, Digest};
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};

@@ -3,7 +3,6 @@
 //! Ports and networks are set elements, so the rules stay unchanged as containers start and stop.
 
 use crate::host::interface::PORT_GROUP;
-use crate::host::sources::LEASE;
 use container::Protocol;
 use ipnet::IpNet;
 use kernel::nftables::{
@@ -12,9 +11,13 @@ use kernel::nftables::{
 };
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv6Addr};
+use std::time::Duration;
 
 /// The table's name; the family is inet.
 pub(crate) const TABLE: &str = "shoal";
+/// Timeout of an SNAT address in the nftables maps. The kernel removes the entry unless it is
+/// renewed within this time.
+pub(crate) const LEASE: Duration = Duration::from_secs(60);
 /// Name of an empty chain that marks the version of the rules, so that a newer shoal can detect and
 /// replace older ones.
 pub(crate) const GENERATION: &str = "generation-8";

@@ -1,0 +1,39 @@
+//! File locks: flock(2), and the open file description locks of fcntl(2).
+
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, Flock, FlockArg, fcntl};
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::path::Path;
+
+/// Opens or creates a file in order to lock it. Keeps its contents.
+pub fn open_lock(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
+}
+
+/// Locks a file with flock(2) until the result is dropped.
+pub fn flock(file: File, how: FlockArg) -> io::Result<Flock<File>> {
+    Flock::lock(file, how).map_err(|(_, errno)| errno.into())
+}
+
+/// Locks a file until its last descriptor is closed. Returns false if it is already locked.
+pub fn try_lock(file: &File) -> io::Result<bool> {
+    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole())) {
+        Ok(_) => Ok(true),
+        Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns whether another open file holds the lock of [`try_lock`], without taking it.
+pub fn is_locked(file: &File) -> io::Result<bool> {
+    let mut lock = whole();
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock))?;
+    Ok(i32::from(lock.l_type) != libc::F_UNLCK)
+}
+
+/// Returns the `flock` struct that describes a write lock on a whole file.
+fn whole() -> libc::flock {
+    let short = |number: i32| i16::try_from(number).expect("the kernel's constants are small");
+    libc::flock { l_type: short(libc::F_WRLCK), l_whence: short(libc::SEEK_SET), l_start: 0, l_len: 0, l_pid: 0 }
+}
