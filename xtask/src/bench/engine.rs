@@ -442,7 +442,7 @@ impl Bench {
         // Read the duration of each setup step from shoal's own trace (`SHOAL_TRACE`). Subtracting
         // the times of starts with and without a network is too noisy for steps this short.
         let trace = self.folder.join("trace");
-        let told = |step: &str| -> Result<(f64, f64)> {
+        let traced = |step: &str| -> Result<(f64, f64)> {
             fs::remove_file(&trace).ok();
             for round in 0..ROUNDS + 1 {
                 let flags = ["create", "--name", "measured", "-p", "18080:80", IMAGE, "sleep", "1000"];
@@ -456,7 +456,7 @@ impl Bench {
             let times = text.lines().filter_map(|line| line.strip_prefix(step)?.trim().parse::<f64>().ok());
             Ok(least_and_median(&times.map(|ns| ns / 1e6).collect::<Vec<_>>()))
         };
-        let (set_up, publish) = (told("network")?, told("publish")?);
+        let (set_up, publish) = (traced("network")?, traced("publish")?);
         figures.bound("network-set-up-min", "ms", set_up.0, 15.0);
         figures.bound("network-set-up-median", "ms", set_up.1, 15.0);
         println!("publishing one port beside none: {:.3} ms, median {:.3} ms", publish.0, publish.1);
@@ -467,7 +467,7 @@ impl Bench {
         }
         let ports = format!("20000-{0}:20000-{0}", 20_000 + PORTS / self.part - 1);
         let _ = self.ours.output(&["run", "-d", "-p", &ports, IMAGE, "sleep", "1000"])?;
-        let (set_up, publish) = (told("network")?, told("publish")?);
+        let (set_up, publish) = (traced("network")?, traced("publish")?);
         figures.bound("publish-beside-1000-ports-min", "ms", publish.0, 0.1);
         figures.bound("publish-beside-1000-ports-median", "ms", publish.1, 0.1);
         figures.bound("network-set-up-beside-1000-ports-min", "ms", set_up.0, 15.0);

@@ -231,9 +231,9 @@ fn joins(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
     let all = rig::until(LONGEST, || rig.nodes.iter().all(|node| node.alive() == Some(count)));
     if !placeable || !all {
         let seen: Vec<_> = rig.nodes.iter().map(|node| node.alive().unwrap_or(0)).collect();
-        let told = rig.nodes[0].count("/v1/nodes", "arch");
+        let placeable = rig.nodes[0].count("/v1/nodes", "arch");
         return Err(format!(
-            "{count} nodes did not find each other in {LONGEST:?}: each sees {seen:?}, {told} placeable"
+            "{count} nodes did not find each other in {LONGEST:?}: each sees {seen:?}, {placeable} placeable"
         ));
     }
     figures.bound(&format!("g15_joins_at_once_ms_{}", count - 2), "ms", ms(began.elapsed()), 10_000.0);
@@ -248,12 +248,12 @@ fn sends(rig: &Rig) -> u64 {
 /// Waits until the mesh is idle, meaning that no data has been replicated for the duration `QUIET`.
 /// Gives up after the timeout `SETTLES`.
 fn settle(rig: &Rig) {
-    let (began, mut told, mut since) = (Instant::now(), sends(rig), Instant::now());
+    let (began, mut rows_sent, mut since) = (Instant::now(), sends(rig), Instant::now());
     while since.elapsed() < QUIET && began.elapsed() < SETTLES {
         std::thread::sleep(Duration::from_secs(1));
         let now = sends(rig);
-        if now != told {
-            (told, since) = (now, Instant::now());
+        if now != rows_sent {
+            (rows_sent, since) = (now, Instant::now());
         }
     }
     let last = since.duration_since(began).as_secs_f64();
@@ -270,18 +270,18 @@ fn rest(rig: &Rig, figures: &mut Figures) {
     // CPU activity makes every node broadcast its new CPU load.
     let mut watched: Option<(u64, Vec<rig::Cost>, Vec<rig::Cost>, f64)> = None;
     for _ in 0..RESTS_MAX {
-        let told = sends(rig);
+        let rows_sent = sends(rig);
         let before: Vec<_> = rig.nodes.iter().map(Node::cost).collect();
         let began = Instant::now();
         std::thread::sleep(REST);
         let seconds = began.elapsed().as_secs_f64();
         let after: Vec<_> = rig.nodes.iter().map(Node::cost).collect();
-        let told = sends(rig).saturating_sub(told);
-        println!("note rows were sent {told} times during the idle measurement");
-        if watched.as_ref().is_none_or(|(least, ..)| told < *least) {
-            watched = Some((told, before, after, seconds));
+        let rows_sent = sends(rig).saturating_sub(rows_sent);
+        println!("note rows were sent {rows_sent} times during the idle measurement");
+        if watched.as_ref().is_none_or(|(least, ..)| rows_sent < *least) {
+            watched = Some((rows_sent, before, after, seconds));
         }
-        if told == 0 {
+        if rows_sent == 0 {
             break;
         }
     }
@@ -316,14 +316,14 @@ fn rest(rig: &Rig, figures: &mut Figures) {
 /// transmissions needed.
 fn changes(rig: &Rig, net: &str, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
-    let heard = rig.listen("/v1/kv?watch=1&prefix=bench/", |data| Some(data["key"].as_str()?.to_owned()))?;
+    let events = rig.listen("/v1/kv?watch=1&prefix=bench/", |data| Some(data["key"].as_str()?.to_owned()))?;
     let mut delays = Vec::new();
     let before = sends(rig);
     for change in 0..CHANGES {
         let key = format!("bench/{net}-{change}");
         let began = Instant::now();
         rig.nodes[change * 7 % count].put(&key)?;
-        let got = heard.until(LONGEST, count, |(_, said)| *said == key);
+        let got = events.until(LONGEST, count, |(_, event)| *event == key);
         delays.extend(got.values().map(|at| ms(at.saturating_duration_since(began))));
         delays.extend(std::iter::repeat_n(ms(LONGEST), count - got.len()));
         std::thread::sleep(Duration::from_millis(500));
@@ -346,22 +346,22 @@ fn verdict(data: &serde_json::Value) -> Option<String> {
 /// failure, and how often a live node is wrongly reported as down.
 fn deaths(rig: &mut Rig, net: &str, deaths: usize, goal: f64, figures: &mut Figures) -> Result<f64> {
     let count = rig.nodes.len();
-    let heard = rig.listen("/v1/events", verdict)?;
+    let events = rig.listen("/v1/events", verdict)?;
     let mut delays = Vec::new();
     let mut wrong = 0u64;
     for death in 0..deaths {
         let victim = 1 + death * 5 % (count - 1);
         let id = rig.nodes[victim].id()?;
         let down = format!("{id} down");
-        heard.forget();
+        events.forget();
         let began = Instant::now();
         rig.nodes[victim].kill()?;
-        let got = heard.until(LONGEST, count - 1, |(at, said)| *at != victim && *said == down);
+        let got = events.until(LONGEST, count - 1, |(at, event)| *at != victim && *event == down);
         delays.extend(got.values().map(|at| ms(at.saturating_duration_since(began))));
         delays.extend(std::iter::repeat_n(ms(LONGEST), (count - 1).saturating_sub(got.len())));
-        wrong += heard.count(|(_, said)| said.ends_with(" down") && *said != down);
+        wrong += events.count(|(_, event)| event.ends_with(" down") && *event != down);
         rig.nodes[victim].up(None)?;
-        heard.add(rig, victim, "/v1/events", verdict)?;
+        events.add(rig, victim, "/v1/events", verdict)?;
         rig::until(LONGEST, || rig.nodes.iter().all(|node| node.alive() == Some(count)));
     }
     let p99 = p99(&mut delays);
@@ -374,13 +374,13 @@ fn deaths(rig: &mut Rig, net: &str, deaths: usize, goal: f64, figures: &mut Figu
 /// Measures the time until all nodes have dropped an evicted node.
 fn eviction(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
-    let heard = rig.listen("/v1/events", verdict)?;
+    let events = rig.listen("/v1/events", verdict)?;
     let victim = count - 1;
     let id = rig.nodes[victim].id()?;
     let left = format!("{id} left");
     let began = Instant::now();
     let _ = rig.nodes[0].shoal(&["mesh", "evict", &id, "--yes"])?;
-    let got: BTreeMap<usize, Instant> = heard.until(LONGEST, count - 1, |(at, said)| *at != victim && *said == left);
+    let got: BTreeMap<usize, Instant> = events.until(LONGEST, count - 1, |(at, event)| *at != victim && *event == left);
     let mut delays: Vec<f64> = got.values().map(|at| ms(at.saturating_duration_since(began))).collect();
     delays.extend(std::iter::repeat_n(ms(LONGEST), (count - 1).saturating_sub(got.len())));
     figures.bound(&format!("g16_eviction_effective_p99_ms_{count}"), "ms", p99(&mut delays), 2_000.0);

@@ -89,8 +89,8 @@ fn inside_view(view: &str) -> Result<()> {
         if cost(&tool.run_once(&bundle, 0)).is_ok() {
             tools.push(tool);
         } else {
-            let said = words(&tool.run_once(&bundle, 1));
-            figures.unmeasured(&format!("run-{name}"), &format!("{name} starts no container in this view: {said}"));
+            let message = words(&tool.run_once(&bundle, 1));
+            figures.unmeasured(&format!("run-{name}"), &format!("{name} starts no container in this view: {message}"));
         }
     }
     tools.extend(super::baseline("shoal-runtime").map(|path| Tool { name: "baseline", path }));

@@ -134,11 +134,11 @@ impl Rig {
     /// Subscribes to the server-sent events of every node. `read` extracts the text to record from
     /// each event.
     pub(super) fn listen(&self, path: &str, read: fn(&Value) -> Option<String>) -> Result<Events> {
-        let heard = Events::default();
+        let events = Events::default();
         for at in 0..self.nodes.len() {
-            heard.add(self, at, path, read)?;
+            events.add(self, at, path, read)?;
         }
-        Ok(heard)
+        Ok(events)
     }
 }
 
@@ -365,10 +365,10 @@ impl Events {
             let mut line = String::new();
             // Record the node's events until the stream closes, which happens when the node exits.
             while matches!(lines.read_line(&mut line), Ok(length) if length > 0) {
-                if let Some(said) = line.strip_prefix("data: ").and_then(|text| serde_json::from_str(text.trim()).ok())
-                    && let Some(said) = read(&said)
+                if let Some(event) = line.strip_prefix("data: ").and_then(|text| serde_json::from_str(text.trim()).ok())
+                    && let Some(event) = read(&event)
                 {
-                    sink.lock().expect("no reader panics").push(((at, said), Instant::now()));
+                    sink.lock().expect("no reader panics").push(((at, event), Instant::now()));
                 }
                 line.clear();
             }
@@ -384,26 +384,26 @@ impl Events {
         wanted: usize,
         fits: impl Fn(&Event) -> bool,
     ) -> BTreeMap<usize, Instant> {
-        let look = || {
+        let arrivals = || {
             let mut first = BTreeMap::new();
-            for (said, at) in self.0.lock().expect("no reader panics").iter().filter(|(said, _)| fits(said)) {
-                first.entry(said.0).or_insert(*at);
+            for (event, at) in self.0.lock().expect("no reader panics").iter().filter(|(event, _)| fits(event)) {
+                first.entry(event.0).or_insert(*at);
             }
             first
         };
-        until(within, || look().len() >= wanted);
-        look()
+        until(within, || arrivals().len() >= wanted);
+        arrivals()
     }
 
     /// Counts the matching events.
     pub(super) fn count(&self, fits: impl Fn(&Event) -> bool) -> u64 {
-        self.0.lock().expect("no reader panics").iter().filter(|(said, _)| fits(said)).count() as u64
+        self.0.lock().expect("no reader panics").iter().filter(|(event, _)| fits(event)).count() as u64
     }
 
     /// Returns the texts of the matching events.
     pub(super) fn words(&self, fits: impl Fn(&Event) -> bool) -> Vec<String> {
         let all = self.0.lock().expect("no reader panics");
-        all.iter().filter(|(said, _)| fits(said)).map(|(said, _)| said.1.clone()).collect()
+        all.iter().filter(|(event, _)| fits(event)).map(|(event, _)| event.1.clone()).collect()
     }
 
     /// Discards all recorded events.

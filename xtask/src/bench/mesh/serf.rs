@@ -71,7 +71,7 @@ pub(super) fn deaths(rig: &Rig, deaths: usize) -> Result<Vec<f64>> {
         agents.0[victim].kill().map_err(|error| error.to_string())?;
         let _ = agents.0[victim].wait();
         let failed = format!("EventMemberFailed: n{victim} ");
-        let look = || {
+        let sample = || {
             let lines = lines.lock().expect("no reader panics");
             lines
                 .iter()
@@ -79,10 +79,10 @@ pub(super) fn deaths(rig: &Rig, deaths: usize) -> Result<Vec<f64>> {
                 .map(|(_, _, at)| at.saturating_duration_since(began).as_secs_f64() * 1_000.0)
                 .collect::<Vec<f64>>()
         };
-        until(LONGEST, || look().len() >= count - 1);
-        let told = look();
-        delays.extend(std::iter::repeat_n(LONGEST.as_secs_f64() * 1_000.0, (count - 1).saturating_sub(told.len())));
-        delays.extend(told);
+        until(LONGEST, || sample().len() >= count - 1);
+        let measured = sample();
+        delays.extend(std::iter::repeat_n(LONGEST.as_secs_f64() * 1_000.0, (count - 1).saturating_sub(measured.len())));
+        delays.extend(measured);
         agents.0[victim] = start(rig, victim, &lines)?;
         let back = format!("EventMemberJoin: n{victim} ");
         until(LONGEST, || {

@@ -25,9 +25,9 @@ const STALLED: (usize, usize) = (4, 3);
 /// Runs all fault scenarios in sequence.
 pub(super) fn all(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
-    let heard = rig.listen("/v1/events", verdict)?;
-    let downs = || heard.count(|(_, said)| said.ends_with(" down"));
-    heard.forget();
+    let events = rig.listen("/v1/events", verdict)?;
+    let downs = || events.count(|(_, event)| event.ends_with(" down"));
+    events.forget();
     let carried = full_links(rig)?;
     figures.bound(&format!("g2_false_downs_while_links_are_full_{count}"), "", number(downs()), 0.0);
     println!(
@@ -35,7 +35,7 @@ pub(super) fn all(rig: &Rig, figures: &mut Figures) -> Result<()> {
         number(carried) * 8.0 / 1e6 / LASTS.as_secs_f64() / number(count as u64)
     );
     for (loss, goal) in [(10, 0.0), (50, 1.0)] {
-        heard.forget();
+        events.forget();
         let rule = format!("numgen random mod 1000 < {loss} drop");
         rules(rig, &rule)?;
         std::thread::sleep(LASTS);
@@ -44,16 +44,16 @@ pub(super) fn all(rig: &Rig, figures: &mut Figures) -> Result<()> {
     }
     let mut wrong = 0;
     for round in 0..STALLED.1 {
-        heard.forget();
+        events.forget();
         let victims: Vec<_> = (0..STALLED.0).map(|n| &rig.nodes[(1 + round * 7 + n * 11) % count]).collect();
         victims.iter().for_each(|node| node.signal(nix::sys::signal::Signal::SIGSTOP));
         std::thread::sleep(Duration::from_secs(3));
         victims.iter().for_each(|node| node.signal(nix::sys::signal::Signal::SIGCONT));
         std::thread::sleep(Duration::from_secs(3));
-        let mut said: Vec<String> = heard.words(|(_, said)| said.ends_with(" down"));
-        said.sort();
-        said.dedup();
-        wrong += said.len();
+        let mut verdicts: Vec<String> = events.words(|(_, event)| event.ends_with(" down"));
+        verdicts.sort();
+        verdicts.dedup();
+        wrong += verdicts.len();
     }
     let stalls = STALLED.0 * STALLED.1;
     figures.bound(
