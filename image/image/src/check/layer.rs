@@ -65,7 +65,7 @@ pub(super) fn verify(store: &Store, layer: &LayerOnDisk, sources: &Sources) -> V
         return verify_index(layer).unwrap_or_else(|error| Verdict::Damaged(error.to_string()));
     }
     let Some(sources) = sources.get(&(layer.diff_id, layer.meta.form)) else { return Verdict::Unused };
-    verify_directory(store, layer, sources).unwrap_or_else(|error| Verdict::Unknown(error.to_string()))
+    verify_directory(store, layer, sources).unwrap_or_else(|error| Verdict::Unknown(text::error::chain(&error)))
 }
 
 fn verify_index(layer: &LayerOnDisk) -> io::Result<Verdict> {
