@@ -92,9 +92,9 @@ pub fn prune(engine: &Engine, options: &Prune) -> Result<Vec<Item>, BuildError> 
     let (count, now) = (found.len(), SystemTime::now());
     let mut left: u64 = found.iter().map(|found| found.item.reclaimable()).sum();
     found.retain(|Found { item, .. }| {
-        let goes = options.selects(item, now) && options.keep_bytes.is_none_or(|keep| left > keep);
-        left -= if goes { item.reclaimable() } else { 0 };
-        goes
+        let is_removed = options.selects(item, now) && options.keep_bytes.is_none_or(|keep| left > keep);
+        left -= if is_removed { item.reclaimable() } else { 0 };
+        is_removed
     });
     let is_all = found.len() == count;
     if !is_all {

@@ -220,10 +220,10 @@ impl<'a> Solver<'a> {
             if depth > LAYERS_MAX {
                 let message = format!("the stage has more than {LAYERS_MAX} layers");
                 let hint = Some("join steps, or copy the result into a new stage with COPY --from".to_owned());
-                return Err(self.blame(node, BuildError::Invalid { message, hint }));
+                return Err(self.step_error(node, BuildError::Invalid { message, hint }));
             }
             if let Op::Run(run) = &node.op {
-                self.build.runner.check(run).map_err(|error| self.blame(node, error))?;
+                self.build.runner.check(run).map_err(|error| self.step_error(node, error))?;
                 self.build.cache.announce_mounts(run);
             }
         }
@@ -301,7 +301,7 @@ impl<'a> Solver<'a> {
     }
 
     /// Adds the place in the Dockerfile to the error of a step.
-    fn blame(&self, node: &Node, error: BuildError) -> BuildError {
+    fn step_error(&self, node: &Node, error: BuildError) -> BuildError {
         if matches!(error, BuildError::Cancelled) {
             return error;
         }

@@ -438,7 +438,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contexts_are_told_apart_by_their_form() {
+    fn contexts_are_recognised_by_their_form() {
         assert_eq!(Source::parse("-"), Source::Stdin);
         assert_eq!(Source::parse("a/b.git"), Source::Directory("a/b.git".into()));
         assert_eq!(Source::parse("docker-image://a:1"), Source::Image("a:1".into()));

@@ -90,10 +90,13 @@ impl<'a> Database<'a> {
     fn payload(&mut self, mut cell: &[u8], unused: &mut usize) -> Result<Vec<u8>, Corrupt> {
         let length = varint(&mut cell)?;
         let _row_id = varint(&mut cell)?;
-        let (most, least) = (self.usable - 35, (self.usable - 12) * 32 / 255 - 23);
+        let local_max = self.usable - 35;
+        let local_min = (self.usable - 12) * 32 / 255 - 23;
         let local = match length {
-            _ if length <= most => length,
-            _ => Some(least + (length - least) % (self.usable - 4)).filter(|local| *local <= most).unwrap_or(least),
+            _ if length <= local_max => length,
+            _ => Some(local_min + (length - local_min) % (self.usable - 4))
+                .filter(|local| *local <= local_max)
+                .unwrap_or(local_min),
         };
         *unused = unused.checked_sub(local).ok_or(Corrupt("cells overlap"))?;
         let mut payload = slice(cell, 0, local)?.to_vec();

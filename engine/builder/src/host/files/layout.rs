@@ -91,7 +91,7 @@ impl<'a> Layout<'a> {
     pub(super) fn resolve(&mut self, path: &[u8]) -> Result<Vec<u8>, BuildError> {
         let resolved = entry::resolve(Vec::new(), path, |parent: &Vec<u8>, name| {
             let path = join(parent, name);
-            Ok(match self.look_up(&path)? {
+            Ok(match self.lookup(&path)? {
                 Occupant::Directory => Step::Found(path),
                 Occupant::Symlink(target) => Step::Symlink(target),
                 Occupant::Nothing | Occupant::Other => Step::Missing,
@@ -102,10 +102,10 @@ impl<'a> Layout<'a> {
 
     /// Describes a path whose parent was looked up before.
     pub(super) fn occupant(&mut self, path: &[u8]) -> Result<Occupant, BuildError> {
-        self.look_up(path).map_err(failed("look up", path))
+        self.lookup(path).map_err(failed("look up", path))
     }
 
-    fn look_up(&mut self, path: &[u8]) -> io::Result<Occupant> {
+    fn lookup(&mut self, path: &[u8]) -> io::Result<Occupant> {
         let not_directory = |entry: Option<&Entry>| match entry {
             Some(link) if link.kind == FileType::Symlink => Occupant::Symlink(link.target.clone()),
             _ => Occupant::Other,

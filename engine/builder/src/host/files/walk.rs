@@ -104,15 +104,15 @@ impl Visit {
         let copied = prefixed.as_deref().unwrap_or(relative);
         let (ignored, excluded) = (ignore.descend(self.ignore, &entry.path), exclude.descend(self.exclude, copied));
         let is_included = self.is_included || include.is_some_and(|pattern| pattern.matches(relative));
-        let is_asked_for = is_included && !exclude.excludes(excluded);
-        let is_selected = is_asked_for && !ignore.excludes(ignored);
+        let is_requested = is_included && !exclude.excludes(excluded);
+        let is_selected = is_requested && !ignore.excludes(ignored);
         if !entry.is_directory() {
             self.files.extend(is_selected.then_some(entry));
         } else if !ignore.excludes_all_below(ignored, &entry.path)
             && !exclude.excludes_all_below(excluded, copied)
             && (is_included || include.is_some_and(|pattern| pattern.can_match_below(relative)))
         {
-            entry.is_implied = !is_asked_for;
+            entry.is_implied = !is_requested;
             self.subdirectories.push(Self::new(entry, ignored, excluded, is_included, is_selected));
         }
     }

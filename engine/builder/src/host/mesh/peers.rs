@@ -92,7 +92,7 @@ impl<'a> Peers<'a> {
     }
 
     /// Asks all members at once. The answer of the first one that has the key counts.
-    fn ask(&self, key: &Digest) -> Option<Record> {
+    fn query(&self, key: &Digest) -> Option<Record> {
         let open =
             |member: &Member| Some((member.clone(), self.open(member, self.session.cancel, FIND_PATIENCE).ok()?));
         let connect = || Mutex::new(self.members().iter().take(ASKED_MAX).filter_map(open).collect());
@@ -222,7 +222,7 @@ impl<'a> Peers<'a> {
 
 impl RemoteCache for Peers<'_> {
     fn record(&self, key: &Digest) -> Option<Record> {
-        locked(&self.answers).entry(*key).or_insert_with(|| self.ask(key)).clone()
+        locked(&self.answers).entry(*key).or_insert_with(|| self.query(key)).clone()
     }
 
     /// Uses a stream of its own, so that lookups and other transfers go on meanwhile.

@@ -53,14 +53,14 @@ struct Tree {
 
 /// Fails if a step asks for something that needs namespaces or cgroups.
 pub(super) fn check(run: &Run, network: Network, settings: &RunSettings) -> Result<(), BuildError> {
-    let wishes = [
+    let features = [
         (network == Network::None, "--network=none"),
         (network == Network::Default && settings.network_name.is_some(), "--network=NAME"),
         (run.insecure, "--security=insecure"),
         (!run.devices.is_empty(), "--device"),
         (settings.limits != container::Limits::default(), "a limit for memory or CPUs"),
     ];
-    wishes.into_iter().find(|(is_set, _)| *is_set).map_or(Ok(()), |(_, flag)| {
+    features.into_iter().find(|(is_set, _)| *is_set).map_or(Ok(()), |(_, flag)| {
         let hint = Some("run shoal on the host, or in a privileged container".to_owned());
         Err(BuildError::Invalid { message: format!("{flag} is not possible in a step without namespaces"), hint })
     })
@@ -84,7 +84,7 @@ impl Trees {
 
         let scan = || Scan::of(&root, &placed.targets()).map_err(BuildError::failed("scan the files of the step"));
         let before = scan()?;
-        before.outlast(&private).map_err(BuildError::failed("read the clock of the file system"))?;
+        before.wait_for_later_ctime(&private).map_err(BuildError::failed("read the clock of the file system"))?;
         if process.user.uid == 0 {
             let served = executable::serving(&root, || execute(job, &root, process));
             served.map_err(BuildError::failed("start the step"))??;

@@ -59,11 +59,11 @@ pub(super) fn offer_shell(job: &Job<'_>, start: impl FnOnce() -> io::Result<Chil
     if job.cancel.is_cancelled() {
         return;
     }
-    let say =
+    let report =
         |text: &str| job.progress.event(Event::Output { task: job.step.task, is_stderr: true, bytes: text.as_bytes() });
-    say("The step failed. This shell has its files and mounts; leave it with `exit`.\n");
+    report("The step failed. This shell has its files and mounts; leave it with `exit`.\n");
     if let Err(error) = start().and_then(|mut child| child.wait()) {
-        say(&format!("failed to start {SHELL}: {error}\n"));
+        report(&format!("failed to start {SHELL}: {error}\n"));
     }
 }
 

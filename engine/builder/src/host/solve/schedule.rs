@@ -94,7 +94,7 @@ impl Solver<'_> {
                     && let Err(error) = self.select(input, super::silent_task(session.cancel))
                 {
                     let failed = session.stage_task(&self.stage(node), &self.title(node), |_| Err(error));
-                    return failed.map_err(|error| self.blame(node, error));
+                    return failed.map_err(|error| self.step_error(node, error));
                 }
             }
         }

@@ -38,7 +38,7 @@ impl Solver<'_> {
                 })
             }
         };
-        let tree = tree.map_err(|error| self.blame(node, error))?;
+        let tree = tree.map_err(|error| self.step_error(node, error))?;
         self.trees[id.0].get_or_init(|| tree);
         Ok(())
     }

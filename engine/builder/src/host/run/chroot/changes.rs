@@ -47,7 +47,7 @@ impl Scan {
     }
 
     /// Waits until a change gets a later ctime than any scanned file has. It writes to `private`.
-    pub(super) fn outlast(&self, private: &Path) -> io::Result<()> {
+    pub(super) fn wait_for_later_ctime(&self, private: &Path) -> io::Result<()> {
         let newest = self.0.values().map(|stamp| stamp.ctime).max();
         let probe = private.join("clock");
         for _ in 0..CLOCK_WAITS_MAX {
