@@ -3,7 +3,7 @@
 use crate::error::{BuildError, Diagnostic};
 use crate::graph::Graph;
 use crate::host::cache;
-use crate::host::cache::entries::Local;
+use crate::host::cache::local::Local;
 use crate::host::export::{self, Built, Origin, Session};
 use crate::host::files::Contexts;
 use crate::host::inputs::Inputs;

@@ -1,7 +1,8 @@
 //! The build cache of this host: listing, pruning and the size limit.
 
 pub(super) mod entries;
-pub(super) mod keeper;
+mod keeper;
+pub(super) mod local;
 
 pub use crate::host::run::cache::is_mount;
 

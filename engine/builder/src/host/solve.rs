@@ -11,7 +11,8 @@ mod step;
 
 use crate::error::{BuildError, Diagnostic};
 use crate::graph::{Graph, LAYERS_MAX, Node, NodeId, Op};
-use crate::host::cache::entries::{Cleanup, Local};
+use crate::host::cache::entries::Cleanup;
+use crate::host::cache::local::Local;
 use crate::host::export::{self, Session};
 use crate::host::files::Contexts;
 use crate::host::inputs::Inputs;

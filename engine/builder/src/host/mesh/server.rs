@@ -3,7 +3,7 @@
 use super::wire::{self, BUSY_EVERY, Call, Job, Reply};
 use crate::error::BuildError;
 use crate::graph::{LAYERS_MAX, Network};
-use crate::host::cache::entries::{Closed, Local};
+use crate::host::cache::local::{Closed, Local};
 use crate::host::locks::{self, Locks};
 use crate::host::run::{Runner, Step, directories};
 use crate::host::source::require_space;
