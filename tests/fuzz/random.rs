@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 /// The fuzzing dictionary: keywords of the input formats and values that tend to break parsers.
-const WORDS: [&str; 40] = [
+const WORDS: &[&str] = &[
     "null",
     "true",
     "false",
@@ -46,6 +46,10 @@ const WORDS: [&str; 40] = [
     "\"time\"",
 ];
 
+/// Separators of the text formats, and a character of several bytes.
+const SEPARATORS: &[&str] =
+    &["\r\n", "\n", "\r", " ", "\t", ":", ";", "=", "-", "/", "\\", "\"", "'", "$", "${", "}", "<<", "*", "é"];
+
 /// A generator (xorshift64*): the same seed gives the same inputs on every machine.
 #[derive(Debug)]
 pub(crate) struct Random(u64);
@@ -80,7 +84,7 @@ impl Random {
         let mut bytes = input.to_vec();
         let at = self.below(bytes.len() + 1);
         let end = (at + self.below(16)).min(bytes.len());
-        match self.below(6) {
+        match self.below(9) {
             0 if at < bytes.len() => bytes[at] ^= 1 << self.below(8),
             1 => drop(bytes.drain(at..end)),
             2 => {
@@ -96,6 +100,14 @@ impl Random {
                 let part = other[from..(from + self.below(64)).min(other.len())].to_vec();
                 drop(bytes.splice(at..end, part));
             }
+            5 => drop(bytes.splice(at..at, SEPARATORS[self.below(SEPARATORS.len())].bytes())),
+            6 => {
+                let lines: Vec<&[u8]> = other.split_inclusive(|byte| *byte == b'\n').collect();
+                let line = lines.get(self.below(lines.len())).copied().unwrap_or_default();
+                let start = bytes[..at].iter().rposition(|byte| *byte == b'\n').map_or(0, |feed| feed + 1);
+                drop(bytes.splice(start..start, line.iter().copied()));
+            }
+            7 if at < bytes.len() => bytes[at] = self.next().to_be_bytes()[0],
             _ => bytes.insert(at, u8::try_from(self.below(256)).expect("below 256")),
         }
         bytes

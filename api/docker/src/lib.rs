@@ -13,6 +13,8 @@ pub mod document;
 mod endpoints;
 mod error;
 mod events;
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
 mod images;
 mod json;
 pub mod mesh;

@@ -8,7 +8,7 @@ mod merge;
 mod nodes;
 mod secrets;
 mod services;
-mod spec;
+pub(crate) mod spec;
 mod tasks;
 
 pub(crate) use cluster::{info, ping_header};

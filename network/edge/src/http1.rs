@@ -9,6 +9,8 @@ pub(crate) mod client;
 mod decode;
 mod encode;
 mod exchange;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod parse;
 mod repair;
 mod server;

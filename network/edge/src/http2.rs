@@ -7,6 +7,8 @@ mod body;
 pub(crate) mod client;
 mod counts;
 pub(crate) mod fields;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 pub(crate) mod interim;
 mod server;
 mod websocket;

@@ -3,6 +3,8 @@
 
 mod adapter;
 mod frames;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod handshake;
 mod relay;
 mod request;

@@ -29,3 +29,11 @@ mod tls;
 mod upstream;
 
 pub use process::{Error, Options, run};
+
+/// Entry points for the targets in `tests/fuzz`.
+#[cfg(feature = "fuzz")]
+pub mod fuzz {
+    pub use crate::http1::fuzz::{Message, requests, response};
+    pub use crate::http2::fuzz::follow;
+    pub use crate::http3::fuzz::request_stream;
+}

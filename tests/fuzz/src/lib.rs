@@ -3,6 +3,10 @@
 //! To add a target, write its function, list it in [`TARGETS`] and put seeds into `corpus/NAME`.
 
 mod bundles;
+mod dns;
+mod documents;
+mod frames;
+mod http1;
 mod images;
 mod nodes;
 mod peers;
@@ -34,7 +38,19 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("ask", nodes::ask),
     ("want", nodes::want),
     ("rows", nodes::rows),
+    ("http1", http1::framing),
+    ("http2", frames::http2),
+    ("http3", frames::http3),
+    ("dns", dns::query),
+    ("dockerfile", documents::dockerfile),
+    ("compose", documents::compose),
+    ("docker_json", documents::docker_json),
 ];
+
+/// Chooses the size of the pieces in which an incremental parser gets `bytes`.
+fn piece(bytes: &[u8]) -> usize {
+    1 + bytes.len() % 13
+}
 
 /// Removes quoted text and digits from a message, so that errors of one kind are one outcome.
 fn class(stage: &str, message: &str) -> String {

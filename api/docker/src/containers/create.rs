@@ -1,6 +1,6 @@
 //! `POST /containers/create`.
 
-mod body;
+pub(crate) mod body;
 mod mounts;
 pub(super) mod networks;
 mod security;

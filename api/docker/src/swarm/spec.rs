@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Docker's `ServiceSpec`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct DockerSpec {
+pub(crate) struct DockerSpec {
     name: String,
     labels: BTreeMap<String, String>,
     task_template: TaskSpec,
@@ -175,18 +175,18 @@ struct PortConfig {
 
 /// Translates specs, and collects warnings about settings that have no effect.
 #[derive(Debug)]
-pub(super) struct Translator<'a> {
+pub(crate) struct Translator<'a> {
     catalog: &'a Catalog,
     pub(super) warnings: Vec<String>,
 }
 
 impl<'a> Translator<'a> {
-    pub(super) fn new(catalog: &'a Catalog) -> Self {
+    pub(crate) fn new(catalog: &'a Catalog) -> Self {
         Self { catalog, warnings: Vec::new() }
     }
 
     /// Translates a spec. The node validates the result.
-    pub(super) fn service(&mut self, given: DockerSpec) -> Result<ServiceSpec, ApiError> {
+    pub(crate) fn service(&mut self, given: DockerSpec) -> Result<ServiceSpec, ApiError> {
         let DockerSpec { name, labels, task_template, mode, update_config, rollback_config, networks, endpoint_spec } =
             given;
         let EndpointSpec { mode: endpoint_mode, ports } = endpoint_spec;

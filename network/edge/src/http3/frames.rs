@@ -22,16 +22,35 @@ pub(super) enum Part {
     End,
 }
 
+/// The receiving half of a stream.
+pub(super) trait Source {
+    /// Returns at most `max` bytes, or `None` at the end of the stream.
+    async fn chunk(&mut self, max: usize) -> std::io::Result<Option<Bytes>>;
+
+    /// Tells the client that the rest of its request is not needed (RFC 9114, section 4.1).
+    fn discard(&mut self);
+}
+
+impl Source for RecvStream {
+    async fn chunk(&mut self, max: usize) -> std::io::Result<Option<Bytes>> {
+        Ok(self.read_chunk(max, true).await?.map(|chunk| chunk.bytes))
+    }
+
+    fn discard(&mut self) {
+        let _ = self.stop(code(Code::H3_NO_ERROR));
+    }
+}
+
 /// Splits a request stream into parts. It reads no byte before it is needed.
 #[derive(Debug)]
-pub(super) struct Reader {
-    stream: RecvStream,
+pub(super) struct Reader<S: Source = RecvStream> {
+    stream: S,
     /// The unread bytes of the current DATA frame.
     data_left: u64,
 }
 
-impl Reader {
-    pub(super) fn new(stream: RecvStream) -> Self {
+impl<S: Source> Reader<S> {
+    pub(super) fn new(stream: S) -> Self {
         Self { stream, data_left: 0 }
     }
 
@@ -79,15 +98,13 @@ impl Reader {
     }
 
     async fn chunk(&mut self, max: u64) -> Result<Option<Bytes>, BodyError> {
-        let chunk = self.stream.read_chunk(usize::try_from(max).unwrap_or(usize::MAX), true).await;
-        Ok(chunk.map_err(std::io::Error::from)?.map(|chunk| chunk.bytes))
+        Ok(self.stream.chunk(usize::try_from(max).unwrap_or(usize::MAX)).await?)
     }
 }
 
-impl Drop for Reader {
-    /// Tells the client that the rest of its request is not needed (RFC 9114, section 4.1).
+impl<S: Source> Drop for Reader<S> {
     fn drop(&mut self) {
-        let _ = self.stream.stop(code(Code::H3_NO_ERROR));
+        self.stream.discard();
     }
 }
 

@@ -22,8 +22,8 @@ const RUNTIMES: [&str; 4] = ["", RUNTIME, "runc", "io.containerd.runc.v2"];
 
 /// The container that a client asks for.
 #[derive(Debug)]
-pub(super) struct Wanted {
-    pub(super) config: ContainerConfig,
+pub(crate) struct Wanted {
+    pub(crate) config: ContainerConfig,
     pub(super) sent: Sent,
     /// The anonymous volumes of `Config.Volumes`, which other mounts take precedence over.
     pub(super) volumes: Vec<Mount>,
@@ -51,7 +51,7 @@ struct NetworkingConfig {
 
 impl Wanted {
     /// Reads a request's body and its query parameters `name` and `platform`.
-    pub(super) fn parse(body: Value, name: Option<&str>, platform: Option<&str>) -> Result<Self, ApiError> {
+    pub(crate) fn parse(body: Value, name: Option<&str>, platform: Option<&str>) -> Result<Self, ApiError> {
         let Nested { host_config, networking_config } = decode(body.clone())?;
         let (config, host, limits) = (decode(body)?, decode(host_config.clone())?, decode(host_config)?);
         validate(&config, &host)?;
