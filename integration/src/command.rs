@@ -140,7 +140,7 @@ impl Cmd {
         });
         let stdout = drain(child.stdout.take().expect("stdout is piped"));
         let stderr = drain(child.stderr.take().expect("stderr is piped"));
-        let status = wait(&mut child, &line, self.deadline)?;
+        let status = wait(&mut child, &line, testkit::scaled(self.deadline))?;
         feeder.join().expect("the feeder does not panic");
         Ok(Outcome { status, stdout: finish(stdout), stderr: finish(stderr), line })
     }

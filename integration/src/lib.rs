@@ -24,3 +24,4 @@ pub use dockerd::Dockerd;
 pub use host::Host;
 pub use random::Random;
 pub use scratch::Scratch;
+pub use testkit::{scaled, skip};

@@ -4,7 +4,6 @@
 //! The VM's kernel lacks some features. The runtime must report each with a clear error.
 
 use integration::{Cmd, binaries};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
@@ -87,10 +86,10 @@ fn scopes_and_checkpoints_work_under_a_running_systemd() {
         .deadline(DEADLINE)
         .run();
     if let Some(reason) = outcome.stderr.lines().find(|line| line.contains("no kernel for the machine")) {
-        // Write to stderr directly, because libtest hides `eprintln!` output of passing tests.
-        writeln!(std::io::stderr(), "the systemd suite is not run: {reason}").expect("stderr is writable");
-        return;
+        println!("{reason}");
+        return integration::skip("vm-kernel");
     }
+    assert!(!outcome.stdout.contains(testkit::SKIP_MARKER), "{}", outcome.stdout);
     assert!(outcome.status.success(), "{}\n{}", outcome.stdout, outcome.stderr);
     assert!(outcome.stdout.contains("test result: ok. 8 passed"), "{}", outcome.stdout);
 }
@@ -105,6 +104,7 @@ fn labels(module: &str, tests: usize) {
         .env("SHOAL_BIN_DIR", binaries::folder())
         .deadline(DEADLINE)
         .run();
+    assert!(!outcome.stdout.contains(testkit::SKIP_MARKER), "{}", outcome.stdout);
     assert!(outcome.status.success(), "{}\n{}", outcome.stdout, outcome.stderr);
     assert!(outcome.stdout.contains(&format!("test result: ok. {tests} passed")), "{}", outcome.stdout);
 }
@@ -133,6 +133,7 @@ fn oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2() {
         .env("SHOAL_BIN_DIR", binaries::folder())
         .deadline(DEADLINE)
         .run();
+    assert!(!outcome.stdout.contains(testkit::SKIP_MARKER), "{}", outcome.stdout);
     assert!(outcome.status.success(), "{}\n{}", outcome.stdout, outcome.stderr);
     assert!(outcome.stdout.contains("test result: ok. 2 passed"), "{}", outcome.stdout);
 }

@@ -10,7 +10,6 @@ mod corpus;
 mod counts;
 mod dist;
 mod docs;
-mod failures;
 mod fuzz;
 mod measure;
 mod shell;
@@ -40,7 +39,8 @@ const HELP: &str = "cargo xtask COMMAND
                         (proxy cpu|latency|memory|restart runs one part)
   clients               install the programs that the `clients` and `page` suites run, into target/clients
   dockerd               install dockerd 28.5, buildx and compose 5.5 for the soak tests, into target/clients
-  corpus FOLDER         compare `shoal compose config` with docker compose on every YAML file below FOLDER
+  corpus [FOLDER]       compare `shoal compose config` with docker compose on every YAML file below FOLDER;
+                        by default on the public files of integration/corpus/public.tsv, which it fetches
   soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results
@@ -50,7 +50,7 @@ const HELP: &str = "cargo xtask COMMAND
   docs                  docs/cli.md from the definitions of the commands
   ui                    renew the libraries of the web page in api/web/page/vendor
   dist [--fast]         build a tarball and a Debian package in dist/ (--fast: minimal compression)
-  table runtime [CASE]  the runtime suite for runc, crun and ours on cgroup v1, hybrid and v2: docs/runtime-table.md
+  table runtime [CASE]  the runtime suite for runc, crun and ours on cgroup v1, hybrid and v2: target/runtime-table.md
 ";
 
 fn main() -> ExitCode {

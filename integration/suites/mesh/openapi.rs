@@ -6,6 +6,18 @@ use serde_json::{Value, json};
 /// Values to substitute for path parameters.
 const PARTS: [(&str, &str); 4] = [("{node}", "n1"), ("{table}", "instance"), ("{key}", "color"), ("{name}", "web")];
 
+/// Prints each violation of a schema. It uses Debian's python3-jsonschema, because the Rust crate
+/// of that name takes long to compile.
+const VALIDATE: &str = r#"
+import json, sys
+from jsonschema import Draft202012Validator as Validator
+components, responses = json.load(sys.stdin)
+for path, schema, body in responses:
+    Validator.check_schema(schema)
+    for error in Validator({"allOf": [schema], "components": components}).iter_errors(body):
+        print(path, error.json_path, error.message)
+"#;
+
 fn get(node: &Node, path: &str) -> String {
     let socket = node.host.root().join("run/node.sock");
     let curl =
@@ -21,7 +33,7 @@ pub(crate) fn are_as_described(node: &Node) {
     }
     // A full id on this node needs no answer from other nodes, which may be late on a busy machine.
     let container = node.shoal(["create", IMAGE, "true"]).ok().trim().to_owned();
-    let mut looked_at = 0;
+    let mut responses = Vec::new();
     for (pattern, calls) in document["paths"].as_object().expect("calls by path") {
         // Skip the endpoints that need the name of an existing mirror, route or image. Also skip
         // `/v1/events`, because its response never ends.
@@ -30,28 +42,23 @@ pub(crate) fn are_as_described(node: &Node) {
         if calls["get"].is_null() || upgrades || skipped.contains(&pattern.as_str()) {
             continue;
         }
-        if !calls["get"]["responses"]["101"].is_null() {
-            continue;
-        }
         let path = PARTS.iter().fold(pattern.clone(), |path, (part, name)| path.replace(part, name));
         let path = match path.as_str() {
             "/v1/containers/{id}" => format!("/v1/containers/{container}"),
             "/v1/observe/metrics" => format!("{path}?match=node_load1"),
             _ => path,
         };
-        let said = get(node, &path);
+        let body = get(node, &path);
         let schema = &calls["get"]["responses"]["200"]["content"]["application/json"]["schema"];
         if schema.is_null() {
             continue;
         }
-        let whole = json!({"allOf": [schema], "components": document["components"]});
-        let validator = jsonschema::validator_for(&whole).unwrap_or_else(|error| panic!("{pattern}: {error}"));
-        let said: Value = serde_json::from_str(&said).unwrap_or_else(|error| panic!("{path}: {error}: {said}"));
-        let wrong: Vec<String> =
-            validator.iter_errors(&said).map(|error| format!("{}: {error}", error.instance_path())).collect();
-        assert!(wrong.is_empty(), "{path} answers something else than described: {wrong:#?}");
-        looked_at += 1;
+        let body: Value = serde_json::from_str(&body).unwrap_or_else(|error| panic!("{path}: {error}: {body}"));
+        responses.push(json!([path, schema, body]));
     }
     let _ = node.shoal(["rm", &container]).ok();
-    assert!(looked_at >= 15, "{looked_at}");
+    assert!(responses.len() >= 15, "{}", responses.len());
+    let input = json!([document["components"], responses]).to_string();
+    let errors = integration::Cmd::new("/usr/bin/python3").args(["-c", VALIDATE]).input(input).ok();
+    assert!(errors.is_empty(), "these responses differ from their description:\n{errors}");
 }

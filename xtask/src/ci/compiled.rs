@@ -4,13 +4,18 @@
 //! commands for lints, binaries, unit tests and integration tests would therefore compile many
 //! crates several times.
 
+use super::results::Test;
 use crate::counts;
 use crate::shell::{self, Result};
+use crate::view::View;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The folder of the package whose tests need root.
 const INTEGRATION: &str = "integration";
+
+/// An arbitrary fixed seed for property tests in CI.
+pub(super) const PROPTEST_SEED: &str = "20480";
 
 /// An executable that contains tests.
 #[derive(Debug)]
@@ -38,9 +43,35 @@ impl Suite {
         self.folder == shell::top().join(INTEGRATION)
     }
 
+    /// Lists the suite's tests. With a `view`, each runs with only that version of cgroups.
+    pub(super) fn tests(&self, view: Option<View>) -> Result<Vec<Test>> {
+        let package = self.folder.strip_prefix(shell::top()).unwrap_or(&self.folder).display();
+        let suffix = view.map(|view| format!("@{}", view.word())).unwrap_or_default();
+        let suite = format!("{package}:{}{suffix}", self.name);
+        let ignored = self.list(&["--ignored"])?;
+        let tests = self.list(&[])?.into_iter().map(|name| {
+            let mut command = self.command(view);
+            // With one thread, libtest would run the test on the main thread, unlike `cargo test`.
+            command.args([&name, "--exact", "--nocapture", "--test-threads", "2"]);
+            Test { suite: suite.clone(), is_ignored: ignored.contains(&name), name, command }
+        });
+        Ok(tests.collect())
+    }
+
+    fn list(&self, args: &[&str]) -> Result<Vec<String>> {
+        let output = self.command(None).arg("--list").args(args).stderr(Stdio::inherit()).output();
+        let output = output.ok().filter(|output| output.status.success());
+        let output = output.ok_or_else(|| format!("failed to list the tests of {}", self.executable.display()))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    }
+
     /// Returns the command that runs the suite with the counts of CI.
-    pub(super) fn command(&self) -> Command {
-        let mut command = Command::new(&self.executable);
+    fn command(&self, view: Option<View>) -> Command {
+        let mut command = view.map_or_else(|| Command::new(&self.executable), View::command);
+        command.args(view.map(|_| &self.executable));
+        // Without the second variable, insta would run `cargo metadata` in each process.
+        command.env("PROPTEST_RNG_SEED", PROPTEST_SEED).env("INSTA_WORKSPACE_ROOT", shell::top());
         command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
         if self.is_integration() {
             command.envs(counts::for_ci()).env("SHOAL_BIN_DIR", shell::bin_dir());
