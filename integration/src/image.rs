@@ -1,6 +1,7 @@
 //! Builds test images as OCI archives, so that tests need no registry.
 
 use crate::{Cmd, Scratch};
+use flate2::Compression;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -37,9 +38,8 @@ impl Builder {
     /// test program, and its default command is `sh`.
     pub fn busybox(name: &str) -> Self {
         let mut builder = Self::new(name);
-        let scratch = Scratch::new("rootfs");
-        crate::bundle::fill_rootfs(scratch.path());
-        builder.layer_of(scratch.path());
+        let (diff_id, bytes) = busybox_layer(name);
+        builder.packed_layer(LAYER, bytes, &diff_id);
         builder.config =
             json!({"Cmd": ["sh"], "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"]});
         builder
@@ -47,22 +47,17 @@ impl Builder {
 
     /// Adds a layer with everything below `folder`.
     pub fn layer_of(&mut self, folder: &Path) -> &mut Self {
-        let mut tar = tar::Builder::new(Vec::new());
-        tar.follow_symlinks(false);
-        tar.append_dir_all(".", folder).expect("the folder is readable");
-        let bytes = tar.into_inner().expect("a tar in memory");
-        self.layer(&bytes)
+        self.layer(&tar_of(folder))
     }
 
     /// Adds a layer given as a plain tar.
     pub fn layer(&mut self, tar: &[u8]) -> &mut Self {
-        self.diff_ids.push(digest(tar));
-        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        gzip.write_all(tar).expect("gzip in memory");
-        let bytes = gzip.finish().expect("gzip in memory");
-        let descriptor = self.blob(LAYER, bytes);
-        self.layers.push(descriptor);
-        self
+        self.packed_layer(LAYER, gzip(tar, Compression::fast()), &digest(tar))
+    }
+
+    /// Adds a plain tar of random data as a layer, without trying to compress it.
+    pub fn incompressible_layer(&mut self, tar: &[u8]) -> &mut Self {
+        self.packed_layer(LAYER, gzip(tar, Compression::none()), &digest(tar))
     }
 
     /// Adds an already compressed layer. `diff_id` is recorded as the digest of its uncompressed
@@ -113,6 +108,43 @@ impl Builder {
         let _ = self.write(&path);
         path
     }
+}
+
+/// Returns the diff ID and the bytes of the layer of the busybox image `name`. The tests of one CI
+/// run share it through the folder `SHOAL_TEST_CACHE`, in a file that starts with the diff ID.
+fn busybox_layer(name: &str) -> (String, Vec<u8>) {
+    let key = digest(name.as_bytes());
+    let cache = std::env::var_os("SHOAL_TEST_CACHE").map(PathBuf::from);
+    if let Some(Ok(entry)) = cache.as_ref().map(|folder| std::fs::read(folder.join(&key))) {
+        let (diff_id, bytes) = entry.split_at(key.len());
+        return (String::from_utf8_lossy(diff_id).into_owned(), bytes.to_vec());
+    }
+    let scratch = Scratch::new("rootfs");
+    crate::bundle::fill_rootfs(scratch.path());
+    let tar = tar_of(scratch.path());
+    let diff_id = digest(&tar);
+    let bytes = gzip(&tar, Compression::fast());
+    // The folder is read-only in a virtual machine.
+    if let Some(folder) = cache
+        && let Ok(mut file) = tempfile::NamedTempFile::new_in(&folder)
+    {
+        file.write_all(&[diff_id.as_bytes(), &bytes].concat()).expect("the cache is writable");
+        file.persist(folder.join(key)).expect("the cache is writable");
+    }
+    (diff_id, bytes)
+}
+
+fn tar_of(folder: &Path) -> Vec<u8> {
+    let mut tar = tar::Builder::new(Vec::new());
+    tar.follow_symlinks(false);
+    tar.append_dir_all(".", folder).expect("the folder is readable");
+    tar.into_inner().expect("a tar in memory")
+}
+
+fn gzip(bytes: &[u8], level: Compression) -> Vec<u8> {
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), level);
+    gzip.write_all(bytes).expect("gzip in memory");
+    gzip.finish().expect("gzip in memory")
 }
 
 fn append(tar: &mut tar::Builder<std::fs::File>, name: &str, bytes: &[u8]) {

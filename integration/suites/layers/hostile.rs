@@ -259,7 +259,7 @@ fn bombs_of_gzip_and_zstd_are_refused_in_bounded_time_and_memory_and_leave_nothi
         scratch.path(),
         "gzip < small.tar > bomb.gz; head -c 64M /dev/zero | gzip > zeros.gz; for n in $(seq 17); do cat zeros.gz; done >> bomb.gz; \
          (cat small.tar; head -c 1100M /dev/zero) | zstd -q -1 > bomb.zst; \
-         (cat small.tar; head -c 300M /dev/zero) | zstd -q --ultra -20 --long=31 > window.zst",
+         (cat small.tar; head -c 300M /dev/zero) | zstd -q -1 --long=31 > window.zst",
     );
     for (name, kind) in [("bomb.gz", "tar+gzip"), ("bomb.zst", "tar+zstd"), ("window.zst", "tar+zstd")] {
         let case = Scratch::new("bombcase");

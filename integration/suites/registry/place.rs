@@ -212,7 +212,7 @@ pub(crate) fn noise(folder: &Path, layers: usize, bytes: usize) -> (PathBuf, Str
         header.set_size(bytes as u64);
         header.set_mode(0o644);
         tar.append_data(&mut header, format!("noise-{layer}"), data.as_slice()).expect("writing to memory succeeds");
-        builder.layer(&tar.into_inner().expect("writing to memory succeeds"));
+        builder.incompressible_layer(&tar.into_inner().expect("writing to memory succeeds"));
     }
     let digest = builder.write(&archive);
     (archive, digest)

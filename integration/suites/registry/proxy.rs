@@ -135,7 +135,8 @@ impl State {
 
     /// Records the request line in `bytes`, if any. Assumes that it is not split across reads.
     fn note(&self, bytes: &[u8]) {
-        let Some(end) = bytes.windows(11).position(|window| window == b" HTTP/1.1\r\n") else { return };
+        // A request starts a read, and searching all of an upload would take seconds.
+        let Some(end) = bytes.windows(11).take(2048).position(|window| window == b" HTTP/1.1\r\n") else { return };
         let start = bytes[..end].iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         if let Ok(line) = std::str::from_utf8(&bytes[start..end]) {
             self.requests.lock().expect("no thread panics").push(line.to_owned());
