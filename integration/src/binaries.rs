@@ -1,5 +1,5 @@
-//! Locates the built binaries and third-party tools. A missing program fails the test instead of
-//! skipping it.
+//! Locates the built binaries and third-party tools. A missing program fails the test, unless
+//! the test asks [`has_client`] first.
 
 use std::path::{Path, PathBuf};
 
@@ -48,8 +48,13 @@ pub fn probe() -> PathBuf {
 /// Panics if the clients are not installed.
 pub fn clients() -> PathBuf {
     let folder = clients_folder();
-    assert!(folder.join("bin/devcontainer").exists(), "the clients are not installed; run: cargo xtask clients");
+    assert!(folder.join("bin/docker").exists(), "the clients are not installed; run: cargo xtask clients");
     folder
+}
+
+/// Returns true if `cargo xtask clients` was able to install the program `name`.
+pub fn has_client(name: &str) -> bool {
+    clients().join("bin").join(name).exists()
 }
 
 pub(crate) fn clients_folder() -> PathBuf {

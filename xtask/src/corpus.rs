@@ -1,29 +1,29 @@
-//! `cargo xtask corpus FOLDER`: compares `shoal compose config` with `docker compose config` on
-//! every compose file below a folder.
+//! `cargo xtask corpus [FOLDER]`: compares `shoal compose config` with `docker compose config` on
+//! every compose file below a folder, or on the public corpus.
 //!
 //! A file counts as understood if both programs print the same project, or both refuse the file.
 
+use crate::clients::{COMPOSE, docker_compose};
 use crate::shell::{self, Result};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The version of docker compose to compare with.
-const VERSION: &str = "2.40.3";
 /// The share of files, in percent, that must be understood.
 const GOAL_PERCENT: usize = 95;
-
-/// The corpus that CI checks if it exists, relative to the workspace root.
-pub(crate) const CI_FOLDER: &str = "../shared/compose-corpus";
 
 const SAME: &str = "both print the same project";
 const REFUSED: &str = "both refuse the file";
 
 pub(crate) fn run(args: &[String]) -> Result<()> {
-    let [folder] = args else { return Err("corpus takes one folder of compose files".into()) };
+    let folder = match args {
+        [] => public()?,
+        [folder] => std::path::absolute(folder).map_err(|error| format!("{folder}: {error}"))?,
+        _ => return Err("corpus takes at most one folder of compose files".into()),
+    };
     let mut files = Vec::new();
-    collect(&std::path::absolute(folder).map_err(|error| format!("{folder}: {error}"))?, &mut files)?;
+    collect(&folder, &mut files)?;
     files.sort();
     let (docker, shoal) = (docker_compose()?, shell::bin_dir().join("shoal"));
     let mut reasons: BTreeMap<String, Vec<&Path>> = BTreeMap::new();
@@ -39,24 +39,18 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         }
     }
     let understood: usize = [SAME, REFUSED].iter().filter_map(|reason| reasons.get(*reason)).map(Vec::len).sum();
-    let percent = (understood * 100).checked_div(files.len()).ok_or_else(|| format!("{folder} has no YAML files"))?;
-    let summary = format!("{understood} of {} files understood as by docker compose {VERSION}", files.len());
+    let percent = (understood * 100).checked_div(files.len()).ok_or("the folder has no YAML files")?;
+    let summary = format!("{understood} of {} files understood as by {COMPOSE}", files.len());
     println!("corpus: {summary}: {percent} % (goal: {GOAL_PERCENT} %)");
     if percent >= GOAL_PERCENT { Ok(()) } else { Err(format!("only {summary}")) }
 }
 
-/// Returns the path of docker compose. On first use, this installs it below `target/` from the
-/// Python package that ships the program.
-pub(crate) fn docker_compose() -> Result<PathBuf> {
-    let folder = shell::target().join(format!("docker-compose-{VERSION}"));
-    let program = folder.join("compose/docker-compose");
-    if !program.exists() {
-        let mut command = Command::new("python3");
-        command.args(["-m", "pip", "install", "--quiet", "--no-deps", "--upgrade", "--target"]).arg(&folder);
-        command.arg(format!("compose-go=={VERSION}"));
-        shell::status(command)?;
-    }
-    Ok(program)
+/// Fetches the missing files of the public corpus, and returns its folder: `SHOAL_CORPUS`, or else
+/// `target/corpus`.
+pub(crate) fn public() -> Result<PathBuf> {
+    let folder = std::env::var_os("SHOAL_CORPUS").map_or_else(|| shell::target().join("corpus"), PathBuf::from);
+    shell::run("integration/corpus/fetch", &[&folder])?;
+    Ok(shell::top().join(folder))
 }
 
 fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {

@@ -42,7 +42,7 @@ pub(crate) const COUNTS: &[Count] = &[
     },
     Count {
         name: "attacks",
-        round: "rounds of each race test in docs/attacks.md",
+        round: "rounds of each race test of the known attacks",
         ci: 25,
         soak: 10_000,
         variable: Some("SHOAL_ROUNDS"),
@@ -127,9 +127,9 @@ pub(crate) const COUNTS: &[Count] = &[
     Count {
         name: "corpus",
         round: "applications, and as many stack files, of the compose corpus, run with stand-in images (--only TEXT)",
-        ci: 1,
+        ci: 0,
         soak: 100,
-        variable: Some("SHOAL_CORPUS_FILES"),
+        variable: None,
     },
     Count {
         name: "compose",

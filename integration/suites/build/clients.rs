@@ -43,6 +43,9 @@ fn steps_join_a_named_network_and_change_their_own_hosts_file() {
 
 #[test]
 fn docker_and_docker_compose_build_through_the_socket() {
+    if !integration::binaries::has_client("docker-compose") {
+        return integration::skip("docker-compose");
+    }
     let dockerfile = "FROM busybox AS app\nARG WORD\nCOPY . /src\nRUN <<EOF\necho $WORD > /word\nEOF\n\
                       FROM app\nRUN echo oops >&2; exit 3\n";
     let compose = "services: {web: {build: {target: app, args: {WORD: composed}}, network_mode: none}}";
@@ -84,6 +87,9 @@ except docker.errors.BuildError as error:
 
 #[test]
 fn testcontainers_for_node_builds_an_image_when_it_asks_for_buildkit() {
+    if !integration::binaries::has_client("node") {
+        return integration::skip("node");
+    }
     let program = "require('testcontainers').GenericContainer.fromDockerfile('.').withBuildkit()
         .build('app', {deleteOnExit: false}).then(() => console.log('built'))";
     let api = server_with(&[("Dockerfile", "FROM busybox\nLABEL a=b\n"), ("test.js", program)]);
@@ -93,6 +99,9 @@ fn testcontainers_for_node_builds_an_image_when_it_asks_for_buildkit() {
 
 #[test]
 fn the_dev_containers_cli_builds_a_dockerfile_with_a_feature() {
+    if !integration::binaries::has_client("node") {
+        return integration::skip("node");
+    }
     let api = server_with(&[
         (".devcontainer/devcontainer.json", r#"{"build": {"dockerfile": "Dockerfile"}, "features": {"./tool": {}}}"#),
         (".devcontainer/Dockerfile", "FROM busybox\nRUN echo built > /own\n"),
@@ -118,7 +127,7 @@ fn a_request_cannot_name_files_of_the_server_and_ends_with_its_client() {
     write!(connection, "POST /build HTTP/1.1\r\nHost: docker\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
     // The connection limits the wait for each line.
     let began = Instant::now();
-    let mut lines = BufReader::new(&connection).lines().take_while(|_| began.elapsed() < PATIENCE);
+    let mut lines = BufReader::new(&connection).lines().take_while(|_| began.elapsed() < integration::scaled(PATIENCE));
     assert!(lines.any(|line| line.unwrap().contains("running2")));
     let is_running = || Cmd::new("pgrep").args(["-fx", "sleep 86417"]).run().status.success();
     eventually("the step runs", PATIENCE, || is_running().then_some(()));

@@ -188,6 +188,9 @@ fn docker_build_uses_the_plugin_and_can_cancel_it() {
 
 #[test]
 fn docker_compose_build_uses_the_plugin() {
+    if !integration::binaries::has_client("docker-compose") {
+        return integration::skip("docker-compose");
+    }
     let docker = Docker::start("compose-plugin", "FROM lib\nARG A\nRUN --mount=type=secret,id=s echo $A > /a\n");
     docker.project.write(
         "compose.yaml",

@@ -53,7 +53,7 @@ impl Running {
     fn read(&mut self, is_last: impl Fn(&str) -> bool) -> bool {
         let began = Instant::now();
         loop {
-            match self.lines.recv_timeout(PATIENCE.saturating_sub(began.elapsed())) {
+            match self.lines.recv_timeout(integration::scaled(PATIENCE).saturating_sub(began.elapsed())) {
                 Ok(line) => {
                     self.progress.extend([&line, "\n"]);
                     if is_last(&line) {

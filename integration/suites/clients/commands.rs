@@ -76,6 +76,9 @@ fn compose_scenario(name: &'static str, compose: &str) {
 
 #[test]
 fn docker_compose_2_starts_updates_and_removes_a_project() {
+    if !integration::binaries::has_client("docker-compose") {
+        return integration::skip("docker-compose");
+    }
     compose_scenario("compose-2", "docker-compose");
 }
 

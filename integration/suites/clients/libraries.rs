@@ -20,10 +20,16 @@ fn testcontainers_for_python_starts_a_server_and_removes_it() {
 
 #[test]
 fn testcontainers_for_node_starts_a_server_and_removes_it() {
+    if !integration::binaries::has_client("node") {
+        return integration::skip("node");
+    }
     run_program("testcontainers-node", NODE, "with_testcontainers.js");
 }
 
 #[test]
 fn dockerode_attaches_and_reads_logs_and_events() {
+    if !integration::binaries::has_client("node") {
+        return integration::skip("node");
+    }
     run_program("dockerode", NODE, "with_dockerode.js");
 }

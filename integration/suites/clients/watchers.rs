@@ -10,6 +10,9 @@ fn web_server(name: &str, options: &str) -> String {
 
 #[test]
 fn traefik_routes_to_a_container_that_starts_later() {
+    if !integration::binaries::has_client("traefik") {
+        return integration::skip("traefik");
+    }
     let mut scenario = Scenario::start("traefik");
     let labelled = |name| web_server(name, &format!("-l 'traefik.http.routers.{name}.rule=Host(`{name}.test`)'"));
     let request = |name| format!("curl -fsS -H 'Host: {name}.test' http://127.0.0.1:8000/metrics");
@@ -45,6 +48,9 @@ fn prometheus_discovers_and_scrapes_a_container() {
 
 #[test]
 fn lazydocker_shows_the_logs_of_a_container_and_stops_it() {
+    if !integration::binaries::has_client("lazydocker") {
+        return integration::skip("lazydocker");
+    }
     let mut scenario = Scenario::start("lazydocker");
     let screen_shows = |pattern| format!("tmux capture-pane -p > background.log; grep -q '{pattern}' background.log");
     scenario.run("docker volume create notes");

@@ -1,10 +1,8 @@
-//! Runs public compose files, unedited, with stand-in images.
+//! Runs compose files, unedited, with stand-in images.
 //!
-//! The files are not part of this repository. `SHOAL_CORPUS` names their folder, which has one
-//! subfolder `OWNER+REPOSITORY` for each project and an index `FILES.tsv`. The tests run only with
-//! `--ignored`, and fail without the folder. Each runs only its first file, unless
-//! `SHOAL_CORPUS_FILES` gives a higher count, as `cargo xtask soak corpus` does.
-//! `SHOAL_CORPUS_ONLY` selects files by a part of their path.
+//! CI runs the projects in `integration/corpus`. The ignored tests run the public files that
+//! `public.tsv` there lists. `cargo xtask soak corpus` fetches those into the folder
+//! `SHOAL_CORPUS`, and selects some with `SHOAL_CORPUS_FILES` and `SHOAL_CORPUS_ONLY`.
 
 mod applications;
 mod project;
@@ -18,22 +16,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-/// The default folder of the corpus, relative to the workspace root.
-const DEFAULT_FOLDER: &str = "../shared/compose-corpus";
-
 /// The number of files that run at the same time. They mostly wait for health checks.
 const WORKERS: usize = 3;
 
 /// The result of a step. The error is the reason that the table shows.
 type Checked<T> = Result<T, String>;
 
-/// Returns the folder of the corpus.
-fn folder() -> PathBuf {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let folder = workspace.join(std::env::var_os("SHOAL_CORPUS").unwrap_or_else(|| DEFAULT_FOLDER.into()));
-    let is_corpus = folder.join("FILES.tsv").exists();
-    assert!(is_corpus, "{} has no FILES.tsv; set SHOAL_CORPUS to the folder of the corpus", folder.display());
-    folder
+/// Returns the folder of the projects that belong to this repository.
+fn own_folder() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
+}
+
+/// Returns the folder of the public files, with a subfolder `OWNER+REPOSITORY` for each project.
+fn public_folder() -> PathBuf {
+    std::env::var_os("SHOAL_CORPUS").expect("`cargo xtask soak corpus` sets SHOAL_CORPUS").into()
 }
 
 /// Runs `check` on each of the `files` that the environment selects, and prints one row for each.

@@ -25,6 +25,9 @@ const API: &str = r#"n=0; while :; do n=$((n+1)); level=info status=200 path=/ca
 
 #[test]
 fn the_page_shows_and_changes_a_mesh_and_outlives_its_node() {
+    if !integration::binaries::has_client("node") {
+        return integration::skip("node");
+    }
     let tls = format!("0.0.0.0:{TLS_PORT}");
     let mesh = Mesh::of(vec![(host(), &["--api", &tls]), (host(), &[]), (host(), &[])]);
     let first = &mesh.nodes[0];
@@ -46,6 +49,9 @@ fn the_page_shows_and_changes_a_mesh_and_outlives_its_node() {
 
 #[test]
 fn the_page_works_on_a_host_without_a_node() {
+    if !integration::binaries::has_client("node") {
+        return integration::skip("node");
+    }
     let (host, client) = (host(), Host::new("client"));
     let _ = host.shoal(["load", "-i"]).arg(archive()).ok();
     print!("{}", Page::open(&host, &client).script("host.mjs").ok());

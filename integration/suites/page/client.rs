@@ -65,7 +65,7 @@ impl Client {
     pub(crate) fn send(&self, method: &str, path: &str, body: &str) -> Reply {
         let port = self.port;
         let socket = at(&self.netns, move || TcpStream::connect(("127.0.0.1", port))).expect("the server listens");
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(integration::scaled(PATIENCE))).unwrap();
         let mut stream: Box<dyn Stream> = match self.tls.clone() {
             Some(config) => {
                 let connection = rustls::ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();

@@ -2,7 +2,7 @@
 //! start in the order of `depends_on` and reach each other by name.
 
 use super::project::Project;
-use super::{Checked, check_each, entries, folder, items, json, output, stand_in, text};
+use super::{Checked, check_each, entries, items, json, output, own_folder, public_folder, stand_in, text};
 use crate::mesh::rig::PATIENCE;
 use integration::{Cmd, Host, soon};
 use serde_json::Value;
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The compose files, relative to the corpus. The first one is quick, because CI runs it.
+/// The compose files, relative to the corpus.
 const FILES: [&str; 24] = [
     "n8n-io+n8n-hosting/docker-compose/subfolderWithSSL/docker-compose.yml",
     "appwrite+appwrite/docker-compose.yml",
@@ -56,9 +56,15 @@ struct Counts {
 }
 
 #[test]
-#[ignore = "needs the corpus"]
+fn an_application_starts_in_order_and_its_services_find_each_other() {
+    let counts = bring_up(&own_folder(), "library/compose.yaml").unwrap();
+    assert_eq!((counts.containers, counts.dependencies, counts.connections), (4, 4, 16));
+}
+
+#[test]
+#[ignore = "needs the public corpus: run cargo xtask soak corpus"]
 fn applications_start_in_order_and_find_each_other() {
-    let corpus = folder();
+    let corpus = public_folder();
     let describe = |Counts { containers, dependencies, connections, removed_ulimits }: &Counts| {
         let counts = format!("{containers} containers, {dependencies} dependencies, {connections} connections");
         match removed_ulimits.is_empty() {

@@ -1,7 +1,7 @@
 //! Deploys each swarm stack file of the corpus on three new nodes, and counts the running replicas.
 
 use super::project::{NAME, PLACEHOLDER, Project};
-use super::{Checked, check_each, entries, errors, folder, items, output, stand_in, text};
+use super::{Checked, check_each, entries, errors, items, output, own_folder, public_folder, stand_in, text};
 use crate::mesh::rig::{self, Mesh};
 use integration::Host;
 use std::path::Path;
@@ -21,11 +21,17 @@ struct Deployed {
 }
 
 #[test]
-#[ignore = "needs the corpus"]
+fn a_swarm_stack_runs_all_its_replicas() {
+    let stack = deploy(&own_folder(), "stacks/weather.yaml").unwrap();
+    assert_eq!((stack.replicas, stack.needs_flag), (5, false));
+}
+
+#[test]
+#[ignore = "needs the public corpus: run cargo xtask soak corpus"]
 fn swarm_stacks_run_all_their_replicas() {
-    let corpus = folder();
-    let index = std::fs::read_to_string(corpus.join("FILES.tsv")).expect("the index is readable");
-    let rows = index.lines().filter_map(|row| row.strip_suffix("\tswarm"));
+    let corpus = public_folder();
+    let index = std::fs::read_to_string(own_folder().join("public.tsv")).expect("the index is readable");
+    let rows = index.lines().filter_map(|row| Some(row.split_once("\tswarm\t")?.0));
     let files: Vec<String> = rows.map(|row| row.replacen('/', "+", 1).replace('\t', "/")).collect();
     let describe = |Deployed { replicas, needs_flag }: &Deployed| match needs_flag {
         true => format!("{replicas} replicas, only with {ALLOW_UNENCRYPTED}"),

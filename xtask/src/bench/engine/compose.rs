@@ -7,7 +7,7 @@ use super::processes::total_cpu_ms;
 use super::{Bench, IMAGE, Tool};
 use crate::bench::figure::Figures;
 use crate::bench::measured::{Cost, least_and_median};
-use crate::corpus::docker_compose;
+use crate::clients::docker_compose;
 use crate::shell::Result;
 use std::ffi::OsString;
 use std::fs;
