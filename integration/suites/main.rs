@@ -27,4 +27,5 @@ mod remote;
 mod rootless;
 mod routes;
 mod systemd;
+mod upgrade;
 mod vm;

@@ -11,6 +11,7 @@ use crate::counts::{self, COUNTS};
 use crate::shell::{self, Result};
 use crate::suite;
 use crate::view::View;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -122,10 +123,11 @@ fn compose(count: u32, seed: Option<u32>, first: Option<u32>, args: &[String]) -
     shell::status(command)
 }
 
-/// Runs at most `files` applications and `files` stack files of the corpus in `SHOAL_CORPUS`.
-/// `--only TEXT` selects the files whose path contains the text.
+/// Runs at most `files` applications and `files` stack files of the public corpus. `--only TEXT`
+/// selects the files whose path contains the text.
 fn corpus(files: u32, args: &[String]) -> Result<()> {
     let mut command = Command::new(suite::binary("suites")?);
+    command.env("SHOAL_CORPUS", crate::corpus::public()?);
     command.args(["corpus::", "--ignored", "--nocapture", "--test-threads", "1"]);
     command.env("SHOAL_CORPUS_FILES", files.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
     if let Some(text) = crate::bench::value(args, "--only") {
@@ -168,35 +170,37 @@ fn api(runs: u32) -> Result<()> {
     Ok(())
 }
 
-/// Tests a mesh that mixes the current version of shoal with an older one. The older version is
-/// built from `--from COMMIT` in `target/older`.
+/// The version that `soak upgrade` starts from by default.
+const UPGRADE_FROM: &str = "e4b5ce05";
+
+/// Tests meshes that mix the current programs with older ones. `SHOAL_OLDER` may name the folder of
+/// the older programs. Otherwise they are built from `--from COMMIT`.
 fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
-    let from = crate::bench::value(args, "--from").ok_or("soak upgrade needs --from COMMIT")?;
-    let folder = shell::target().join("older");
-    let git = |args: &[&str]| {
-        shell::status({
-            let mut command = Command::new("git");
-            command.current_dir(shell::top()).args(args);
-            command
-        })
+    let older = match std::env::var_os("SHOAL_OLDER") {
+        Some(folder) => folder.into(),
+        None => build_commit(crate::bench::value(args, "--from").unwrap_or(UPGRADE_FROM))?,
     };
-    let path = folder.to_str().ok_or("the path of the target folder is not UTF-8")?;
-    if !folder.exists() {
-        git(&["worktree", "add", "--detach", path, from])?;
-    }
-    git(&["-C", path, "checkout", "--detach", from])?;
-    let mut build = shell::cargo_command();
-    shell::status({
-        build.current_dir(&folder).env_remove("CARGO_TARGET_DIR").args(["xtask", "build", "--debug"]);
-        build
-    })?;
     for _ in 0..rounds {
         let mut command = Command::new(suite::binary("suites")?);
-        command.args(["an_older_node", "--nocapture", "--include-ignored"]);
-        command.env("SHOAL_OLDER", folder.join("target/debug")).env("SHOAL_BIN_DIR", shell::bin_dir());
+        command.args(["an_older_node", "--nocapture", "--ignored", "--test-threads", "1"]);
+        command.env("SHOAL_OLDER", &older).env("SHOAL_BIN_DIR", shell::bin_dir());
         shell::status(command)?;
     }
     Ok(())
+}
+
+/// Builds the programs of `commit` below `target/older`, and returns their folder.
+fn build_commit(commit: &str) -> Result<PathBuf> {
+    const EXPORT: &str = r#"mkdir -p "$0"; git archive --output "$0/source.tar" "$1"; tar -C "$0" -xf "$0/source.tar""#;
+    let folder = shell::target().join("older").join(commit);
+    shell::run("sh", &["-ec", EXPORT, &folder.to_string_lossy(), commit])?;
+    // Versions with the profile `lean` link the runtime and the monitor through their own xtask.
+    let has_lean = std::fs::read_to_string(folder.join("Cargo.toml")).is_ok_and(|text| text.contains("[profile.lean]"));
+    let mut build = shell::cargo_command();
+    build.args(if has_lean { &["xtask", "build", "--debug"][..] } else { &["build"] });
+    build.current_dir(&folder).env_remove("CARGO_TARGET_DIR").env_remove("SHOAL_BIN_DIR");
+    shell::status(build)?;
+    Ok(folder.join("target/debug"))
 }
 
 /// Runs the mesh load test with `requests` requests, then the node failure test with `kills` kills.

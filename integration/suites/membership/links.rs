@@ -26,9 +26,9 @@ fn keys_replicate_over_lossy_and_one_way_links() {
 }
 
 #[test]
-#[ignore = "run before a release, with the previous release's binaries in SHOAL_OTHER_BIN_DIR"]
-fn nodes_of_different_builds_interoperate() {
-    let other = PathBuf::from(std::env::var_os("SHOAL_OTHER_BIN_DIR").expect("SHOAL_OTHER_BIN_DIR")).join("shoal");
+#[ignore = "needs the binaries of an older version: run cargo xtask soak upgrade"]
+fn an_older_node_and_new_ones_interoperate() {
+    let other = PathBuf::from(std::env::var_os("SHOAL_OLDER").expect("SHOAL_OLDER")).join("shoal");
     let mesh = Mesh::new(2);
     let joiner = mesh.host(3, false);
     let old = |args: &[&str]| joiner.host.cmd(&other).args(args).deadline(PATIENCE);
