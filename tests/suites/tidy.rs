@@ -545,25 +545,20 @@ fn documents_link_to_what_exists() {
 }
 
 #[test]
-fn the_docker_cases_table_matches_the_test_suites() {
-    let page = fs::read_to_string(top().join("docs/docker-cases.md")).expect("the page is there");
-    let table = page.split("\n## ").next().unwrap_or_default();
-    let row = |line: &str| Some(line.strip_prefix("| `")?.split_once(" | ")?.0.replace("`: ", ": "));
-    let told: Vec<String> = table.lines().filter_map(row).collect();
-    let mut there = Vec::new();
-    for (name, text) in sources() {
-        let module =
-            name.strip_prefix("integration/suites/engine/").or_else(|| name.strip_prefix("integration/suites/"));
-        let Some(module) = module.and_then(|file| file.strip_suffix(".rs")).filter(|module| !module.contains('/'))
-        else {
-            continue;
-        };
-        if name.contains("/engine/") || module == "network" {
-            let tests = text.split("#[test]\n").skip(1).filter_map(|test| test.split_once("fn ")?.1.split_once('('));
-            there.extend(tests.map(|(case, _)| format!("{module}: {}", case.replace('_', " "))));
+fn tests_do_not_return_silently() {
+    let mut found = Vec::new();
+    for (name, text) in &sources() {
+        for test in text.split("#[test]\n").skip(1) {
+            let indent = &test[..test.len() - test.trim_start().len()];
+            let body = test.split(&format!("\n{indent}}}\n")).next().unwrap_or(test);
+            // Deeper lines may belong to a closure.
+            let mut lines = body.lines().filter_map(|line| line.strip_prefix(indent));
+            if lines
+                .any(|line| line == "        return;" || line.starts_with("    let ") && line.ends_with("{ return };"))
+            {
+                found.push(format!("{name}: {}", body.lines().next().unwrap_or_default().trim()));
+            }
         }
     }
-    let mut found: Vec<String> = there.iter().filter(|case| !told.contains(case)).cloned().collect();
-    found.extend(told.iter().filter(|case| !there.contains(case)).cloned());
-    none("docs/docker-cases.md has a row for each case, and no other", &found);
+    none("a test that cannot run calls testkit::skip", &found);
 }

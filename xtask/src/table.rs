@@ -1,6 +1,6 @@
-//! Generates `docs/runtime-table.md` by running the runtime test suite against runc, crun and shoal
-//! in each cgroup setup (called a "view"). Failing tests are listed in the table and do not fail
-//! this task.
+//! Generates `target/runtime-table.md` by running the runtime test suite against runc, crun and
+//! shoal in each cgroup setup (called a "view"). Failing tests are listed in the table and do not
+//! fail this task.
 
 use crate::shell::{self, Result};
 use crate::suite;
@@ -21,7 +21,7 @@ type Lines = BTreeMap<String, Value>;
 /// The cgroup setups to test, in the order of the table's columns.
 const VIEWS: [&str; 4] = ["v1", "hybrid", "v2", "cgroup2"];
 
-/// Runs the runtime test suite in each cgroup setup and writes `docs/runtime-table.md`.
+/// Runs the runtime test suite in each cgroup setup and writes `target/runtime-table.md`.
 /// `--view NAME` and a test name filter limit what is run. The rest of the table comes from cached
 /// results.
 pub(crate) fn run(args: &[String]) -> Result<()> {
@@ -37,7 +37,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
     let mut views: Vec<(&str, Lines)> = VIEWS.into_iter().map(|view| (view, known(view))).collect();
     views.retain(|(_, lines)| !lines.is_empty());
-    let path = shell::top().join("docs/runtime-table.md");
+    let path = shell::target().join("runtime-table.md");
     std::fs::write(&path, page(&views)?).map_err(|error| format!("write {}: {error}", path.display()))?;
     println!("{} written", path.display());
     Ok(())

@@ -1,7 +1,6 @@
 //! Tests of everyday Docker usage: listing, inspecting, networks, volumes, images and `run` flags.
 //!
-//! Each test checks one behaviour from Docker's documentation. docs/docker-cases.md lists the
-//! source pages.
+//! Each test checks one behaviour from Docker's documentation.
 
 use crate::engine::case::{PATIENCE, Place};
 use integration::eventually;

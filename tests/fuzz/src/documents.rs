@@ -50,7 +50,8 @@ pub(crate) fn dockerfile(bytes: &[u8]) -> String {
 pub(crate) fn compose(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let read = |path: &Path| {
-        let mut files = ["compose.yaml", "compose.override.yaml", ".env", "other.yaml"].iter().zip(text.split("#file\n"));
+        let mut files =
+            ["compose.yaml", "compose.override.yaml", ".env", "other.yaml"].iter().zip(text.split("#file\n"));
         let (_, content) = files.find(|(name, _)| Path::new("/shop").join(name) == path).ok_or(ErrorKind::NotFound)?;
         Ok(content.to_owned())
     };

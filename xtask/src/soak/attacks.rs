@@ -1,5 +1,5 @@
 //! Runs the regression tests for known attacks from published advisories and prints the results.
-//! With `--write`, also updates `docs/attacks.md`.
+//! With `--write`, also updates `target/attacks.md`.
 //!
 //! Each test runs in its own process. The race-condition tests need many rounds and run round-robin
 //! in batches, so all of them get the same number of rounds even if a time limit ends the run.
@@ -271,7 +271,7 @@ can stop earlier: the Rounds column shows how many rounds this run completed.
             let _ = writeln!(page, "| {id} | {what} | {holds} | `{case}` | {} | {} |", entry.rounds, word(entry));
         }
     }
-    let path = shell::top().join("docs/attacks.md");
+    let path = shell::target().join("attacks.md");
     std::fs::write(&path, page).map_err(|error| format!("write {}: {error}", path.display()))
 }
 

@@ -667,24 +667,20 @@ mod tests {
 
     #[test]
     fn every_flag_of_run_has_a_case_that_uses_it() {
-        let page = include_str!("../../../../docs/docker-cases.md");
-        let (_, table) = page.split_once("## Flags of `run` and `create`").expect("the page has the table");
-        let table = table.split("\n## ").next().expect("a section");
-        let rows: Vec<(&str, &str)> =
-            table.lines().filter_map(|line| line.strip_prefix("| `")?.split_once(" | ")).collect();
         let suites = concat!(env!("CARGO_MANIFEST_DIR"), "/../integration/suites");
+        let table = std::fs::read_to_string(format!("{suites}/engine/flags.tsv")).expect("the table exists");
+        let rows: Vec<(&str, &str)> = table.lines().filter_map(|line| line.split_once('\t')).collect();
         for spellings in flags("run") {
-            let is_named = |flags: &str| flags.split('`').any(|flag| spellings.iter().any(|name| name == flag));
+            let is_named = |flags: &str| flags.split(' ').any(|flag| spellings.iter().any(|name| name == flag));
             let row = rows.iter().find(|(flags, _)| is_named(flags));
-            let (_, case) = row.unwrap_or_else(|| panic!("{spellings:?} is not in docs/docker-cases.md"));
-            let (module, name) = case.trim_end_matches(" |").split_once("`: ").expect("`module`: name");
-            let module = module.trim_start_matches('`');
+            let (_, case) = row.unwrap_or_else(|| panic!("{spellings:?} is not in {suites}/engine/flags.tsv"));
+            let (module, name) = case.split_once("::").expect("MODULE::TEST");
             let text = ["engine/", ""].iter().find_map(|folder| {
                 let text = std::fs::read_to_string(format!("{suites}/{folder}{module}.rs")).ok()?;
-                text.contains(&format!("fn {}()", name.replace(' ', "_"))).then_some(text)
+                text.contains(&format!("fn {name}()")).then_some(text)
             });
             let text = text.unwrap_or_else(|| panic!("{module}: there is no case {name:?}"));
-            let (_, body) = text.split_once(&format!("fn {}()", name.replace(' ', "_"))).expect("it is there");
+            let (_, body) = text.split_once(&format!("fn {name}()")).expect("it is there");
             let body = body.split("\n}\n").next().expect("a body");
             let words: Vec<&str> = body.split([' ', '"', '\'', '=']).collect();
             let uses = |spelling: &String| match spelling.strip_prefix("--") {
