@@ -537,7 +537,7 @@ fn two_of_three_are_killed_and_the_last_takes_writes_at_once() {
         let took = began.elapsed();
         assert!(said.contains("(local)"), "{said}");
         // A write must not block for long while waiting for acknowledgements from the killed nodes.
-        assert!(took < Duration::from_secs(15), "{took:?}");
+        assert!(took < integration::scaled(Duration::from_secs(15)), "{took:?}");
         for back in pair {
             let _ = mesh.nodes[back].up_with(&[]).ok();
         }

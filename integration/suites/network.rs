@@ -557,7 +557,7 @@ fn many_ports_are_published_in_one_go() {
     assert!(ask(&host.netns_path(), Ipv6Addr::LOCALHOST, 20_321).is_some(), "::1 must be forwarded too");
     // Guard against a performance regression: when ports were set up one at a time, publishing 500
     // of them took minutes.
-    assert!(took < Duration::from_secs(20), "500 ports took {took:?}");
+    assert!(took < integration::scaled(Duration::from_secs(20)), "500 ports took {took:?}");
 }
 
 #[test]
@@ -702,7 +702,7 @@ fn host_ipv6_and_loopback_reach_containers_with_and_without_ipv6() {
     }
     let answer = at(&netns, || {
         let socket = UdpSocket::bind("[::1]:0").ok()?;
-        socket.set_read_timeout(Some(PATIENCE)).ok()?;
+        socket.set_read_timeout(Some(integration::scaled(PATIENCE))).ok()?;
         socket.send_to(b"?", (Ipv6Addr::LOCALHOST, 5353)).ok()?;
         let mut buffer = [0; 64];
         let (length, from) = socket.recv_from(&mut buffer).ok()?;
@@ -730,7 +730,7 @@ fn the_host_end_of_a_veth_pair_takes_no_ip_packets() {
     let ip = |line: &str| host.cmd("ip").args(line.split(' ')).ok();
     let _ = host.shoal(["network", "create", "--internal", "--ipv6", "inner"]).ok();
     let server = at(&host.netns_path(), || UdpSocket::bind("0.0.0.0:7000").expect("a free port"));
-    server.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    server.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");
     for network in ["bridge", "inner"] {
         let container = run(&host, &["--network", network]);
         let links: serde_json::Value = serde_json::from_str(&ip("-j link show type veth")).expect("JSON");

@@ -201,6 +201,7 @@ fn without_a_cgroup_namespace_the_callers_cgroup_is_read_only() {
             folders.push(folder);
         }
     }
+    assert!(!folders.is_empty(), "no cgroup was delegated");
     let enter: Vec<String> =
         folders.iter().map(|folder| format!("echo $$ > {}/cgroup.procs;", folder.display())).collect();
     place.bundle.write();

@@ -123,7 +123,7 @@ fn an_empty_list_of_bindings_publishes_no_port() {
 #[test]
 fn the_cached_list_follows_changes_by_other_processes() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let api = Api::start();
     let names = ["lost", "gone", "idle", "named"];
@@ -152,7 +152,7 @@ fn the_cached_list_follows_changes_by_other_processes() {
 #[test]
 fn a_container_does_not_depend_on_the_server_that_started_it() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let mut api = Api::start();
     let id = create(&api, "job", json!({"HostConfig": {"AutoRemove": true}}));

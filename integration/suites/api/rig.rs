@@ -116,7 +116,7 @@ impl Api {
     /// Opens a raw connection, on which reads time out after [`PATIENCE`].
     pub(crate) fn connect(&self) -> UnixStream {
         let connection = UnixStream::connect(&self.socket).expect("the server listens");
-        connection.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+        connection.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("the timeout is not zero");
         connection
     }
 

@@ -107,7 +107,7 @@ fn a_client_that_never_reads_blocks_nobody_and_fills_no_memory() {
 #[test]
 fn containers_outlive_a_killed_server_and_a_second_server_is_refused() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let mut api = Api::start();
     assert_eq!(std::fs::metadata(&api.socket).expect("it exists").mode() & 0o777, 0o600);

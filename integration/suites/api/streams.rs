@@ -89,7 +89,7 @@ fn exec_relays_streams_and_reports_the_exit_code() {
 #[test]
 fn an_attached_exec_outlives_the_server() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let mut api = Api::start();
     let _ = docker(&api, "run -d --name box --network none IMAGE sleep 1000", &[]).ok();

@@ -64,7 +64,7 @@ impl Drop for Swarm {
 #[test]
 fn the_docker_cli_deploys_updates_and_removes_a_stack() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let api = Api::start();
     assert!(api.get("/services").expect(503).body.contains("This node is not a swarm manager"));
@@ -122,7 +122,7 @@ fn the_docker_cli_deploys_updates_and_removes_a_stack() {
 #[test]
 fn templated_configs_and_secrets_are_rendered() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let swarm = Swarm::start(Api::start());
     let text = concat!(
@@ -155,7 +155,7 @@ fn templated_configs_and_secrets_are_rendered() {
 #[test]
 fn generic_resources_are_reserved_and_named_in_the_environment() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let swarm = Swarm::start(Api::start());
     swarm.shoal("mesh down");
@@ -179,7 +179,7 @@ fn generic_resources_are_reserved_and_named_in_the_environment() {
 #[test]
 fn the_options_of_networks_are_shown_and_set_sysctls() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let swarm = Swarm::start(Api::start());
     swarm.docker("network create -d overlay -o foo=bar back");
@@ -197,7 +197,7 @@ fn the_options_of_networks_are_shown_and_set_sysctls() {
 #[test]
 fn inspect_shows_a_service_as_it_was_sent_until_it_changes() {
     if is_dockerd() {
-        return;
+        return integration::skip("shoal-as-server");
     }
     let swarm = Swarm::start(Api::start());
     let api = &swarm.api;

@@ -107,7 +107,7 @@ fn least_connections_and_latency_avoid_a_backend_with_an_open_request() {
     for algorithm in ["least_conn", "latency"] {
         let (slow, requests) = holding();
         let proxy = Proxy::start(&balanced(json!({"algorithm": algorithm}), &[slow]));
-        let (_client, _held) = (begin(&proxy), requests.recv_timeout(PATIENCE).unwrap());
+        let (_client, _held) = (begin(&proxy), requests.recv_timeout(integration::scaled(PATIENCE)).unwrap());
         proxy.apply(&balanced(json!({"algorithm": algorithm}), &[slow, echo("b")]));
         assert_eq!(names(&proxy, 4, &[]), "bbbb");
     }
@@ -119,7 +119,7 @@ fn a_request_above_the_limit_waits_in_the_queue_or_gets_503() {
     let limited =
         |length: u32| balanced(json!({"max_requests": 1, "queue_length": length, "queue_ms": 600_000}), &[slow]);
     let proxy = Proxy::start(&limited(0));
-    let (first, held) = (begin(&proxy), requests.recv_timeout(PATIENCE).unwrap());
+    let (first, held) = (begin(&proxy), requests.recv_timeout(integration::scaled(PATIENCE)).unwrap());
     assert_eq!(proxy.get("/", &[]).status(), 503);
     proxy.apply(&limited(1));
     let second = begin(&proxy);
@@ -132,7 +132,7 @@ fn a_request_above_the_limit_waits_in_the_queue_or_gets_503() {
         assert_eq!(Message::read(&mut client).unwrap().status(), 200);
     };
     finish(first, held);
-    finish(second, requests.recv_timeout(PATIENCE).unwrap());
+    finish(second, requests.recv_timeout(integration::scaled(PATIENCE)).unwrap());
 }
 
 #[test]

@@ -35,7 +35,7 @@ impl Ends {
 
     fn accept(&self) -> TcpStream {
         let (stream, _) = eventually("the proxy connects", PATIENCE, || self.listener.accept().ok());
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(integration::scaled(PATIENCE))).unwrap();
         stream
     }
 

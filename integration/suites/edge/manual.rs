@@ -21,8 +21,8 @@ impl Backend {
     }
 
     pub(crate) fn accept(&self) -> End {
-        let stream = self.accepted.recv_timeout(PATIENCE).expect("the proxy connects");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        let stream = self.accepted.recv_timeout(integration::scaled(PATIENCE)).expect("the proxy connects");
+        stream.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");
         stream.set_write_timeout(Some(PATIENCE)).expect("a timeout");
         End(BufReader::new(stream))
     }

@@ -195,7 +195,7 @@ fn statuses_beside_a_held_body<const N: usize>(bytes: usize, holder: &str, clien
     for _ in 0..bytes / SMALL {
         large.write_all(part.as_bytes()).unwrap();
     }
-    let undecided = waiting.recv_timeout(PATIENCE).unwrap();
+    let undecided = waiting.recv_timeout(integration::scaled(PATIENCE)).unwrap();
     let upload = || clients.map(|client| proxy.send(head(client, SMALL) + &part).status());
     let statuses = upload();
     drop(undecided);

@@ -350,7 +350,7 @@ impl Proxy {
 
     fn try_control(&self, request: &Value) -> Option<Value> {
         let mut stream = UnixStream::connect(self.dir().join("control.sock")).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).ok()?;
+        stream.set_read_timeout(Some(integration::scaled(PATIENCE))).ok()?;
         stream.write_all(format!("{}\n", json!({"version": 1, "request": request})).as_bytes()).ok()?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).ok()?;
@@ -360,7 +360,7 @@ impl Proxy {
     /// Opens a connection to `port`. Reads and writes on it fail after [`PATIENCE`].
     pub(crate) fn connect(&self, port: u16) -> TcpStream {
         let stream = TcpStream::connect(("127.0.0.1", port)).expect("the proxy accepts");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        stream.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");
         stream.set_write_timeout(Some(PATIENCE)).expect("a timeout");
         stream.set_nodelay(true).expect("an option");
         stream

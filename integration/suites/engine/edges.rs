@@ -215,7 +215,7 @@ fn slow_stop_or_export_does_not_block_other_commands() {
     says("told");
     let begun = Instant::now();
     let _ = place.ok("rm -f box");
-    assert!(begun.elapsed() < PATIENCE, "rm -f took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < integration::scaled(PATIENCE), "rm -f took {:?}", begun.elapsed());
     assert!(slow.wait().expect("the child process exists").success(), "stop must still succeed");
     let _ = place
         .ok("run -d --name box BB sh -c 'dd if=/dev/zero of=/big bs=1M count=8 2>/dev/null; echo made; sleep 1000'");
@@ -226,7 +226,7 @@ fn slow_stop_or_export_does_not_block_other_commands() {
     std::io::Read::read_exact(&mut tar, &mut head).expect("it writes");
     let begun = Instant::now();
     let _ = place.ok("stop -t 0 box");
-    assert!(begun.elapsed() < PATIENCE, "stop took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < integration::scaled(PATIENCE), "stop took {:?}", begun.elapsed());
     let mut rest = Vec::new();
     std::io::Read::read_to_end(&mut tar, &mut rest).expect("the output is readable");
     assert!(export.wait().expect("the child process exists").success() && rest.len() > 4 << 20, "{} bytes", rest.len());

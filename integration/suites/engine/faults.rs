@@ -78,7 +78,7 @@ fn suspended_monitor_does_not_block_stop_or_rm() {
         kill(Pid::from_raw(monitor(&place, &id)), Signal::SIGSTOP).expect("the process exists");
         let began = std::time::Instant::now();
         let _ = place.ok(verb);
-        assert!(began.elapsed() < PATIENCE, "{verb} took {:?}", began.elapsed());
+        assert!(began.elapsed() < integration::scaled(PATIENCE), "{verb} took {:?}", began.elapsed());
         // Check that the container's process has exited. Accept a zombie (state `Z`) too, because
         // the process may not have been reaped yet.
         let state = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
@@ -152,7 +152,7 @@ fn log_flood_is_bounded_and_does_not_stall_other_containers() {
         most = most.max(bytes());
         let begun = std::time::Instant::now();
         eventually("the other goes on", PATIENCE, || (place.ok("logs other").lines().count() > ticks).then_some(()));
-        assert!(begun.elapsed() < PATIENCE);
+        assert!(begun.elapsed() < integration::scaled(PATIENCE));
         ticks = place.ok("logs other").lines().count();
         (place.state("flood", "Status") == "exited").then_some(())
     });
@@ -188,7 +188,7 @@ fn system_clock_changes_do_not_affect_containers() {
     eventually("it is started again", PATIENCE, || (place.inspect("box")["RestartCount"] != 0).then_some(()));
     let begun = std::time::Instant::now();
     let _ = place.ok("stop -t 2 box");
-    assert!(begun.elapsed() < PATIENCE);
+    assert!(begun.elapsed() < integration::scaled(PATIENCE));
     assert!(place.ok("logs --since 1h box").is_empty());
 }
 
@@ -348,7 +348,7 @@ fn restart_keeps_an_auto_remove_container_and_obeys_its_timeout() {
     let id = place.ok("run -d --rm --stop-timeout 100 --name box BB sh -c 'trap : TERM; while :; do sleep 0.1; done'");
     let before = std::time::Instant::now();
     let _ = place.ok("restart -t 1 box");
-    assert!(before.elapsed() < std::time::Duration::from_secs(60), "{:?}", before.elapsed());
+    assert!(before.elapsed() < integration::scaled(std::time::Duration::from_secs(60)), "{:?}", before.elapsed());
     assert_eq!(place.ok("ps -q --no-trunc"), id);
     let _ = place.ok("stop -t 0 box");
     assert_eq!(place.ok("ps -aq"), "");

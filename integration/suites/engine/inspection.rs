@@ -138,7 +138,11 @@ impl Watched {
             // receiver.
             let _ = sender.send(found);
         });
-        assert_eq!(said.recv_timeout(crate::engine::case::PATIENCE), Ok(true), "{wanted:?} was not written");
+        assert_eq!(
+            said.recv_timeout(integration::scaled(crate::engine::case::PATIENCE)),
+            Ok(true),
+            "{wanted:?} was not written"
+        );
     }
 }
 

@@ -326,6 +326,9 @@ fn mesh_recovers_when_all_nodes_crash_or_lose_power() {
     // containers.
     let quick = began.elapsed() < Duration::from_secs(3);
     let _ = mesh.nodes[2].shoal(["service", "wait", "web"]).deadline(SLOW).ok();
+    if !quick {
+        integration::skip("fast-restart");
+    }
     assert!(!quick || ids() == before, "running containers must be adopted");
 
     store.is_kept(&mesh, "after all nodes lost their process");

@@ -119,7 +119,7 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     }
     for (mut inside, mut outside) in connections {
         outside.write_all(b"late").expect("the connection is open");
-        inside.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        inside.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");
         let mut said = [0; 4];
         inside.read_exact(&mut said).expect("the server's data arrives");
     }

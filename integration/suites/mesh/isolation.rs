@@ -179,7 +179,7 @@ fn outsiders_reach_only_published_ports() {
     // packet got out, connection tracking would treat incoming VXLAN traffic as replies to it and
     // forward that traffic to the container.
     let peer = at(&second.host.netns_path(), || UdpSocket::bind(("0.0.0.0", HIDDEN)).expect("the port is free"));
-    peer.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    peer.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");
     let to = SocketAddr::new(second.address.into(), HIDDEN);
     for port in [OVERLAY, OVERLAY + 1] {
         let _ = at(&plain, move || {
@@ -195,7 +195,7 @@ fn outsiders_reach_only_published_ports() {
     let overlay = Overlay::of(first);
     let receivers = [(&local, Ipv4Addr::LOCALHOST), (&inside, here)].map(|(netns, address)| {
         let socket = at(netns, move || UdpSocket::bind((address, HIDDEN)).expect("the port is free"));
-        socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        socket.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");
         (netns, address, socket)
     });
     let second_plain = run(second, &[]);

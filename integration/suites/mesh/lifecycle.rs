@@ -109,7 +109,7 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
         // The command should take about one second, because writes need no quorum and wait only
         // briefly for the dead peers. The assertion allows ten seconds for slow test machines.
         println!("two of three killed: {words:?} took {:?}", asked.elapsed());
-        assert!(asked.elapsed() < Duration::from_secs(10), "{words:?} took {:?}", asked.elapsed());
+        assert!(asked.elapsed() < integration::scaled(Duration::from_secs(10)), "{words:?} took {:?}", asked.elapsed());
     }
     eventually("the last node runs all three", PATIENCE, || {
         (first.shoal(["ps", "-q"]).ok().split_whitespace().count() == 5).then_some(())

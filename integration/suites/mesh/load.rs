@@ -248,6 +248,9 @@ fn updates_drains_and_restarts_lose_no_request() {
             let was_quick = killed.elapsed() < AWAY_MAX;
             let _ = first.shoal(["service", "wait", "web"]).deadline(slow).ok();
             let after = nodes[1].shoal(["ps", "-q"]).ok();
+            if !was_quick {
+                integration::skip("fast-restart");
+            }
             assert!(before == after || !was_quick, "a restarted node adopts what it finds: {before:?} {after:?}");
         });
         expect_none_failed("agent restart", asked, &failed);

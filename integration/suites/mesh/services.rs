@@ -119,7 +119,7 @@ fn repeats_are_followed(node: &Node, name: &str) {
     let (sender, lines) = std::sync::mpsc::channel();
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     for _ in 0..20 {
-        let line = lines.recv_timeout(SLOW).expect("repeated lines are all printed");
+        let line = lines.recv_timeout(integration::scaled(SLOW)).expect("repeated lines are all printed");
         assert!(line.ends_with(" | again"), "{line:.200}");
     }
     let _ = (follow.kill(), follow.wait());
@@ -176,7 +176,7 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
                 .find_map(|view| view["instance"]["exit_code"].as_i64())
         });
         assert_eq!(ended, code, "{name}");
-        assert!(began.elapsed() < Duration::from_secs(12), "{name} took {:?}", began.elapsed());
+        assert!(began.elapsed() < integration::scaled(Duration::from_secs(12)), "{name} took {:?}", began.elapsed());
     }
     let _ = first.shoal(["service", "rm", "crash", "once", "absent", "polite", "deaf"]).ok();
 

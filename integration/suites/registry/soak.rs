@@ -167,7 +167,7 @@ impl Rig {
     /// Sends a DELETE request and returns the status code, or `None` if there was no response.
     fn delete(&self, path: &str) -> Option<u16> {
         let mut stream = TcpStream::connect(&self.address).ok()?;
-        stream.set_read_timeout(Some(HANG)).expect("a number");
+        stream.set_read_timeout(Some(integration::scaled(HANG))).expect("a number");
         write!(stream, "DELETE {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", self.address).ok()?;
         let mut answer = String::new();
         let _ = stream.read_to_string(&mut answer);

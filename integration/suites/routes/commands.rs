@@ -12,7 +12,7 @@ fn status(mesh: &Mesh, node: &Node, path: &str) -> Option<u16> {
         (node.address, format!("GET {path} HTTP/1.1\r\nHost: shop.test\r\nConnection: close\r\n\r\n"));
     at(&mesh.client.netns_path(), move || {
         let mut stream = TcpStream::connect_timeout(&(address, 80).into(), PATIENCE).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).ok()?;
+        stream.set_read_timeout(Some(integration::scaled(PATIENCE))).ok()?;
         stream.write_all(request.as_bytes()).ok()?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).ok()?;

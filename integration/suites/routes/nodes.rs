@@ -55,7 +55,7 @@ fn get(mesh: &Mesh, node: &Node) -> String {
     let address = node.address;
     let exchange = move || {
         let (mut stream, mut response) = (TcpStream::connect((address, 80))?, String::new());
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(integration::scaled(PATIENCE)))?;
         stream.write_all(format!("GET / HTTP/1.0\r\nHost: {HOST}\r\n\r\n").as_bytes())?;
         stream.read_to_string(&mut response).map(|_| response)
     };

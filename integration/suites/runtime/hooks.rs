@@ -88,7 +88,7 @@ fn a_hook_that_hangs_ends_at_its_timeout(subject: &Subject) {
     bundle.config["hooks"] = json!({"createRuntime": [{"path": path, "timeout": 1}]});
     let begun = std::time::Instant::now();
     let _ = subject.run(&bundle).expect_failure();
-    assert!(begun.elapsed() < SOON);
+    assert!(begun.elapsed() < integration::scaled(SOON));
     let _ = subject.cmd(["state", bundle.id()]).run().expect_failure();
 }
 

@@ -51,13 +51,8 @@ fn main() -> std::process::ExitCode {
         .into_iter()
         .map(|case| {
             let subject = subject.clone();
-            Trial::test(case.name, move || {
-                if case.differs_for(&subject.name).is_some() {
-                    Ok(())
-                } else {
-                    judge(&case, &subject).map_err(Failed::from)
-                }
-            })
+            let differs = case.differs_for(&subject.name).is_some();
+            Trial::test(case.name, move || judge(&case, &subject).map_err(Failed::from)).with_ignored_flag(differs)
         })
         .collect();
     libtest_mimic::run(&arguments, trials).exit_code()

@@ -408,6 +408,8 @@ fn refused_settings_are_explained(subject: &Subject) {
         bundle.config["process"]["scheduler"] =
             json!({"policy": "SCHED_DEADLINE", "runtime": 50_000, "deadline": 500_000});
         refused(&bundle, "process scheduler can't be used together with AllowedCPUs");
+    } else {
+        integration::skip("two-cpus");
     }
 }
 

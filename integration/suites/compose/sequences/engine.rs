@@ -105,7 +105,7 @@ impl Engine {
         let mut stream = UnixStream::connect(self.host.root().join("docker.sock")).expect("the server listens");
         let (head, mut answer) =
             (format!("{method} {path} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0\r\n\r\n"), String::new());
-        stream.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+        stream.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("the timeout is not zero");
         stream
             .write_all(head.as_bytes())
             .and_then(|()| stream.read_to_string(&mut answer))
