@@ -7,6 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Bytes of a message header.
 const HEADER_BYTES: usize = 12;
+/// Maximum size of an encoded name, with its closing zero (RFC 1035, section 2.3.4).
+const NAME_BYTES_MAX: usize = 255;
 /// Maximum UDP message size for clients without EDNS.
 pub const PLAIN_BYTES: usize = 512;
 /// Maximum UDP message size that this resolver sends and advertises, chosen to avoid fragmentation.
@@ -104,7 +106,7 @@ fn name(message: &[u8]) -> Option<(String, usize)> {
         if length == 0 {
             return Some((text, at));
         }
-        if length > 63 || text.len() + length > 254 {
+        if length > 63 || at + length - HEADER_BYTES >= NAME_BYTES_MAX {
             return None;
         }
         if !text.is_empty() {
@@ -299,6 +301,13 @@ mod tests {
     fn answer(kind: u16, answer: &Answer, bytes: usize) -> Vec<u8> {
         let message = query(7, "Web.Example", kind);
         reply(&message, &parse(&message).expect("a query"), answer, bytes)
+    }
+
+    #[test]
+    fn a_name_has_at_most_253_characters() {
+        let name = "a.".repeat(126) + "a";
+        assert!(parse(&query(1, &name, kind::A)).is_ok());
+        assert_eq!(parse(&query(1, &(name + "a"), kind::A)), Err(Some(Code::FormErr)));
     }
 
     #[test]
