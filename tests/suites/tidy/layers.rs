@@ -35,8 +35,8 @@ const ONLY: &[(&str, &[&str])] = &[
     ("cli/monitor", &["base", "network/network", "engine/engine"]),
     ("cli/edge", &["network/edge"]),
     // These two run the programs as a user does.
-    ("integration", &[]),
-    ("xtask", &["base"]),
+    ("integration", &["tests/kit"]),
+    ("xtask", &["base", "tests/kit"]),
 ];
 
 fn may_import(importer: &str, imported: &str) -> bool {

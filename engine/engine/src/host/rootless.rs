@@ -171,6 +171,8 @@ mod tests {
         if nix::unistd::geteuid().is_root() {
             std::os::unix::fs::chown(&own, Some(12345), None).unwrap();
             assert!(private(&own).unwrap_err().to_string().contains("belongs to user 12345"));
+        } else {
+            testkit::skip("root");
         }
         fs::remove_dir_all(&scratch).unwrap();
     }

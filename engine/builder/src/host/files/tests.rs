@@ -226,7 +226,7 @@ fn extended_attributes_are_copied_and_enter_the_digest() {
     let rig = Rig::new(&[("a", "")]);
     let before = digest(&rig.select("a"));
     if rustix::fs::setxattr(rig.path("a"), "user.key", b"value", rustix::fs::XattrFlags::empty()).is_err() {
-        return eprintln!("skipped: the file system has no extended attributes");
+        return testkit::skip("extended-attributes");
     }
     assert_ne!(digest(&rig.select("a")), before);
     rig.select_later();

@@ -325,7 +325,7 @@ mod tests {
         // Run a fake upstream server on an address that no other test uses. Skip the test if
         // binding port 53 fails, because that requires root.
         let address: IpAddr = "127.91.0.55".parse().expect("an address");
-        let Ok(server) = UdpSocket::bind((address, 53)) else { return };
+        let Ok(server) = UdpSocket::bind((address, 53)) else { return testkit::skip("root") };
         let client = UdpSocket::bind("127.0.0.1:0").expect("loopback");
         for socket in [&server, &client] {
             socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
@@ -362,7 +362,7 @@ mod tests {
         // Bind a server that never answers, on an address that no other test uses. This requires
         // root.
         let silent: IpAddr = "127.91.0.54".parse().expect("an address");
-        let Ok(_server) = UdpSocket::bind((silent, 53)) else { return };
+        let Ok(_server) = UdpSocket::bind((silent, 53)) else { return testkit::skip("root") };
         let message = dns::query(7, "example.org", 1);
         let mut forwarder = Forwarder::new(Vec::new());
         let listeners = [UdpSocket::bind("127.0.0.1:0").expect("loopback")];

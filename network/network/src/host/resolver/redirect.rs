@@ -192,7 +192,7 @@ mod tests {
         // Occupy port 53 on an address that no other test uses. Skip the test if that fails,
         // because binding port 53 requires root.
         let address = IpAddr::from([127, 91, 0, 53]);
-        let Ok(taken) = UdpSocket::bind((address, PORT)) else { return };
+        let Ok(taken) = UdpSocket::bind((address, PORT)) else { return testkit::skip("root") };
         let (_, listener, port) = listen(address).unwrap();
         assert!(port != PORT && listener.local_addr().unwrap().port() == port);
         drop(taken);
