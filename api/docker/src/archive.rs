@@ -1,11 +1,12 @@
 //! Endpoints that copy files into and out of containers.
 
+use crate::connection::{get, head, put};
 use crate::context::Context;
 use crate::error::{ApiError, describe};
 use crate::request::Request;
 use crate::response::Response;
-use crate::router::Route;
 use crate::version::Version;
+use axum::Router;
 use base64::Engine as _;
 use engine::{CopyOptions, EngineError, PathStat, UnpackOptions};
 use hyper::StatusCode;
@@ -14,18 +15,19 @@ use serde_json::json;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-pub(crate) const ROUTES: &[Route] = &[
-    Route::head("/containers/{name}/archive", head),
-    Route::get("/containers/{name}/archive", download),
-    Route::put("/containers/{name}/archive", upload),
-    Route::get("/containers/{name}/export", export),
-];
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/containers/{name}/archive", head(inspect))
+        .route("/containers/{name}/archive", get(download))
+        .route("/containers/{name}/archive", put(upload))
+        .route("/containers/{name}/export", get(export))
+}
 
 const TAR: &str = "application/x-tar";
 /// The header that describes the requested file, as base64-encoded JSON.
 const STAT_HEADER: &str = "X-Docker-Container-Path-Stat";
 
-fn head(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
+fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let path = path(request)?;
     let header = stat_header(path, &stat(context, request, path)?);
     Ok(Response::empty(StatusCode::OK).header(STAT_HEADER, header))

@@ -9,23 +9,25 @@ mod stats;
 
 pub(crate) use create::networks::endpoint;
 
-use crate::router::Route;
+use crate::connection::{delete, get, post};
+use axum::Router;
 
-pub(crate) const ROUTES: &[Route] = &[
-    Route::post("/containers/create", create::create),
-    Route::get("/containers/json", query::list),
-    Route::get("/containers/{name}/json", query::inspect),
-    Route::get("/containers/{name}/changes", query::changes),
-    Route::get("/containers/{name}/top", query::top),
-    Route::get("/containers/{name}/stats", stats::stats),
-    Route::post("/containers/{name}/start", lifecycle::start),
-    Route::post("/containers/{name}/stop", lifecycle::stop),
-    Route::post("/containers/{name}/restart", lifecycle::restart),
-    Route::post("/containers/{name}/kill", lifecycle::kill),
-    Route::post("/containers/{name}/pause", lifecycle::pause),
-    Route::post("/containers/{name}/unpause", lifecycle::unpause),
-    Route::post("/containers/{name}/rename", lifecycle::rename),
-    Route::post("/containers/{name}/update", lifecycle::update),
-    Route::delete("/containers/{name}", lifecycle::remove),
-    Route::post("/containers/prune", lifecycle::prune),
-];
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/containers/create", post(create::create))
+        .route("/containers/json", get(query::list))
+        .route("/containers/{name}/json", get(query::inspect))
+        .route("/containers/{name}/changes", get(query::changes))
+        .route("/containers/{name}/top", get(query::top))
+        .route("/containers/{name}/stats", get(stats::stats))
+        .route("/containers/{name}/start", post(lifecycle::start))
+        .route("/containers/{name}/stop", post(lifecycle::stop))
+        .route("/containers/{name}/restart", post(lifecycle::restart))
+        .route("/containers/{name}/kill", post(lifecycle::kill))
+        .route("/containers/{name}/pause", post(lifecycle::pause))
+        .route("/containers/{name}/unpause", post(lifecycle::unpause))
+        .route("/containers/{name}/rename", post(lifecycle::rename))
+        .route("/containers/{name}/update", post(lifecycle::update))
+        .route("/containers/{name}", delete(lifecycle::remove))
+        .route("/containers/prune", post(lifecycle::prune))
+}

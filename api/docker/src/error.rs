@@ -49,6 +49,11 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, describe(error))
     }
 
+    /// Returns the body of the response.
+    pub(crate) fn body(&self) -> String {
+        format!("{}\n", serde_json::json!({"message": self.message}))
+    }
+
     fn port_failure(cause: std::fmt::Arguments<'_>) -> Self {
         Self::new(
             StatusCode::INTERNAL_SERVER_ERROR,

@@ -2,13 +2,14 @@
 
 mod cluster;
 
+use crate::connection::get;
 use crate::context::Context;
 use crate::document;
 use crate::error::ApiError;
 use crate::request::{Hangup, Request};
 use crate::response::{JSON, Response};
-use crate::router::Route;
 use crate::watch::Watch;
+use axum::Router;
 use engine::Engine;
 use engine::event::{Event, Filter};
 use engine::host::events::{self, Follower};
@@ -17,7 +18,9 @@ use std::io;
 use std::time::Duration;
 use text::time::Nanos;
 
-pub(crate) const ROUTES: &[Route] = &[Route::get("/events", stream)];
+pub(crate) fn routes() -> Router {
+    Router::new().route("/events", get(stream))
+}
 
 fn stream(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let (since, until) = (timestamp(request, "since")?, timestamp(request, "until")?);

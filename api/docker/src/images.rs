@@ -16,33 +16,35 @@ mod remove;
 pub(crate) use build_cache::usage as build_cache_usage;
 pub(crate) use list::disk_usage;
 
+use crate::connection::{delete, get, post};
 use crate::context::Context;
 use crate::error::ApiError;
 use crate::request::Request;
 use crate::response::Response;
-use crate::router::Route;
+use axum::Router;
 use hyper::StatusCode;
 
-pub(crate) const ROUTES: &[Route] = &[
-    Route::get("/images/json", list::list),
-    Route::get("/images/{name}/json", describe::inspect),
-    Route::get("/images/{name}/history", describe::history),
-    Route::get("/images/get", archive::save_many),
-    Route::get("/images/{name}/get", archive::save_one),
-    Route::get("/images/search", search),
-    Route::post("/images/create", create),
-    Route::post("/images/load", archive::load),
-    Route::post("/images/prune", remove::prune),
-    Route::post("/images/{name}/push", push::push),
-    Route::post("/images/{name}/tag", tag),
-    Route::delete("/images/{name}", remove::remove),
-    Route::post("/commit", commit::commit),
-    Route::post("/auth", registry::login),
-    Route::get("/distribution/{name}/json", registry::describe),
-    Route::post("/build", build::build),
-    Route::post("/session", build::session),
-    Route::post("/build/prune", build_cache::prune),
-];
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/images/json", get(list::list))
+        .route("/images/{name}/json", get(describe::inspect))
+        .route("/images/{name}/history", get(describe::history))
+        .route("/images/get", get(archive::save_many))
+        .route("/images/{name}/get", get(archive::save_one))
+        .route("/images/search", get(search))
+        .route("/images/create", post(create))
+        .route("/images/load", post(archive::load))
+        .route("/images/prune", post(remove::prune))
+        .route("/images/{name}/push", post(push::push))
+        .route("/images/{name}/tag", post(tag))
+        .route("/images/{name}", delete(remove::remove))
+        .route("/commit", post(commit::commit))
+        .route("/auth", post(registry::login))
+        .route("/distribution/{name}/json", get(registry::describe))
+        .route("/build", post(build::build))
+        .route("/session", post(build::session))
+        .route("/build/prune", post(build_cache::prune))
+}
 
 fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     match (request.query("fromImage"), request.query("fromSrc")) {

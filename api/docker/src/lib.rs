@@ -7,6 +7,7 @@
 #![recursion_limit = "256"]
 
 mod archive;
+mod connection;
 mod containers;
 mod context;
 pub mod document;
@@ -23,7 +24,6 @@ mod networks;
 mod overlays;
 mod request;
 mod response;
-mod router;
 mod server;
 mod socket;
 mod streams;

@@ -2,6 +2,7 @@
 
 mod create;
 
+use crate::connection::{delete, get, post};
 use crate::containers;
 use crate::context::Context;
 use crate::document::catalog::Overlay;
@@ -11,8 +12,8 @@ use crate::error::ApiError;
 use crate::overlays;
 use crate::request::Request;
 use crate::response::Response;
-use crate::router::Route;
 use crate::version::Version;
+use axum::Router;
 use create::Wanted;
 use engine::filter::ListFilter;
 use engine::host::objects::prune_filter;
@@ -22,16 +23,17 @@ use network::{Error, Mode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-pub(crate) const ROUTES: &[Route] = &[
-    Route::get("/networks", list),
-    Route::get("/networks/", list),
-    Route::get("/networks/{name}", inspect),
-    Route::post("/networks/create", create),
-    Route::post("/networks/prune", prune),
-    Route::post("/networks/{name}/connect", connect),
-    Route::post("/networks/{name}/disconnect", disconnect),
-    Route::delete("/networks/{name}", remove),
-];
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/networks", get(list))
+        .route("/networks/", get(list))
+        .route("/networks/{name}", get(inspect))
+        .route("/networks/create", post(create))
+        .route("/networks/prune", post(prune))
+        .route("/networks/{name}/connect", post(connect))
+        .route("/networks/{name}/disconnect", post(disconnect))
+        .route("/networks/{name}", delete(remove))
+}
 
 fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let filter = ListFilter::networks(&request.filters()?)?;

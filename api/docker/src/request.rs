@@ -6,7 +6,6 @@ use crate::version::Version;
 use bytes::{Buf, Bytes};
 use http_body_util::BodyExt;
 use hyper::HeaderMap;
-use hyper::body::Incoming;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -34,7 +33,7 @@ pub(crate) struct Request {
 
 impl Request {
     /// Builds a request. `name` is the decoded variable part of its path.
-    pub(crate) fn new(request: hyper::Request<Incoming>, version: Version, name: String, hangup: Hangup) -> Self {
+    pub(crate) fn new(request: axum::extract::Request, version: Version, name: String, hangup: Hangup) -> Self {
         let (head, incoming) = request.into_parts();
         let query = url::form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
         Self { version, name, query, headers: head.headers, body: Body { incoming, chunk: Bytes::new() }, hangup }
@@ -145,7 +144,7 @@ fn parse_filters(text: &str) -> Result<Vec<String>, ApiError> {
 /// The body of a request, as a blocking reader.
 #[derive(Debug)]
 pub(crate) struct Body {
-    incoming: Incoming,
+    incoming: axum::body::Body,
     chunk: Bytes,
 }
 

@@ -16,10 +16,11 @@ pub(crate) const JSON: &str = "application/json";
 /// The answer of a handler.
 pub(crate) struct Response {
     pub(crate) status: StatusCode,
-    pub(crate) headers: Vec<(&'static str, String)>,
+    pub(crate) headers: Headers,
     pub(crate) content: Content,
 }
 
+pub(crate) type Headers = Vec<(&'static str, String)>;
 type Producer = Box<dyn FnOnce(&mut Output) -> Result<(), ApiError>>;
 
 /// The body of a [`Response`], or the function that takes over its connection.
@@ -86,8 +87,8 @@ impl Response {
 }
 
 impl From<ApiError> for Response {
-    fn from(ApiError { status, message }: ApiError) -> Self {
-        Self::bytes(JSON, format!("{}\n", serde_json::json!({"message": message}))).status(status)
+    fn from(error: ApiError) -> Self {
+        Self::bytes(JSON, error.body()).status(error.status)
     }
 }
 

@@ -7,17 +7,19 @@ mod logs;
 mod relay;
 mod wait;
 
-use crate::router::Route;
+use crate::connection::{get, post};
+use axum::Router;
 
 pub(crate) use attach::console_size;
 
-pub(crate) const ROUTES: &[Route] = &[
-    Route::post("/containers/{name}/attach", attach::attach),
-    Route::post("/containers/{name}/resize", attach::resize),
-    Route::post("/containers/{name}/wait", wait::wait),
-    Route::get("/containers/{name}/logs", logs::logs),
-    Route::post("/containers/{name}/exec", exec::create),
-    Route::post("/exec/{name}/start", exec::start),
-    Route::post("/exec/{name}/resize", exec::resize),
-    Route::get("/exec/{name}/json", exec::inspect),
-];
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/containers/{name}/attach", post(attach::attach))
+        .route("/containers/{name}/resize", post(attach::resize))
+        .route("/containers/{name}/wait", post(wait::wait))
+        .route("/containers/{name}/logs", get(logs::logs))
+        .route("/containers/{name}/exec", post(exec::create))
+        .route("/exec/{name}/start", post(exec::start))
+        .route("/exec/{name}/resize", post(exec::resize))
+        .route("/exec/{name}/json", get(exec::inspect))
+}

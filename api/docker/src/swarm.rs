@@ -13,38 +13,40 @@ mod tasks;
 
 pub(crate) use cluster::{info, ping_header};
 
-use crate::router::Route;
+use crate::connection::{delete, get, post};
+use axum::Router;
 use service::FileKind::{Config, Secret};
 
-pub(crate) const ROUTES: &[Route] = &[
-    Route::get("/swarm", cluster::inspect),
-    Route::post("/swarm/init", cluster::init),
-    Route::post("/swarm/join", cluster::join),
-    Route::post("/swarm/leave", cluster::leave),
-    Route::post("/swarm/update", cluster::update),
-    Route::post("/swarm/unlock", cluster::unlock),
-    Route::get("/swarm/unlockkey", cluster::unlock),
-    Route::get("/services", services::list),
-    Route::post("/services/create", services::create),
-    Route::get("/services/{name}", services::inspect),
-    Route::post("/services/{name}/update", services::update),
-    Route::delete("/services/{name}", services::remove),
-    Route::get("/services/{name}/logs", logs::of_service),
-    Route::get("/tasks", tasks::list),
-    Route::get("/tasks/{name}", tasks::inspect),
-    Route::get("/tasks/{name}/logs", logs::of_task),
-    Route::get("/nodes", nodes::list),
-    Route::get("/nodes/{name}", nodes::inspect),
-    Route::post("/nodes/{name}/update", nodes::update),
-    Route::delete("/nodes/{name}", nodes::remove),
-    Route::get("/secrets", |context, request| secrets::list(Secret, context, request)),
-    Route::post("/secrets/create", |context, request| secrets::create(Secret, context, request)),
-    Route::get("/secrets/{name}", |context, request| secrets::inspect(Secret, context, request)),
-    Route::post("/secrets/{name}/update", |context, request| secrets::update(Secret, context, request)),
-    Route::delete("/secrets/{name}", |context, request| secrets::remove(Secret, context, request)),
-    Route::get("/configs", |context, request| secrets::list(Config, context, request)),
-    Route::post("/configs/create", |context, request| secrets::create(Config, context, request)),
-    Route::get("/configs/{name}", |context, request| secrets::inspect(Config, context, request)),
-    Route::post("/configs/{name}/update", |context, request| secrets::update(Config, context, request)),
-    Route::delete("/configs/{name}", |context, request| secrets::remove(Config, context, request)),
-];
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/swarm", get(cluster::inspect))
+        .route("/swarm/init", post(cluster::init))
+        .route("/swarm/join", post(cluster::join))
+        .route("/swarm/leave", post(cluster::leave))
+        .route("/swarm/update", post(cluster::update))
+        .route("/swarm/unlock", post(cluster::unlock))
+        .route("/swarm/unlockkey", get(cluster::unlock))
+        .route("/services", get(services::list))
+        .route("/services/create", post(services::create))
+        .route("/services/{name}", get(services::inspect))
+        .route("/services/{name}/update", post(services::update))
+        .route("/services/{name}", delete(services::remove))
+        .route("/services/{name}/logs", get(logs::of_service))
+        .route("/tasks", get(tasks::list))
+        .route("/tasks/{name}", get(tasks::inspect))
+        .route("/tasks/{name}/logs", get(logs::of_task))
+        .route("/nodes", get(nodes::list))
+        .route("/nodes/{name}", get(nodes::inspect))
+        .route("/nodes/{name}/update", post(nodes::update))
+        .route("/nodes/{name}", delete(nodes::remove))
+        .route("/secrets", get(|context, request| secrets::list(Secret, context, request)))
+        .route("/secrets/create", post(|context, request| secrets::create(Secret, context, request)))
+        .route("/secrets/{name}", get(|context, request| secrets::inspect(Secret, context, request)))
+        .route("/secrets/{name}/update", post(|context, request| secrets::update(Secret, context, request)))
+        .route("/secrets/{name}", delete(|context, request| secrets::remove(Secret, context, request)))
+        .route("/configs", get(|context, request| secrets::list(Config, context, request)))
+        .route("/configs/create", post(|context, request| secrets::create(Config, context, request)))
+        .route("/configs/{name}", get(|context, request| secrets::inspect(Config, context, request)))
+        .route("/configs/{name}/update", post(|context, request| secrets::update(Config, context, request)))
+        .route("/configs/{name}", delete(|context, request| secrets::remove(Config, context, request)))
+}

@@ -1,26 +1,28 @@
 //! Endpoints that describe the server and its host.
 
+use crate::connection::{get, head};
 use crate::context::Context;
 use crate::error::ApiError;
 use crate::request::Request;
 use crate::response::Response;
-use crate::router::Route;
 use crate::version::Version;
 use crate::{document, images, swarm};
+use axum::Router;
 use serde_json::{Value, json};
 
 /// The release of docker that introduced [`Version::NEWEST`]. Clients compare the server's version
 /// with docker's releases to decide which features to use.
 pub(crate) const DOCKER_RELEASE: &str = "28.2.2";
 
-pub(crate) const ROUTES: &[Route] = &[
-    Route::get("/_ping", ping),
-    Route::head("/_ping", ping),
-    Route::get("/version", version),
-    Route::get("/info", info),
-    Route::get("/system/df", disk_usage),
-    Route::get("/plugins", plugins),
-];
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/_ping", get(ping))
+        .route("/_ping", head(ping))
+        .route("/version", get(version))
+        .route("/info", get(info))
+        .route("/system/df", get(disk_usage))
+        .route("/plugins", get(plugins))
+}
 
 fn ping(context: &Context, _: &mut Request) -> Result<Response, ApiError> {
     Ok(Response::bytes("text/plain; charset=utf-8", "OK")

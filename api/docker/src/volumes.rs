@@ -1,13 +1,14 @@
 //! Endpoints for volumes.
 
+use crate::connection::{delete, get, post};
 use crate::context::Context;
 use crate::document::volume::inspect as document;
 use crate::error::ApiError;
 use crate::mesh_node;
 use crate::request::Request;
 use crate::response::Response;
-use crate::router::Route;
 use crate::version::Version;
+use axum::Router;
 use engine::filter::{ListFilter, boolean};
 use engine::host::objects::prune_filter;
 use engine::volume::Error;
@@ -16,13 +17,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-pub(crate) const ROUTES: &[Route] = &[
-    Route::get("/volumes", list),
-    Route::get("/volumes/{name}", inspect),
-    Route::post("/volumes/create", create),
-    Route::post("/volumes/prune", prune),
-    Route::delete("/volumes/{name}", remove),
-];
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/volumes", get(list))
+        .route("/volumes/{name}", get(inspect))
+        .route("/volumes/create", post(create))
+        .route("/volumes/prune", post(prune))
+        .route("/volumes/{name}", delete(remove))
+}
 
 fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let volumes = context.engine.volumes();
