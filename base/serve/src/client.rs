@@ -15,7 +15,7 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 
 /// Sends `request` without adding a `Host` header. The connection closes when the response is
 /// dropped, unless it was upgraded.
-pub async fn send(stream: impl Stream, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>> {
+pub async fn send(stream: impl Stream + 'static, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>> {
     let Exchange { connection, response } = start(Box::new(stream), request).await?;
     tokio::spawn(connection);
     response.await

@@ -24,13 +24,13 @@ use tokio_rustls::TlsAcceptor;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// A stream that carries bytes in both directions.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A source of connections.
 pub trait Listener: Send {
     /// An accepted connection.
-    type Stream: Stream;
+    type Stream: Stream + 'static;
     /// The identity of a client.
     type Peer: Clone + Send + 'static;
 

@@ -5,12 +5,14 @@
 use super::api::{Client, Registry};
 use super::stats::Stats;
 use super::wakeups::{Socket, repolled};
+use futures::FutureExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use std::collections::HashMap;
+use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use serve::{Limits, Stream};
 use std::convert::Infallible;
 use std::io;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -19,7 +21,6 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
 /// Maximum number of open connections. Further ones wait in the listen backlog.
@@ -57,37 +58,9 @@ pub fn tls(certificate: &Path, key: &Path) -> io::Result<TlsAcceptor> {
         .and_then(Iterator::collect)
         .map_err(|error| bad(certificate, &error))?;
     let private = PrivateKeyDer::from_pem_file(key).map_err(|error| bad(key, &error))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private))
-        .map_err(|error| bad(certificate, &error))?;
+    let mut config = serve::tls::server_config(chain, private).map_err(|error| bad(certificate, &error))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
-}
-
-/// Connection limits and timeouts of the server.
-#[derive(Debug, Clone, Copy)]
-pub struct Bounds {
-    /// Maximum number of open connections.
-    pub connections: usize,
-    /// Maximum number of open connections per client address.
-    pub per_address: usize,
-    /// Timeout for the first request on a connection.
-    pub first_within: Duration,
-    /// Idle timeout between requests.
-    pub idle: Duration,
-}
-
-impl Default for Bounds {
-    fn default() -> Self {
-        Self {
-            connections: CONNECTIONS_MAX,
-            per_address: CONNECTIONS_PER_ADDRESS_MAX,
-            first_within: HEADERS_WITHIN,
-            idle: IDLE_MAX,
-        }
-    }
 }
 
 /// Serves the registry on `listener` until `stop` completes.
@@ -96,117 +69,67 @@ pub async fn serve(
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
     stop: impl Future<Output = ()>,
-) -> io::Result<()> {
-    serve_within(registry, listener, tls, stop, Bounds::default()).await
+) {
+    let limits = Limits {
+        per_address: Some(CONNECTIONS_PER_ADDRESS_MAX),
+        headers_within: Some(HEADERS_WITHIN),
+        ..Limits::new(CONNECTIONS_MAX)
+    };
+    tokio::select! {
+        () = serve_within(Arc::clone(&registry), listener, tls, stop, limits, IDLE_MAX) => {}
+        () = sweep(&registry) => {}
+    }
 }
 
-/// Like [`serve`], with custom limits.
-pub async fn serve_within(
+async fn sweep(registry: &Arc<Registry>) {
+    loop {
+        tokio::time::sleep(SWEEP_EVERY).await;
+        let registry = Arc::clone(registry);
+        tokio::task::spawn_blocking(move || registry.sweep());
+    }
+}
+
+async fn serve_within(
     registry: Arc<Registry>,
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
     stop: impl Future<Output = ()>,
-    bounds: Bounds,
-) -> io::Result<()> {
-    let permits = Arc::new(Semaphore::new(bounds.connections));
-    let addresses = Arc::new(Addresses::default());
-    let graceful = hyper_util::server::graceful::GracefulShutdown::new();
-    tokio::pin!(stop);
-    let mut sweep = tokio::time::interval_at(tokio::time::Instant::now() + SWEEP_EVERY, SWEEP_EVERY);
-    loop {
-        // Acquire the permit for the next connection inside this future, which the `select!` below
-        // races against the shutdown signal. If the permit were awaited outside, a server at its
-        // connection limit would not react to shutdown.
-        let next = async {
-            let permit = Arc::clone(&permits).acquire_owned().await.map_err(io::Error::other)?;
-            Ok::<_, io::Error>((permit, listener.accept().await))
-        };
-        let (permit, accepted) = tokio::select! {
-            next = next => next?,
-            _ = sweep.tick() => {
-                let registry = Arc::clone(&registry);
-                tokio::task::spawn_blocking(move || registry.sweep());
-                continue;
+    limits: Limits,
+    idle: Duration,
+) {
+    let graceful = GracefulShutdown::new();
+    let timeouts = Timeouts { first_within: limits.headers_within.unwrap_or(idle), idle };
+    let open = serve::accept(listener, limits, stop, |stream, peer: SocketAddr, slot| {
+        let handshake = serve::handshake(Box::new(Socket::new(stream)), tls.clone(), limits);
+        let registry = Arc::clone(&registry);
+        let watcher = graceful.watcher();
+        async move {
+            if let Some(stream) = handshake.await {
+                connection(registry, stream, Client(peer.ip().to_canonical()), watcher, timeouts).await;
             }
-            () = &mut stop => break,
-        };
-        let (stream, address) = match accepted {
-            Ok((stream, from)) => (stream, from.ip().to_canonical()),
-            Err(error) if is_transient(&error) => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        let Some(place) = Addresses::take(&addresses, address, bounds.per_address) else { continue };
-        let (registry, tls, watcher) = (Arc::clone(&registry), tls.clone(), graceful.watcher());
-        tokio::spawn(async move {
-            let _ = stream.set_nodelay(true);
-            let stream = Socket::new(stream);
-            match tls {
-                None => connection(registry, stream, Client(address), watcher, bounds).await,
-                Some(acceptor) => {
-                    if let Ok(Ok(stream)) = tokio::time::timeout(bounds.first_within, acceptor.accept(stream)).await {
-                        connection(registry, stream, Client(address), watcher, bounds).await;
-                    }
-                }
-            }
-            drop((permit, place));
-        });
-    }
+            drop(slot);
+        }
+    });
+    let _open = open.await;
     let _ = tokio::time::timeout(GRACE, graceful.shutdown()).await;
-    Ok(())
 }
 
-/// The number of open connections per client address.
-#[derive(Debug, Default)]
-struct Addresses(Mutex<HashMap<IpAddr, usize>>);
-
-/// A guard that counts one open connection towards its client IP address's limit until dropped.
-struct AddressPermit {
-    addresses: Arc<Addresses>,
-    address: IpAddr,
+/// The times for which a connection may have no request.
+#[derive(Debug, Clone, Copy)]
+struct Timeouts {
+    /// Before the first request.
+    first_within: Duration,
+    /// Between requests.
+    idle: Duration,
 }
 
-impl Addresses {
-    fn take(all: &Arc<Self>, address: IpAddr, max: usize) -> Option<AddressPermit> {
-        let address = match address {
-            // Count IPv6 connections per /64 prefix instead of per address, because a single client
-            // usually controls a whole /64.
-            IpAddr::V6(six) => IpAddr::V6((six.to_bits() & !u128::from(u64::MAX)).into()),
-            four => four,
-        };
-        let mut counts = all.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = counts.entry(address).or_default();
-        if *count >= max {
-            return None;
-        }
-        *count += 1;
-        Some(AddressPermit { addresses: Arc::clone(all), address })
-    }
-}
-
-impl Drop for AddressPermit {
-    fn drop(&mut self) {
-        let mut counts = self.addresses.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = counts.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.address);
-            }
-        }
-    }
-}
-
-async fn connection<S>(
+fn connection(
     registry: Arc<Registry>,
-    stream: S,
+    stream: Box<dyn Stream>,
     client: Client,
-    watcher: hyper_util::server::graceful::Watcher,
-    bounds: Bounds,
-) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+    watcher: Watcher,
+    timeouts: Timeouts,
+) -> impl Future<Output = ()> + Send {
     let activity = Arc::new(Activity::new());
     let stream = Watched::new(stream, Arc::clone(&activity), registry.stats());
     let seen = Arc::clone(&activity);
@@ -222,7 +145,7 @@ async fn connection<S>(
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(bounds.first_within);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(timeouts.first_within);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -230,11 +153,13 @@ async fn connection<S>(
         .keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PING_EVERY);
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
-    tokio::select! {
-        // Serve the connection until it ends. Ignore its errors, such as the client disconnecting.
-        _ = repolled(watcher.watch(connection)) => {}
-        // Close the connection if it has been idle or stalled for too long.
-        () = activity.over(bounds) => {}
+    let connection = repolled(watcher.watch(connection).map(drop).boxed());
+    async move {
+        tokio::select! {
+            // Ignore the connection's errors, such as the client disconnecting.
+            () = connection => {}
+            () = activity.over(timeouts) => {}
+        }
     }
 }
 
@@ -267,17 +192,17 @@ impl Activity {
     }
 
     /// Completes when the connection has been idle or stalled for too long.
-    async fn over(&self, bounds: Bounds) {
+    async fn over(&self, timeouts: Timeouts) {
         loop {
             let left = {
                 let state = self.state();
                 let (since, max) = match (state.running > 0, state.any) {
                     (true, _) => (state.moved, STALLED_MAX),
                     (false, _) if state.unread => (state.moved, UNREAD_MAX),
-                    (false, true) => (state.since, bounds.idle),
-                    (false, false) => (state.since, bounds.first_within),
+                    (false, true) => (state.since, timeouts.idle),
+                    (false, false) => (state.since, timeouts.first_within),
                 };
-                max.saturating_sub(since.elapsed()).min(bounds.first_within)
+                max.saturating_sub(since.elapsed()).min(timeouts.first_within)
             };
             if left.is_zero() {
                 return;
@@ -427,14 +352,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 }
 
-/// Returns `true` for transient `accept` errors: an aborted connection or a resource shortage.
-fn is_transient(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
-    ) || matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOBUFS | libc::ENOMEM))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -449,9 +366,8 @@ mod tests {
         let registry = Arc::new(Registry::new(storage, None, false));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (first_within, idle) = (Duration::from_secs(2), Duration::from_secs(3));
-        let bounds = Bounds { connections: 8, per_address: 6, first_within, idle };
-        tokio::spawn(serve_within(registry, listener, None, std::future::pending(), bounds));
+        let limits = Limits { per_address: Some(6), headers_within: Some(Duration::from_secs(2)), ..Limits::new(8) };
+        tokio::spawn(serve_within(registry, listener, None, std::future::pending(), limits, Duration::from_secs(3)));
         address
     }
 

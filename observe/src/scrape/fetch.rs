@@ -3,8 +3,10 @@
 use super::failure::Failure;
 use super::target::PATH_BYTES_MAX;
 use kernel::process::ProcessId;
+use percent_encoding::{AsciiSet, utf8_percent_encode};
+use serve::blocking::Body;
 use std::fs::{self, File};
-use std::io::{self, Read, Write as _};
+use std::io::{self, BufRead as _, Read as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,23 +16,13 @@ use url::{Position, Url};
 
 /// Maximum size of an answer, and of its page after decompression. 10,000 series take about 1 MiB.
 const PAGE_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of header fields in an answer.
-const HEADERS_MAX: usize = 64;
-/// Maximum size of the header of an answer.
-const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Maximum time to connect to one address. The addresses are local, so only a full backlog or a
 /// firewall delays the answer.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of redirects in a row, as in Prometheus.
 const REDIRECTS_MAX: usize = 10;
-
-/// The header fields that tell where a body ends and how it is encoded.
-#[derive(Debug)]
-struct Head {
-    length: Option<usize>,
-    is_chunked: bool,
-    is_gzip: bool,
-}
+/// The characters that hyper refuses in a path or query, as in `/federate?match[]={job="a"}`.
+const ESCAPED: &AsciiSet = &AsciiSet::EMPTY.add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// Connects to the first of `addresses` that accepts, as `process` would.
 pub(super) fn connect(process: ProcessId, addresses: &[IpAddr], port: u16) -> Result<TcpStream, Failure> {
@@ -80,113 +72,71 @@ fn redirected(host: SocketAddr, path: &str, location: &str) -> Option<String> {
     Some(to[Position::BeforePath..Position::AfterQuery].to_owned()).filter(|path| path.len() <= PATH_BYTES_MAX)
 }
 
-fn get(mut stream: TcpStream, path: &str, deadline: Instant) -> Result<String, Failure> {
-    let host = stream.peer_addr().map_err(|_| Failure::Protocol)?;
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: shoal/{}\r\nAccept: text/plain;version=0.0.4,*/*;q=0.1\r\n\
-         Accept-Encoding: identity\r\nConnection: close\r\n\r\n",
-        env!("CARGO_PKG_VERSION")
-    );
-    // The request fits into the socket's buffer, so this does not block.
-    stream.write_all(request.as_bytes()).map_err(|_| Failure::Protocol)?;
-    read_page(|buffer| {
-        let left = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
-        stream.set_read_timeout(Some(left.ok_or(Failure::Timeout)?)).map_err(|_| Failure::Protocol)?;
-        stream.read(buffer).map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Failure::Timeout,
-            _ => Failure::Protocol,
-        })
-    })
-}
-
-fn read_page(mut read: impl FnMut(&mut [u8]) -> Result<usize, Failure>) -> Result<String, Failure> {
-    let (mut bytes, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
-    // Returns false at the end of the stream.
-    let mut more = |bytes: &mut Vec<u8>| {
-        let count = read(&mut buffer)?;
-        bytes.extend_from_slice(&buffer[..count]);
-        within_limit(bytes).map(|()| count > 0)
-    };
-    let head = loop {
-        match take_head(&mut bytes)? {
-            Some(head) => break head,
-            None if bytes.len() < HEAD_BYTES_MAX && more(&mut bytes)? => {}
-            None => return Err(Failure::Protocol),
+fn get(stream: TcpStream, path: &str, deadline: Instant) -> Result<String, Failure> {
+    let request = serve::Request::get(utf8_percent_encode(path, ESCAPED).to_string())
+        .header("host", stream.peer_addr().map_err(failure)?.to_string())
+        .header("user-agent", concat!("shoal/", env!("CARGO_PKG_VERSION")))
+        .header("accept", "text/plain;version=0.0.4,*/*;q=0.1")
+        .header("accept-encoding", "identity")
+        .header("connection", "close")
+        .body(Vec::new())
+        .map_err(|_| Failure::Protocol)?;
+    let response = serve::blocking::send(stream, request, Some(time_left(deadline)?));
+    let (head, body) = response.map_err(failure)?.into_parts();
+    let mut bytes = match (head.status.as_u16(), head.headers.get("location")) {
+        (200, _) => read_body(body, deadline)?,
+        (301..=303 | 307 | 308, Some(location)) => {
+            return Err(Failure::Redirect(String::from_utf8_lossy(location.as_bytes()).into_owned()));
         }
+        (status, _) => return Err(Failure::Status(status)),
     };
-    let is_complete = |bytes: &[u8]| match head.length {
-        _ if head.is_chunked => bytes.ends_with(b"\n0\r\n\r\n") || bytes == b"0\r\n\r\n",
-        length => length.is_some_and(|length| bytes.len() >= length),
-    };
-    while !is_complete(&bytes) && more(&mut bytes)? {}
-    match head.length {
-        _ if head.is_chunked => bytes = unchunk(&bytes).ok_or(Failure::Protocol)?,
-        Some(length) if bytes.len() < length => return Err(Failure::Protocol),
-        length => bytes.truncate(length.unwrap_or(usize::MAX)),
-    }
-    if head.is_gzip {
+    if head.headers.get("content-encoding").is_some_and(|coding| coding.as_bytes().eq_ignore_ascii_case(b"gzip")) {
         let packed = std::mem::take(&mut bytes);
         let mut decoder = flate2::read::GzDecoder::new(packed.as_slice()).take(PAGE_BYTES_MAX as u64 + 1);
-        decoder.read_to_end(&mut bytes).map_err(|_| Failure::Protocol)?;
+        decoder.read_to_end(&mut bytes).map_err(failure)?;
         within_limit(&bytes)?;
     }
     String::from_utf8(bytes).map_err(|_| Failure::Syntax("it is not UTF-8"))
+}
+
+fn read_body(mut body: Body, deadline: Instant) -> Result<Vec<u8>, Failure> {
+    let mut bytes = Vec::new();
+    loop {
+        body.set_timeout(Some(time_left(deadline)?));
+        let chunk = body.fill_buf().map_err(failure)?;
+        bytes.extend_from_slice(chunk);
+        within_limit(&bytes)?;
+        match chunk.len() {
+            0 => return Ok(bytes),
+            count => body.consume(count),
+        }
+    }
+}
+
+fn time_left(deadline: Instant) -> Result<Duration, Failure> {
+    deadline.checked_duration_since(Instant::now()).ok_or(Failure::Timeout)
+}
+
+fn failure(error: io::Error) -> Failure {
+    if error.kind() == io::ErrorKind::TimedOut { Failure::Timeout } else { Failure::Protocol }
 }
 
 fn within_limit(bytes: &[u8]) -> Result<(), Failure> {
     if bytes.len() > PAGE_BYTES_MAX { Err(Failure::Size(PAGE_BYTES_MAX >> 20)) } else { Ok(()) }
 }
 
-/// Removes the header from `bytes` once it is complete.
-fn take_head(bytes: &mut Vec<u8>) -> Result<Option<Head>, Failure> {
-    let mut fields = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut response = httparse::Response::new(&mut fields);
-    let mut config = httparse::ParserConfig::default();
-    config.allow_obsolete_multiline_headers_in_responses(true).allow_spaces_after_header_name_in_responses(true);
-    let httparse::Status::Complete(size) =
-        config.parse_response(&mut response, bytes).map_err(|_| Failure::Protocol)?
-    else {
-        return Ok(None);
-    };
-    let location = response.headers.iter().find(|field| field.name.eq_ignore_ascii_case("location"));
-    if let (Some(301..=303 | 307 | 308), Some(location)) = (response.code, location) {
-        return Err(Failure::Redirect(String::from_utf8_lossy(location.value).into_owned()));
-    }
-    if response.code != Some(200) {
-        return Err(Failure::Status(response.code.unwrap_or(0)));
-    }
-    let field = |name: &str| {
-        let found = response.headers.iter().find(|field| field.name.eq_ignore_ascii_case(name))?;
-        Some(String::from_utf8_lossy(found.value).trim().to_ascii_lowercase())
-    };
-    let head = Head {
-        length: field("content-length").map(|text| text.parse()).transpose().map_err(|_| Failure::Protocol)?,
-        is_chunked: field("transfer-encoding").is_some_and(|coding| coding == "chunked"),
-        is_gzip: field("content-encoding").is_some_and(|coding| coding == "gzip"),
-    };
-    bytes.drain(..size);
-    Ok(Some(head))
-}
-
-fn unchunk(mut bytes: &[u8]) -> Option<Vec<u8>> {
-    let mut body = Vec::new();
-    loop {
-        let httparse::Status::Complete((start, size)) = httparse::parse_chunk_size(bytes).ok()? else { return None };
-        if size == 0 {
-            return Some(body);
-        }
-        let (chunk, rest) = bytes[start..].split_at_checked(usize::try_from(size).ok()?)?;
-        body.extend_from_slice(chunk);
-        bytes = rest.strip_prefix(b"\r\n")?;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn page(mut answer: impl Read) -> Result<String, Failure> {
-        read_page(|buffer| Ok(answer.read(buffer).unwrap()))
+    fn page(mut answer: impl io::Read + Send) -> Result<String, Failure> {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| io::copy(&mut answer, &mut server).and_then(|_| server.shutdown(std::net::Shutdown::Write)));
+            get(client, "/", Instant::now() + Duration::from_secs(60))
+        })
     }
 
     #[test]

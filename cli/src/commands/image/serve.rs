@@ -83,7 +83,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             .map_err(|error| Error::new(format!("failed to listen on {}: {error}", args.listen)))?;
         let _reporter = metrics::Reporter::start(&roots, listener.local_addr()?, registry.stats());
         println!("listening on {scheme}://{}/v2/", listener.local_addr()?);
-        serve::serve(registry, listener, tls, stopped()).await?;
+        serve::serve(registry, listener, tls, stopped()).await;
         Ok(ExitCode::SUCCESS)
     })?
 }

@@ -1,10 +1,8 @@
 //! TLS towards backends.
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{self, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::ClientConfig;
+use rustls::crypto::ring::default_provider;
+use rustls::pki_types::ServerName;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -54,59 +52,13 @@ impl Peer {
     }
 
     fn config(&self) -> Result<Arc<ClientConfig>, rustls::Error> {
-        let provider = Arc::new(crypto::ring::default_provider());
-        let verifier: Arc<dyn ServerCertVerifier> = match &self.trust {
-            Trust::System => Arc::new(rustls_platform_verifier::Verifier::new(provider.clone())?),
-            Trust::Any => Arc::new(AnyCertificate(provider.signature_verification_algorithms)),
-            Trust::Authorities(pem) => {
-                let builder =
-                    WebPkiServerVerifier::builder_with_provider(crate::tls::roots(pem).into(), provider.clone());
-                builder.build().map_err(|error| rustls::Error::General(error.to_string()))?
-            }
-        };
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+        let mut config = serve::tls::client_config(match &self.trust {
+            Trust::Any => serve::tls::any_certificate(),
+            Trust::Authorities(pem) => serve::tls::authorities(crate::tls::roots(pem))?,
+            Trust::System => Arc::new(rustls_platform_verifier::Verifier::new(default_provider().into())?),
+        })?;
         config.alpn_protocols = self.offers_http2.then(|| b"h2".to_vec()).into_iter().collect();
         config.alpn_protocols.push(b"http/1.1".to_vec());
         Ok(Arc::new(config))
-    }
-}
-
-/// Accepts every certificate whose key the backend holds.
-#[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _certificate: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
     }
 }

@@ -15,14 +15,14 @@ use p2p::Mesh;
 use p2p::supervisor::Spawner;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde::{Deserialize, Serialize};
+use serve::{Stream, tls};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The fixed host name in the TLS certificates for volume transfers. The name is irrelevant for
@@ -39,10 +39,6 @@ const CALLERS_MAX: usize = 8;
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 /// Length in bytes of the one-time secret that authenticates the client.
 const KEY_BYTES: usize = 32;
-
-/// A stream that carries bytes in both directions.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// The details for connecting to a node's single-use transfer port. Sent as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,10 +90,7 @@ async fn open_port() -> Result<(TcpListener, TlsAcceptor, TransferPort), Cause> 
     let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let certificate = CertificateParams::new(vec![NAME.to_owned()])?.self_signed(&pair)?;
     let private = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(pair.serialize_der()));
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate.der().clone()], private)?;
+    let config = tls::server_config(vec![certificate.der().clone()], private)?;
     let key: [u8; KEY_BYTES] = rand::random();
     let transfer_port = TransferPort { port, certificate: hex::encode(certificate.der()), key: hex::encode(key) };
     Ok((listener, TlsAcceptor::from(Arc::new(config)), transfer_port))
@@ -125,10 +118,7 @@ async fn connect_to_port(
     let key = hex::decode(&transfer_port.key)?;
     let mut roots = RootCertStore::empty();
     roots.add(certificate)?;
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
+    let config = tls::client_config(tls::authorities(roots)?)?;
     let connector = TlsConnector::from(Arc::new(config));
     let mut why = "the peer advertises no address".to_owned();
     for address in addresses {

@@ -1,10 +1,9 @@
 //! One attempt of an active check, by TCP, HTTP or gRPC. Each attempt has its own connection.
 
-use http_body_util::Empty;
+use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use routes::upstream::{Check, Probe, Protocol, ProxyProtocol};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,10 +11,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, SignatureScheme};
+use tokio_rustls::rustls::pki_types::ServerName;
 
 /// Maximum size of a response's header, as in the proxy.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
@@ -95,7 +91,7 @@ where
             let request = http_request(method, origin, path, headers, is_http2)?;
             let status = match is_http2 {
                 true => http2(stream, request, None, async |response| Ok(response.status())).await?,
-                false => http1(stream, request).await?,
+                false => serve::client::send(stream, request.map(|()| Full::default())).await?.status(),
             };
             let status = status.as_u16();
             if (*lowest..=*highest).contains(&status) { Ok(()) } else { Err(format!("status {status}").into()) }
@@ -118,19 +114,6 @@ fn http_request(
     let mut request = request.method(method).body(())?;
     request.headers_mut().extend(headers);
     Ok(request)
-}
-
-async fn http1<S>(stream: S, request: Request<()>) -> Result<StatusCode, Cause>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let mut builder = hyper::client::conn::http1::Builder::new();
-    // The proxy accepts these too.
-    builder.allow_obsolete_multiline_headers_in_responses(true).allow_spaces_after_header_name_in_responses(true);
-    let (mut sender, connection) =
-        builder.max_buf_size(HEADER_BYTES_MAX as usize).handshake(TokioIo::new(stream)).await?;
-    let response = sender.send_request(request.map(|()| Empty::<Bytes>::new()));
-    Ok(drive(connection, response).await?.status())
 }
 
 /// Sends one request over HTTP/2, and passes the response to `read`.
@@ -224,51 +207,10 @@ async fn grpc_response(response: hyper::Response<h2::RecvStream>) -> Result<(), 
 }
 
 fn connector() -> Result<TlsConnector, Cause> {
-    let provider = Arc::new(crypto::ring::default_provider());
-    let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    // A check never leaves the host, and it reads only a status.
+    let mut config = serve::tls::client_config(serve::tls::any_certificate())?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config).into())
-}
-
-/// Accepts every certificate. A check never leaves the host, and it reads only a status.
-#[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }
 
 #[cfg(test)]
@@ -332,10 +274,8 @@ mod tests {
         let (listener, mut plan) = listen(http()).await;
         plan.protocol = Protocol::Https;
         let own = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
-        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
-        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-        let config = builder.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap();
+        let key = tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+        let config = serve::tls::server_config(vec![own.cert.der().clone()], key.into()).unwrap();
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
         let server = async { answer(acceptor.accept(listener.accept().await.unwrap().0).await.unwrap(), 200).await };
         assert_eq!(tokio::join!(cause(&plan), server).0, "");
