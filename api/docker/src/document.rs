@@ -5,6 +5,7 @@ pub mod container;
 pub mod event;
 pub mod image;
 pub mod info;
+pub mod model;
 pub mod network;
 pub mod node;
 pub mod secret;

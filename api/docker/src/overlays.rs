@@ -5,7 +5,7 @@
 
 use crate::context::Context;
 use crate::document::catalog::{Catalog, Overlay};
-use crate::document::service::MS;
+use crate::document::model::MS;
 use crate::error::ApiError;
 use crate::mesh::client::{Client, ClientError, encode};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, refuse, send};

@@ -5,7 +5,7 @@
 //! The mesh has a single network. Each overlay network of docker's API is another name for it, so a
 //! service has the same addresses on all of them.
 
-use super::service::time;
+use super::model::time;
 use container::NetworkRef;
 use container::overlay::{NETWORK, PREFIX6, RANGE};
 use serde::{Deserialize, Serialize};

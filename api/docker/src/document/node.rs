@@ -1,6 +1,11 @@
 //! Converts the nodes of a mesh to docker's JSON schema.
 
+use super::model::{self, extended, labels};
 use super::service::{amount, generic_resource};
+use bollard_stubs::models::{
+    EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeSpecRoleEnum, NodeState, NodeStatus,
+    Platform, Reachability,
+};
 use node::api::view::NodeView;
 use serde_json::{Value, json};
 use service::NodeLiveness;
@@ -10,38 +15,41 @@ use service::NodeLiveness;
 pub fn node(view: &NodeView) -> Value {
     let (host, port) = address(view);
     let generic = view.generic_resources.iter().filter_map(|text| text.split_once('=')).map(generic_resource);
-    let mut document = json!({
-        "ID": view.id,
-        "Version": {"Index": version(view)},
-        "Spec": {
-            "Role": if view.reader { "worker" } else { "manager" },
-            "Availability": view.availability.word().to_lowercase(),
-            "Labels": view.labels,
-        },
-        "Description": {
-            "Hostname": view.name,
-            "Platform": {"Architecture": view.arch, "OS": "linux"},
-            "Resources": amount(&view.capacity, generic),
-            "Engine": {"EngineVersion": view.version, "Labels": view.labels},
-        },
-        "Status": {"State": state(view), "Addr": host},
-    });
-    if !view.reader {
-        document["ManagerStatus"] = json!({
-            "Reachability": if view.liveness == NodeLiveness::Alive { "reachable" } else { "unreachable" },
-            "Addr": format!("{host}:{port}"),
-        });
-    }
-    document
+    let availability = view.availability.word().to_lowercase().parse().ok();
+    let reachability =
+        if view.liveness == NodeLiveness::Alive { Reachability::REACHABLE } else { Reachability::UNREACHABLE };
+    let manager =
+        ManagerStatus { leader: None, reachability: Some(reachability), addr: Some(format!("{host}:{port}")) };
+    let engine =
+        EngineDescription { engine_version: Some(view.version.clone()), labels: labels(&view.labels), plugins: None };
+    let node = Node {
+        id: Some(view.id.to_string()),
+        version: model::version(version(view)),
+        spec: Some(NodeSpec { name: None, labels: labels(&view.labels), role: Some(role(view)), availability }),
+        description: Some(NodeDescription {
+            hostname: Some(view.name.clone()),
+            platform: Some(Platform { architecture: Some(view.arch.clone()), os: Some("linux".into()) }),
+            engine: Some(engine),
+            ..NodeDescription::default()
+        }),
+        status: Some(NodeStatus { state: Some(state(view)), message: None, addr: Some(host) }),
+        manager_status: (!view.reader).then_some(manager),
+        ..Node::default()
+    };
+    extended(json!(node), json!({"Description": {"Resources": amount(&view.capacity, generic)}}))
+}
+
+pub(crate) fn role(view: &NodeView) -> NodeSpecRoleEnum {
+    if view.reader { NodeSpecRoleEnum::WORKER } else { NodeSpecRoleEnum::MANAGER }
 }
 
 /// Returns docker's name for the node's liveness.
-pub fn state(view: &NodeView) -> &'static str {
+pub fn state(view: &NodeView) -> NodeState {
     match view.liveness {
-        NodeLiveness::Alive => "ready",
-        NodeLiveness::Suspect => "unknown",
-        NodeLiveness::Down => "down",
-        NodeLiveness::Left => "disconnected",
+        NodeLiveness::Alive => NodeState::READY,
+        NodeLiveness::Suspect => NodeState::UNKNOWN,
+        NodeLiveness::Down => NodeState::DOWN,
+        NodeLiveness::Left => NodeState::DISCONNECTED,
     }
 }
 

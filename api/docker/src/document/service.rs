@@ -2,22 +2,26 @@
 //!
 //! The fields follow the section "Services" of the Docker Engine API. Times are in RFC 3339 format
 //! and durations in nanoseconds.
+//!
+//! The spec is plain JSON. Templates need its null fields, stored hashes cover its values, and
+//! `bollard_stubs` lacks shoal's own options and spells `Healthcheck` differently from dockerd.
 
 use super::catalog::Catalog;
 use super::container::mounts::{PROPAGATION, long_form};
 use super::container::settings::{device_request, healthcheck, ulimit};
 use super::container::types;
+use super::model::{MS, extended, time, version};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bollard_stubs::models::{
+    Service, ServiceJobStatus, ServiceServiceStatus, ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState,
+};
 use container::{Amount, ContainerConfig, Device, HOST_GATEWAY, Limits, Mount, SecurityOption, Setting};
 use node::api::view::ServiceView;
 use serde_json::{Value, json};
 use service::{
     FileKind, Mode, Placement, Port, PortMode, RolloutState, ServiceRow, ServiceSpec, Template, UpdateConfig,
 };
-
-/// Nanoseconds in a millisecond.
-pub const MS: u64 = 1_000_000;
 
 /// The beginning of the constraint that stands for docker's `Placement.Platforms`. A list of
 /// architectures and `)` follow.
@@ -26,70 +30,72 @@ pub const PLATFORMS_CONSTRAINT: &str = "node.platform.arch in (";
 /// Returns a service as `docker service inspect` shows it.
 pub fn service(view: &ServiceView, catalog: &Catalog) -> Value {
     let row = &view.service;
-    let mut document = json!({
-        "ID": row.id,
-        "Version": {"Index": row.generation},
-        "CreatedAt": time(row.created_ms),
-        "UpdatedAt": time(row.updated_ms),
+    // The node increments `force` for each run of a job.
+    let job = ServiceJobStatus {
+        job_iteration: version(row.spec.template.force),
+        last_execution: Some(time(row.updated_ms)),
+    };
+    let service = Service {
+        id: Some(row.id.clone()),
+        version: version(row.generation),
+        created_at: Some(time(row.created_ms)),
+        updated_at: Some(time(row.updated_ms)),
+        service_status: Some(status(view)),
+        job_status: row.spec.mode.is_job().then_some(job),
+        ..Service::default()
+    };
+    let extra = json!({
         "Spec": spec(&row.spec, catalog),
         "Endpoint": {
             "Spec": endpoint(&row.spec),
             "Ports": ports(&row.spec.ports),
             "VirtualIPs": virtual_ips(view, catalog),
         },
-        "ServiceStatus": status(view),
         // Include these fields even when they are null, because templates may refer to them.
         "PreviousSpec": row.previous.as_deref().map(|previous| spec(previous, catalog)),
         "UpdateStatus": update_status(view),
     });
-    if row.spec.mode.is_job() {
-        document["JobStatus"] =
-            json!({"JobIteration": job_iteration(&row.spec), "LastExecution": time(row.updated_ms)});
-    }
-    document
+    extended(json!(service), extra)
 }
 
-/// Returns the number of a job's run. The node increments `force` for each run.
-pub(super) fn job_iteration(spec: &ServiceSpec) -> Value {
-    json!({"Index": spec.template.force})
-}
-
-fn status(view: &ServiceView) -> Value {
+fn status(view: &ServiceView) -> ServiceServiceStatus {
     let (desired, completed) = match view.job {
         Some(job) => (job.total.saturating_sub(job.completed + job.failed), job.completed),
         None => (view.wanted, view.finished),
     };
-    json!({"RunningTasks": view.running, "DesiredTasks": desired, "CompletedTasks": completed})
+    ServiceServiceStatus {
+        running_tasks: Some(view.running as u64),
+        desired_tasks: Some(desired as u64),
+        completed_tasks: Some(completed as u64),
+    }
 }
 
 /// Returns the `UpdateStatus`. As in docker, an update that has ended is shown only until the next
 /// change of the service. Otherwise docker's client would take it for the result of that change.
-fn update_status(view: &ServiceView) -> Option<Value> {
+fn update_status(view: &ServiceView) -> Option<ServiceUpdateStatus> {
     let rollout = view.rollout.as_ref()?;
     let ServiceRow { generation, previous, .. } = &view.service;
-    let mut document = json!({
-        "State": state_word(rollout.state),
-        "StartedAt": time(rollout.started_ms),
-        "Message": rollout.message,
-    });
-    if matches!(rollout.state, RolloutState::Completed | RolloutState::RollbackCompleted) {
-        if rollout.generation < *generation || previous.is_none() {
-            return None;
-        }
-        document["CompletedAt"] = time(rollout.changed_ms);
+    let has_ended = matches!(rollout.state, RolloutState::Completed | RolloutState::RollbackCompleted);
+    if has_ended && (rollout.generation < *generation || previous.is_none()) {
+        return None;
     }
-    Some(document)
+    Some(ServiceUpdateStatus {
+        state: Some(state_word(rollout.state)),
+        started_at: Some(time(rollout.started_ms)),
+        completed_at: has_ended.then(|| time(rollout.changed_ms)),
+        message: Some(rollout.message.clone()),
+    })
 }
 
 /// Returns docker's name for the state of an update.
-pub fn state_word(state: RolloutState) -> &'static str {
+pub fn state_word(state: RolloutState) -> UpdateState {
     match state {
-        RolloutState::Updating => "updating",
-        RolloutState::Paused => "paused",
-        RolloutState::Completed => "completed",
-        RolloutState::RollbackStarted => "rollback_started",
-        RolloutState::RollbackPaused => "rollback_paused",
-        RolloutState::RollbackCompleted => "rollback_completed",
+        RolloutState::Updating => UpdateState::UPDATING,
+        RolloutState::Paused => UpdateState::PAUSED,
+        RolloutState::Completed => UpdateState::COMPLETED,
+        RolloutState::RollbackStarted => UpdateState::ROLLBACK_STARTED,
+        RolloutState::RollbackPaused => UpdateState::ROLLBACK_PAUSED,
+        RolloutState::RollbackCompleted => UpdateState::ROLLBACK_COMPLETED,
     }
 }
 
@@ -333,9 +339,4 @@ pub(super) fn ports(ports: &[Port]) -> Vec<Value> {
 /// Converts a duration to nanoseconds, limited to the largest number that Go's clients can read.
 fn nanos(ms: u64) -> u64 {
     ms.saturating_mul(MS).min(i64::MAX.unsigned_abs())
-}
-
-/// Formats a time, given in milliseconds since 1970, as RFC 3339.
-pub fn time(ms: u64) -> Value {
-    text::time::rfc3339(ms.saturating_mul(MS)).into()
 }

@@ -1,8 +1,10 @@
 //! Converts the instances of services to docker's tasks.
 
 use super::catalog::Catalog;
-use super::service::{generic_resource, job_iteration, ports, time};
+use super::model::{empty, time, version};
+use super::service::{generic_resource, ports};
 use super::spelling;
+use bollard_stubs::models::{self, ContainerStatus, TaskState, TaskStatus};
 use node::api::view::{InstanceView, ServiceView};
 use scheduler::generic_resource::reservation;
 use serde_json::{Value, json};
@@ -75,29 +77,33 @@ impl<'a> Task<'a> {
     }
 
     /// Returns docker's `DesiredState`.
-    pub fn desired_state(&self) -> &'static str {
+    pub fn desired_state(&self) -> TaskState {
         let is_job = self.service().is_some_and(|service| service.service.spec.mode.is_job());
         match self {
-            Self::Placed(view, _) if is_job && view.instance.phase == Phase::Complete => "complete",
-            Self::Placed(view, service) if !view.desired || service.is_none() => "shutdown",
-            _ if is_job => "complete",
-            _ => "running",
+            Self::Placed(view, _) if is_job && view.instance.phase == Phase::Complete => TaskState::COMPLETE,
+            Self::Placed(view, service) if !view.desired || service.is_none() => TaskState::SHUTDOWN,
+            _ if is_job => TaskState::COMPLETE,
+            _ => TaskState::RUNNING,
         }
     }
 
     /// Returns the task as `docker inspect` shows it.
     pub fn document(&self, catalog: &Catalog) -> Value {
         let spec = self.spec();
-        let mut document = match self {
-            Self::Placed(view, _) => placed(&view.instance, &spec, catalog),
+        let task = match self {
+            Self::Placed(view, _) => placed(&view.instance, &spec),
             Self::Pending(service, number) => pending(service, *number),
         };
-        document["ID"] = json!(self.id());
-        document["Labels"] = json!({});
+        let mut document = json!(models::Task {
+            id: Some(self.id()),
+            labels: empty(),
+            desired_state: Some(self.desired_state()),
+            job_iteration: version(spec.template.force).filter(|_| spec.mode.is_job()),
+            ..task
+        });
         document["Spec"] = spelling::spec(&spec, catalog)["TaskTemplate"].take();
-        document["DesiredState"] = json!(self.desired_state());
-        if spec.mode.is_job() {
-            document["JobIteration"] = job_iteration(&spec);
+        if let Some(row) = self.instance() {
+            add_allocations(&mut document, row, &spec, catalog);
         }
         document
     }
@@ -119,76 +125,83 @@ impl<'a> Task<'a> {
     }
 }
 
-fn placed(row: &InstanceRow, spec: &ServiceSpec, catalog: &Catalog) -> Value {
+fn placed(row: &InstanceRow, spec: &ServiceSpec) -> models::Task {
+    models::Task {
+        version: version(row.changed_ms),
+        created_at: Some(time(row.created_ms)),
+        updated_at: Some(time(row.changed_ms)),
+        service_id: Some(row.service_id.clone()),
+        node_id: Some(row.node.to_string()),
+        slot: if let Slot::Number(number) = row.slot { Some(slot(spec, number)) } else { None },
+        status: Some(status(row)),
+        ..Default::default()
+    }
+}
+
+/// Adds the addresses, devices and ports of an instance, which [`models::Task`] cannot hold.
+fn add_allocations(document: &mut Value, row: &InstanceRow, spec: &ServiceSpec, catalog: &Catalog) {
     let networks = catalog.overlays_of(spec);
-    let mut document = json!({
-        "Version": {"Index": row.changed_ms},
-        "CreatedAt": time(row.created_ms),
-        "UpdatedAt": time(row.changed_ms),
-        "ServiceID": row.service_id,
-        "NodeID": row.node,
-        "Status": status(row),
-        "NetworksAttachments": networks.iter().map(|network| network.attachment(&row.addresses)).collect::<Vec<_>>(),
-    });
+    document["NetworksAttachments"] = networks.iter().map(|network| network.attachment(&row.addresses)).collect();
     let generic: Vec<_> = row.devices.iter().filter_map(|device| reservation(device)).map(generic_resource).collect();
     if !generic.is_empty() {
         document["GenericResources"] = generic.into();
     }
-    if let Slot::Number(number) = row.slot {
-        document["Slot"] = json!(slot(spec, number));
+    if !row.host_ports.is_empty() {
+        document["Status"]["PortStatus"]["Ports"] = ports(&row.host_ports).into();
     }
-    document
 }
 
-fn pending(service: &ServiceView, number: u32) -> Value {
+fn pending(service: &ServiceView, number: u32) -> models::Task {
     let row = &service.service;
-    let status = json!({
-        "Timestamp": time(row.updated_ms),
-        "State": "pending",
-        "Message": "pending task scheduling",
-        "Err": service.no_fit,
-        "PortStatus": {},
-    });
-    json!({
-        "Version": {"Index": row.updated_ms},
-        "CreatedAt": time(row.updated_ms),
-        "UpdatedAt": time(row.updated_ms),
-        "ServiceID": row.id,
-        "Slot": slot(&row.spec, number),
-        "Status": status,
-    })
+    models::Task {
+        version: version(row.updated_ms),
+        created_at: Some(time(row.updated_ms)),
+        updated_at: Some(time(row.updated_ms)),
+        service_id: Some(row.id.clone()),
+        slot: Some(slot(&row.spec, number)),
+        status: Some(TaskStatus {
+            timestamp: Some(time(row.updated_ms)),
+            state: Some(TaskState::PENDING),
+            message: Some("pending task scheduling".into()),
+            err: service.no_fit.clone(),
+            container_status: None,
+            port_status: empty(),
+        }),
+        ..Default::default()
+    }
 }
 
 /// Returns docker's number for a replica. Docker counts the tasks of a job from 0, others from 1.
-fn slot(spec: &ServiceSpec, number: u32) -> u64 {
-    u64::from(number) + u64::from(!spec.mode.is_job())
+fn slot(spec: &ServiceSpec, number: u32) -> i64 {
+    i64::from(number) + i64::from(!spec.mode.is_job())
 }
 
-fn status(row: &InstanceRow) -> Value {
+fn status(row: &InstanceRow) -> TaskStatus {
     let (state, message) = match row.phase {
-        Phase::Reserved => ("assigned", "scheduler assigned task to node"),
-        Phase::Preparing => ("preparing", "preparing"),
-        Phase::Starting => ("starting", "starting"),
+        Phase::Reserved => (TaskState::ASSIGNED, "scheduler assigned task to node"),
+        Phase::Preparing => (TaskState::PREPARING, "preparing"),
+        Phase::Starting => (TaskState::STARTING, "starting"),
         // As in docker, a task counts as running only once its health check passes.
-        Phase::Running if !row.works() => ("starting", "starting"),
-        Phase::Running | Phase::Stopping => ("running", "started"),
-        Phase::Shutdown => ("shutdown", "shutdown"),
-        Phase::Complete => ("complete", "finished"),
-        Phase::Failed if row.container.is_none() && row.exit_code.is_none() => ("rejected", "preparing"),
-        Phase::Failed => ("failed", "started"),
+        Phase::Running if !row.works() => (TaskState::STARTING, "starting"),
+        Phase::Running | Phase::Stopping => (TaskState::RUNNING, "started"),
+        Phase::Shutdown => (TaskState::SHUTDOWN, "shutdown"),
+        Phase::Complete => (TaskState::COMPLETE, "finished"),
+        Phase::Failed if row.container.is_none() && row.exit_code.is_none() => (TaskState::REJECTED, "preparing"),
+        Phase::Failed => (TaskState::FAILED, "started"),
     };
-    let mut status = json!({"Timestamp": time(row.changed_ms), "State": state, "Message": message, "PortStatus": {}});
-    if row.phase == Phase::Failed {
-        status["Err"] = match row.exit_code {
-            Some(code) if row.message.is_empty() => json!(format!("task: non-zero exit ({code})")),
-            _ => json!(row.message),
-        };
+    TaskStatus {
+        timestamp: Some(time(row.changed_ms)),
+        state: Some(state),
+        message: Some(message.into()),
+        err: (row.phase == Phase::Failed).then(|| match row.exit_code {
+            Some(code) if row.message.is_empty() => format!("task: non-zero exit ({code})"),
+            _ => row.message.clone(),
+        }),
+        container_status: row.container.clone().map(|id| ContainerStatus {
+            container_id: Some(id),
+            pid: Some(0),
+            exit_code: Some(row.exit_code.map_or(0, i64::from)),
+        }),
+        port_status: empty(),
     }
-    if let Some(id) = &row.container {
-        status["ContainerStatus"] = json!({"ContainerID": id, "PID": 0, "ExitCode": row.exit_code.unwrap_or(0)});
-    }
-    if !row.host_ports.is_empty() {
-        status["PortStatus"]["Ports"] = json!(ports(&row.host_ports));
-    }
-    status
 }

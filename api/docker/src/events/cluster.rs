@@ -88,12 +88,12 @@ fn service(view: ServiceView) -> (String, Object) {
     let row = view.service;
     let mut properties = BTreeMap::from([("image", row.spec.template.container.image)]);
     properties.extend(row.spec.mode.replicas().map(|count| ("replicas", count.to_string())));
-    properties.extend(view.rollout.map(|rollout| ("updatestate", state_word(rollout.state).to_owned())));
+    properties.extend(view.rollout.map(|rollout| ("updatestate", state_word(rollout.state).to_string())));
     (row.id, Object { name: row.spec.name, version: row.generation, properties })
 }
 
 fn node(view: NodeView) -> (String, Object) {
-    let properties = [("availability", view.availability.word().to_lowercase()), ("state", state(&view).to_owned())];
+    let properties = [("availability", view.availability.word().to_lowercase()), ("state", state(&view).to_string())];
     let version = crate::document::node::version(&view);
     (view.id, Object { name: view.name, version, properties: properties.into() })
 }

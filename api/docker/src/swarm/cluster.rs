@@ -1,12 +1,14 @@
 //! `/swarm`, and the state of the mesh in `/info` and `/_ping`.
 
 use crate::context::Context;
+use crate::document::model::{empty, extended, version};
 use crate::document::node::address;
 use crate::error::ApiError;
 use crate::mesh::client::{Client, ClientError};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, members};
 use crate::request::Request;
 use crate::response::Response;
+use bollard_stubs::models::{ClusterInfo, LocalNodeState, PeerNode, SwarmInfo, SwarmSpec, SwarmSpecEncryptionConfig};
 use node::api::view::{NodeView, StatusView};
 use serde_json::{Value, json};
 
@@ -18,67 +20,68 @@ pub(crate) fn ping_header(context: &Context) -> &'static str {
 /// Returns the member `Swarm` of `/info`.
 pub(crate) fn info(context: &Context) -> Value {
     let (state, error) = match active(&client(context).with_timeout(OPTIONAL_TIMEOUT)) {
-        Ok(info) => return info,
-        Err(ClientError::Connect { .. }) => ("inactive", String::new()),
-        Err(error) => ("error", format!("failed to ask the mesh node for its state: {error}")),
+        Ok(info) => return json!(info),
+        Err(ClientError::Connect { .. }) => (LocalNodeState::INACTIVE, String::new()),
+        Err(error) => (LocalNodeState::ERROR, format!("failed to ask the mesh node for its state: {error}")),
     };
-    json!({
-        "NodeID": "",
-        "NodeAddr": "",
-        "LocalNodeState": state,
-        "ControlAvailable": false,
-        "Error": error,
-        "RemoteManagers": null,
-    })
+    let info = SwarmInfo {
+        node_id: empty(),
+        node_addr: empty(),
+        local_node_state: Some(state),
+        control_available: Some(false),
+        error: Some(error),
+        ..SwarmInfo::default()
+    };
+    extended(json!(info), json!({"RemoteManagers": null}))
 }
 
-fn active(client: &Client) -> Result<Value, ClientError> {
+fn active(client: &Client) -> Result<SwarmInfo, ClientError> {
     let status: StatusView = client.get("/v1/status")?;
     let nodes = members(client)?;
     let manager = |view: &NodeView| {
         let (host, port) = address(view);
-        json!({"NodeID": view.id, "Addr": format!("{host}:{port}")})
+        PeerNode { node_id: Some(view.id.to_string()), addr: Some(format!("{host}:{port}")) }
     };
-    let managers: Vec<Value> = nodes.iter().filter(|view| !view.reader).map(manager).collect();
-    Ok(json!({
-        "NodeID": status.status.id.to_string(),
-        "NodeAddr": nodes.iter().find(|view| view.is_self).map(address).unwrap_or_default().0,
-        "LocalNodeState": "active",
-        "ControlAvailable": true,
-        "Error": status.status.expelled.as_deref().unwrap_or_default(),
-        "Nodes": nodes.len(),
-        "Managers": managers.len(),
-        "RemoteManagers": managers,
-        "Cluster": cluster(&status),
-    }))
+    let managers: Vec<PeerNode> = nodes.iter().filter(|view| !view.reader).map(manager).collect();
+    Ok(SwarmInfo {
+        node_id: Some(status.status.id.to_string()),
+        node_addr: Some(nodes.iter().find(|view| view.is_self).map(address).unwrap_or_default().0),
+        local_node_state: Some(LocalNodeState::ACTIVE),
+        control_available: Some(true),
+        error: Some(status.status.expelled.clone().unwrap_or_default()),
+        nodes: nodes.len().try_into().ok(),
+        managers: managers.len().try_into().ok(),
+        remote_managers: Some(managers),
+        cluster: Some(cluster(&status)),
+    })
 }
 
 /// Returns docker's `ClusterInfo`. The sections of its spec are empty, because the mesh has no Raft
 /// log, dispatcher or certificate authority.
-fn cluster(status: &StatusView) -> Value {
-    let spec = json!({
-        "Name": "default",
-        "Labels": {},
-        "Orchestration": {},
-        "Raft": {},
-        "Dispatcher": {},
-        "CAConfig": {},
-        "TaskDefaults": {},
-        "EncryptionConfig": {"AutoLockManagers": false},
-    });
-    json!({
-        "ID": status.status.cluster.to_string(),
-        "Version": {"Index": 1},
-        "Spec": spec,
-        "TLSInfo": {},
-        "RootRotationInProgress": false,
-        "DefaultAddrPool": [container::overlay::RANGE.to_string()],
-        "SubnetSize": 24,
-    })
+fn cluster(status: &StatusView) -> ClusterInfo {
+    ClusterInfo {
+        id: Some(status.status.cluster.to_string()),
+        version: version(1),
+        spec: Some(SwarmSpec {
+            name: Some("default".into()),
+            labels: empty(),
+            orchestration: empty(),
+            raft: empty(),
+            dispatcher: empty(),
+            ca_config: empty(),
+            task_defaults: empty(),
+            encryption_config: Some(SwarmSpecEncryptionConfig { auto_lock_managers: Some(false) }),
+        }),
+        tls_info: empty(),
+        root_rotation_in_progress: Some(false),
+        default_addr_pool: Some(vec![container::overlay::RANGE.to_string()]),
+        subnet_size: Some(24),
+        ..ClusterInfo::default()
+    }
 }
 
 pub(super) fn inspect(context: &Context, _: &mut Request) -> Result<Response, ApiError> {
-    let mut document = cluster(&client(context).get("/v1/status")?);
+    let mut document = json!(cluster(&client(context).get("/v1/status")?));
     document["JoinTokens"] = json!({"Worker": "", "Manager": ""});
     Ok(Response::json(&document))
 }

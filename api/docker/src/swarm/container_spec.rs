@@ -3,7 +3,7 @@
 use crate::containers::create::{health_check, long_form, ulimit};
 use crate::document::catalog::Catalog;
 use crate::document::container::types::{self, Healthcheck, Ulimit};
-use crate::document::service::MS;
+use crate::document::model::MS;
 use crate::error::ApiError;
 use crate::mesh_node::refuse;
 use base64::Engine as _;

@@ -2,7 +2,7 @@
 
 use super::filters::Filters;
 use crate::context::Context;
-use crate::document::node::{node, version};
+use crate::document::node::{node, role, version};
 use crate::error::ApiError;
 use crate::mesh_node::{check_version, connect, find, members, path, refuse, send};
 use crate::request::Request;
@@ -22,10 +22,6 @@ struct NodeSpec {
     availability: String,
 }
 
-fn role(view: &NodeView) -> &'static str {
-    if view.reader { "worker" } else { "manager" }
-}
-
 pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let mut views = members(&connect(context)?)?;
     let filters = Filters::of(request, &["id", "name", "label", "node.label", "role", "membership"])?;
@@ -35,7 +31,7 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
         filters.id_and_name(&view.id, &view.name)
             && filters.labels("label", &view.labels)
             && filters.labels("node.label", &view.labels)
-            && filters.any("role", |wanted| wanted == role(view))
+            && filters.any("role", |wanted| wanted == role(view).as_ref())
             && filters.any("membership", |wanted| wanted == "accepted")
     });
     Ok(Response::json(&views.iter().map(node).collect::<Vec<_>>()))
@@ -63,7 +59,7 @@ fn patch(spec: NodeSpec, view: &NodeView) -> Result<NodePatch, ApiError> {
     refuse(&[
         (!name.is_empty() && name != view.name, "a node gets its name from \"shoal mesh up --name\""),
         (
-            !wanted_role.eq_ignore_ascii_case(role(view)),
+            !wanted_role.eq_ignore_ascii_case(role(view).as_ref()),
             "the role of a node cannot change: the mesh has no leader, and a node gets its role from its join token",
         ),
     ])?;

@@ -4,7 +4,8 @@
 
 use super::container_spec::ContainerSpec;
 use crate::document::catalog::{Catalog, NETWORKS_LABEL};
-use crate::document::service::{MS, PLATFORMS_CONSTRAINT};
+use crate::document::model::MS;
+use crate::document::service::PLATFORMS_CONSTRAINT;
 use crate::error::ApiError;
 use crate::mesh_node::refuse;
 use container::{Amount, Endpoint, InterfaceSettings, LogConfig};

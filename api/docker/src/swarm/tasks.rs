@@ -85,7 +85,7 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
         filters.id_and_name(&task.id(), &task.name())
             && filters.labels("label", task.service().map_or(&no_labels, |view| &view.service.spec.labels))
             && (nodes.is_empty() || task.instance().is_some_and(|row| nodes.contains(&row.node)))
-            && filters.any("desired-state", |state| state == task.desired_state())
+            && filters.any("desired-state", |state| state == task.desired_state().to_string())
             && filters.any("runtime", |runtime| runtime == "container")
             // Docker's client sends this undocumented filter while it waits for a service.
             && filters.any("_up-to-date", |_| task.is_up_to_date())

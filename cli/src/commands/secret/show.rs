@@ -7,8 +7,8 @@ use crate::commands::service::list::Filters;
 use crate::error::Error;
 use crate::output::format::{Format, LABEL};
 use base64::Engine as _;
+use docker::document::model::time;
 use docker::document::secret::secret;
-use docker::document::service::time;
 use engine::filter::has_label;
 use node::api::view::FileView;
 use serde::{Serialize, Serializer};
@@ -40,14 +40,13 @@ impl Details {
     /// Returns the text of `inspect --pretty`.
     pub(super) fn pretty(&self) -> String {
         let view = &self.view;
-        let date = |ms| time(ms).as_str().unwrap_or_default().to_owned();
         let mut lines = vec![format!("ID:           {}", view.id), format!("Name:         {}", view.name)];
         if !view.labels.is_empty() {
             lines.push("Labels:".to_owned());
             lines.extend(view.labels.iter().map(|(key, value)| format!(" - {key}={value}")));
         }
-        lines.push(format!("Created at:   {}", date(view.created_ms)));
-        lines.push(format!("Updated at:   {}", date(view.updated_ms)));
+        lines.push(format!("Created at:   {}", time(view.created_ms)));
+        lines.push(format!("Updated at:   {}", time(view.updated_ms)));
         lines.push(format!("Version:      {}", view.version));
         if !view.services.is_empty() {
             lines.push(format!("Used by:      {}", view.services.join(", ")));
