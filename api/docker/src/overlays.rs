@@ -9,12 +9,12 @@ use crate::document::model::MS;
 use crate::error::ApiError;
 use crate::mesh::client::{Client, ClientError, encode};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, refuse, send};
+use ::client::view::{KvView, ServiceView};
 use container::overlay::NETWORK;
 use container::{ContainerConfig, NetworkRef};
 use engine::filter::{ListFilter, PruneFilter, Subject};
 use kernel::random;
 use network::Create;
-use node::api::view::{KvView, ServiceView};
 
 /// The prefix of the keys that hold overlay networks. The network's name follows.
 const KEY_PREFIX: &str = "docker/networks/";

@@ -8,7 +8,7 @@ use crate::remote::context::{Context, DEFAULT, Store};
 use crate::remote::endpoint;
 use crate::remote::selection::Selection;
 use clap::Args;
-use node::api::command::client::Trust;
+use client::remote::Trust;
 use serde_json::{Value, json};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@ use crate::commands::service::each;
 use crate::error::Error;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use node::api::view::{Done, KvView};
+use client::view::{Done, KvView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{Read, Write};

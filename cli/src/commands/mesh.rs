@@ -107,7 +107,7 @@ pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Erro
 fn runs(global: &Global) -> Result<bool, Error> {
     use std::io::ErrorKind;
     let socket = client::roots(global)?.run.join("node.sock");
-    let answer = node::socket::connect(&socket).map_err(|error| error.kind());
+    let answer = ::client::socket::connect(&socket).map_err(|error| error.kind());
     Ok(!matches!(answer, Err(ErrorKind::NotFound | ErrorKind::ConnectionRefused)))
 }
 
@@ -191,7 +191,7 @@ pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
         None => format!("{} will be evicted permanently and tokens it issued will stop working. Continue?", evict.node),
     };
     confirmed(&question, evict.confirm.yes)?;
-    let done: node::api::view::Done =
+    let done: ::client::view::Done =
         client.send("DELETE", &format!("/v1/members/{}", client::encode(&evict.node)), &[])?.json()?;
     println!("{}", done.subject);
     eprintln!("If the host was stolen or broken into, also run: shoal mesh evict --compromised {}", done.subject);

@@ -4,19 +4,17 @@ pub(crate) mod drain;
 
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
-use crate::commands::mesh::conditions;
 use crate::commands::mesh::show::{Entry, Inspection, Output, absent};
-use crate::commands::mesh::{confirmed, lost};
+use crate::commands::mesh::{conditions, confirmed, lost};
 use crate::commands::service::each;
 use crate::commands::service::list::{Filters, print_instances};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
+use client::view::{Done, HostCapacity, InstanceView, NodePatch, NodeView};
 use docker::document;
-use node::api::view::{Done, InstanceView, NodePatch, NodeView};
-use node::cluster::capacity::HostCapacity;
-use text::quantity::{show_cpus, show_memory};
 use service::{Availability, NodeLiveness};
 use std::process::ExitCode;
+use text::quantity::{show_cpus, show_memory};
 
 /// List nodes
 #[derive(Debug, Args)]

@@ -15,7 +15,7 @@ use crate::remote::caller;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
-use node::api::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
+use client::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
 use service::FileKind;
 use std::io::Read;
 use std::path::{Path, PathBuf};

@@ -12,11 +12,11 @@ use crate::commands::service::list::{print_services, ps_of, warn, warn_of_missin
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::commands::service::{each, logs};
 use crate::error::Error;
+use ::client::view::{Done, PinView, ServiceView};
 use clap::{Args, ValueEnum};
 use compose::stack::Stack;
 use container::{ContainerConfig, HostPort};
 use file::File;
-use node::api::view::{Done, PinView, ServiceView};
 use service::{Port, PortMode, STACK_LABEL, ServiceSpec};
 use std::collections::BTreeMap;
 use std::process::ExitCode;

@@ -62,7 +62,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let options = Options { socket: roots.run.join("node.sock"), role, host };
     // Two servers with one port differ in their address or in their network namespace.
     let socket = folder.join(format!("{}-{}.sock", address.port(), std::process::id()));
-    let control = node::socket::listen(&socket)?;
+    let control = ::client::socket::listen(&socket)?;
     let files = Files { page: socket.with_extension("html"), socket };
     let keys = OneTimeKeys::default();
     let link = || format!("http://{address}/#{}", keys.issue());
@@ -143,7 +143,7 @@ fn new_key(folder: &Path, port: Option<u16>) -> Result<String, Error> {
             continue;
         }
         let socket = entry.path();
-        match node::socket::connect(&socket) {
+        match client::socket::connect(&socket) {
             Ok(stream) => servers.push(stream),
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 drop(Files { page: socket.with_extension("html"), socket });

@@ -3,10 +3,10 @@
 use super::endpoint::Endpoint;
 use super::protocol::{self, BODY_BYTES_MAX, GREETING, Kind, PING_AFTER, Request, STDIN_WINDOW, Terminal};
 use crate::error::Error;
+use client::remote::{RelayError, relay};
 use engine::host::terminal::{self, Raw};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::termios::{self, OutputFlags, SetArg};
-use node::api::command::client::{RelayError, relay};
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::net::Shutdown;

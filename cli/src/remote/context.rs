@@ -2,8 +2,8 @@
 
 use super::endpoint::Endpoint;
 use crate::error::Error;
+use client::remote::Trust;
 use kernel::file::Durable;
-use node::api::command::client::Trust;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{self, Read};

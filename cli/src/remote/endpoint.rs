@@ -2,7 +2,7 @@
 
 use super::protocol::SERVE_COMMAND;
 use crate::error::Error;
-use node::api::command::client::{PIN_PREFIX, Target, Trust};
+use client::remote::{PIN_PREFIX, Target, Trust};
 use std::net::Ipv6Addr;
 use std::path::Path;
 

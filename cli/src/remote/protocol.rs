@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The first bytes from the server: the protocol's name and version.
-pub(crate) const GREETING: &str = node::api::command::client::UPGRADE;
+pub(crate) const GREETING: &str = client::remote::UPGRADE;
 /// The hidden command that serves the protocol on stdin and stdout.
 pub(crate) const SERVE_COMMAND: &str = "__serve-remote";
 /// Maximum body size of a frame other than the request.

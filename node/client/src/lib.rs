@@ -1,1 +1,25 @@
-//! The endpoints of a node's API, their types, and a typed client.
+//! The API of a node as its callers see it: endpoints, their types, and a blocking client.
+//!
+//! ```text
+//! let client = client::Client::new("/run/shoal/node.sock".into());
+//! let web = client.call(&client::request::ServiceGet { name: "web".to_owned() })?;
+//! println!("{} of {} replicas run", web.running, web.wanted);
+//! ```
+
+pub mod builders;
+pub mod endpoint;
+mod local;
+pub mod logs;
+pub mod parameter;
+pub mod payload;
+mod problem;
+pub mod public;
+pub mod remote;
+pub mod request;
+pub mod socket;
+pub mod view;
+
+pub use endpoint::Request;
+pub use local::{Client, ClientError, Event, Events, UpgradeReader};
+pub use payload::{Binary, Text};
+pub use problem::{Problem, ProblemKind};

@@ -37,7 +37,6 @@ pub(crate) mod standby;
 mod stream;
 mod terminal;
 pub mod tls;
-pub mod view;
 mod volumes;
 
 use super::fleet::{Fleet, NodeProcess};
@@ -48,6 +47,7 @@ use crate::images::mirror::Pushes;
 use crate::instances::worker::Worker;
 use crate::routes::certificates::Certificates;
 use crate::routes::edge::Edge;
+use access::Role;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -58,7 +58,6 @@ use p2p::Mesh;
 use p2p::mesh::Actor;
 use reply::{Body, Problem};
 use route::Op;
-use access::Role;
 use service::FileKind;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -90,7 +89,6 @@ const PAGE_HEADER: &str = "shoal-page";
 /// On the unix socket, the header with which a caller limits itself to the role reader.
 const ROLE_HEADER: &str = "shoal-role";
 
-
 /// State shared by all request handlers.
 #[derive(Debug)]
 pub struct Context {
@@ -106,7 +104,7 @@ pub struct Context {
     pub(super) clock: Clock,
     pub(super) socket: PathBuf,
     /// The URL and certificate details of the API's TLS listener, or `None` if TLS is disabled.
-    pub(super) told: Option<tls::ApiEndpoint>,
+    pub(super) told: Option<client::view::ApiEndpoint>,
     feeds: feed::Feeds,
     audit: audit::Audit,
     /// Prevents two concurrent requests from assigning the same published port to different
@@ -134,7 +132,7 @@ impl Context {
         clock: Clock,
         ended: oneshot::Sender<End>,
         socket: PathBuf,
-        told: Option<tls::ApiEndpoint>,
+        told: Option<client::view::ApiEndpoint>,
     ) -> Arc<Self> {
         Arc::new(Self {
             mesh,

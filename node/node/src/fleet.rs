@@ -17,7 +17,6 @@ pub(crate) mod metrics;
 pub(crate) mod requests;
 pub(crate) mod summaries;
 pub(crate) mod targets;
-pub mod view;
 
 pub(crate) use error::{ErrorKind, FleetError};
 

@@ -20,13 +20,11 @@ pub mod instances;
 pub mod journal;
 pub mod network;
 mod process;
-mod public;
 pub mod routes;
 #[cfg(test)]
 mod samples;
 pub mod secrets;
 pub mod services;
-pub mod socket;
 mod startup;
 mod streams;
 pub mod volumes;
@@ -83,8 +81,8 @@ pub enum NodeError {
     #[error("failed to start the node: {0}")]
     Mesh(#[from] p2p::mesh::Error),
     /// The API's socket could not be opened.
-    #[error("failed to listen on {path}: {source}")]
-    Socket { path: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Socket(#[from] client::socket::ListenError),
     /// The API's TLS listener could not be set up.
     #[error(transparent)]
     Api(#[from] api::tls::TlsError),
@@ -102,9 +100,6 @@ pub enum NodeError {
     /// A background task exited, although it should run for the lifetime of the node.
     #[error("fatal: {0}")]
     Task(p2p::supervisor::Exit),
-    /// Another node process is already listening on the API socket.
-    #[error("a node already runs here: {path} answers (stop it with `shoal mesh down`)")]
-    Running { path: PathBuf },
 }
 
 /// A monotonic millisecond clock. It starts at the current Unix time and is not affected by later

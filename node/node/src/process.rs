@@ -3,17 +3,17 @@
 //! Shutdown follows a fixed order. If a long-lived task exits unexpectedly, the node exits with a
 //! fatal error.
 
-use crate::cluster::{self, absence, facts, writer};
+use crate::cluster::{self, absence, writer};
 use crate::error::HostError;
 use crate::host::traits::Engine;
-use crate::instances::{self, worker};
 use crate::journal::Journal;
-use crate::routes::{self, Routes, certificates, edge};
+use crate::routes::{self, Routes, edge};
 use crate::startup::Startup;
 use crate::{
-    Clock, End, Handle, NodeError, Options, api, fleet, health, host, images, network, secrets, services, socket,
+    Clock, End, Handle, NodeError, Options, api, fleet, health, host, images, instances, network, secrets, services,
     volumes,
 };
+use client::socket;
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
 use service::{AbsenceKind, NodeId};

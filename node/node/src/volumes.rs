@@ -17,6 +17,7 @@ use super::error::HostError;
 use super::streams::Peer;
 use crate::host::traits::{self, VolumeStatus};
 use crate::startup::Startup;
+use client::view::CopyState;
 use fetches::{Fetches, ImageState};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Role};
@@ -25,7 +26,6 @@ use p2p::supervisor::{Spawner, Supervisor};
 use p2p::table::Table;
 use protocol::PROTOCOL;
 use scheduler::workload::VolumeSeen;
-use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serve::Stream;
@@ -101,29 +101,6 @@ pub(crate) struct Copy {
     /// containers from starting with the volume, so the copy does not block them itself.
     #[serde(default)]
     pub(crate) moves: bool,
-}
-
-/// Progress of a copy of a volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "VolumeCopy")]
-#[schemars(extend("x-public" = true))]
-pub struct CopyState {
-    /// The name of the source volume.
-    pub volume: String,
-    /// The id of the destination node.
-    pub to: NodeId,
-    /// Number of bytes sent.
-    #[serde(default)]
-    pub done: u64,
-    /// Estimated total number of bytes.
-    #[serde(default)]
-    pub total: u64,
-    /// True once the copy has succeeded or failed.
-    #[serde(default)]
-    pub ended: bool,
-    /// The reason why the copy failed or has not started yet.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
 }
 
 struct Entry {

@@ -1,8 +1,8 @@
 //! Fuzz targets for the requests and replicated table rows that a hostile peer can send.
 
+use crate::class;
+use client::view::{HostCapacity, Summary};
 use container::Amount;
-use node::cluster::capacity::HostCapacity;
-use node::cluster::sites::Summary;
 use node::cluster::tables;
 use node::images::blobs::Want;
 use node::instances::requests::Ask;
@@ -11,8 +11,6 @@ use p2p::table::row::Version;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Action, Config, Core, Event};
 use service::{Answer, NodeFacts};
-
-use crate::class;
 
 const MEMORY: u64 = 1 << 30;
 

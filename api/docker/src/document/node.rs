@@ -6,7 +6,7 @@ use bollard_stubs::models::{
     EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeSpecRoleEnum, NodeState, NodeStatus,
     Platform, Reachability,
 };
-use node::api::view::NodeView;
+use client::view::NodeView;
 use serde_json::{Value, json};
 use service::NodeLiveness;
 

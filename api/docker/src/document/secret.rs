@@ -4,7 +4,7 @@ use super::model::{labels, time, version};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bollard_stubs::models::{Driver, Secret, SecretSpec};
-use node::api::view::FileView;
+use client::view::FileView;
 use serde_json::{Value, json};
 
 /// Returns the document of `docker secret inspect`, or that of `docker config inspect` if `data`

@@ -16,8 +16,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bollard_stubs::models::{
     Service, ServiceJobStatus, ServiceServiceStatus, ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState,
 };
+use client::view::ServiceView;
 use container::{Amount, ContainerConfig, Device, HOST_GATEWAY, Limits, Mount, SecurityOption, Setting};
-use node::api::view::ServiceView;
 use serde_json::{Value, json};
 use service::{
     FileKind, Mode, Placement, Port, PortMode, RolloutState, ServiceRow, ServiceSpec, Template, UpdateConfig,

@@ -5,7 +5,7 @@ use super::model::{empty, time, version};
 use super::service::{generic_resource, ports};
 use super::spelling;
 use bollard_stubs::models::{self, ContainerStatus, TaskState, TaskStatus};
-use node::api::view::{InstanceView, ServiceView};
+use client::view::{InstanceView, ServiceView};
 use scheduler::generic_resource::reservation;
 use serde_json::{Value, json};
 use service::{InstanceRow, Phase, ServiceSpec, Slot};

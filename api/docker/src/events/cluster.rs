@@ -8,9 +8,9 @@ use crate::document::node::state;
 use crate::document::service::state_word;
 use crate::mesh::client::{Client, ClientError};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, members};
+use ::client::view::{FileView, NodeView, ServiceView};
 use engine::event::{CLUSTER_KINDS, Event, VERSION};
 use kernel::time::now;
-use node::api::view::{FileView, NodeView, ServiceView};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -33,7 +33,7 @@ pub(super) fn build(context: &Context, request: &mut Request) -> Result<Response
     let registry = PullOptions { identity: registry::logins(request), ..registry::pull_options(request, None)? };
     let mut builder =
         Builder::new(context.engine.clone(), registry, None).map_err(|error| ApiError::internal(&error))?;
-    crate::mesh::builders::attach(&mut builder, context.engine.roots());
+    client::builders::attach(&mut builder, context.engine.roots());
     let received = match wanted.context {
         Source::Stdin => builder.receive(request.body(), &messages::Silent),
         _ => Ok(()),

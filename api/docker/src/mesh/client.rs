@@ -152,7 +152,7 @@ impl Client {
 
     /// Opens a connection to the node without sending anything.
     pub fn connect(&self) -> Result<UnixStream, ClientError> {
-        node::socket::connect(&self.socket)
+        client::socket::connect(&self.socket)
             .map_err(|source| ClientError::Connect { socket: self.socket.clone(), source })
     }
 

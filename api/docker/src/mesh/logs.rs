@@ -1,8 +1,7 @@
 //! Reads the logs of all instances of services through one node, and merges them in time order.
 
 use super::client::{Client, ClientError, encode};
-use node::api::view::LogView;
-use node::instances::requests::BY_TIME;
+use client::view::{BY_TIME, LogView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -8,8 +8,8 @@ use crate::mesh::client::{Client, ClientError};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, members};
 use crate::request::Request;
 use crate::response::Response;
+use ::client::view::{NodeView, StatusView};
 use bollard_stubs::models::{ClusterInfo, LocalNodeState, PeerNode, SwarmInfo, SwarmSpec, SwarmSpecEncryptionConfig};
-use node::api::view::{NodeView, StatusView};
 use serde_json::{Value, json};
 
 /// Returns the header `Swarm` of `/_ping`.

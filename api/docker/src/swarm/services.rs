@@ -16,9 +16,9 @@ use crate::response::Response;
 use crate::version::Version;
 use crate::{json, overlays};
 use base64::Engine as _;
+use client::view::ServiceView;
 use hyper::StatusCode;
 use kernel::random;
-use node::api::view::ServiceView;
 use serde_json::{Value, json};
 use service::{FileKind, PortMode, ServiceRow, ServiceSpec};
 

@@ -9,7 +9,7 @@ use crate::mesh::client::{Client, encode};
 use crate::mesh_node::{connect, find};
 use crate::request::Request;
 use crate::response::Response;
-use node::api::view::{InstanceView, NodeView, ServiceView};
+use client::view::{InstanceView, NodeView, ServiceView};
 use std::collections::BTreeMap;
 
 /// The values that docker accepts for the filter `desired-state`.

@@ -11,7 +11,7 @@ pub(crate) struct Args;
 
 pub(crate) fn serve(global: &Global, _: &Args) -> Result<ExitCode, Error> {
     let engine = crate::commands::container::open(global)?;
-    let platforms = || docker::mesh::builders::own_platforms(engine.roots());
+    let platforms = || client::builders::own_platforms(engine.roots());
     builder::host::mesh::serve(&engine, &platforms, io::stdin(), io::stdout())?;
     Ok(ExitCode::SUCCESS)
 }

@@ -72,7 +72,7 @@ impl Session {
     pub(crate) fn new(global: &Global, registry: PullOptions, mode: Mode, jobs: Option<usize>) -> Result<Self, Error> {
         let engine = crate::commands::container::open(global)?;
         let mut builder = Builder::new(engine.clone(), registry, jobs)?;
-        docker::mesh::builders::attach(&mut builder, engine.roots());
+        client::builders::attach(&mut builder, engine.roots());
         Ok(Self { builder, mode })
     }
 

@@ -1,14 +1,13 @@
 //! `shoal mesh backup` and `shoal mesh restore`.
 
 use super::client::{Client, HostFlag};
-use crate::commands::Global;
 use crate::commands::image::login::ask_hidden;
-use crate::commands::secret;
+use crate::commands::{Global, secret};
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::remote::caller;
 use clap::Args;
-use node::api::view::{BACKUP_KEYS, BackupAsk, FileView, Restored};
+use client::view::{BACKUP_KEYS, BackupAsk, FileView, Restored};
 use serde_json::{Map, Value};
 use service::FileKind;
 use std::io::{IsTerminal, Read, Write};

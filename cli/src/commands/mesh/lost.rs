@@ -3,7 +3,7 @@
 use super::backup::stored;
 use super::client::{Client, encode};
 use crate::error::Error;
-use node::api::view::{MemberView, NodeView, VolumesView};
+use client::view::{MemberView, NodeView, VolumesView};
 use p2p::membership::Role;
 use service::FileKind;
 use std::collections::BTreeSet;

@@ -4,7 +4,7 @@ use super::client::{Client, encode};
 use super::{Confirm, Evict, confirmed, lost};
 use crate::commands::Global;
 use crate::error::Error;
-use node::api::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
+use client::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 use std::process::ExitCode;
 
 pub(super) fn evict(client: &Client, args: &Evict) -> Result<ExitCode, Error> {

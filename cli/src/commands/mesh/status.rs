@@ -6,15 +6,13 @@ use crate::commands::Global;
 use crate::error::Error;
 use crate::output::template::Template;
 use clap::Args;
-use node::api::view::{Done, MemberView, StatusView};
-use node::cluster::capacity::HostCapacity;
-use node::cluster::sites::{SiteView, Summary};
-use text::quantity::{show_ago, show_memory};
+use client::view::{Done, HostCapacity, MemberView, SiteView, StatusView, Summary};
 use p2p::membership::{Liveness, Member};
 use service::Path;
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
+use text::quantity::{show_ago, show_memory};
 
 /// Show the status of this node and its view of the mesh
 #[derive(Debug, Args)]

@@ -8,12 +8,11 @@ use crate::error::Error;
 use crate::remote::caller;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use node::api::view::Done;
-use node::routes::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
-use text::quantity::{show_age, show_ago};
+use client::view::{AuthorityView, CertificateAdd, CertificateView, Done};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
+use text::quantity::{show_age, show_ago};
 
 /// Maximum size of a PEM file that is read. The node applies the exact limit.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -7,8 +7,7 @@ use crate::commands::mesh::client::{Client, HostFlag};
 use crate::commands::service::each;
 use crate::error::Error;
 use clap::Args;
-use node::api::routes::{RouteChange, RouteDetails};
-use node::api::view::Done;
+use client::view::{Done, RouteChange, RouteDetails};
 use routes::route::Source;
 use std::process::ExitCode;
 

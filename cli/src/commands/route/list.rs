@@ -6,7 +6,7 @@ use crate::commands::mesh::client::{Client, HostFlag};
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::Args;
-use node::api::routes::{RouteDetails, RouteList};
+use client::view::{RouteDetails, RouteList};
 use routes::Route;
 use routes::route::Source;
 use routes::upstream::Target;

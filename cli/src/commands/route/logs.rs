@@ -5,8 +5,8 @@ use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
 use clap::Args;
+use client::view::NodeLog;
 use docker::mesh::logs::POLL_INTERVAL;
-use node::api::routes::NodeLog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 

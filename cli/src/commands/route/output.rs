@@ -5,7 +5,7 @@ use crate::commands::mesh::show::{Form, print_document};
 use crate::error::Error;
 use crate::output::Template;
 use clap::{Args, ValueEnum};
-use node::api::routes::RouteDetails;
+use client::view::RouteDetails;
 use serde::Serialize;
 
 /// Flags that print a result as data.

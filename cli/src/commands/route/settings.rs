@@ -4,7 +4,7 @@ use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag};
 use crate::error::Error;
 use clap::Args;
-use node::api::routes::{Listen, ProxySettings};
+use client::view::{Listen, ProxySettings};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::str::FromStr;

@@ -6,7 +6,7 @@ use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag};
 use crate::error::Error;
 use clap::Args;
-use node::api::routes::NodeStats;
+use client::view::NodeStats;
 use routes::stats::{Stats, prometheus};
 use std::io::IsTerminal;
 use std::process::ExitCode;

@@ -13,7 +13,7 @@ use crate::commands::mesh::show::{Form, print_document};
 use crate::commands::secret::references::UpdateFiles;
 use crate::error::Error;
 use clap::Args;
-use node::api::view::{Done, ServiceView};
+use client::view::{Done, ServiceView};
 use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};
 use std::process::ExitCode;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use crate::commands::mesh::show::{Form, print_document};
 use crate::commands::secret::references::CreateFiles;
 use crate::error::Error;
 use clap::{Args, ValueEnum};
-use node::api::view::ServiceView;
+use client::view::ServiceView;
 use service::{Mode, ServiceSpec};
 use std::path::PathBuf;
 use std::process::ExitCode;

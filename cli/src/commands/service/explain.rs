@@ -6,7 +6,7 @@ use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::conditions;
 use crate::error::Error;
 use clap::Args;
-use node::api::view::ServiceView;
+use client::view::ServiceView;
 use std::process::ExitCode;
 
 /// Explain why a service is not in its desired state

@@ -8,7 +8,7 @@ use crate::commands::mesh::show::{Entry, Form, Output, print_document};
 use crate::commands::mesh::token::now_ms;
 use crate::error::Error;
 use clap::Args;
-use node::api::view::ServiceView;
+use client::view::ServiceView;
 use service::history::RevisionSummary;
 use std::process::ExitCode;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use crate::commands::route::output::Document;
 use crate::commands::stats_history::{History, Kind, Selection, Subject, panel};
 use crate::error::Error;
 use clap::Args;
-use node::api::view::{NodeView, ServiceView};
+use client::view::{NodeView, ServiceView};
 use observe::metrics::{Aggregate, MetricsAnswer, MetricsQuery};
 use std::collections::BTreeMap;
 use std::process::ExitCode;

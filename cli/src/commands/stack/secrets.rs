@@ -7,8 +7,8 @@ use crate::commands::mesh::client::{Client, encode};
 use crate::commands::secret::{BASE64, check_size, list, send_create, send_remove, send_update};
 use crate::error::Error;
 use base64::Engine as _;
+use client::view::{FileCreate, FileUpdate, FileView};
 use compose::stack::StackFile;
-use node::api::view::{FileCreate, FileUpdate, FileView};
 use service::{FileKind, STACK_LABEL, ServiceSpec};
 use std::fmt;
 

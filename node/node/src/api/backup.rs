@@ -4,10 +4,10 @@
 //! [`BACKUP_KEYS`], which holds the encrypted keys for secrets and configs.
 
 use super::reply::{Body, Problem, build, json};
-use super::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
 use super::{Call, Context, services};
 use crate::journal::{self, Subject};
 use crate::secrets::LockedKeys;
+use client::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
 use hyper::Response;
 use p2p::table::{Body as RowBody, Row, Table};
 use scheduler::conflict::{LostVersion, settled};

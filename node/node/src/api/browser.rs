@@ -3,15 +3,13 @@
 
 use super::reply::{Body, Problem, json};
 use super::route::{self, Op};
-use super::view::Done;
 use super::{Context, Role};
+use client::view::{Done, Login, SessionView, Via};
 use futures::StreamExt as _;
 use http_body_util::{BodyExt as _, BodyStream, Full, Limited, StreamBody};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderMap, SET_COOKIE};
 use hyper::{Method, Request, Response};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -24,51 +22,6 @@ pub(super) const SESSION_PATH: &str = "/v1/session";
 const LOGIN_BYTES_MAX: usize = 1024;
 /// Timeout for receiving the body of a login request.
 const LOGIN_WITHIN: Duration = Duration::from_secs(10);
-
-/// A login request.
-#[derive(Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Login {
-    /// A one-time key from `shoal ui`.
-    Key(String),
-    /// An API token, for a node's TLS listener.
-    Token(String),
-}
-
-/// The process that answers the requests of a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Via {
-    /// The node of the host that serves the page.
-    Local,
-    /// Another member, because the node of this host does not answer.
-    Peer,
-    /// `shoal ui` itself, because no node answers.
-    Host,
-}
-
-/// The caller's permissions, and the node that answers.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
-pub(super) struct SessionView {
-    pub(super) role: Role,
-    /// The caller's name in the audit log.
-    pub(super) user: String,
-    /// False if no node answers.
-    pub(super) mesh: bool,
-    /// The name of the node that answers, or without a node the name of the host.
-    pub(super) node: String,
-    pub(super) node_id: Option<String>,
-    pub(super) via: Via,
-    /// The names of the members that `shoal ui` can switch to.
-    #[serde(default)]
-    pub(super) standbys: Vec<String>,
-    /// The version of shoal that answers.
-    pub(super) version: String,
-    /// The value for the header `Shoal-Session`. Only the answer to a login has it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) proof: Option<String>,
-}
 
 /// Describes a caller of this node.
 pub(super) async fn describe(context: &Context, user: &str, role: Role) -> Result<SessionView, Problem> {

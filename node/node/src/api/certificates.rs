@@ -2,9 +2,9 @@
 
 use super::kv::word;
 use super::reply::{Body, Problem, json};
-use super::view::Done;
 use super::{Call, Context};
 use crate::routes::certificates::CertificateError;
+use client::view::Done;
 use hyper::Response;
 
 type Answer = Result<Response<Body>, Problem>;

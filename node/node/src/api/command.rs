@@ -1,8 +1,6 @@
 //! The endpoint behind `shoal --host https://NODE`. It connects an upgraded TLS connection to a new
 //! `shoal` process, which speaks the remote command protocol on its stdin and stdout.
 
-pub mod client;
-
 use super::reply::{Body, Problem};
 use super::{Call, Context, exec, keys};
 use hyper::{Request, Response};
@@ -38,7 +36,7 @@ pub(super) async fn begin(
         .map_err(|error| Problem::new(503, "cannot run commands", format!("failed to start shoal: {error}")))?;
     let stops_node = name == "mesh down" || name == "mesh leave";
     let running = stops_node.then(|| Arc::clone(&context.stopping_commands).try_read_owned());
-    exec::upgrade(context, call, request, client::UPGRADE, move |mut stream| async move {
+    exec::upgrade(context, call, request, client::remote::UPGRADE, move |mut stream| async move {
         // The process ends its command and exits when its socket closes.
         let _ = tokio::io::copy_bidirectional(&mut stream, &mut process).await;
         drop(running);

@@ -4,7 +4,7 @@ use super::Call;
 use super::reply::{Body, Problem, json};
 use crate::fleet::Fleet;
 use crate::fleet::containers::{self, Change, List, REMOVED, Verb};
-use crate::fleet::view::{ContainerChange, ContainersView};
+use client::view::{ContainerChange, ContainersView};
 use hyper::Response;
 
 type Answer = Result<Response<Body>, Problem>;

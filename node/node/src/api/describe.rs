@@ -1,23 +1,15 @@
 //! Generates the OpenAPI 3.1 document from the route table and the request and response types.
 
-use super::browser::{Login, SessionView};
 use super::reply::Problem;
 use super::route::{Op, ROUTES, Route};
-use super::routes::{NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList};
-use super::standby::Standby;
-use super::view::{
-    ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, Done, FileChange, FileCreate, FileUpdate, FileView, HealthView,
-    InstanceView, KvView, LogView, MemberView, MirrorView, NodePatch, NodeView, PinView, RoutesView, RowView,
-    ServiceView, StatusView, TokenAsk, TokenMade, TokenView, VolumesView,
+use client::view::{
+    ApiTokenAsk, ApiTokenView, AuthorityView, BackupAsk, CertificateAdd, CertificateView, ConflictView,
+    ContainerChange, ContainerDetails, ContainersView, CopyState, Deployment, Done, FileChange, FileCreate, FileUpdate,
+    FileView, HealthView, ImageRemoval, ImagesView, InstanceView, KeyRotation, KvView, LogView, Login, LogsView,
+    MemberView, MetricsView, MirrorView, NodeLog, NodePatch, NodeStats, NodeView, PinView, ProxySettings, Recovery,
+    RecoveryRequest, RouteChange, RouteDetails, RouteList, RoutesView, RowView, ServiceView, SessionView, SiteView,
+    Standby, StatusView, TasksView, TokenAsk, TokenMade, TokenView, VolumesView,
 };
-use super::view::{KeyRotation, Recovery, RecoveryRequest};
-use crate::cluster::sites::SiteView;
-use crate::fleet::view::{
-    ContainerChange, ContainerDetails, ContainersView, Deployment, ImageRemoval, ImagesView, LogsView, MetricsView,
-    TasksView,
-};
-use crate::routes::certificates::view::{AuthorityView, CertificateAdd, CertificateView};
-use crate::volumes::CopyState;
 use routes::explain::{Explanation, Question};
 use scheduler::core::moves::Move;
 use scheduler::mirror::Policy;
@@ -229,7 +221,7 @@ pub(super) fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         Op::KvPut => json_of::<KvView>,
         Op::NodeList => json_of::<Vec<NodeView>>,
         Op::NodeGet => json_of::<NodeView>,
-        Op::Restore => json_of::<super::view::Restored>,
+        Op::Restore => json_of::<client::view::Restored>,
         Op::NodeMoves => json_of::<Vec<Move>>,
         Op::ServiceList => json_of::<Vec<ServiceView>>,
         Op::ServiceCreate | Op::ServiceGet | Op::ServiceUpdate | Op::ServiceRollback | Op::ServiceNewVolumes => {
@@ -291,7 +283,7 @@ pub(super) fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         | Op::HomeAdopt
         | Op::VolumeRemove
         | Op::Pushed => json_of::<Done>,
-        Op::ObserveTargets => json_of::<Vec<crate::fleet::targets::TargetGroup>>,
+        Op::ObserveTargets => json_of::<Vec<client::view::TargetGroup>>,
         Op::Metrics | Op::NodeMetrics | Op::ClusterMetrics => return json!({"text/plain": {}}),
         Op::Backup | Op::BackupWithKeys | Op::ConfigData | Op::KvGet => return json!({BYTES: {}}),
         Op::Events => return json!({EVENTS: {}}),

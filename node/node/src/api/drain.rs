@@ -4,11 +4,11 @@
 //! then does it write the target into the volume's [`VolumeHome`], which stops the replica.
 
 use super::reply::Problem;
-use super::view::STILL_PREPARING;
 use super::{Call, Context};
 use crate::host::traits::Content;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
+use client::view::STILL_PREPARING;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;

@@ -4,10 +4,10 @@
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
-use super::view::Done;
 use super::{Call, Context, nodes, services};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
+use client::view::Done;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;

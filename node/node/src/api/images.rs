@@ -3,8 +3,8 @@
 use super::Call;
 use super::reply::{Body, Problem, json};
 use crate::fleet::images::{self, List, Remove};
-use crate::fleet::view::{ImageRemoval, ImagesView};
 use crate::fleet::{ErrorKind, Fleet};
+use client::view::{ImageRemoval, ImagesView};
 use hyper::Response;
 
 type Answer = Result<Response<Body>, Problem>;

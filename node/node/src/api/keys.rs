@@ -5,9 +5,9 @@
 
 use super::kv::{soon, without_secrets, word};
 use super::reply::{Body, Problem, json};
-use super::view::{ApiTokenAsk, Done, TokenMade};
 use super::{Call, Context, Role};
 use base64::Engine as _;
+use client::view::{ApiTokenAsk, Done, TokenMade};
 use hyper::Response;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use p2p::admission::Revocation;

@@ -1,8 +1,8 @@
 //! Endpoints for the key-value store, and for read-only access to any replicated table.
 
 use super::reply::{Body, Problem, build, json};
-use super::view::{Done, KvView, RowView};
 use super::{Call, Context, WRITE_WAIT_MS, stream};
+use client::view::{Done, KvView, RowView};
 use hyper::Response;
 use p2p::mesh::{Durability, Error, Written};
 use p2p::table::{Key, Row, Table, Version};

@@ -1,11 +1,11 @@
 //! Endpoints for the mesh itself: status, members, tokens, conflicts and leaving.
 
 use super::reply::{Body, Problem, json};
-use super::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenAsk, TokenMade};
 use super::{Call, Context, keys, kv, services};
 use crate::End;
 use crate::cluster::{capacity, policy};
 use crate::journal::{self, Subject};
+use client::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenAsk, TokenMade};
 use hyper::Response;
 use p2p::admission::{REVOKED_SUFFIX, Token};
 use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenOptions};

@@ -5,10 +5,10 @@
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
-use super::view::{Done, MirrorView};
 use super::{Call, Context};
 use crate::images::mirror::{policies, read_states};
 use crate::instances::requests;
+use client::view::{Done, MirrorView};
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;

@@ -3,12 +3,10 @@
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
 use super::services::shown;
-use super::view::{Done, NodePatch, NodeView, VolumesAtDrain};
 use super::{Call, Context, drain};
-use crate::cluster::capacity;
-use crate::cluster::naming;
-use crate::cluster::policy;
+use crate::cluster::{capacity, naming, policy};
 use crate::merged_labels;
+use client::view::{Done, NodePatch, NodeView, VolumesAtDrain};
 use container::Amount;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row};

@@ -2,8 +2,9 @@
 
 use super::reply::{Body, Problem, build, json};
 use super::{Call, route};
-use crate::fleet::targets::{PATH_LABEL, TargetGroup};
-use crate::fleet::{Fleet, NodeProcess, exposition, targets};
+use crate::fleet::targets::{self, PATH_LABEL};
+use crate::fleet::{Fleet, NodeProcess, exposition};
+use client::view::TargetGroup;
 use hyper::Response;
 use text::prometheus::{CONTENT_TYPE, label_name};
 

@@ -1,10 +1,10 @@
 //! Endpoints for the recovery from a stolen or compromised node. Each can be repeated safely.
 
 use super::reply::{Body, Problem, json};
-use super::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 use super::{Call, Context, mesh, relay};
 use crate::routes::certificates::Rotated;
 use crate::routes::edge::rows::ROUTE_PREFIX;
+use client::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 use futures::StreamExt as _;
 use hyper::Response;
 use p2p::NodeId;

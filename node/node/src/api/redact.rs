@@ -1,11 +1,11 @@
 //! Reduces the responses to readers to the parts that their types mark as public; see
-//! [`crate::public`]. All successful responses pass through here, so a new endpoint or field stays
+//! [`client::public`]. All successful responses pass through here, so a new endpoint or field stays
 //! hidden until it is marked.
 
 use super::reply::Body;
 use super::route::{Op, ROUTES};
 use super::{Role, describe};
-use crate::public::{MARK, Types};
+use client::public::{MARK, Types, public_fields};
 use http_body_util::{BodyExt, Full};
 use hyper::Response;
 use hyper::body::{Bytes, Frame};
@@ -60,12 +60,6 @@ fn content(op: Op, generator: &mut SchemaGenerator) -> Value {
     };
     content[kind]["schema"] = schema;
     content
-}
-
-/// Returns the schema of an object that has no Rust type.
-fn public_fields(names: &[&str]) -> Value {
-    let properties: Value = names.iter().map(|name| (*name, json!({MARK: "all"}))).collect();
-    json!({"type": "object", "properties": properties})
 }
 
 /// Returns the part of the response to `op` that a caller with `role` may see.

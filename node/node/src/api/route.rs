@@ -3,6 +3,7 @@
 
 use super::Role;
 use super::reply::Problem;
+use Role::{Operator, Reader};
 use std::collections::BTreeMap;
 
 /// An API operation.
@@ -161,8 +162,6 @@ impl Route {
         Ok(())
     }
 }
-
-use Role::{Operator, Reader};
 
 /// All API endpoints.
 pub const ROUTES: &[Route] = &[

@@ -2,15 +2,12 @@
 
 mod view;
 
-pub use crate::routes::edge::settings::{Listen, ProxySettings};
-pub use view::{NodeLog, NodeStats, PortState, ProxyState, RouteChange, RouteDetails, RouteList};
-
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
-use super::view::Done;
 use super::{Call, Context, features, nodes};
 use crate::routes::edge::peers::{self, Ask};
 use crate::routes::edge::{State, proxy, rows};
+use client::view::{Done, NodeLog, NodeStats, ProxySettings, RouteChange};
 use hyper::Response;
 use p2p::table::{Key, Row};
 use routes::Route;
@@ -29,12 +26,12 @@ const ROUTES_MAX: usize = 10_000;
 const TAIL_DEFAULT: usize = 100;
 
 pub(super) async fn list(context: &Context) -> Answer {
-    Ok(json(200, &RouteList::of(&*fresh(context).await?)))
+    Ok(json(200, &view::list(&*fresh(context).await?)))
 }
 
 pub(super) async fn get(context: &Context, call: &Call) -> Answer {
     let (state, name) = (fresh(context).await?, call.part("name"));
-    Ok(json(200, &RouteDetails::of(find(&state, name)?, &state)))
+    Ok(json(200, &view::details(find(&state, name)?, &state)))
 }
 
 pub(super) async fn put(context: &Context, call: &Call) -> Answer {

@@ -2,10 +2,10 @@
 
 use super::kv::word;
 use super::reply::{Body, Problem, build, json};
-use super::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
 use super::{Call, Context, services};
 use crate::secrets::{Edit, Record, SecretError, Secrets};
 use base64::Engine as _;
+use client::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
 use hyper::Response;
 use scheduler::core::Core;
 use service::{FileKind, FileRef, RolloutState, STACK_LABEL, ServiceRow, ServiceSpec};

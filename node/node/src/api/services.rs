@@ -6,12 +6,12 @@
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
 use super::secrets::select_versions;
-use super::view::{Done, InstanceView, LogView, RouteView, RoutesView, ServiceConflict, ServiceView};
 use super::{Call, Context, features};
 use crate::host::traits::Images;
 use crate::images::pin::pin as pin_image;
 use crate::instances::requests;
 use crate::network::traffic;
+use client::view::{Done, InstanceView, LogView, RouteView, RoutesView, ServiceConflict, ServiceView};
 use container::{HostPort, NetworkRef};
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};

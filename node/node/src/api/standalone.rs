@@ -6,11 +6,12 @@
 mod host;
 mod upstream;
 
-use super::browser::{self, Admission, Browsers, Login, SessionView, User, Validity, Via};
+use super::browser::{self, Admission, Browsers, User, Validity};
 use super::reply::{Body, Problem, json};
 use super::route::Op;
 use super::{Call, Role, page_user};
-use crate::fleet::targets::{self, TargetGroup};
+use crate::fleet::targets;
+use client::view::{Login, SessionView, TargetGroup, Via};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, HOST, HeaderMap, HeaderValue};

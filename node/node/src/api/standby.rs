@@ -6,16 +6,15 @@
 
 use super::browser::{self, SESSION_PATH, Validity};
 use super::reply::{Body, Problem, json};
-use super::view::Done;
 use super::{Call, Context, Role, answer, keys, nodes, tls};
 use crate::calls;
 use access::token::{self, Verifier};
+use client::view::{Done, Standby};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response};
 use p2p::membership::{Liveness, Member, Role as MeshRole};
 use p2p::mesh::{Actor, Refusal, sockets};
 use p2p::supervisor::Supervisor;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -45,17 +44,6 @@ struct Ask {
     role: Role,
     /// The addresses at which the asking node reaches this one, best first.
     addresses: Vec<IpAddr>,
-}
-
-/// The listener and the secret of a grant.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
-pub(super) struct Standby {
-    pub(super) address: SocketAddr,
-    /// The hash of the listener's public key.
-    pub(super) pin: String,
-    /// The bearer token that the listener accepts.
-    pub(super) secret: String,
 }
 
 /// Asks another node for a grant with the caller's name and role.

@@ -4,10 +4,12 @@
 //! a token, or a browser's session that was opened with one. The token determines the caller's role
 //! and is checked before the request is handled.
 
-use super::browser::{self, Admission, Browsers, Login};
-use super::command::{ServerArguments, client::pin};
+use super::browser::{self, Admission, Browsers};
+use super::command::ServerArguments;
 use super::reply::{Body, Problem};
 use super::{Context, Role, answer, keys};
+use client::remote::pin;
+use client::view::{ApiEndpoint, Login};
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::service::service_fn;
@@ -74,18 +76,6 @@ impl std::fmt::Debug for Listener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Listener").field("told", &self.told).finish_non_exhaustive()
     }
-}
-
-/// The details that a client needs to connect to the API over TLS.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-#[schemars(extend("x-public" = true))]
-pub struct ApiEndpoint {
-    /// The URL on which the API listens.
-    pub url: String,
-    /// The hash of the public key, in the format of `curl --pinnedpubkey`.
-    pub pin: String,
-    /// The path of the certificate on this host, for `curl --cacert`.
-    pub certificate: PathBuf,
 }
 
 /// Binds the socket, and loads or generates the key and the certificate of the node `name` in

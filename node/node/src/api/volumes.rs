@@ -1,12 +1,12 @@
 //! Endpoints that list, remove, copy, export and import the volumes of any node.
 
 use super::reply::{Body, Problem, json};
-use super::view::{Done, VolumeView, VolumesView};
 use super::{Call, Context, exec, homes, nodes};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::volumes::Copy;
 use crate::volumes::protocol::UPGRADE;
+use client::view::{Done, VolumeView, VolumesView};
 use container::MountKind;
 use hyper::{Request, Response};
 use p2p::table::Table;

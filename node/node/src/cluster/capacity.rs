@@ -5,11 +5,10 @@
 //! show actual usage; the scheduler tracks resource reservations separately.
 
 use crate::journal::{self, Subject};
+use client::view::HostCapacity;
 use kernel::machine::meminfo_bytes;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Scope, Table};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -32,67 +31,29 @@ const COST: u32 = 200;
 /// The period over which CPU utilization is averaged: 30 seconds, in clock ticks of 10 ms.
 const MEAN_TICKS: u64 = 3_000;
 
-/// A host's total and free resources, stored in [`Table::CAPACITY`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
-pub struct HostCapacity {
-    /// Format version, 1.
-    pub v: u32,
-    /// CPU architecture in OCI notation, such as `amd64`.
-    #[serde(default)]
-    pub arch: String,
-    /// Number of available CPUs.
-    #[serde(default)]
-    pub cpus: u32,
-    /// CPU utilization in thousandths, averaged over about 30 seconds.
-    #[serde(default)]
-    pub cpu_busy: u64,
-    /// Total memory, in bytes.
-    #[serde(default)]
-    pub memory_bytes: u64,
-    /// Available memory, in bytes.
-    #[serde(default)]
-    pub memory_free_bytes: u64,
-    /// Size of the file system that holds the data directory, in bytes.
-    #[serde(default)]
-    pub disk_bytes: u64,
-    /// Free space on the data directory's file system, in bytes.
-    #[serde(default)]
-    pub disk_free_bytes: u64,
-    /// TCP ports that programs of the host listen on, in order.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ports: Vec<u16>,
-    /// Unknown fields written by a newer version, preserved unchanged.
-    #[serde(flatten)]
-    pub extra: BTreeMap<String, serde_json::Value>,
-}
-
 /// Returns `part / whole` in thousandths, or 0 if `whole` is 0.
 pub(crate) fn thousandths(part: u64, whole: u64) -> u64 {
     part.saturating_mul(1_000).checked_div(whole).unwrap_or(0)
 }
 
-impl HostCapacity {
-    /// Returns true if this sample differs from the last published one, `told`, in a way that must
-    /// be published immediately: listening ports, total capacity or free disk space.
-    fn moved_hard(&self, told: &Self) -> bool {
-        self.ports != told.ports
-            || (self.cpus, self.memory_bytes, self.disk_bytes) != (told.cpus, told.memory_bytes, told.disk_bytes)
-            || thousandths(self.disk_free_bytes.abs_diff(told.disk_free_bytes), self.disk_bytes) > STEP
-    }
+/// Returns true if `now` differs from the last published one, `last`, in a way that must
+/// be published immediately: listening ports, total capacity or free disk space.
+fn moved_hard(now: &HostCapacity, last: &HostCapacity) -> bool {
+    now.ports != last.ports
+        || (now.cpus, now.memory_bytes, now.disk_bytes) != (last.cpus, last.memory_bytes, last.disk_bytes)
+        || thousandths(now.disk_free_bytes.abs_diff(last.disk_free_bytes), now.disk_bytes) > STEP
+}
 
-    /// Returns true if free memory or CPU utilization changed by more than its threshold.
-    fn moved_soft(&self, told: &Self) -> bool {
-        thousandths(self.memory_free_bytes.abs_diff(told.memory_free_bytes), self.memory_bytes) > STEP
-            || self.cpu_busy.abs_diff(told.cpu_busy) > CPU_STEP
-    }
+/// Returns true if free memory or CPU utilization changed by more than its threshold.
+fn moved_soft(now: &HostCapacity, last: &HostCapacity) -> bool {
+    thousandths(now.memory_free_bytes.abs_diff(last.memory_free_bytes), now.memory_bytes) > STEP
+        || now.cpu_busy.abs_diff(last.cpu_busy) > CPU_STEP
+}
 
-    /// Returns true if this sample has changed enough to be published. `told` is the last published
-    /// sample, and `ago` is the time since it was published.
-    #[must_use]
-    pub fn should_publish(&self, told: &Self, ago: Duration) -> bool {
-        self.moved_hard(told) || (ago >= SOFT_EVERY && self.moved_soft(told))
-    }
+/// Returns true if `now` has changed enough to be published. `last` is the last published
+/// sample, and `ago` is the time since it was published.
+fn should_publish(now: &HostCapacity, last: &HostCapacity, ago: Duration) -> bool {
+    moved_hard(now, last) || (ago >= SOFT_EVERY && moved_soft(now, last))
 }
 
 /// Parses the text of `/proc/meminfo` into (total, available) memory in bytes.
@@ -179,7 +140,7 @@ pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
         });
         let Ok((again, means, cost)) = looked.await else { return };
         look = again;
-        if told.as_ref().is_none_or(|(before, at)| means.should_publish(before, at.elapsed())) {
+        if told.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
             let body = Body::json(&means).expect("the value serializes to JSON");
             match mesh.put(key.clone(), body).await {
                 Ok(_) => told = Some((means, Instant::now())),
@@ -232,7 +193,7 @@ mod tests {
         let judge = |change: fn(&mut HostCapacity)| {
             let mut now = means();
             change(&mut now);
-            (now.should_publish(&told, soon), now.should_publish(&told, later))
+            (should_publish(&now, &told, soon), should_publish(&now, &told, later))
         };
         assert_eq!(judge(|_| ()), (false, false));
         assert_eq!(judge(|now| now.memory_free_bytes -= 5 * GB), (false, false));

@@ -5,91 +5,28 @@
 //! live member with the lowest id adds them up and publishes a [`Summary`] to the whole mesh. A
 //! mesh with a single site publishes no summary.
 
-use super::capacity::{self, CPU_STEP, HostCapacity, STEP, thousandths};
+use super::capacity::{self, CPU_STEP, STEP, thousandths};
 use crate::journal::{self, Subject};
+use client::view::{HostCapacity, SiteView, Summary};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
 use p2p::table::{Body, Key, Table};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Interval at which the site's summary is recomputed.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// The total and free resources of a site's hosts, stored in [`Table::SITE_SUMMARY`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "SiteCapacity")]
-#[schemars(extend("x-public" = true))]
-pub struct Summary {
-    /// Format version, 1.
-    pub v: u32,
-    /// The site's name.
-    pub site: String,
-    /// Number of hosts included in the summary. A node publishes 0 to retract its summary when it
-    /// is no longer responsible for summarizing its site.
-    #[serde(default)]
-    pub nodes: usize,
-    /// Total number of CPUs.
-    #[serde(default)]
-    pub cpus: u64,
-    /// Average CPU utilization, in thousandths.
-    #[serde(default)]
-    pub cpu_busy: u64,
-    /// Total memory, in bytes.
-    #[serde(default)]
-    pub memory_bytes: u64,
-    /// Total available memory, in bytes.
-    #[serde(default)]
-    pub memory_free_bytes: u64,
-    /// The most memory available on any single host, in bytes.
-    #[serde(default)]
-    pub memory_free_most_bytes: u64,
-    /// Total size of the file systems that hold the data directories, in bytes.
-    #[serde(default)]
-    pub disk_bytes: u64,
-    /// Total free disk space, in bytes.
-    #[serde(default)]
-    pub disk_free_bytes: u64,
-    /// Unknown fields written by a newer version, preserved unchanged.
-    #[serde(flatten)]
-    pub extra: BTreeMap<String, serde_json::Value>,
-}
-
-impl Summary {
-    /// Adds up the measurements of a site's hosts.
-    #[must_use]
-    pub fn of<'a>(site: &str, hosts: impl Iterator<Item = &'a HostCapacity>) -> Self {
-        let mut sum = Self { v: 1, site: site.to_owned(), ..Self::default() };
-        let mut busy = 0u64;
-        for host in hosts {
-            let cpus = u64::from(host.cpus);
-            sum.nodes += 1;
-            sum.cpus += cpus;
-            busy = busy.saturating_add(cpus.saturating_mul(host.cpu_busy));
-            sum.memory_bytes = sum.memory_bytes.saturating_add(host.memory_bytes);
-            sum.memory_free_bytes = sum.memory_free_bytes.saturating_add(host.memory_free_bytes);
-            sum.memory_free_most_bytes = sum.memory_free_most_bytes.max(host.memory_free_bytes);
-            sum.disk_bytes = sum.disk_bytes.saturating_add(host.disk_bytes);
-            sum.disk_free_bytes = sum.disk_free_bytes.saturating_add(host.disk_free_bytes);
-        }
-        sum.cpu_busy = busy.checked_div(sum.cpus).unwrap_or(0);
-        sum
-    }
-
-    /// Returns true if this summary has changed enough to be published again. `told` is the last
-    /// published summary. The same thresholds apply as in [`HostCapacity::should_publish`].
-    #[must_use]
-    pub fn should_publish(&self, told: &Self) -> bool {
-        let size = |of: &Self| (of.nodes, of.cpus, of.memory_bytes, of.disk_bytes);
-        let moved = |now: u64, then: u64, all: u64| thousandths(now.abs_diff(then), all) > STEP;
-        size(self) != size(told)
-            || moved(self.memory_free_bytes, told.memory_free_bytes, self.memory_bytes)
-            || moved(self.memory_free_most_bytes, told.memory_free_most_bytes, self.memory_bytes)
-            || moved(self.disk_free_bytes, told.disk_free_bytes, self.disk_bytes)
-            || self.cpu_busy.abs_diff(told.cpu_busy) > CPU_STEP
-    }
+/// Returns true if `now` has changed enough to be published again. `last` is the last
+/// published summary. The same thresholds apply as for a host.
+fn should_publish(now: &Summary, last: &Summary) -> bool {
+    let size = |of: &Summary| (of.nodes, of.cpus, of.memory_bytes, of.disk_bytes);
+    let moved = |now: u64, then: u64, all: u64| thousandths(now.abs_diff(then), all) > STEP;
+    size(now) != size(last)
+        || moved(now.memory_free_bytes, last.memory_free_bytes, now.memory_bytes)
+        || moved(now.memory_free_most_bytes, last.memory_free_most_bytes, now.memory_bytes)
+        || moved(now.disk_free_bytes, last.disk_free_bytes, now.disk_bytes)
+        || now.cpu_busy.abs_diff(last.cpu_busy) > CPU_STEP
 }
 
 /// Returns the member responsible for publishing a site's resource summary. Among the site's live
@@ -114,7 +51,7 @@ fn due(
     let hosts = means.values().filter(|_| speaks);
     let now = Summary::of(site, hosts);
     match told {
-        Some(told) => now.should_publish(told).then_some(now),
+        Some(told) => should_publish(&now, told).then_some(now),
         None => (now.nodes > 0).then_some(now),
     }
 }
@@ -137,27 +74,6 @@ pub(crate) async fn follow(mesh: Mesh, site: String) {
             ),
         }
     }
-}
-
-/// A site and its current status.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
-pub struct SiteView {
-    /// The site's name.
-    pub name: String,
-    /// True if the node that serves this API request belongs to this site.
-    pub is_own: bool,
-    /// Number of members.
-    pub members: usize,
-    /// Number of live members.
-    pub alive: usize,
-    /// Median round-trip time from the node that serves this API request to the site's members, in
-    /// µs.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub rtt_us: Option<u64>,
-    /// The total and free resources of the site's hosts.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub summary: Option<Summary>,
 }
 
 /// Builds one view per site, sorted by name. `own` is the locally computed summary of this node's

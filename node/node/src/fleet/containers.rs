@@ -1,7 +1,7 @@
 //! Lists, describes, starts and stops the containers of any node.
 
-use super::view::{ContainerChange, ContainerDetails, ContainerView, Exit, Process};
 use super::{Answers, Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, millis};
+use client::view::{ContainerChange, ContainerDetails, ContainerView, Exit, Process};
 use container::ContainerConfig;
 use engine::container::record::{Record, State, Status};
 use engine::host::events;
@@ -184,7 +184,7 @@ impl Request for Inspect {
         };
         let details = fleet.blocking(Work::Read, read).await?;
         // A read-only member could skip the redaction of its own API.
-        if caller.is_reader { crate::public::part_of(&details).map_err(FleetError::failed) } else { Ok(details) }
+        if caller.is_reader { client::public::part_of(&details).map_err(FleetError::failed) } else { Ok(details) }
     }
 }
 

@@ -6,8 +6,8 @@
 mod files;
 mod state;
 
-use super::view::{Deployment, NodeState, TasksView};
 use super::{Caller, ErrorKind, Fleet, FleetError, NodeProcess, Request, Work, now_ms};
+use client::view::{Deployment, NodeState, TasksView};
 use observe::series::Millis;
 use serde::{Deserialize, Serialize};
 use service::{Availability, NodeLiveness};

@@ -1,7 +1,7 @@
 //! Lists and removes the images of any node.
 
-use super::view::{ImageCopy, ImageView};
 use super::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, millis};
+use client::view::{ImageCopy, ImageView};
 use engine::host::images::{self, ImageError, ImageFilter, Images};
 use image::StoreError;
 use observe::Host;

@@ -4,9 +4,9 @@
 //! token for the nodes must not reach the programs of users.
 
 use super::{Caller, Fleet, FleetError, Node, Request, Work};
+use client::view::TargetGroup;
 use kernel::sync::locked;
 use observe::scrape::Program;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,15 +16,6 @@ use text::prometheus::label_name;
 pub(crate) const PATH_LABEL: &str = "__metrics_path__";
 /// The label that holds the id of a target's node.
 const NODE_ID_LABEL: &str = "__meta_shoal_node_id";
-
-/// Targets with common labels, in the form that Prometheus reads.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
-pub(crate) struct TargetGroup {
-    /// Addresses as `HOST:PORT`.
-    targets: Vec<String>,
-    pub(crate) labels: BTreeMap<String, String>,
-}
 
 /// Asks a node for the address of its API and, if `programs` is set, for its programs.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -7,10 +7,9 @@ use super::blobs;
 use crate::blocking;
 use crate::error::HostError;
 use crate::host::traits::Images;
+use client::view::PinView;
 use oci::{Digest, Reference};
 use p2p::Mesh;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
@@ -20,16 +19,6 @@ const REGISTRY_WITHIN: Duration = Duration::from_secs(4);
 /// The registry name that marks an image as having no registry. Such an image can be fetched only
 /// from other nodes of the mesh.
 const NO_REGISTRY: &str = "localhost";
-
-/// An image name pinned to its current digest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct PinView {
-    /// `NAME:TAG@DIGEST`, or the original name if the tag could not be resolved.
-    pub image: String,
-    /// A warning that explains why the tag could not be resolved to a digest.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub warning: Option<String>,
-}
 
 /// Pins an image name to its digest. A name that is invalid or already pinned is returned
 /// unchanged.

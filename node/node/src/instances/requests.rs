@@ -5,6 +5,7 @@ use crate::calls::{self, CallError};
 use crate::host::listening::{self, Held};
 use crate::instances::worker::Worker;
 use crate::{Handle, Input};
+use client::view::BY_TIME;
 use container::{HostPort, Protocol};
 use p2p::Mesh;
 use p2p::membership::Role;
@@ -24,11 +25,6 @@ pub const PROTOCOL: &str = "/shoal/scheduler/1";
 /// Timeout for asking a node which host ports are in use. It is short because a user is waiting and
 /// the result is only a warning.
 const HELD_WITHIN: Duration = Duration::from_secs(3);
-
-/// Prefix that marks a log position as a timestamp: `t.` followed by nanoseconds since 1970.
-/// Clients use this form to resume logs from nodes whose older version does not return log
-/// positions.
-pub const BY_TIME: &str = "t.";
 
 /// A request from one node's scheduler to another's.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

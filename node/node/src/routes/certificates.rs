@@ -17,7 +17,6 @@ mod settings;
 mod store;
 mod task;
 mod transport;
-pub mod view;
 mod x509;
 
 pub(crate) use error::CertificateError;
@@ -29,8 +28,9 @@ use crate::Clock;
 use crate::journal::{self, Subject};
 use crate::secrets::Secrets;
 use challenges::Confirmed;
+use client::view::{AuthorityView, CertificateAdd, CertificateState, CertificateView, Origin};
 use local::{Loaded, Local, Stored};
-use model::{Cause, Delay, Held, Order, Origin};
+use model::{Cause, Delay, Held, Order};
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Durability};
 use routes::route::Route;
@@ -38,7 +38,6 @@ use routes::snapshot::{Certificate, Challenges};
 use std::sync::{Arc, Mutex, MutexGuard};
 use store::{Entry, Store};
 use tokio::sync::{Notify, watch};
-use view::{AuthorityView, CertificateAdd, CertificateState, CertificateView};
 use x509::Info;
 
 /// A handle to the certificates of the mesh; clones share it.

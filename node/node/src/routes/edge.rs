@@ -13,7 +13,6 @@ pub(crate) mod peers;
 mod plan;
 pub(crate) mod proxy;
 pub(crate) mod rows;
-pub mod settings;
 pub(crate) mod task;
 #[cfg(test)]
 mod tests;

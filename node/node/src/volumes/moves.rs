@@ -10,10 +10,11 @@
 
 use super::error::VolumeError;
 use super::homes::{gone_to, homes, is_data_missing, is_named};
-use super::{COPIED_TO, Copy, CopyState, Volumes, hold};
+use super::{COPIED_TO, Copy, Volumes, hold};
 use crate::cluster::policy;
 use crate::journal::{self, Subject};
 use crate::{Clock, Handle, blocking};
+use client::view::CopyState;
 use p2p::membership::Liveness;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;

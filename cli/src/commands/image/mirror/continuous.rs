@@ -6,7 +6,7 @@ use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::{ArgAction, Args};
-use node::api::view::{Done, MirrorView};
+use client::view::{Done, MirrorView};
 use scheduler::mirror::Policy;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

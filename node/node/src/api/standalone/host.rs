@@ -1,6 +1,5 @@
 //! The endpoints that `shoal ui` serves itself while no node answers.
 
-use crate::api::browser::{SessionView, Via};
 use crate::api::reply::{Body, Problem};
 use crate::api::route::Op;
 use crate::api::terminal::Terminal;
@@ -8,6 +7,7 @@ use crate::api::{Call, Role, redact};
 use crate::error::HostError;
 use crate::fleet::Fleet;
 use crate::instances::exec;
+use client::view::{SessionView, Via};
 use hyper::http::request::Parts;
 use hyper::{Request, Response};
 use p2p::supervisor::Spawner;

@@ -3,12 +3,12 @@
 //! The node of this host comes first. While it lives, it provides grants of other members, which
 //! take over when it stops answering.
 
-use crate::api::browser::{self, SESSION_PATH, SessionView};
-use crate::api::command::client::{self, Trust};
+use crate::api::browser::{self, SESSION_PATH};
 use crate::api::reply::Body;
-use crate::api::standby::{self, Standby};
-use crate::api::{PAGE_HEADER, ROLE_HEADER, Role};
+use crate::api::{PAGE_HEADER, ROLE_HEADER, Role, standby};
 use crate::error::Cause;
+use client::remote::Trust;
+use client::view::{SessionView, Standby};
 use futures::StreamExt as _;
 use http_body_util::{BodyExt as _, BodyStream, Full, Limited, StreamBody};
 use hyper::body::{Bytes, Incoming};
@@ -113,7 +113,7 @@ impl Upstream {
     pub(super) async fn is_listening(&self) -> bool {
         let path = self.socket.clone();
         // Connecting blocks if the node's queue of connections is full.
-        let connected = crate::spawn_blocking(move || crate::socket::connect(&path).is_ok());
+        let connected = crate::spawn_blocking(move || client::socket::connect(&path).is_ok());
         !matches!(tokio::time::timeout(PROBE_WITHIN, connected).await, Ok(Ok(false)))
     }
 
@@ -193,14 +193,14 @@ impl Upstream {
         match target {
             Target::Local => {
                 let path = self.socket.clone();
-                let stream = crate::spawn_blocking(move || crate::socket::connect(&path)).await??;
+                let stream = crate::spawn_blocking(move || client::socket::connect(&path)).await??;
                 stream.set_nonblocking(true)?;
                 self.start_http(tokio::net::UnixStream::from_std(stream)?).await
             }
             Target::Peer(peer) => {
                 let Standby { address, pin, secret: _ } = &peer.standby;
                 let (host, trust) = (address.ip().to_string(), Trust::Pin(pin.clone()));
-                self.start_http(client::connect_tls(&host, address.port(), &trust).await?).await
+                self.start_http(client::remote::connect_tls(&host, address.port(), &trust).await?).await
             }
         }
     }

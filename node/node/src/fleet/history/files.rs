@@ -5,7 +5,7 @@
 //! crash or a full disk can leave at the end.
 
 use super::state::{Changes, State};
-use crate::fleet::view::Deployment;
+use client::view::Deployment;
 use observe::series::Millis;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};

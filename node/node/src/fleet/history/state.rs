@@ -1,6 +1,6 @@
 //! The recorded state of a mesh, and the difference between two states. This module does no I/O.
 
-use crate::fleet::view::{Deployment, NodeState, Task};
+use client::view::{Deployment, NodeState, Task};
 use scheduler::core::Core;
 use serde::{Deserialize, Serialize};
 use service::{InstanceRow, Node, NodeLiveness};

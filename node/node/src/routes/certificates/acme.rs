@@ -2,13 +2,14 @@
 
 use super::challenges::Confirmed;
 use super::error::CertificateError;
-use super::model::{Cause, Challenge, Delay, ORDER_WITHIN_MS, Order, OrderState, Origin};
+use super::model::{Cause, Challenge, Delay, ORDER_WITHIN_MS, Order, OrderState};
 use super::settings::{Acme, ChallengeKind};
 use super::store::{self, Store};
 use super::transport::{self, RetryAfter};
 use super::{hook, names, x509};
 use crate::journal::{self, Subject};
 use base64::Engine as _;
+use client::view::Origin;
 use instant_acme::{
     Account, AccountBuilder, AuthorizationStatus, ChallengeStatus, ChallengeType, ExternalAccountKey, Identifier,
     NewAccount, NewOrder, OrderStatus, RetryPolicy, RevocationRequest,
@@ -16,7 +17,8 @@ use instant_acme::{
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
-use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tracing::{debug, warn};
 
 /// The pause between writing an order's row and acting on it. If two nodes wrote the row at once,

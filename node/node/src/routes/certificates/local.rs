@@ -1,11 +1,11 @@
 //! This node's decrypted copy of the certificates, and the choice of those that its proxy serves.
 
 use super::challenges::Answers;
-use super::model::{self, Held, Index, Order, OrderState, Origin};
+use super::model::{self, Held, Index, Order, OrderState};
 use super::names;
 use super::settings::Acme;
-use super::view::{CertificateState, CertificateView};
 use super::x509::{self, Info};
+use client::view::{CertificateState, CertificateView, Origin};
 use routes::snapshot::Certificate;
 use service::Ms;
 use std::collections::{BTreeMap, BTreeSet};

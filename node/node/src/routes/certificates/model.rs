@@ -3,7 +3,7 @@
 use super::names;
 use super::settings::ChallengeKind;
 use super::x509::{HOUR_MS, Info, LEAF_MS};
-use schemars::JsonSchema;
+use client::view::Origin;
 use serde::{Deserialize, Serialize};
 use service::{Ms, NodeId};
 use std::cmp::Reverse;
@@ -16,33 +16,6 @@ pub(super) const ORDER_WITHIN_MS: Ms = 15 * 60_000;
 /// The delay after a failure stops doubling here, so that the 30 days in which a certificate of 90
 /// days is renewed still have 20 attempts.
 const DELAY_MAX_MS: Ms = 32 * HOUR_MS;
-
-/// The source of a certificate. Of several certificates for a name, the first kind is served.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-#[schemars(rename = "CertificateOrigin")]
-pub enum Origin {
-    /// Added with `shoal route cert add`.
-    Own,
-    Acme,
-    /// Signed by the internal authority. Each node signs its own and does not store them.
-    Internal,
-    /// The root of the internal authority.
-    Authority,
-}
-
-impl Origin {
-    /// Returns the name that the API and the stored records use.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Own => "own",
-            Self::Acme => "acme",
-            Self::Internal => "internal",
-            Self::Authority => "authority",
-        }
-    }
-}
 
 /// The public part of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]

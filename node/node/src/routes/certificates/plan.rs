@@ -5,10 +5,11 @@
 //! proportion to their rank and act only if the work remains, as it does if the first has no ACME
 //! settings or lacks the route. The mesh runs one order at a time.
 
-use super::model::{self, Held, Index, Order, OrderState, Origin};
+use super::model::{self, Held, Index, Order, OrderState};
 use super::names;
 use super::settings::Acme;
 use super::x509::{DAY_MS, HOUR_MS};
+use client::view::Origin;
 use service::{Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,11 @@
 //! Replaces the private keys that a compromised node knew. Each certificate is served until its
 //! successor exists.
 
-use super::model::Origin;
 use super::store::{ACCOUNTS, EXPOSED, Entry};
 use super::{CertificateError, Certificates, transport};
 use crate::error::Cause;
 use crate::secrets::Record;
+use client::view::Origin;
 use futures::FutureExt as _;
 use p2p::mesh::Actor;
 use service::FileKind;

@@ -6,10 +6,11 @@
 //! `order/DIRECTORY/NAME/delay` its [`Delay`].
 
 use super::error::CertificateError;
-use super::model::{self, Delay, Order, Origin};
+use super::model::{self, Delay, Order};
 use super::names;
 use crate::Clock;
 use crate::secrets::{Edit, Record, Secrets};
+use client::view::Origin;
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability};
 use p2p::table::{Body, Key, Row, Table};

@@ -2,11 +2,12 @@
 
 use super::acme::Run;
 use super::error::CertificateError;
-use super::model::{Order, OrderState, Origin};
+use super::model::{Order, OrderState};
 use super::plan::{Action, Facts, Planner};
 use super::{Certificates, store};
 use crate::Handle;
 use crate::journal::{self, Subject};
+use client::view::Origin;
 use p2p::membership::{Liveness, Role};
 use service::Ms;
 use std::time::Duration;

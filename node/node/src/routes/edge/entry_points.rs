@@ -3,7 +3,7 @@
 //! A port that a container or service publishes stays closed. The proxy finds out by itself whether
 //! another program listens on a port, because it then cannot bind it.
 
-use super::settings::is_standard;
+use client::view::is_standard;
 use container::{HostPort, Protocol};
 use routes::Route;
 use routes::route::Source;

@@ -4,7 +4,7 @@
 //! A route that this build cannot read answers 503. Leaving it out would hand its requests to a
 //! broader route, which may lack its authentication.
 
-use super::settings::ProxySettings;
+use client::view::ProxySettings;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Row, Table};
 use routes::Route;

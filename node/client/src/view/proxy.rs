@@ -116,7 +116,7 @@ impl ProxySettings {
     }
 
     /// Returns the part of the settings that applies to all entry points.
-    pub(super) fn general(&self) -> Settings {
+    pub fn general(&self) -> Settings {
         Settings { trusted_proxies: self.trusted_proxies.clone(), access_log: self.access_log, ..Settings::default() }
     }
 
@@ -131,6 +131,6 @@ impl ProxySettings {
 }
 
 /// Returns true if `name` means the entry point for HTTP or the one for HTTPS.
-pub(super) fn is_standard(name: &str) -> bool {
+pub fn is_standard(name: &str) -> bool {
     STANDARD.iter().any(|(names, _)| names.contains(&name))
 }

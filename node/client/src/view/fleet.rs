@@ -276,3 +276,20 @@ pub struct Deployment {
     /// True if the change was a rollback.
     pub rolled_back: bool,
 }
+
+/// Targets with common labels, in the form that Prometheus reads.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct TargetGroup {
+    /// Addresses as `HOST:PORT`.
+    pub targets: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+}
+
+/// The kind of targets that Prometheus discovers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TargetKind {
+    Nodes,
+    /// The containers that ask to be scraped.
+    Programs,
+}

@@ -1,7 +1,5 @@
 //! The API's request and response types for certificates. No response contains a private key.
 
-pub use super::model::Origin;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -66,4 +64,31 @@ impl std::fmt::Debug for CertificateAdd {
 pub struct AuthorityView {
     /// In PEM. There are several roots if the sides of a network partition each created one.
     pub roots: String,
+}
+
+/// The source of a certificate. Of several certificates for a name, the first kind is served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(rename = "CertificateOrigin")]
+pub enum Origin {
+    /// Added with `shoal route cert add`.
+    Own,
+    Acme,
+    /// Signed by the internal authority. Each node signs its own and does not store them.
+    Internal,
+    /// The root of the internal authority.
+    Authority,
+}
+
+impl Origin {
+    /// Returns the name that the API and the stored records use.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Own => "own",
+            Self::Acme => "acme",
+            Self::Internal => "internal",
+            Self::Authority => "authority",
+        }
+    }
 }

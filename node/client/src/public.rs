@@ -18,15 +18,15 @@
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 /// The schema keyword that holds a mark.
-pub(crate) const MARK: &str = "x-public";
+pub const MARK: &str = "x-public";
 /// The replacement of a text that is not public.
 const HIDDEN: &str = "(hidden)";
 
 /// Returns the public part of a value, for a node with the role reader.
-pub(crate) fn part_of<T: JsonSchema + Serialize + DeserializeOwned>(value: &T) -> serde_json::Result<T> {
+pub fn part_of<T: JsonSchema + Serialize + DeserializeOwned>(value: &T) -> serde_json::Result<T> {
     let mut generator = SchemaGenerator::default();
     let schema = generator.subschema_for::<T>();
     let mut value = serde_json::to_value(value)?;
@@ -36,11 +36,11 @@ pub(crate) fn part_of<T: JsonSchema + Serialize + DeserializeOwned>(value: &T) -
 
 /// The schemas that other schemas refer to.
 #[derive(Debug)]
-pub(crate) struct Types {
+pub struct Types {
     /// The schema of each named type.
-    pub(crate) definitions: Map<String, Value>,
+    pub definitions: Map<String, Value>,
     /// An object with the schema of the bodies in each table.
-    pub(crate) rows: Value,
+    pub rows: Value,
 }
 
 /// A schema with the mark that applies to it.
@@ -98,7 +98,7 @@ impl<'a> Shape<'a> {
 
 impl Types {
     /// Removes everything from `value` that `schema` does not mark as public.
-    pub(crate) fn reduce(&self, value: &mut Value, schema: &Value) {
+    pub fn reduce(&self, value: &mut Value, schema: &Value) {
         self.visit(value, Shape::of(schema));
     }
 
@@ -178,11 +178,17 @@ fn reduce_text(text: &mut String, mark: &Value) {
     text.truncate(end.unwrap_or(text.len()));
 }
 
+/// Returns the schema of an object that has no Rust type.
+pub fn public_fields(names: &[&str]) -> Value {
+    let properties: Value = names.iter().map(|name| (*name, json!({MARK: "all"}))).collect();
+    json!({"type": "object", "properties": properties})
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde::Deserialize;
-    use serde_json::json;
+
     use std::collections::BTreeMap;
 
     #[derive(Serialize, Deserialize, JsonSchema)]

@@ -1,9 +1,10 @@
 //! Gives builds on this host access to the other members of the mesh, through the local node.
 
-use super::client::{Client, encode};
+use crate::local::Client;
+use crate::request::{self, NodeList};
+use crate::view::NodeView;
 use builder::Builder;
 use builder::host::mesh::{Member, Members};
-use node::api::view::NodeView;
 use service::{Availability, NodeLiveness};
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -36,7 +37,7 @@ struct Node(Client);
 
 impl Node {
     fn nodes(&self) -> io::Result<Vec<NodeView>> {
-        self.0.get("/v1/nodes").map_err(io::Error::other)
+        self.0.call(&NodeList).map_err(io::Error::other)
     }
 }
 
@@ -52,7 +53,7 @@ impl Members for Node {
 
     fn connect(&self, member: &Member) -> io::Result<UnixStream> {
         // The member speaks only after a call, so the reader has buffered nothing.
-        let stream = self.0.stream(&format!("/v1/nodes/{}/builder", encode(&member.id)), node::images::builds::UPGRADE);
+        let stream = self.0.upgrade(&request::Builder { node: member.id.clone() });
         stream.map(|(_, socket)| socket).map_err(io::Error::other)
     }
 }

@@ -3,7 +3,6 @@
 //! A socket address holds at most 108 bytes. For a longer path, this module opens the parent
 //! directory and uses `/proc/self/fd/N/NAME` as the address.
 
-use super::NodeError;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -14,6 +13,20 @@ use std::path::{Path, PathBuf};
 /// The longest path that is used directly as a socket address.
 const DIRECT_BYTES_MAX: usize = 100;
 
+/// The reason why a node cannot listen on its socket.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    #[error("failed to listen on {path}: {source}")]
+    Io { path: PathBuf, source: io::Error },
+    #[error("a node already runs here: {path} answers (stop it with `shoal mesh down`)")]
+    Running { path: PathBuf },
+}
+
+/// Returns the socket of the node that runs with the given state directories.
+pub fn path(roots: &engine::Roots) -> PathBuf {
+    roots.run.join("node.sock")
+}
+
 /// Connects to a node's socket.
 pub fn connect(path: &Path) -> io::Result<UnixStream> {
     let (_folder, short) = shorten(path)?;
@@ -22,14 +35,14 @@ pub fn connect(path: &Path) -> io::Result<UnixStream> {
 
 /// Binds the socket with owner-only permissions. Replaces a stale socket file, and fails if another
 /// node is listening on it.
-pub fn listen(path: &Path) -> Result<UnixListener, NodeError> {
-    let fail = |source| NodeError::Socket { path: path.to_owned(), source };
+pub fn listen(path: &Path) -> Result<UnixListener, ListenError> {
+    let fail = |source| ListenError::Io { path: path.to_owned(), source };
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).map_err(fail)?;
     }
     if path.exists() {
         if connect(path).is_ok() {
-            return Err(NodeError::Running { path: path.to_owned() });
+            return Err(ListenError::Running { path: path.to_owned() });
         }
         std::fs::remove_file(path).map_err(fail)?;
     }
@@ -62,7 +75,7 @@ mod tests {
         let path = base.join("d".repeat(120)).join("node.sock");
         let listener = listen(&path).unwrap();
         connect(&path).unwrap();
-        assert!(matches!(listen(&path), Err(NodeError::Running { .. })));
+        assert!(matches!(listen(&path), Err(ListenError::Running { .. })));
         drop(listener);
         listen(&path).unwrap();
         std::fs::remove_dir_all(base).unwrap();

@@ -1,8 +1,9 @@
 //! The client of the endpoint `POST /v1/commands`.
 
+use crate::endpoint::Request as _;
+use crate::request::Command;
 use base64::Engine as _;
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::body::Bytes;
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{self, HeaderValue};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -13,14 +14,12 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject as _};
-use tokio_rustls::rustls::server::ParsedCertificate;
-use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// The name and version of the remote command protocol, as sent in the `Upgrade` header.
-pub const UPGRADE: &str = "shoal-command/1";
+pub const UPGRADE: &str = Command::ENDPOINT.protocol.expect("the endpoint upgrades");
 /// The prefix of a public key pin.
 pub const PIN_PREFIX: &str = "sha256//";
 /// Time allowed for connecting, the TLS handshake and the node's answer.
@@ -69,7 +68,7 @@ pub enum RelayError {
 }
 
 /// Returns the pin of a public key in DER format, as `curl --pinnedpubkey` takes it.
-pub(crate) fn pin(public_key: &[u8]) -> String {
+pub fn pin(public_key: &[u8]) -> String {
     format!("{PIN_PREFIX}{}", base64::engine::general_purpose::STANDARD.encode(Sha256::digest(public_key)))
 }
 
@@ -104,22 +103,18 @@ async fn connect(target: &Target, name: &str) -> Result<Upgraded, RelayError> {
 async fn request(target: &Target, name: &str) -> Result<hyper::Response<hyper::body::Incoming>, Cause> {
     let Target { host, port, trust, token } = target;
     let stream = connect_tls(host, *port, trust).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection.with_upgrades());
+
     let mut authorization = HeaderValue::try_from(format!("Bearer {token}"))?;
     authorization.set_sensitive(true);
     let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let request = hyper::Request::post(format!("/v1/commands?command={}", name.replace(' ', "+")))
-        .header(header::HOST, authority)
-        .header(header::AUTHORIZATION, authorization)
-        .header(header::CONNECTION, "upgrade")
-        .header(header::UPGRADE, UPGRADE)
-        .body(Empty::<Bytes>::new())?;
-    Ok(sender.send_request(request).await?)
+    let mut request = Command { command: name.to_owned() }.to_http()?;
+    request.headers_mut().insert(header::HOST, authority.try_into()?);
+    request.headers_mut().insert(header::AUTHORIZATION, authorization);
+    Ok(serve::client::send(stream, request.map(Full::from)).await?)
 }
 
 /// Connects to a node's TLS listener and verifies its certificate.
-pub(crate) async fn connect_tls(host: &str, port: u16, trust: &Trust) -> Result<TlsStream<TcpStream>, Cause> {
+pub async fn connect_tls(host: &str, port: u16, trust: &Trust) -> Result<TlsStream<TcpStream>, Cause> {
     let connector = TlsConnector::from(Arc::new(config(trust)?));
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
@@ -127,66 +122,16 @@ pub(crate) async fn connect_tls(host: &str, port: u16, trust: &Trust) -> Result<
 }
 
 fn config(trust: &Trust) -> Result<ClientConfig, Cause> {
-    let provider = Arc::new(crypto::ring::default_provider());
-    let algorithms = provider.signature_verification_algorithms;
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let builder = match trust {
-        Trust::Pin(pin) => {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(PinnedKey { pin: pin.clone(), algorithms }))
-        }
+    let verifier = match trust.clone() {
+        Trust::Pin(expected) => serve::tls::pinned_key(move |key| pin(key) == expected),
         Trust::Ca(text) => {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
             if roots.is_empty() {
                 return Err("the CA file contains no certificate".into());
             }
-            builder.with_root_certificates(roots)
+            serve::tls::authorities(roots)?
         }
     };
-    Ok(builder.with_no_client_auth())
-}
-
-/// Accepts a server that proves possession of the key with this pin.
-#[derive(Debug)]
-struct PinnedKey {
-    pin: String,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for PinnedKey {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        if pin(&ParsedCertificate::try_from(certificate)?.subject_public_key_info()) != self.pin {
-            return Err(rustls::Error::General("the node's public key does not match the pin".to_owned()));
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    Ok(serve::tls::client_config(verifier)?)
 }

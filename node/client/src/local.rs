@@ -1,0 +1,248 @@
+//! The blocking client for a node's unix socket. Each request uses a new connection.
+
+use crate::endpoint::Request;
+use crate::payload::Payload;
+use crate::view::{Done, FileChange, FileCreate, FileView};
+use crate::{request, socket};
+use hyper::{Response, StatusCode};
+use serve::blocking::Body;
+use service::FileKind;
+use std::io::{BufRead as _, BufReader, Chain, Cursor, Read as _};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Maximum size of a response body that is read into memory.
+const ANSWER_BYTES_MAX: u64 = 256 << 20;
+/// Maximum length of a line of an event.
+const LINE_BYTES_MAX: u64 = 1 << 20;
+/// Socket read and write timeout. Most requests take milliseconds, but an eviction takes seconds.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A failed request to the node.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    /// The socket does not exist, refuses connections or belongs to another user.
+    #[error("no node answers on {}: {source}", socket.display())]
+    Connect { socket: PathBuf, source: std::io::Error },
+    /// The node answered with an error status. `detail` is its message.
+    #[error("{detail}")]
+    Refused { status: u16, detail: String },
+    /// The connection failed or timed out during the request.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+
+    /// The body is not the expected JSON document.
+    #[error("failed to parse the node's response: {0}")]
+    Json(#[source] serde_json::Error),
+    /// The node answered a request for a stream with an ordinary response.
+    #[error("the node did not upgrade the connection to a stream")]
+    NotUpgraded,
+}
+
+impl ClientError {
+    /// Returns the status code if the node refused the request.
+    pub fn status(&self) -> Option<u16> {
+        if let Self::Refused { status, .. } = self { Some(*status) } else { None }
+    }
+}
+
+/// The read half of an upgraded connection.
+pub type UpgradeReader = BufReader<Chain<Cursor<Vec<u8>>, UnixStream>>;
+
+/// A client for one node's API. It blocks, and must not be called from an async task.
+#[derive(Debug, Clone)]
+pub struct Client {
+    socket: PathBuf,
+    timeout: Duration,
+}
+
+/// A stream of server-sent events. It ends when the connection closes.
+#[derive(Debug)]
+pub struct Events {
+    lines: Body,
+    /// The id of the last event received, from which a new stream can resume.
+    pub last_id: String,
+}
+
+/// A server-sent event.
+#[derive(Debug)]
+pub struct Event {
+    /// The event's name, such as `row`.
+    pub kind: String,
+    /// The event's JSON text.
+    pub data: String,
+}
+
+impl Client {
+    /// Creates a client for the node that listens on `socket`.
+    pub fn new(socket: PathBuf) -> Self {
+        Self { socket, timeout: TIMEOUT }
+    }
+
+    /// Creates a client for the node that runs with the given state directories.
+    pub fn local(roots: &engine::Roots) -> Self {
+        Self::new(socket::path(roots))
+    }
+
+    /// Sets the time after which a read or write on the socket fails.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Sends a request and returns its response.
+    pub fn call<R: Request>(&self, request: &R) -> Result<R::Response, ClientError> {
+        self.call_as(request)
+    }
+
+    /// Like [`Self::call`], but parses the response as `T`. A JSON value keeps the fields that only
+    /// a newer node knows.
+    pub fn call_as<T: Payload>(&self, request: &impl Request) -> Result<T, ClientError> {
+        T::from_response(read(self.send(self.connect()?, request.to_http()?)?)?).map_err(ClientError::Json)
+    }
+
+    /// Opens a stream of server-sent events. Unless `last_id` is empty, the stream begins after the
+    /// event with that id.
+    pub fn events(&self, request: &impl Request, last_id: &str) -> Result<Events, ClientError> {
+        let mut request = request.to_http()?;
+        if !last_id.is_empty() {
+            request.headers_mut().insert("last-event-id", last_id.parse().map_err(std::io::Error::other)?);
+        }
+        let mut lines = self.send(self.connect()?, request)?.into_body();
+        lines.set_timeout(None);
+        Ok(Events { lines, last_id: last_id.to_owned() })
+    }
+
+    /// Upgrades a request to its protocol, and returns the read and write halves of the connection.
+    pub fn upgrade(&self, request: &impl Request) -> Result<(UpgradeReader, UnixStream), ClientError> {
+        let socket = self.connect()?;
+        let response = self.send(socket.try_clone()?, request.to_http()?)?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(ClientError::NotUpgraded);
+        }
+        let read_ahead = Cursor::new(serve::blocking::upgrade(response, &socket)?);
+        Ok((BufReader::new(read_ahead.chain(socket.try_clone()?)), socket))
+    }
+
+    /// Sends a request, and converts an error status to an error.
+    fn send(&self, socket: UnixStream, request: hyper::Request<Vec<u8>>) -> Result<Response<Body>, ClientError> {
+        let response = serve::blocking::send(socket, request, Some(self.timeout))?;
+        let status = response.status();
+        if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(response);
+        }
+        let problem: serde_json::Value = serde_json::from_slice(&read(response)?).unwrap_or_default();
+        let detail = problem["detail"].as_str().unwrap_or("the node gave no reason").to_owned();
+        Err(ClientError::Refused { status: status.as_u16(), detail })
+    }
+
+    /// Lists the secrets or the configs.
+    pub fn list_files(&self, kind: FileKind) -> Result<Vec<FileView>, ClientError> {
+        match kind {
+            FileKind::Secret => self.call(&request::SecretList),
+            FileKind::Config => self.call(&request::ConfigList),
+        }
+    }
+
+    /// Returns a secret or config, without its value.
+    pub fn get_file(&self, kind: FileKind, name: &str) -> Result<FileView, ClientError> {
+        let name = name.to_owned();
+        match kind {
+            FileKind::Secret => self.call(&request::SecretGet { name }),
+            FileKind::Config => self.call(&request::ConfigGet { name }),
+        }
+    }
+
+    /// Creates a secret or config.
+    pub fn create_file(&self, kind: FileKind, body: FileCreate, dry_run: bool) -> Result<FileChange, ClientError> {
+        match kind {
+            FileKind::Secret => self.call(&request::SecretCreate { dry_run, body }),
+            FileKind::Config => self.call(&request::ConfigCreate { dry_run, body }),
+        }
+    }
+
+    /// Changes a secret or config. Both take the same parameters.
+    pub fn update_file(&self, kind: FileKind, update: request::SecretUpdate) -> Result<FileChange, ClientError> {
+        let request::SecretUpdate { name, generation, dry_run, skip_stack, body } = update;
+        match kind {
+            FileKind::Secret => self.call(&request::SecretUpdate { name, generation, dry_run, skip_stack, body }),
+            FileKind::Config => self.call(&request::ConfigUpdate { name, generation, dry_run, skip_stack, body }),
+        }
+    }
+
+    /// Removes a secret or config.
+    pub fn remove_file(&self, kind: FileKind, name: &str, dry_run: bool) -> Result<Done, ClientError> {
+        let name = name.to_owned();
+        match kind {
+            FileKind::Secret => self.call(&request::SecretRemove { name, dry_run }),
+            FileKind::Config => self.call(&request::ConfigRemove { name, dry_run }),
+        }
+    }
+
+    /// Tells the mesh that a volume was removed from this host. Services that used the volume are
+    /// then no longer tied to this host and start with a new, empty volume.
+    pub fn forget_volume(&self, name: &str) -> Result<(), ClientError> {
+        self.call(&request::HomeForget { volume: name.to_owned(), node: Some("self".to_owned()) }).map(drop)
+    }
+
+    /// Returns true if the node's socket exists. A node that was killed leaves it behind.
+    pub fn has_socket(&self) -> bool {
+        self.socket.exists()
+    }
+
+    /// Opens a connection to the node without sending anything.
+    pub fn connect(&self) -> Result<UnixStream, ClientError> {
+        socket::connect(&self.socket).map_err(|source| ClientError::Connect { socket: self.socket.clone(), source })
+    }
+}
+
+impl Iterator for Events {
+    type Item = Event;
+
+    fn next(&mut self) -> Option<Event> {
+        let mut kind = String::new();
+        let mut data = String::new();
+        loop {
+            let mut line = String::new();
+            // Treat a read error, such as a truncated chunk, as a closed connection.
+            if !matches!((&mut self.lines).take(LINE_BYTES_MAX).read_line(&mut line), Ok(1..)) {
+                return None;
+            }
+            let line = line.trim_end_matches(['\r', '\n']);
+            if let Some(value) = line.strip_prefix("event: ") {
+                value.clone_into(&mut kind);
+            } else if let Some(value) = line.strip_prefix("id: ") {
+                value.clone_into(&mut self.last_id);
+            } else if let Some(value) = line.strip_prefix("data: ") {
+                data.push_str(value);
+            } else if line.is_empty() && !data.is_empty() {
+                return Some(Event { kind, data });
+            }
+        }
+    }
+}
+
+fn read(response: Response<Body>) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    response.into_body().take(ANSWER_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_and_queries_are_encoded() {
+        let key = request::KvGet { key: "a b/ü".to_owned() };
+        assert_eq!(key.to_http().unwrap().uri(), "/v1/kv/a%20b/%C3%BC");
+        let logs = request::ServiceLogs {
+            name: "a/b".to_owned(),
+            tail: Some(1),
+            after: Some("i=1&+".to_owned()),
+            ..Default::default()
+        };
+        assert_eq!(logs.to_http().unwrap().uri(), "/v1/services/a%2Fb/logs?tail=1&after=i%3D1%26%2B");
+    }
+}

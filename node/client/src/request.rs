@@ -1,0 +1,19 @@
+//! The requests of the API, one type for each endpoint.
+//!
+//! These declarations are the only description of the endpoints. The client, the server's router,
+//! the permission check and the OpenAPI document are derived from them. `endpoint.rs` explains the
+//! syntax.
+
+mod cluster;
+mod connections;
+mod fleet;
+mod routes;
+mod services;
+mod storage;
+
+pub use self::cluster::*;
+pub use self::connections::*;
+pub use self::fleet::*;
+pub use self::routes::*;
+pub use self::services::*;
+pub use self::storage::*;

@@ -1,0 +1,123 @@
+//! The endpoints for the mesh itself: status, members, tokens, conflicts and backups.
+
+use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
+use crate::payload::Payload as _;
+use crate::payload::{Binary, Text};
+use crate::view::{
+    ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, Done, HealthView, KeyRotation, MemberView, NodeView, Recovery,
+    RecoveryRequest, Restored, SiteView, StatusView, TokenAsk, TokenMade, TokenView, VolumesAtDrain,
+};
+use p2p::mesh::Resolve;
+use scheduler::condition::Condition;
+use scheduler::core::moves::Move;
+use serde_json::Value;
+
+endpoints! {
+    list cluster_endpoints;
+
+    /// Get the status of this node and the mesh
+    Status: Reader GET "/v1/status" => StatusView where needs_member: false;
+
+    /// Check that this node is healthy
+    Health: Reader GET "/v1/health" => HealthView where needs_member: false;
+
+    /// Get the metrics of the mesh and the proxy for Prometheus
+    Metrics: Reader GET "/v1/metrics" => Text where needs_member: false;
+
+    /// List the root causes of all problems in the mesh
+    Conditions: Reader GET "/v1/conditions" => Vec<Condition>;
+
+    /// List members with liveness and latency
+    Members: Reader GET "/v1/members" => Vec<MemberView> where needs_member: false;
+
+    /// List sites with latency and free resources
+    Sites: Reader GET "/v1/sites" => Vec<SiteView> where needs_member: false;
+
+    /// Evict a node permanently
+    Evict(node): Operator DELETE "/v1/members/{node}" => Done;
+
+    /// Evict a compromised node, revoke all tokens and rotate the keys
+    EvictCompromised(node): Operator POST "/v1/members/{node}/compromised" (RecoveryRequest) => Recovery, {
+        /// Return the result without changing anything
+        dry_run: bool,
+    } where for_page: false, example: r#"{"evict_others": true, "keep": ["n2"]}"#;
+
+    /// Replace the keys that all members share
+    RotateKeys: Operator POST "/v1/key-rotation" => KeyRotation where for_page: false;
+
+    /// Leave the mesh and stop this node
+    Leave: Operator POST "/v1/leave" => Done where for_page: false;
+
+    /// Stop this node; it stays a member. reboot=1 moves its replicas first
+    Down: Operator POST "/v1/down" => Done, {
+        /// Move the replicas to other nodes first; those with a volume stop and wait
+        reboot: bool,
+    } where for_page: false;
+
+    /// List admission tokens, without their secrets
+    TokenList: Reader GET "/v1/tokens" => Vec<Value> where response: <Vec<TokenView>>::content;
+
+    /// Create an admission token
+    TokenCreate: Operator POST "/v1/tokens" (TokenAsk) => TokenMade where
+        creates: true,
+        for_page: false,
+        needs_body: false,
+        example: r#"{"role": "member", "ttl_ms": 3600000, "uses": 1}"#;
+
+    /// Revoke an admission token
+    TokenRevoke(id): Operator DELETE "/v1/tokens/{id}" => Done;
+
+    /// List API tokens, without their secrets
+    ApiTokenList: Reader GET "/v1/api-tokens" => Vec<Value> where response: <Vec<ApiTokenView>>::content;
+
+    /// Create a token for the API over TLS
+    ApiTokenCreate: Operator POST "/v1/api-tokens" (ApiTokenAsk) => TokenMade where
+        creates: true,
+        for_page: false,
+        needs_body: false,
+        example: r#"{"role": "reader", "ttl_ms": 3600000}"#;
+
+    /// Revoke a token for the API
+    ApiTokenRevoke(id): Operator DELETE "/v1/api-tokens/{id}" => Done;
+
+    /// List conflicts between concurrent writes
+    ConflictList: Reader GET "/v1/conflicts" => Vec<ConflictView>;
+
+    /// Resolve a conflict
+    ConflictResolve(id): Operator POST "/v1/conflicts/{id}" => Done, {
+        /// `current` keeps the winning version, `lost` restores the losing one
+        take: Option<Resolve>,
+    };
+
+    /// Download a backup of all shared rows
+    Backup: Operator GET "/v1/backup" => Binary where for_page: false, needs_member: true;
+
+    /// Download a backup that includes the keys for secrets, encrypted with a passphrase
+    BackupWithKeys: Operator POST "/v1/backup" (BackupAsk) => Binary where
+        for_page: false,
+        needs_member: true,
+        example: r#"{"passphrase": "several random words"}"#;
+
+    /// Restore a backup; add the field `passphrase` to its JSON to restore its keys
+    Restore: Operator POST "/v1/restore" (Binary) => Restored where
+        for_page: false,
+        body_bytes_max: LARGE_BODY_BYTES_MAX;
+
+    /// List nodes with labels, resources and availability
+    NodeList: Reader GET "/v1/nodes" => Vec<NodeView>;
+
+    /// Get a node by id, id prefix or name
+    NodeGet(node): Reader GET "/v1/nodes/{node}" => NodeView;
+
+    /// Change availability and labels of a node
+    NodePatch(node): Operator PATCH "/v1/nodes/{node}" (crate::view::NodePatch) => Done, {
+        /// Answer 425 if the targets of volumes need longer to fetch images (at most 40 s)
+        wait_ms: Option<u64>,
+    } where example: r#"{"availability": "drain", "label_add": {"disk": "ssd"}, "label_rm": ["old"]}"#;
+
+    /// Preview where a drain would move a node's instances
+    NodeMoves(node): Reader GET "/v1/nodes/{node}/moves" => Vec<Move>, {
+        /// `move` or `leave` (default) the volumes of services
+        volumes: Option<VolumesAtDrain>,
+    };
+}

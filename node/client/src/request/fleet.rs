@@ -1,0 +1,94 @@
+//! The endpoints for the containers, images and metrics of all nodes. They also work without a
+//! mesh.
+
+use crate::endpoint::endpoints;
+use crate::payload::Text;
+use crate::view::{
+    ContainerChange, ContainerDetails, ContainersView, ImageRemoval, ImagesView, MetricsView, TasksView,
+};
+
+endpoints! {
+    list fleet_endpoints;
+
+    /// Get all metrics of this host for Prometheus
+    NodeMetrics: Reader GET "/metrics" => Text where needs_member: false;
+
+    /// Get the metrics of all nodes for Prometheus
+    ClusterMetrics: Reader GET "/metrics/cluster" => Text where needs_member: false;
+
+    /// Query the stored metrics of all nodes
+    ObserveMetrics: Reader GET "/v1/observe/metrics" => MetricsView, {
+        /// A selector as in PromQL, such as `node_load1{node="n1"}`
+        r#match: String,
+        /// The start: a duration before now (`15m`), seconds since 1970, or RFC 3339
+        since: Option<String>,
+        /// The end: a duration before now (`15m`), seconds since 1970, or RFC 3339
+        until: Option<String>,
+        /// The distance between points, such as `30s`
+        step: Option<String>,
+        /// Return the increase per second
+        rate: bool,
+        /// Combine the series with `sum`, `avg` or `max`
+        aggregate: Option<String>,
+        /// The labels that `aggregate` keeps, separated by commas
+        by: Option<String>,
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    } where needs_member: false;
+
+    /// List nodes and tasks, now or in the past
+    ObserveTasks: Reader GET "/v1/observe/tasks" => TasksView, {
+        /// The time: a duration before now (`15m`), seconds since 1970, or RFC 3339
+        at: Option<String>,
+    };
+
+    /// List the containers of all nodes
+    ContainerList: Reader GET "/v1/containers" => ContainersView, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+        /// Only instances of this service
+        service: Option<String>,
+        /// Include removed containers (default: true)
+        removed: Option<bool>,
+    } where needs_member: false;
+
+    /// Get a container with its processes
+    ContainerGet(id): Reader GET "/v1/containers/{id}" => ContainerDetails, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    } where needs_member: false;
+
+    /// Start a container
+    ContainerStart(id): Operator POST "/v1/containers/{id}/start" => ContainerChange, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    };
+
+    /// Stop a container
+    ContainerStop(id): Operator POST "/v1/containers/{id}/stop" => ContainerChange, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    };
+
+    /// Restart a container
+    ContainerRestart(id): Operator POST "/v1/containers/{id}/restart" => ContainerChange, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    };
+
+    /// List the images of all nodes
+    ImageList: Reader GET "/v1/images" => ImagesView, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    } where needs_member: false;
+
+    /// Remove an image
+    ImageRemove: Operator DELETE "/v1/images" => ImageRemoval, {
+        /// The image's name
+        image: String,
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+        /// Remove the image's names even if it has several or a container uses it
+        force: bool,
+    };
+}

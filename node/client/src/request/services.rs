@@ -1,0 +1,171 @@
+//! The endpoints for services, and for their secrets and configs.
+
+use crate::endpoint::endpoints;
+use crate::payload::Binary;
+use crate::payload::parse;
+use crate::problem::Problem;
+use crate::view::{
+    Deployment, Done, FileChange, FileCreate, FileUpdate, FileView, InstanceView, LogView, PinView, RoutesView,
+    ServiceView,
+};
+use service::ServiceSpec;
+use service::history::RevisionSummary;
+
+endpoints! {
+    list service_endpoints;
+
+    /// List services with their status
+    ServiceList: Reader GET "/v1/services" => Vec<ServiceView>;
+
+    /// Create a service
+    ServiceCreate: Operator POST "/v1/services" (ServiceSpec) => ServiceView, {
+        /// Return the result without changing anything
+        dry_run: bool,
+        /// Pin the image's tag to its current digest (default: true)
+        resolve: Option<bool>,
+    } where
+        creates: true,
+        check_body: Some(check_template),
+        example: r#"{"mode": {"replicated": {"replicas": 3}}, "name": "web",
+            "template": {"image": "docker.io/library/nginx:1.27"}}"#;
+
+    /// Get a service
+    ServiceGet(name): Reader GET "/v1/services/{name}" => ServiceView;
+
+    /// Update a service
+    ServiceUpdate(name): Operator PUT "/v1/services/{name}" (ServiceSpec) => ServiceView, {
+        /// Fail with 409 unless the service, secret or config has this generation
+        generation: Option<u64>,
+        /// Return the result without changing anything
+        dry_run: bool,
+        /// Pin the image's tag to its current digest (default: true)
+        resolve: Option<bool>,
+    } where
+        check_body: Some(check_template),
+        example: r#"{"mode": {"replicated": {"replicas": 3}}, "name": "web",
+            "template": {"image": "docker.io/library/nginx:1.27"}}"#;
+
+    /// Remove a service and its instances
+    ServiceRemove(name): Operator DELETE "/v1/services/{name}" => Done;
+
+    /// Roll a service back to its last healthy revision
+    ServiceRollback(name): Operator POST "/v1/services/{name}/rollback" => ServiceView, {
+        /// The revision to restore instead of the last healthy one
+        revision: Option<u64>,
+        /// Return the result without changing anything
+        dry_run: bool,
+    };
+
+    /// List the revisions of a service
+    ServiceHistory(name): Reader GET "/v1/services/{name}/history" => Vec<RevisionSummary>;
+
+    /// Abandon a service's lost volumes, and start with new ones
+    ServiceNewVolumes(name): Operator POST "/v1/services/{name}/new-volumes" => ServiceView, {
+        /// Return the result without changing anything
+        dry_run: bool,
+    };
+
+    /// Get the logs of a service's instances
+    ServiceLogs(name): Reader GET "/v1/services/{name}/logs" => Vec<LogView>, {
+        /// Number of lines from the end of each instance's or node's log
+        tail: Option<usize>,
+        /// Only lines written after this time, in nanoseconds since 1970
+        since: Option<u64>,
+        /// Begin each line with its time
+        times: bool,
+        /// `ID=POSITION,…`: continue each instance's or node's log from the `next` position of an
+        /// earlier response
+        after: Option<String>,
+    };
+
+    /// List the changes of a service in the last 24 hours
+    ServiceDeployments(name): Reader GET "/v1/services/{name}/deployments" => Vec<Deployment>;
+
+    /// Resolve an image tag to its digest
+    ImagePin: Operator GET "/v1/images/pin" => PinView, {
+        /// The image's name
+        image: String,
+    };
+
+    /// List instances
+    Instances: Reader GET "/v1/instances" => Vec<InstanceView>, {
+        /// Only instances of this service
+        service: Option<String>,
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    };
+
+    /// List secrets, without their values
+    SecretList: Reader GET "/v1/secrets" => Vec<FileView>;
+
+    /// Create a secret
+    SecretCreate: Operator POST "/v1/secrets" (FileCreate) => FileChange, {
+        /// Return the result without changing anything
+        dry_run: bool,
+    } where creates: true, example: r#"{"data": "aGVsbG8=", "labels": {"team": "web"}, "name": "greeting"}"#;
+
+    /// Get a secret, without its value
+    SecretGet(name): Reader GET "/v1/secrets/{name}" => FileView;
+
+    /// Change a secret and update the services that use it
+    SecretUpdate(name): Operator PATCH "/v1/secrets/{name}" (FileUpdate) => FileChange, {
+        /// Fail with 409 unless the service, secret or config has this generation
+        generation: Option<u64>,
+        /// Return the result without changing anything
+        dry_run: bool,
+        /// Do not update the services of this stack; the caller deploys them next
+        skip_stack: Option<String>,
+    } where example: r#"{"data": "aGVsbG8="}"#;
+
+    /// Remove an unused secret
+    SecretRemove(name): Operator DELETE "/v1/secrets/{name}" => Done, {
+        /// Return the result without changing anything
+        dry_run: bool,
+    };
+
+    /// List configs, without their values
+    ConfigList: Reader GET "/v1/configs" => Vec<FileView>;
+
+    /// Create a config
+    ConfigCreate: Operator POST "/v1/configs" (FileCreate) => FileChange, {
+        /// Return the result without changing anything
+        dry_run: bool,
+    } where creates: true, example: r#"{"data": "aGVsbG8=", "labels": {"team": "web"}, "name": "greeting"}"#;
+
+    /// Get a config, without its value
+    ConfigGet(name): Reader GET "/v1/configs/{name}" => FileView;
+
+    /// Change a config and update the services that use it
+    ConfigUpdate(name): Operator PATCH "/v1/configs/{name}" (FileUpdate) => FileChange, {
+        /// Fail with 409 unless the service, secret or config has this generation
+        generation: Option<u64>,
+        /// Return the result without changing anything
+        dry_run: bool,
+        /// Do not update the services of this stack; the caller deploys them next
+        skip_stack: Option<String>,
+    } where example: r#"{"data": "aGVsbG8="}"#;
+
+    /// Remove an unused config
+    ConfigRemove(name): Operator DELETE "/v1/configs/{name}" => Done, {
+        /// Return the result without changing anything
+        dry_run: bool,
+    };
+
+    /// Get the value of a config, as bytes
+    ConfigData(name): Operator GET "/v1/configs/{name}/data" => Binary;
+
+    /// List published ports and services with their backends
+    Routes: Reader GET "/v1/routes" => RoutesView;
+}
+
+/// Rejects unknown fields inside the container config of a service spec. The config is parsed again
+/// on its own, because serde does not report unknown fields inside a flattened struct.
+fn check_template(body: &[u8]) -> Result<(), Problem> {
+    #[derive(serde::Deserialize)]
+    struct Spec {
+        #[serde(rename = "template")]
+        _template: container::ContainerConfig,
+    }
+    // Unknown fields directly in `template` are stored in `template.extra` and checked later.
+    parse::<Spec>(body, |path| path.starts_with("template.") && path.matches('.').count() > 1).map(drop)
+}

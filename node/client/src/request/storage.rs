@@ -1,0 +1,82 @@
+//! The endpoints for keys, volumes and image mirrors.
+
+use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
+use crate::payload::Binary;
+use crate::view::{CopyState, Done, KvView, MirrorView, VolumesView};
+use scheduler::mirror::Policy;
+
+endpoints! {
+    list storage_endpoints;
+
+    /// Get the value of a key, as bytes
+    KvGet(key): Reader GET "/v1/kv/{*key}" => Binary where needs_member: false;
+
+    /// Write the body as the value of a key
+    KvPut(key): Operator PUT "/v1/kv/{*key}" (Binary) => KvView, {
+        /// Fail with 409 unless the key has this `version` on this node; `none` requires a new key
+        over: Option<String>,
+    } where body_bytes_max: LARGE_BODY_BYTES_MAX, needs_body: false;
+
+    /// Delete a key
+    KvDelete(key): Operator DELETE "/v1/kv/{*key}" => Done;
+
+    /// Use a node's copy of a volume whose home is gone; with `force`, also if it is down or lacks
+    /// the data
+    HomeAdopt(volume): Operator POST "/v1/volume-homes/{*volume}" => Done, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+        /// The number of the replica, counted from 1
+        replica: Option<u64>,
+        /// Also replace a home that is down or lacks the data
+        force: bool,
+    };
+
+    /// Record that a volume was removed from a node
+    HomeForget(volume): Operator DELETE "/v1/volume-homes/{*volume}" => Done, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    };
+
+    /// List mirror policies with their status
+    MirrorList: Reader GET "/v1/mirrors" => Vec<MirrorView>;
+
+    /// Create a mirror policy
+    MirrorAdd: Operator POST "/v1/mirrors" (Policy) => MirrorView where
+        creates: true,
+        example: r#"{"every_ms": 3600000, "from": "docker.io/library/alpine", "include": ["3.*"],
+            "name": "base", "to": "registry.example/base/alpine", "v": 1}"#;
+
+    /// Get a mirror policy
+    MirrorGet(name): Reader GET "/v1/mirrors/{name}" => MirrorView;
+
+    /// Remove a mirror policy, keeping the copied images
+    MirrorRemove(name): Operator DELETE "/v1/mirrors/{name}" => Done;
+
+    /// Notify mirrors of a registry push
+    Pushed: Operator POST "/v1/pushes" => Done, {
+        /// The repository that was pushed to
+        repository: String,
+    };
+
+    /// List the volumes of all nodes or of one
+    VolumeList: Reader GET "/v1/volumes" => VolumesView, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+    };
+
+    /// Remove an unused volume from a node
+    VolumeRemove(node, volume): Operator DELETE "/v1/volumes/{node}/{volume}" => Done;
+
+    /// List a node's outgoing volume copies
+    VolumeCopies(node): Reader GET "/v1/volumes/{node}/copies" => Vec<CopyState>;
+
+    /// Copy a volume to another node; repeat with the same id to get the progress
+    VolumeCopy(node, volume): Operator POST "/v1/volumes/{node}/{volume}/copy" => CopyState, {
+        /// A unique id for this request, chosen by the caller
+        id: String,
+        /// The destination node: name, id or id prefix
+        to: String,
+        /// The name of the copy
+        name: String,
+    };
+}

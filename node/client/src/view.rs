@@ -1,0 +1,25 @@
+//! The bodies of requests and responses.
+//!
+//! Readers see only the text that a type marks as public; see [`crate::public`].
+
+mod capacity;
+mod certificates;
+mod cluster;
+mod fleet;
+mod proxy;
+mod recovery;
+mod routes;
+mod secrets;
+mod services;
+mod sessions;
+
+pub use self::capacity::*;
+pub use self::certificates::*;
+pub use self::cluster::*;
+pub use self::fleet::*;
+pub use self::proxy::*;
+pub use self::recovery::*;
+pub use self::routes::*;
+pub use self::secrets::*;
+pub use self::services::*;
+pub use self::sessions::*;

@@ -1,0 +1,122 @@
+//! The measured resources of hosts and sites.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A host's total and free resources, stored in [`Table::CAPACITY`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct HostCapacity {
+    /// Format version, 1.
+    pub v: u32,
+    /// CPU architecture in OCI notation, such as `amd64`.
+    #[serde(default)]
+    pub arch: String,
+    /// Number of available CPUs.
+    #[serde(default)]
+    pub cpus: u32,
+    /// CPU utilization in thousandths, averaged over about 30 seconds.
+    #[serde(default)]
+    pub cpu_busy: u64,
+    /// Total memory, in bytes.
+    #[serde(default)]
+    pub memory_bytes: u64,
+    /// Available memory, in bytes.
+    #[serde(default)]
+    pub memory_free_bytes: u64,
+    /// Size of the file system that holds the data directory, in bytes.
+    #[serde(default)]
+    pub disk_bytes: u64,
+    /// Free space on the data directory's file system, in bytes.
+    #[serde(default)]
+    pub disk_free_bytes: u64,
+    /// TCP ports that programs of the host listen on, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<u16>,
+    /// Unknown fields written by a newer version, preserved unchanged.
+    #[serde(flatten)]
+    pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+/// The total and free resources of a site's hosts, stored in the table `site-summary`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SiteCapacity")]
+#[schemars(extend("x-public" = true))]
+pub struct Summary {
+    /// Format version, 1.
+    pub v: u32,
+    /// The site's name.
+    pub site: String,
+    /// Number of hosts included in the summary. A node publishes 0 to retract its summary when it
+    /// is no longer responsible for summarizing its site.
+    #[serde(default)]
+    pub nodes: usize,
+    /// Total number of CPUs.
+    #[serde(default)]
+    pub cpus: u64,
+    /// Average CPU utilization, in thousandths.
+    #[serde(default)]
+    pub cpu_busy: u64,
+    /// Total memory, in bytes.
+    #[serde(default)]
+    pub memory_bytes: u64,
+    /// Total available memory, in bytes.
+    #[serde(default)]
+    pub memory_free_bytes: u64,
+    /// The most memory available on any single host, in bytes.
+    #[serde(default)]
+    pub memory_free_most_bytes: u64,
+    /// Total size of the file systems that hold the data directories, in bytes.
+    #[serde(default)]
+    pub disk_bytes: u64,
+    /// Total free disk space, in bytes.
+    #[serde(default)]
+    pub disk_free_bytes: u64,
+    /// Unknown fields written by a newer version, preserved unchanged.
+    #[serde(flatten)]
+    pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+impl Summary {
+    /// Adds up the measurements of a site's hosts.
+    #[must_use]
+    pub fn of<'a>(site: &str, hosts: impl Iterator<Item = &'a HostCapacity>) -> Self {
+        let mut sum = Self { v: 1, site: site.to_owned(), ..Self::default() };
+        let mut busy = 0u64;
+        for host in hosts {
+            let cpus = u64::from(host.cpus);
+            sum.nodes += 1;
+            sum.cpus += cpus;
+            busy = busy.saturating_add(cpus.saturating_mul(host.cpu_busy));
+            sum.memory_bytes = sum.memory_bytes.saturating_add(host.memory_bytes);
+            sum.memory_free_bytes = sum.memory_free_bytes.saturating_add(host.memory_free_bytes);
+            sum.memory_free_most_bytes = sum.memory_free_most_bytes.max(host.memory_free_bytes);
+            sum.disk_bytes = sum.disk_bytes.saturating_add(host.disk_bytes);
+            sum.disk_free_bytes = sum.disk_free_bytes.saturating_add(host.disk_free_bytes);
+        }
+        sum.cpu_busy = busy.checked_div(sum.cpus).unwrap_or(0);
+        sum
+    }
+}
+
+/// A site and its current status.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct SiteView {
+    /// The site's name.
+    pub name: String,
+    /// True if the node that serves this API request belongs to this site.
+    pub is_own: bool,
+    /// Number of members.
+    pub members: usize,
+    /// Number of live members.
+    pub alive: usize,
+    /// Median round-trip time from the node that serves this API request to the site's members, in
+    /// µs.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub rtt_us: Option<u64>,
+    /// The total and free resources of the site's hosts.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub summary: Option<Summary>,
+}

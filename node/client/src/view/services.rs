@@ -1,0 +1,197 @@
+//! The responses about services and their instances.
+
+use scheduler::condition::Condition;
+use scheduler::core::causes::Cause;
+use scheduler::core::jobs::JobStatus;
+use scheduler::discovery::table::Backend;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use service::history::RevisionSummary;
+use service::{InstanceRow, NodeLiveness, Path, RolloutRow, ServiceRow};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// Prefix that marks a log position as a timestamp: `t.` followed by nanoseconds since 1970.
+/// Clients use this form to resume logs from nodes whose older version does not return log
+/// positions.
+pub const BY_TIME: &str = "t.";
+
+/// A service and its current status.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct ServiceView {
+    /// The service's desired state.
+    pub service: ServiceRow,
+    /// The hash of the service's current container template. Instances are replaced when it
+    /// changes.
+    pub revision: String,
+    /// Number of instances that are running and ready. If the service is scaled to 0, this counts
+    /// all instances that have not exited yet.
+    pub running: usize,
+    /// Desired number of instances.
+    pub wanted: usize,
+    /// Number of replicas that are running and ready with the service's current container template.
+    pub current: usize,
+    /// Number of replicas that ran to completion and will not be restarted.
+    #[serde(default)]
+    pub finished: usize,
+    /// The progress of a job. Absent for other services.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub job: Option<JobStatus>,
+    /// The progress of the latest update.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub rollout: Option<RolloutRow>,
+    /// The revision that a rollback restores by default. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub rollback: Option<RevisionSummary>,
+    /// The reason why a replica could not be scheduled on any node.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub no_fit: Option<String>,
+    /// The distinct reasons why the service is not in its desired state. Scheduling problems come
+    /// first, followed by instance failures from newest to oldest.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub causes: Vec<Cause>,
+    /// The health conditions that affect the service: the most severe root cause first, and
+    /// consequences last. Absent if the node runs a release without conditions.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub conditions: Option<Vec<Condition>>,
+    /// A description of the service's behaviour during a network partition.
+    pub guarantee: String,
+    /// In the response to a write: `replicated` if peers have confirmed the change, `local` if it
+    /// is only known to be stored on this node, or `unchanged` if there was nothing to write.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub durability: Option<String>,
+    /// Warnings about the requested change.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub warnings: Vec<String>,
+    /// Virtual addresses that the service's name resolves to; empty if the name resolves to the
+    /// instances' own addresses.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub virtual_addresses: Vec<IpAddr>,
+    /// One message for each published port that this service cannot use, because an older service
+    /// publishes the same port.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub lost_ports: Vec<String>,
+    /// Updates of this service that were overwritten by a concurrent update, and that no operator
+    /// has reviewed yet.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub conflicts: Vec<ServiceConflict>,
+}
+
+impl ServiceView {
+    /// Returns true if the service is in its desired state: every replica is up to date and ready
+    /// (or has run to completion), and no surplus instance is still serving.
+    #[must_use]
+    pub fn converged(&self) -> bool {
+        match self.job {
+            Some(job) => job.completed == job.total && self.running == 0,
+            None => self.current + self.finished == self.wanted && self.running == self.current,
+        }
+    }
+}
+
+/// An update of a service that was overwritten by a concurrent update on another node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct ServiceConflict {
+    /// Id of the conflict, as `mesh conflicts` shows it.
+    pub id: String,
+    /// Name of the node that made the overwritten update.
+    pub writer: String,
+    /// Time of the write, in ms since 1970.
+    pub at_ms: u64,
+    /// Number of mesh members that the writing node considered alive at the time, or 0 if unknown.
+    /// A low number suggests that the node was cut off by a network partition.
+    pub seen_alive: u32,
+    /// The image that the overwritten update specified. Absent if that update removed the service.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub image: Option<String>,
+}
+
+/// An instance with its display name and the state of its node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct InstanceView {
+    /// The instance as reported by its node.
+    pub instance: InstanceRow,
+    /// The task name, such as `web.1`.
+    pub name: String,
+    /// The name of the instance's node.
+    pub node_name: String,
+    /// The liveness of the instance's node.
+    pub node_liveness: NodeLiveness,
+    /// Overlay network connectivity from the node that serves this API request to the instance's
+    /// node. While it is broken, the serving node routes traffic to other instances.
+    #[serde(default)]
+    pub path: Path,
+    /// True if the shoal process on the instance's node was stopped on purpose. The instance's
+    /// container keeps running in the meantime.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub node_away: bool,
+    /// True if the instance is supposed to be running. False if it has exited or is stopping, or if
+    /// its node is down or has left.
+    pub desired: bool,
+    /// Milliseconds since the instance entered its current lifecycle phase, measured with the clock
+    /// of the node that serves this API request.
+    pub age_ms: u64,
+}
+
+/// The log output of one instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct LogView {
+    /// The instance's full name, such as `web.1.ID`.
+    pub task: String,
+    /// The name of the instance's node.
+    pub node: String,
+    /// The lines, oldest first.
+    pub lines: Vec<String>,
+    /// The indexes of the lines that the container wrote to its standard error, in ascending order.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub stderr: Vec<usize>,
+    /// The reason why the log could not be read.
+    pub error: Option<String>,
+    /// The log position after the last returned line. Pass it as `after=INSTANCE_ID=POSITION` in
+    /// the next request to continue from there. Absent if the instance's node runs an older
+    /// version.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub next: Option<String>,
+    /// True if older lines that the request asked for are missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub gap: bool,
+}
+
+/// The published ports and services, with their backends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct RoutesView {
+    /// Ports that are published on every node.
+    pub ports: Vec<RouteView>,
+    /// The ready instances of each service, by service name.
+    pub services: BTreeMap<String, Vec<Backend>>,
+}
+
+/// A published port with its backends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct RouteView {
+    /// The port number on the hosts.
+    pub published: u16,
+    /// `tcp` or `udp`.
+    pub protocol: container::Protocol,
+    /// The only host address on which the port is published. Absent for all addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_ip: Option<std::net::IpAddr>,
+    #[serde(flatten)]
+    pub ingress: scheduler::discovery::table::Ingress,
+}
+
+/// An image name pinned to its current digest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PinView {
+    /// `NAME:TAG@DIGEST`, or the original name if the tag could not be resolved.
+    pub image: String,
+    /// A warning that explains why the tag could not be resolved to a digest.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub warning: Option<String>,
+}

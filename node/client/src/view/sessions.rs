@@ -1,0 +1,64 @@
+//! The sessions of the web page.
+
+use access::Role;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+
+/// A login request.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[expect(missing_debug_implementations, reason = "the secret must not be printed")]
+pub enum Login {
+    /// A one-time key from `shoal ui`.
+    Key(String),
+    /// An API token, for a node's TLS listener.
+    Token(String),
+}
+
+/// The process that answers the requests of a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Via {
+    /// The node of the host that serves the page.
+    Local,
+    /// Another member, because the node of this host does not answer.
+    Peer,
+    /// `shoal ui` itself, because no node answers.
+    Host,
+}
+
+/// The caller's permissions, and the node that answers.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct SessionView {
+    pub role: Role,
+    /// The caller's name in the audit log.
+    pub user: String,
+    /// False if no node answers.
+    pub mesh: bool,
+    /// The name of the node that answers, or without a node the name of the host.
+    pub node: String,
+    pub node_id: Option<String>,
+    pub via: Via,
+    /// The names of the members that `shoal ui` can switch to.
+    #[serde(default)]
+    pub standbys: Vec<String>,
+    /// The version of shoal that answers.
+    pub version: String,
+    /// The value for the header `Shoal-Session`. Only the answer to a login has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proof: Option<String>,
+}
+
+/// The listener and the secret of a grant.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+#[expect(missing_debug_implementations, reason = "the secret must not be printed")]
+pub struct Standby {
+    pub address: SocketAddr,
+    /// The hash of the listener's public key.
+    pub pin: String,
+    /// The bearer token that the listener accepts.
+    pub secret: String,
+}
