@@ -1,12 +1,13 @@
 //! Admits requests from browsers, for the TLS listener and for `shoal ui` alike: checks their
 //! origin, serves the page's files, and keeps their sessions. `docs/web.md` describes the protocol.
 
-use super::reply::{Body, Problem, json};
-use super::route::{self, Op};
-use super::{Context, Role};
-use client::view::{Done, Login, SessionView, Via};
+use crate::reply;
+use access::Role;
+use axum::body::Body;
+use client::view::{Done, Login, SessionView};
+use client::{Problem, ProblemKind, Request as _, request};
 use futures::StreamExt as _;
-use http_body_util::{BodyExt as _, BodyStream, Full, Limited, StreamBody};
+use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderMap, SET_COOKIE};
 use hyper::{Method, Request, Response};
@@ -17,60 +18,44 @@ use web::origin::{Foreign, Site};
 use web::session::{Credential, LIFETIME, Sessions};
 
 /// The path of the endpoints that open, describe and close a session.
-pub(super) const SESSION_PATH: &str = "/v1/session";
+pub(crate) const SESSION_PATH: &str = request::Session::ENDPOINT.path;
 /// Maximum size of a login request, which anybody may send. It holds one short secret.
 const LOGIN_BYTES_MAX: usize = 1024;
 /// Timeout for receiving the body of a login request.
 const LOGIN_WITHIN: Duration = Duration::from_secs(10);
 
-/// Describes a caller of this node.
-pub(super) async fn describe(context: &Context, user: &str, role: Role) -> Result<SessionView, Problem> {
-    let me = context.mesh.members().await?.into_iter().find(|member| member.is_self);
-    Ok(SessionView {
-        role,
-        user: user.to_owned(),
-        mesh: true,
-        node: me.map(|member| member.name).unwrap_or_default(),
-        node_id: Some(context.mesh.id().to_string()),
-        via: Via::Local,
-        standbys: Vec::new(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        proof: None,
-    })
-}
-
 /// The time during which a credential is valid. As an extension of a request, it limits the
 /// terminal that the request opens.
 #[derive(Debug, Clone)]
-pub(super) struct Validity {
+pub(crate) struct Validity {
     revoked: watch::Receiver<()>,
     expires: Instant,
 }
 
 impl Validity {
     /// Returns a validity that ends after `lifetime`, or when the returned sender is dropped.
-    pub(super) fn new(lifetime: Duration) -> (watch::Sender<()>, Self) {
+    pub(crate) fn new(lifetime: Duration) -> (watch::Sender<()>, Self) {
         let (sender, revoked) = watch::channel(());
         (sender, Self { revoked, expires: Instant::now() + lifetime })
     }
 
     /// Waits until the validity has ended.
-    pub(super) async fn ended(mut self) {
+    pub(crate) async fn ended(mut self) {
         let _ = tokio::time::timeout_at(self.expires.into(), self.revoked.changed()).await;
     }
 }
 
 /// The holder of a session.
 #[derive(Debug, Clone)]
-pub(super) struct User {
+pub(crate) struct User {
     /// The name in the audit log.
-    pub(super) who: String,
-    pub(super) role: Role,
-    pub(super) validity: Validity,
+    pub(crate) who: String,
+    pub(crate) role: Role,
+    pub(crate) validity: Validity,
 }
 
 /// The next step for a request that has passed the checks.
-pub(super) enum Admission {
+pub(crate) enum Admission {
     /// Send this response: a file of the page, or the end of a session.
     Answered(Response<Body>),
     /// Read the [`Login`] from the body and verify it.
@@ -81,18 +66,18 @@ pub(super) enum Admission {
 
 /// The sessions of one listener.
 #[derive(Debug)]
-pub(super) struct Browsers {
-    pub(super) site: Site,
+pub(crate) struct Browsers {
+    pub(crate) site: Site,
     sessions: Mutex<Sessions<(User, watch::Sender<()>)>>,
 }
 
 impl Browsers {
-    pub(super) fn new(site: Site) -> Self {
+    pub(crate) fn new(site: Site) -> Self {
         Self { site, sessions: Mutex::default() }
     }
 
     /// Refuses a request with a foreign `Host` or `Origin`.
-    pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), Problem> {
+    pub(crate) fn check_site(&self, headers: &HeaderMap) -> Result<(), Problem> {
         self.site
             .check_host(headers)
             .and_then(|()| self.site.check_origin(headers))
@@ -100,17 +85,17 @@ impl Browsers {
     }
 
     /// Explains why a request is foreign.
-    pub(super) fn refusal(&self, error: Foreign) -> Problem {
+    pub(crate) fn refusal(&self, error: Foreign) -> Problem {
         let hint = match (error, &self.site) {
             (Foreign::Host, Site::Loopback) => "; use 127.0.0.1 or localhost",
             (Foreign::Host, Site::Tls(_)) => "; use an IP address, or add the name with `shoal mesh up --api-name`",
             (Foreign::Origin, _) => "",
         };
-        Problem::new(403, "not allowed", format!("{error}{hint}"))
+        Problem::forbidden(format!("{error}{hint}"))
     }
 
     /// Checks a request that has passed [`Self::check_site`]. `credential` was taken from it.
-    pub(super) fn admit<B>(
+    pub(crate) fn admit<B>(
         &self,
         request: &mut Request<B>,
         credential: Option<Credential>,
@@ -118,10 +103,14 @@ impl Browsers {
         let (method, path) = (request.method(), request.uri().path());
         if web::files::is_page_path(path) {
             if method != Method::GET && method != Method::HEAD {
-                return Err(Problem::new(405, "method not allowed", "the files of the page take GET"));
+                return Err(Problem::new(
+                    ProblemKind::WrongMethod,
+                    "method not allowed",
+                    "the files of the page take GET",
+                ));
             }
             let response = web::files::answer(path, request.headers());
-            return Ok(Admission::Answered(response.map(|bytes| Full::new(bytes.into()).boxed_unsync())));
+            return Ok(Admission::Answered(response.map(Body::from)));
         }
         if is_login(request) {
             return Ok(Admission::Login);
@@ -130,21 +119,21 @@ impl Browsers {
         let user = self.sessions().find(&credential, Instant::now()).ok_or_else(no_session)?.0.clone();
         if method == Method::DELETE && path == SESSION_PATH {
             let cookie = self.sessions().close(&self.site, request.headers(), &credential);
-            let mut response = protect(json(200, &Done { subject: user.who, durability: None, count: None }));
+            let mut response = protect(reply::ok(&Done { subject: user.who, durability: None, count: None }));
             response.headers_mut().insert(SET_COOKIE, cookie);
             return Ok(Admission::Answered(response));
         }
-        check_operation(request)?;
+
         request.extensions_mut().insert(user.validity.clone());
         Ok(Admission::Call(user))
     }
 
     /// Opens a session for the user in `view`, whose login request had these headers.
-    pub(super) fn open(&self, headers: &HeaderMap, view: SessionView) -> Response<Body> {
+    pub(crate) fn open(&self, headers: &HeaderMap, view: SessionView) -> Response<Body> {
         let (sender, validity) = Validity::new(LIFETIME);
         let user = User { who: view.user.clone(), role: view.role, validity };
         let opened = self.sessions().open(&self.site, headers, &view.user, (user, sender), Instant::now());
-        let mut response = protect(json(201, &SessionView { proof: Some(opened.proof), ..view }));
+        let mut response = protect(reply::with_status(201, &SessionView { proof: Some(opened.proof), ..view }));
         response.headers_mut().insert(SET_COOKIE, opened.cookie);
         response
     }
@@ -155,53 +144,32 @@ impl Browsers {
 }
 
 /// Returns the error for a request without a valid session.
-pub(super) fn no_session() -> Problem {
-    Problem::new(401, "not authorised", "the request has no session, or its session has ended; log in again")
+pub(crate) fn no_session() -> Problem {
+    Problem::unauthenticated("the request has no session, or its session has ended; log in again")
 }
 
 /// Returns true if the request asks for a new session.
-pub(super) fn is_login<B>(request: &Request<B>) -> bool {
+pub(crate) fn is_login<B>(request: &Request<B>) -> bool {
     request.method() == Method::POST && request.uri().path() == SESSION_PATH
 }
 
 /// Returns true for the requests of Prometheus: metrics and service discovery.
-pub(super) fn is_scrape<B>(request: &Request<B>) -> bool {
-    request.method() == Method::GET
-        && matches!(request.uri().path(), "/metrics" | "/metrics/cluster" | "/v1/observe/targets")
-}
-
-/// Refuses the operations that the page never needs, and that hand out lasting credentials or act
-/// on the node process. A session or a standby grant thus cannot be traded for a token.
-pub(super) fn check_operation<B>(request: &Request<B>) -> Result<(), Problem> {
-    let (route, _) = route::find(request.method().as_str(), request.uri().path())?;
-    match route.op {
-        Op::TokenCreate
-        | Op::ApiTokenCreate
-        | Op::StandbyCreate
-        | Op::Backup
-        | Op::BackupWithKeys
-        | Op::Restore
-        | Op::Command
-        | Op::Builder
-        | Op::Exec
-        | Op::VolumeContent
-        | Op::EvictCompromised
-        | Op::RotateKeys
-        | Op::Leave
-        | Op::Down => {
-            let detail = format!("the web page may not use {} {}; use the command line", route.method, route.path);
-            Err(Problem::new(403, "not allowed", detail))
-        }
-        _ => Ok(()),
-    }
+pub(crate) fn is_scrape<B>(request: &Request<B>) -> bool {
+    let scraped =
+        [request::NodeMetrics::ENDPOINT, request::ClusterMetrics::ENDPOINT, request::ObserveTargets::ENDPOINT];
+    request.method() == Method::GET && scraped.iter().any(|endpoint| endpoint.path == request.uri().path())
 }
 
 /// Reads a login request, and returns its headers too.
-pub(super) async fn read_login(request: Request<Incoming>) -> Result<(HeaderMap, Login), Problem> {
+pub(crate) async fn read_login(request: Request<Incoming>) -> Result<(HeaderMap, Login), Problem> {
     let (parts, body) = request.into_parts();
     // A form on another site cannot send this type.
     if !has_type(&parts.headers, "application/json") {
-        return Err(Problem::new(415, "unsupported type", "send `Content-Type: application/json`"));
+        return Err(Problem::new(
+            ProblemKind::UnsupportedType,
+            "unsupported type",
+            "send `Content-Type: application/json`",
+        ));
     }
     let body = tokio::time::timeout(LOGIN_WITHIN, Limited::new(body, LOGIN_BYTES_MAX).collect()).await;
     let login = body.ok().and_then(Result::ok).and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
@@ -210,21 +178,21 @@ pub(super) async fn read_login(request: Request<Incoming>) -> Result<(HeaderMap,
 }
 
 /// Adds the headers that keep a browser from rendering or sharing an answer of the API.
-pub(super) fn protect(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn protect(mut response: Response<Body>) -> Response<Body> {
     web::policy::for_data(response.headers_mut());
     response
 }
 
 /// Ends the response when `end` resolves, if the response is an event stream.
-pub(super) fn stream_until(response: Response<Body>, end: impl Future<Output = ()> + Send + 'static) -> Response<Body> {
+pub(crate) fn stream_until(response: Response<Body>, end: impl Future<Output = ()> + Send + 'static) -> Response<Body> {
     if !is_stream(response.headers()) {
         return response;
     }
-    response.map(|body| StreamBody::new(BodyStream::new(body).take_until(end)).boxed_unsync())
+    response.map(|body| Body::from_stream(body.into_data_stream().take_until(end)))
 }
 
 /// Returns true if these are the headers of an event stream.
-pub(super) fn is_stream(headers: &HeaderMap) -> bool {
+pub(crate) fn is_stream(headers: &HeaderMap) -> bool {
     has_type(headers, "text/event-stream")
 }
 

@@ -2,35 +2,36 @@
 //! [`client::public`]. All successful responses pass through here, so a new endpoint or field stays
 //! hidden until it is marked.
 
-use super::reply::Body;
-use super::route::{Op, ROUTES};
-use super::{Role, describe};
+use crate::handlers::endpoints;
+use access::Role;
+use axum::body::Body;
+use client::endpoint::Endpoint;
+use client::payload::{EVENTS, JSON, Payload as _};
 use client::public::{MARK, Types, public_fields};
-use http_body_util::{BodyExt, Full};
+use client::{Text, request};
+use http_body_util::BodyExt as _;
 use hyper::Response;
 use hyper::body::{Bytes, Frame};
 use hyper::header::CONTENT_TYPE;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
 use service::{InstanceRow, NodeFacts, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
-
-const JSON: &str = "application/json";
-const EVENTS: &str = "text/event-stream";
 
 static SCHEMAS: LazyLock<Schemas> = LazyLock::new(Schemas::generate);
 
 struct Schemas {
     types: Types,
     /// The OpenAPI `content` of the response of each operation that readers may call.
-    contents: Vec<(Op, Value)>,
+    contents: BTreeMap<&'static str, Value>,
 }
 
 impl Schemas {
     fn generate() -> Self {
         let mut generator = SchemaGenerator::default();
-        let routes = ROUTES.iter().filter(|route| route.role == Role::Reader);
-        let contents = routes.map(|route| (route.op, content(route.op, &mut generator))).collect();
+        let public = endpoints().filter(|endpoint| endpoint.role == Role::Reader);
+        let contents = public.map(|endpoint| (endpoint.name, content(endpoint, &mut generator))).collect();
         let rows = json!({
             "service": generator.subschema_for::<ServiceRow>(),
             "rollout": generator.subschema_for::<RolloutRow>(),
@@ -46,43 +47,38 @@ impl Schemas {
 }
 
 /// Describes the responses of an operation, including the data of its events.
-fn content(op: Op, generator: &mut SchemaGenerator) -> Value {
-    let mut content = describe::answer(op, generator);
-    let document = &content[JSON]["schema"];
-    let (kind, schema) = match op {
-        Op::Rows | Op::KvList => {
-            (EVENTS, json!({"anyOf": [document["items"], public_fields(&["key", "id", "deleted", "rows"])]}))
-        }
-        Op::ObserveLogs => (EVENTS, json!({"anyOf": [document, generator.subschema_for::<observe::logs::Batch>()]})),
-        Op::Events => (EVENTS, public_fields(&["time_ms", "kind", "subject", "message"])),
-        Op::OpenApi => (JSON, json!({MARK: "all"})),
-        _ => return content,
-    };
-    content[kind]["schema"] = schema;
+fn content(endpoint: &Endpoint, generator: &mut SchemaGenerator) -> Value {
+    let mut content = (endpoint.response)(generator);
+    if let Some(describe) = endpoint.events {
+        content[EVENTS]["schema"] = describe(generator);
+    }
+    if endpoint.is::<request::OpenApi>() {
+        content[JSON]["schema"] = json!({MARK: "all"});
+    }
     content
 }
 
-/// Returns the part of the response to `op` that a caller with `role` may see.
-pub(super) async fn answer(op: Op, role: Role, response: Response<Body>) -> Response<Body> {
+/// Returns the part of the response of `endpoint` that a caller with `role` may see.
+pub(crate) async fn answer(endpoint: &Endpoint, role: Role, response: Response<Body>) -> Response<Body> {
     if role == Role::Operator {
         return response;
     }
     let header = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     let kind = header.unwrap_or_default();
-    let content = SCHEMAS.contents.iter().find(|(known, _)| *known == op).map_or(&Value::Null, |(_, content)| content);
+    let content = SCHEMAS.contents.get(endpoint.name).unwrap_or(&Value::Null);
     let schema = &content[kind]["schema"];
     match kind {
         EVENTS => {
             let frame = move |frame: Frame<Bytes>| frame.map_data(|bytes| event(&bytes, schema));
-            response.map(|body| body.map_frame(frame).boxed_unsync())
+            response.map(|body| Body::new(body.map_frame(frame)))
         }
-        _ if matches!(op, Op::Metrics | Op::NodeMetrics | Op::ClusterMetrics | Op::KvGet) => response,
+        _ if kind == Text::MEDIA_TYPE || endpoint.is::<request::KvGet>() => response,
         _ => {
             let (parts, body) = response.into_parts();
             let bytes = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
             // A graph or a search can have megabytes, which would occupy a thread of the runtime.
-            let redacted = crate::spawn_blocking(move || document(&bytes, schema)).await.unwrap_or_default();
-            Response::from_parts(parts, Full::new(Bytes::from(redacted)).boxed_unsync())
+            let redacted = tokio::task::spawn_blocking(move || document(&bytes, schema)).await.unwrap_or_default();
+            Response::from_parts(parts, redacted.into())
         }
     }
 }
@@ -107,10 +103,11 @@ fn event(bytes: &[u8], schema: &Value) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::reply;
+    use crate::reply;
+    use client::Request as _;
 
-    async fn text(op: Op, response: Response<Body>) -> String {
-        let bytes = answer(op, Role::Reader, response).await.into_body().collect().await.unwrap().to_bytes();
+    async fn text(endpoint: &Endpoint, response: Response<Body>) -> String {
+        let bytes = answer(endpoint, Role::Reader, response).await.into_body().collect().await.unwrap().to_bytes();
         let text = String::from_utf8(bytes.to_vec()).unwrap();
         assert!(!text.contains("hunter2"), "{text}");
         text
@@ -123,7 +120,8 @@ mod tests {
             {"forward_auth": {"address": "http://auth/?key=hunter2"}},
             {"headers": {"request": [["Authorization", "hunter2"]], "response": [["Server", "shop"]]}},
         ]);
-        let text = text(Op::HttpRouteGet, reply::json(200, &json!({"route": {"middlewares": middlewares}}))).await;
+        let text =
+            text(request::HttpRouteGet::ENDPOINT, reply::ok(&json!({"route": {"middlewares": middlewares}}))).await;
         assert!(text.contains(r#"["ann"]"#) && text.contains("shop") && text.contains("Authorization"), "{text}");
     }
 
@@ -138,13 +136,14 @@ mod tests {
         let service = json!({"spec": spec, "previous": spec});
         let row = json!({"table": "service", "body": service});
         let rows = json!([row, {"table": "conflict", "body": "hunter2"}, {"table": "service", "body": "hunter2"}]);
-        let events = futures::stream::iter([format!("id: 7-1\nevent: row\ndata: {row}\n\n")]);
-        for (op, response) in [
-            (Op::ServiceGet, reply::json(200, &json!({"service": service}))),
-            (Op::Rows, reply::json(200, &rows)),
-            (Op::Rows, reply::events(events)),
+        let event = node::operation::Event::Data { id: Some("7-1".into()), kind: "row".into(), json: row.to_string() };
+        let events = Box::pin(futures::stream::iter([event]));
+        for (endpoint, response) in [
+            (request::ServiceGet::ENDPOINT, reply::ok(&json!({"service": service}))),
+            (request::Rows::ENDPOINT, reply::ok(&rows)),
+            (request::Rows::ENDPOINT, reply::events(events)),
         ] {
-            let text = text(op, response).await;
+            let text = text(endpoint, response).await;
             assert!(text.contains(r#"["PASSWORD","EMPTY"]"#) && text.contains("shop"), "{text}");
         }
     }
@@ -152,7 +151,7 @@ mod tests {
     #[tokio::test]
     async fn readers_see_programs_without_arguments() {
         let details = json!({"command": ["db", "-p", "hunter2"], "processes": [{"command": "db -p hunter2"}]});
-        let text = text(Op::ContainerGet, reply::json(200, &details)).await;
+        let text = text(request::ContainerGet::ENDPOINT, reply::ok(&details)).await;
         assert_eq!(text, r#"{"command":["db"],"processes":[{"command":"db"}]}"#);
     }
 
@@ -171,6 +170,6 @@ mod tests {
         }
         let unmarked = SCHEMAS.types.definitions.iter().filter(|(_, schema)| has_unmarked_text(schema));
         let names: Vec<&String> = unmarked.map(|(name, _)| name).collect();
-        assert!(names.is_empty(), "mark these types as node/node/src/public.rs describes: {names:?}");
+        assert!(names.is_empty(), "mark these types as node/client/src/public.rs describes: {names:?}");
     }
 }

@@ -3,24 +3,30 @@
 //! It keeps the sessions of browsers and passes their requests to a node. If no node answers, it
 //! serves the endpoints for this host itself.
 
-mod host;
 mod upstream;
 
-use super::browser::{self, Admission, Browsers, User, Validity};
-use super::reply::{Body, Problem, json};
-use super::route::Op;
-use super::{Call, Role, page_user};
-use crate::fleet::targets;
+use crate::browser::{self, Admission, Browsers, User, Validity};
+use crate::call::Call;
+use crate::handlers::{Backend, Route};
+use crate::reply::{self, Answer};
+use crate::router::{self, Dispatch};
+use crate::server::page_user;
+use access::Role;
+use axum::body::Body;
 use client::view::{Login, SessionView, TargetGroup, Via};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::{Bytes, Incoming};
-use hyper::header::{CONNECTION, HOST, HeaderMap, HeaderValue};
+use client::{Problem, ProblemKind, request};
+use futures::future::BoxFuture;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
+use node::fleet::{Fleet, targets};
+use node::operation::Principal;
 use p2p::mesh::Actor;
 use p2p::supervisor::{Spawner, Supervisor};
+use serve::Limits;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -56,8 +62,6 @@ const RESPONSE_HEADERS: [&str; 8] = [
     "upgrade",
     "sec-websocket-accept",
 ];
-
-type Answer = Result<Response<Body>, Problem>;
 
 /// The settings of `shoal ui`.
 #[derive(Debug)]
@@ -96,46 +100,39 @@ pub async fn serve(listener: TcpListener, options: Options, keys: OneTimeKeys, s
         who: page_user(&format!("uid {}", rustix::process::getuid().as_raw())),
         keys,
         browsers: Browsers::new(Site::Loopback),
-        upstream: Upstream::new(socket, role, tasks.spawner()).await,
-        host: host::Endpoints::new(host, tasks.spawner()),
+        upstream: Upstream::new(socket, role).await,
+        host: Backend::Host {
+            roots: host.engine().roots().clone(),
+            fleet: Fleet::standalone(host),
+            tasks: tasks.spawner(),
+        },
         scrapes: Semaphore::new(1),
         tasks: tasks.spawner(),
     });
     tokio::select! {
         () = stop => {}
         () = server.upstream.follow() => {}
-        () = accept(listener, &server) => {}
+        () = accept(listener, Arc::clone(&server)) => {}
     }
     server.upstream.release_all().await;
     tasks.stop().await;
 }
 
-async fn accept(listener: TcpListener, server: &Arc<Server>) {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
-        let Ok((stream, from)) = listener.accept().await else {
-            // The process is probably out of file descriptors. Sleep to avoid a busy loop.
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        };
-        let _ = stream.set_nodelay(true);
-        // A terminal outlives its HTTP connection, so each request carries the permit.
-        let (permit, shared) = (Arc::new(permit), Arc::clone(server));
-        let service = service_fn(move |mut request: Request<Incoming>| {
-            let server = Arc::clone(&shared);
-            request.extensions_mut().insert(Arc::clone(&permit));
-            async move { Ok::<_, std::convert::Infallible>(server.respond(request, from).await.unwrap_or_else(refused)) }
-        });
-        server.tasks.spawn("page connection", async move {
-            let mut http = hyper::server::conn::http1::Builder::new();
-            http.timer(TokioTimer::new()).header_read_timeout(HEADERS_WITHIN).max_buf_size(HEADER_BYTES_MAX);
-            let _ = http.serve_connection(TokioIo::new(stream), service).with_upgrades().await;
-        });
-    }
+async fn accept(listener: TcpListener, server: Arc<Server>) {
+    let limits = Limits {
+        headers_within: Some(HEADERS_WITHIN),
+        header_bytes: Some(HEADER_BYTES_MAX),
+        ..Limits::new(CONNECTIONS_MAX)
+    };
+    let handler = move |request, from| {
+        let server = Arc::clone(&server);
+        async move { server.respond(request, from).await.unwrap_or_else(refused) }
+    };
+    serve::http1(listener, None, limits, handler).await;
 }
 
 fn refused(problem: Problem) -> Response<Body> {
-    let mut response = browser::protect(problem.response(&format!("ui-{:08x}", rand::random::<u32>())));
+    let mut response = browser::protect(reply::problem(problem, &format!("ui-{:08x}", rand::random::<u32>())));
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
@@ -147,56 +144,63 @@ struct Server {
     keys: OneTimeKeys,
     browsers: Browsers,
     upstream: Upstream,
-    host: host::Endpoints,
+    host: Backend,
     /// Lets one request without a key ask all nodes at a time, because any local user can send it.
     scrapes: Semaphore,
     tasks: Spawner,
 }
 
-/// A request that has passed all checks.
-struct Admitted {
-    op: Op,
-    call: Call,
-    parts: Parts,
-    from: SocketAddr,
+impl Dispatch for Server {
+    fn dispatch(self: Arc<Self>, route: &'static Route, call: Call) -> BoxFuture<'static, Answer> {
+        Box::pin(async move {
+            if call.endpoint.is::<request::Session>() {
+                return Ok(reply::ok(&self.describe(&call.principal).await?));
+            }
+            self.forward(route, call).await
+        })
+    }
 }
 
 impl Server {
-    async fn respond(&self, mut request: Request<Incoming>, from: SocketAddr) -> Answer {
+    async fn respond(self: &Arc<Self>, mut request: Request<Incoming>, from: SocketAddr) -> Answer {
         self.browsers.check_site(request.headers())?;
+        let actor = Actor { who: self.who.clone(), from: from.to_string() };
+        let principal = Principal { actor, role: self.role, is_page: true };
         let credential = Credential::take(&mut request);
         if browser::is_scrape(&request) {
             let _permit = if request.uri().path() == "/metrics" { None } else { Some(self.scrape_permit().await?) };
-            return self.call(request, from).await;
+            return self.call(principal, request).await;
         }
         match self.browsers.admit(&mut request, credential)? {
             Admission::Answered(response) => Ok(response),
-            Admission::Login => self.login(request).await,
+            Admission::Login => self.login(&principal, request).await,
             Admission::Call(User { validity, .. }) => {
-                Ok(browser::stream_until(self.call(request, from).await?, validity.ended()))
+                Ok(browser::stream_until(self.call(principal, request).await?, validity.ended()))
             }
         }
     }
 
     async fn scrape_permit(&self) -> Result<SemaphorePermit<'_>, Problem> {
         let permit = tokio::time::timeout(SCRAPE_QUEUE_WITHIN, self.scrapes.acquire()).await.ok().and_then(Result::ok);
-        permit.ok_or_else(|| Problem::new(503, "busy", "other scrapes of all nodes are in progress; try again"))
+        permit.ok_or_else(|| {
+            Problem::new(ProblemKind::Unavailable, "busy", "other scrapes of all nodes are in progress; try again")
+        })
     }
 
-    async fn login(&self, request: Request<Incoming>) -> Answer {
+    async fn login(&self, principal: &Principal, request: Request<Incoming>) -> Answer {
         let (headers, login) = browser::read_login(request).await?;
         if !matches!(login, Login::Key(key) if self.keys.redeem(&key)) {
             let detail = "the key is wrong, was used or has expired; `shoal ui --new-key` prints a new address";
-            return Err(Problem::new(401, "not authorised", detail));
+            return Err(Problem::unauthenticated(detail));
         }
-        Ok(self.browsers.open(&headers, self.describe().await?))
+        Ok(self.browsers.open(&headers, self.describe(principal).await?))
     }
 
-    async fn describe(&self) -> Result<SessionView, Problem> {
+    async fn describe(&self, principal: &Principal) -> Result<SessionView, Problem> {
         let view = match self.upstream.describe().await {
             Some((Target::Local, view)) => SessionView { via: Via::Local, ..view },
             Some((Target::Peer(_), view)) => SessionView { via: Via::Peer, ..view },
-            None => self.host.describe(&self.who, self.role).await?,
+            None => self.host.fleet().call(principal, request::Session).await?,
         };
         Ok(SessionView {
             role: self.role,
@@ -207,40 +211,33 @@ impl Server {
         })
     }
 
-    async fn call(&self, request: Request<Incoming>, from: SocketAddr) -> Answer {
-        let (parts, body) = request.into_parts();
-        let actor = Actor { who: self.who.clone(), from: from.to_string() };
-        let (op, call) = Call::read(&parts, body, actor, self.role).await?;
-        Ok(browser::protect(match op {
-            Op::Session => json(200, &self.describe().await?),
-            _ => self.route(Admitted { op, call, parts, from }).await?,
-        }))
+    async fn call(self: &Arc<Self>, principal: Principal, request: Request<Incoming>) -> Answer {
+        router::route(self.clone(), principal, request.map(Body::new)).await.map(browser::protect)
     }
 
     /// Passes a request to the best node that answers. A change is never sent twice.
-    async fn route(&self, request: Admitted) -> Answer {
+    async fn forward(&self, route: &Route, request: Call) -> Answer {
         let is_read = request.parts.method == Method::GET;
         // `/metrics` describes this host, so no other member may answer it.
         let is_about_this_host = request.parts.uri.path() == "/metrics";
         for _ in 0..ATTEMPTS_MAX {
             let current = self.upstream.current();
             let Some(target) = current.clone().filter(|target| *target == Target::Local || !is_about_this_host) else {
-                let Admitted { op, call, parts, from: _ } = request;
                 // A change on the host of a member belongs in the audit log of its mesh.
-                if (!is_read || op == Op::Terminal) && self.upstream.is_listening().await {
+                if (!is_read || request.endpoint.is::<request::Terminal>()) && self.upstream.is_listening().await {
                     let detail = "the node of this host runs but does not answer, so it cannot record the action in \
                                   the audit log; try again, or use the command line";
-                    return Err(Problem::new(503, "the node did not answer", detail));
+                    return Err(Problem::new(ProblemKind::Unavailable, "the node did not answer", detail));
                 }
-                let response = self.host.answer(op, &call, parts, self.role).await?;
+                let response = router::run(route, self.host.clone(), request).await?;
                 return Ok(browser::stream_until(response, self.upstream.replaced(current)));
             };
             let sent = tokio::select! {
-                sent = self.upstream.send(&target, forwarded(&request), Some(request.from)) => sent,
+                sent = self.upstream.send(&target, forwarded(&request), &request.principal.actor.from) => sent,
                 () = self.upstream.replaced(current.clone()), if is_read => continue,
             };
             match sent {
-                Ok(response) if request.op == Op::ObserveTargets && response.status().is_success() => {
+                Ok(response) if request.endpoint.is::<request::ObserveTargets>() && response.status().is_success() => {
                     return self.with_own_target(response, request).await;
                 }
                 Ok(response) => {
@@ -249,27 +246,32 @@ impl Server {
                 }
                 Err(Failure::Broken(error)) if !is_read => {
                     let detail = format!("failed to get the node's answer: {error}; check whether the change was made");
-                    return Err(Problem::new(502, "the node did not answer", detail));
+                    return Err(Problem::new(ProblemKind::Unreachable, "the node did not answer", detail));
                 }
                 Err(Failure::Broken(_)) => {}
                 Err(Failure::Unreachable(_)) => self.upstream.mark(&target, false),
             }
         }
-        Err(Problem::new(502, "the node did not answer", "failed to get a complete answer from any node; try again"))
+        Err(Problem::new(
+            ProblemKind::Unreachable,
+            "the node did not answer",
+            "failed to get a complete answer from any node; try again",
+        ))
     }
 
     /// Puts the address of this server into a node's list of the nodes that Prometheus scrapes.
-    async fn with_own_target(&self, response: Response<Body>, request: Admitted) -> Answer {
-        let own = request.parts.headers.get(HOST).and_then(|host| host.to_str().ok()).map(str::to_owned);
-        let own = own.filter(|_| request.call.text("kind") != Some("programs"));
+    async fn with_own_target(&self, response: Response<Body>, request: Call) -> Answer {
+        let own = request.header("host").map(str::to_owned);
+        let own = own.filter(|_| request.input.query.get("kind") != Some("programs"));
         let Some((own, (id, name))) = own.zip(self.upstream.local_node()) else {
             return Ok(self.pass_on(response, request.parts));
         };
         let bytes = response.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-        let mut groups: Vec<TargetGroup> = serde_json::from_slice(&bytes)
-            .map_err(|error| Problem::new(502, "invalid answer", format!("failed to parse the targets: {error}")))?;
+        let mut groups: Vec<TargetGroup> = serde_json::from_slice(&bytes).map_err(|error| {
+            Problem::new(ProblemKind::Unreachable, "invalid answer", format!("failed to parse the targets: {error}"))
+        })?;
         targets::set_own(&mut groups, &own, id, name);
-        Ok(json(200, &groups))
+        Ok(reply::ok(&groups))
     }
 
     /// Prepares a node's answer for the browser. After an upgrade, joins the two connections until
@@ -292,21 +294,21 @@ impl Server {
                 () = validity.ended() => {}
             }
         });
-        response.map(|_| Full::default().boxed_unsync())
+        response.map(|_| Body::empty())
     }
 }
 
 /// Builds the request for a node.
-fn forwarded(Admitted { op, call, parts, from: _ }: &Admitted) -> Request<Full<Bytes>> {
-    let mut request = Request::new(Full::from(call.body.clone()));
+fn forwarded(Call { endpoint, input, parts, principal: _ }: &Call) -> Request<Vec<u8>> {
+    let mut request = Request::new(input.body.clone());
     *request.method_mut() = parts.method.clone();
     *request.uri_mut() = parts.uri.path_and_query().cloned().map(hyper::Uri::from).unwrap_or_default();
     *request.headers_mut() = only(&parts.headers, &REQUEST_HEADERS);
-    if *op == Op::ObserveTargets {
+    if endpoint.is::<request::ObserveTargets>() {
         // This server edits the answer, so it must not be compressed.
         request.headers_mut().remove("accept-encoding");
     }
-    if *op == Op::Terminal {
+    if endpoint.is::<request::Terminal>() {
         request.headers_mut().extend(only(&parts.headers, &WEBSOCKET_HEADERS));
     }
     request

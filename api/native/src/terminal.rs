@@ -1,18 +1,19 @@
 //! The terminal of the web page: a WebSocket to a shell in any container. The module translates
 //! between WebSocket messages and the frames of [`scheduler::exec`].
 
-use super::browser::Validity;
-use super::reply::{Body, Problem, build};
-use super::{Call, Context, keys, nodes};
-use crate::instances::exec::{self, Incoming};
+use crate::browser::Validity;
+use axum::body::Body;
+use client::Problem;
 use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
+use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use node::instances::exec::Incoming;
+use node::operation::Connection;
 use p2p::supervisor::Spawner;
 use scheduler::exec::{Ask, Frame};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 use tokio_tungstenite::WebSocketStream;
@@ -23,18 +24,14 @@ use tokio_tungstenite::tungstenite::{self, Message};
 
 /// Maximum size of a message from the browser. The largest ones hold pasted text.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Size of the buffer between the socket and the process, and the most input in one frame.
+/// Maximum size of the input in one frame.
 const BLOCK_BYTES: usize = 64 * 1024;
-/// Maximum length of a container's name, a command or a user. They go into the audit log.
-const WORD_BYTES_MAX: usize = 256;
 /// Maximum length of the reason for a failure.
 const REASON_BYTES_MAX: usize = 4096;
 /// The container's node sends a frame every two seconds. After this silence it counts as lost.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// Time for the browser to take the last message and to confirm the end of the socket.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
-/// The script that starts the default shell.
-const SHELL: &str = "command -v bash >/dev/null && exec bash; exec sh";
 
 /// A text message from the browser.
 #[derive(Deserialize)]
@@ -57,68 +54,28 @@ impl Outcome {
     }
 }
 
-/// Records the terminal in the audit log and connects it to the container's node.
-pub(super) async fn begin(
-    context: &Arc<Context>,
-    call: &Call,
-    request: Request<()>,
-) -> Result<Response<Body>, Problem> {
-    let terminal = Terminal::requested(call, request)?;
-    let node = nodes::find(context, call.text("node").unwrap_or("self")).await?;
-    context.mesh.audit(call.actor.clone(), format!("{} on {}", terminal.action, node.name)).await?;
-    let (mesh, service) = (context.mesh.clone(), exec::Service::terminals(&context.worker));
-    let (owned, who) = (Arc::clone(context), call.actor.who.clone());
-    let revoked = async move { keys::ended(&owned, &who).await };
-    let serve = move |stream| async move { exec::pass(stream, &mesh, &service, &node.id).await };
-    Ok(terminal.open(&context.handle.tasks, revoked, serve))
-}
-
-/// A valid request for a terminal.
-pub(super) struct Terminal {
-    /// The description for the audit log.
-    pub(super) action: String,
-    ask: Ask,
+/// A valid WebSocket handshake.
+pub(crate) struct Handshake {
     upgrade: OnUpgrade,
-    /// Holds the permits of the connection.
-    request: Request<()>,
+    validity: Option<Validity>,
     response: Response<Body>,
 }
 
-impl Terminal {
-    /// Checks the parameters and the WebSocket handshake.
-    pub(super) fn requested(call: &Call, mut request: Request<()>) -> Result<Self, Problem> {
-        let container = word("the container", call.part("id"))?;
-        let given = |name: &str| call.text(name).map(|value| word(name, value)).transpose();
-        let (command, user) = (given("command")?, given("user")?);
-        let mut action = format!("open a terminal in container {container}");
-        action.extend(command.iter().map(|command| format!(" with {command}")));
-        action.extend(user.iter().map(|user| format!(" as {user}")));
-        let ask = Ask {
-            instance: container,
-            args: command.map_or_else(|| ["sh", "-c", SHELL].map(str::to_owned).into(), |command| vec![command]),
-            user: user.unwrap_or_default(),
-            size: Some((call.number("rows")?.unwrap_or(24), call.number("columns")?.unwrap_or(80))),
-            tty: true,
-            interactive: true,
-            ..Ask::default()
-        };
+impl Handshake {
+    pub(crate) fn check(parts: Parts) -> Result<Self, Problem> {
+        let mut request = Request::from_parts(parts, ());
         let no_websocket = |reason: &str| Problem::bad_request(format!("this endpoint is a WebSocket: {reason}"));
-        let response = create_response_with_body(&request, || build(101, "text/plain", Vec::new()).into_body());
-        let response = response.map_err(|error| no_websocket(&error.to_string()))?;
+        let response =
+            create_response_with_body(&request, Body::empty).map_err(|error| no_websocket(&error.to_string()))?;
         let upgrade = request.extensions_mut().remove().ok_or_else(|| no_websocket("the upgrade is missing"))?;
-        Ok(Self { action, ask, upgrade, request, response })
+        Ok(Self { upgrade, validity: request.extensions_mut().remove(), response })
     }
 
-    /// Accepts the WebSocket and passes an exec stream to `serve`. The terminal closes when
-    /// `revoked` resolves, or when the [`Validity`] of the request ends.
-    pub(super) fn open<F: Future<Output = ()> + Send + 'static>(
-        self,
-        tasks: &Spawner,
-        revoked: impl Future<Output = ()> + Send + 'static,
-        serve: impl FnOnce(DuplexStream) -> F + Send + 'static,
-    ) -> Response<Body> {
-        let Self { action: _, ask, upgrade, request, response } = self;
-        let validity = request.extensions().get::<Validity>().cloned();
+    /// Accepts the WebSocket and starts `process`. The terminal closes with the caller's token, and
+    /// with the [`Validity`] of the request.
+    pub(crate) fn accept(self, tasks: &Spawner, connection: Connection, process: Ask) -> Response<Body> {
+        let Self { upgrade, validity, response } = self;
+        let Connection { stream, server, revoked } = connection;
         let ended = async move {
             match validity {
                 Some(validity) => tokio::select! { () = validity.ended() => {}, () = revoked => {} },
@@ -127,21 +84,12 @@ impl Terminal {
         };
         let spawner = tasks.clone();
         tasks.spawn("terminal", async move {
-            let Ok(stream) = upgrade.await else { return };
-            let (near, far) = tokio::io::duplex(BLOCK_BYTES);
-            spawner.spawn("terminal process", serve(far));
-            relay(TokioIo::new(stream), near, ask, ended).await;
-            drop(request);
+            let Ok(browser) = upgrade.await else { return };
+            spawner.spawn("terminal process", server);
+            relay(TokioIo::new(browser), stream, process, ended).await;
         });
         response
     }
-}
-
-fn word(name: &str, text: &str) -> Result<String, Problem> {
-    if (1..=WORD_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Ok(text.to_owned());
-    }
-    Err(Problem::bad_request(format!("{name} must be one word of at most {WORD_BYTES_MAX} ASCII characters")))
 }
 
 /// Carries a terminal until one side ends it. Dropping `process` makes its node end the process.
@@ -220,18 +168,5 @@ async fn send_input(
             Message::Close(_) => return None,
             Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => Vec::new(),
         };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_plain_words_reach_the_audit_log() {
-        assert!(word("command", "/bin/zsh").is_ok());
-        for text in ["", "sh on n2", "sh\n", "\u{1b}[2J", &"a".repeat(WORD_BYTES_MAX + 1)] {
-            assert!(word("command", text).is_err(), "{text}");
-        }
     }
 }

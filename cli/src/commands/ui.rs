@@ -6,7 +6,7 @@ use super::mesh::client::roots;
 use crate::error::Error;
 use access::Role;
 use kernel::file::Durable;
-use node::api::standalone::{self, OneTimeKeys, Options};
+use native::standalone::{self, OneTimeKeys, Options};
 use std::io::{self, BufRead as _, ErrorKind, IsTerminal as _};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

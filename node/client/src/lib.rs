@@ -22,4 +22,4 @@ pub mod view;
 pub use endpoint::Request;
 pub use local::{Client, ClientError, Event, Events, UpgradeReader};
 pub use payload::{Binary, Text};
-pub use problem::{Problem, ProblemKind};
+pub use problem::{Problem, ProblemDocument, ProblemKind};

@@ -75,7 +75,7 @@ impl Payload for Binary {
 pub struct Text(pub String);
 
 impl Payload for Text {
-    const MEDIA_TYPE: &'static str = observe::exposition::CONTENT_TYPE;
+    const MEDIA_TYPE: &'static str = text::prometheus::CONTENT_TYPE;
 
     fn to_bytes(&self) -> Vec<u8> {
         self.0.clone().into_bytes()

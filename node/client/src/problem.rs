@@ -45,7 +45,32 @@ pub enum ProblemKind {
     Unavailable = 503,
 }
 
+/// An API error in RFC 9457 "Problem Details" format.
+#[derive(Debug, Clone, serde::Serialize, schemars::JsonSchema)]
+#[schemars(rename = "Problem")]
+pub struct ProblemDocument {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    title: &'static str,
+    status: u16,
+    detail: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    instance: Option<String>,
+}
+
 impl Problem {
+    /// Returns the error as the HTTP API sends it.
+    pub fn document(self, request_id: &str) -> ProblemDocument {
+        let instance = Some(format!("urn:shoal:request:{request_id}"));
+        ProblemDocument {
+            kind: "about:blank",
+            title: self.title,
+            status: self.kind as u16,
+            detail: self.detail,
+            instance,
+        }
+    }
+
     /// Creates an error with a title of its own.
     pub fn new(kind: ProblemKind, title: &'static str, detail: impl Display) -> Self {
         Self { kind, title, detail: detail.to_string() }

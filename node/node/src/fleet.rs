@@ -16,7 +16,7 @@ pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod requests;
 pub(crate) mod summaries;
-pub(crate) mod targets;
+pub mod targets;
 
 pub(crate) use error::{ErrorKind, FleetError};
 
@@ -372,7 +372,7 @@ impl Node {
         Self { id, name, peer: (!member.is_self).then_some(member) }
     }
 
-    fn standalone() -> Self {
+    pub fn standalone() -> Self {
         let name = crate::host::name();
         Self { id: name.clone(), name, peer: None }
     }

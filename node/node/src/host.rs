@@ -60,7 +60,7 @@ pub fn capacity() -> Amount {
 }
 
 /// Returns the host name.
-pub(crate) fn name() -> String {
+pub fn name() -> String {
     let name = kernel::machine::hostname();
     if name.is_empty() { "localhost".to_owned() } else { name }
 }

@@ -1,14 +1,13 @@
 //! The node process. Each host of a mesh runs one.
 //!
 //! The process connects the scheduler ([`scheduler::core::Core`]) to the other nodes ([`cluster`]),
-//! to the host's containers ([`containers`]) and to the HTTP API ([`api`]). A single task owns the
+//! to the host's containers ([`containers`]) and to the APIs ([`operation`]). A single task owns the
 //! scheduler and receives messages over a bounded channel.
 //!
 //! Containers keep running if the node process crashes. The process resumes managing them when it
 //! restarts.
 
 pub mod adapter;
-pub mod api;
 mod calls;
 pub mod cluster;
 pub mod error;
@@ -19,6 +18,7 @@ pub mod images;
 pub mod instances;
 pub mod journal;
 pub mod network;
+pub mod operation;
 mod process;
 pub mod routes;
 #[cfg(test)]
@@ -29,7 +29,7 @@ mod startup;
 mod streams;
 pub mod volumes;
 
-pub use process::run;
+pub use process::Process;
 
 use error::HostError;
 use p2p::Mesh;
@@ -51,8 +51,7 @@ pub struct Options {
     pub mesh: p2p::mesh::Config,
     /// The path of the API's unix socket.
     pub socket: PathBuf,
-    /// The API's optional TLS listener.
-    pub api: Option<ApiListen>,
+
     /// The resources that services may reserve. Detected from the host if absent.
     pub capacity: Option<container::Amount>,
     /// The generic resources that the node offers, each as `KIND=COUNT` or `KIND=NAME`.
@@ -61,31 +60,13 @@ pub struct Options {
     pub acme: Option<routes::certificates::Acme>,
 }
 
-/// Settings of the API's TLS listener.
-#[derive(Debug, Clone)]
-pub struct ApiListen {
-    /// The address to listen on, as `IP:PORT`.
-    pub address: String,
-    /// The directory for the key and certificate.
-    pub folder: PathBuf,
-    /// Further DNS names under which browsers reach the listener.
-    pub names: Vec<String>,
-    /// The arguments with which this program serves one command of a remote client.
-    pub command_arguments: Vec<std::ffi::OsString>,
-}
-
 /// An error that prevents a node from starting or forces it to exit.
 #[derive(Debug, Error)]
 pub enum NodeError {
     /// The mesh could not be started or joined.
     #[error("failed to start the node: {0}")]
     Mesh(#[from] p2p::mesh::Error),
-    /// The API's socket could not be opened.
-    #[error(transparent)]
-    Socket(#[from] client::socket::ListenError),
-    /// The API's TLS listener could not be set up.
-    #[error(transparent)]
-    Api(#[from] api::tls::TlsError),
+
     /// The keys for secrets could not be loaded.
     #[error(transparent)]
     Secrets(#[from] secrets::SecretError),

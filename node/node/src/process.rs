@@ -7,21 +7,22 @@ use crate::cluster::{self, absence, writer};
 use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::journal::Journal;
-use crate::routes::{self, Routes, edge};
+use crate::operation::Context;
+use crate::routes::{self, edge};
 use crate::startup::Startup;
 use crate::{
-    Clock, End, Handle, NodeError, Options, api, fleet, health, host, images, instances, network, secrets, services,
-    volumes,
+    Clock, End, NodeError, Options, fleet, health, host, images, instances, network, secrets, services, volumes,
 };
-use client::socket;
+use client::view::ApiEndpoint;
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
 use service::{AbsenceKind, NodeId};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::oneshot;
-use tracing::{info, warn};
+use tokio::sync::mpsc;
+use tracing::warn;
 
 /// After the peer-to-peer layer has stopped, how long to wait for the API to confirm that a
 /// `mesh leave` request stopped it. Without that confirmation, the node exits with a fatal error.
@@ -34,52 +35,29 @@ const RESULT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum time for a newly joined node to learn the names and liveness of the other members.
 const NAMES_WITHIN: Duration = Duration::from_secs(3);
 
-/// Runs a node until `stop` resolves or an API request shuts it down.
-///
-/// `ready` is called once the node is serving, and may spawn further tasks. The caller must have
-/// installed the [layer](Journal::layer) of `journal` in the tracing subscriber.
-///
-/// # Errors
-/// [`NodeError`] if the node cannot start, or if one of its tasks exits while the node should run.
-pub async fn run(
-    options: Options,
-    port: Arc<dyn Engine>,
-    journal: Arc<Journal>,
-    stop: impl Future<Output = ()>,
-    ready: impl FnOnce(&Mesh, &Spawner),
-) -> Result<(), NodeError> {
-    let mut process = Process::start(options, port, journal).await?;
-    ready(&process.mesh, &process.tasks.spawner());
-    let end = process.wait(stop).await;
-    process.end(end.as_ref().ok().copied()).await;
-    end.map(drop).map_err(NodeError::Task)
-}
-
 /// A running node.
-struct Process {
-    mesh: Mesh,
-    me: NodeId,
-    clock: Clock,
-    port: Arc<dyn Engine>,
-    handle: Handle,
+#[expect(missing_debug_implementations, reason = "it consists of handles")]
+pub struct Process {
+    context: Arc<Context>,
     writer: writer::Writer,
-    socket: PathBuf,
     /// The mesh's state directory.
     folder: PathBuf,
     /// The long-lived tasks in dependency order, with the API last.
     tasks: Supervisor,
-    /// Receives a shutdown request from the API.
-    ended: oneshot::Receiver<End>,
-    /// See [`api::Context::stopping_commands`].
-    stopping_commands: Arc<tokio::sync::RwLock<()>>,
+    /// Receives a shutdown request from an operation.
+    ended: mpsc::Receiver<End>,
 }
 
 impl Process {
-    async fn start(options: Options, port: Arc<dyn Engine>, journal: Arc<Journal>) -> Result<Self, NodeError> {
+    /// Starts a node. `tls` describes the API's TLS listener, if there is one. The caller must have
+    /// installed the [layer](Journal::layer) of `journal` in the tracing subscriber.
+    pub async fn start(
+        options: Options,
+        tls: Option<(SocketAddr, ApiEndpoint)>,
+        port: Arc<dyn Engine>,
+        journal: Arc<Journal>,
+    ) -> Result<Self, NodeError> {
         let clock = Clock::start();
-        let listener = socket::listen(&options.socket)?;
-        let open = |api: &crate::ApiListen| api::tls::open(&api.address, &api.folder, &options.mesh.name, &api.names);
-        let secure = options.api.as_ref().map(open).transpose()?;
         let observed = port.roots().map(|roots| observe::Host::open(&roots)).transpose()?;
         let mesh = Mesh::start(options.mesh.clone()).await?;
         if mesh.joined() {
@@ -93,57 +71,54 @@ impl Process {
         let pushes = images::start(&mut node).await?;
         let worker = instances::start(&mut node, facts.clone(), secrets, &pushes).await?;
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
-        let address = secure.as_ref().and_then(api::tls::Listener::address);
+        let (address, tls_endpoint) = tls.unzip();
         let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address).await?;
         let symptoms = network::start(&mut node, facts.clone(), routes.edge.clone());
         health::start(&mut node, &routes, symptoms).await?;
         let writer = cluster::start(&mut node);
         services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), &writer).await?;
         node.spawn_deferred();
-        let Startup { options, mesh, me, engine: port, handle, mut tasks, .. } = node;
-        let Routes { edge, certificates } = routes;
-
-        let (told_end, ended) = oneshot::channel();
-        let told = secure.as_ref().map(|secure| secure.told.clone());
-        if let Some(told) = &told {
-            info!("the API is on {} as well; its key is {}", told.url, told.pin);
-        }
-        let (socket, core) = (options.socket.clone(), handle.clone());
-        let context = api::Context::new(
-            mesh.clone(),
-            core,
+        let (shutdown, ended) = mpsc::channel(1);
+        let context = Arc::new(Context {
+            mesh: node.mesh,
+            handle: node.handle,
             worker,
-            certificates,
+            certificates: routes.certificates,
             journal,
             pushes,
             volumes,
-            edge,
+            edge: routes.edge,
             fleet,
             clock,
-            told_end,
-            socket.clone(),
-            told,
-        );
-        api::standby::serve(&context).await?;
-        api::relay::serve(&context, &mut tasks).await?;
-        if let Some((secure, listen)) = secure.zip(options.api) {
-            tasks.spawn("API over TLS", api::tls::serve(secure, listen.command_arguments, Arc::clone(&context)));
-        }
-        let stopping_commands = Arc::clone(&context.stopping_commands);
-        tasks.spawn("API", api::serve(listener, context));
-        Ok(Self {
-            mesh,
-            me,
-            clock,
-            port,
-            handle,
-            writer,
-            socket,
-            folder: options.mesh.dir,
-            tasks,
-            ended,
-            stopping_commands,
-        })
+            socket: node.options.socket,
+            tls_endpoint,
+            shutdown,
+            state: Default::default(),
+        });
+        Ok(Self { context, writer, folder: node.options.mesh.dir, tasks: node.tasks, ended })
+    }
+
+    /// Returns the handle through which APIs call the node's operations.
+    pub fn context(&self) -> &Arc<Context> {
+        &self.context
+    }
+
+    /// Adds a long-lived task, such as a server. The node exits if the task ends.
+    pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(name, task);
+    }
+
+    /// Calls `ready`, which may spawn further tasks, and then runs until `stop` resolves or an
+    /// operation shuts the node down. Fails if a task exits while the node should run.
+    pub async fn run(
+        mut self,
+        stop: impl Future<Output = ()>,
+        ready: impl FnOnce(&Mesh, &Spawner),
+    ) -> Result<(), NodeError> {
+        ready(&self.context.mesh, self.context.tasks());
+        let end = self.wait(stop).await;
+        self.end(end.as_ref().ok().copied()).await;
+        end.map(drop).map_err(NodeError::Task)
     }
 
     /// Waits for a shutdown request and returns its kind. Returns an error if a task exits
@@ -154,16 +129,16 @@ impl Process {
                 AbsenceKind::Process => End::Down,
                 AbsenceKind::Reboot => End::Reboot,
             }),
-            end = &mut self.ended => Ok(end.unwrap_or(End::Down)),
+            end = self.ended.recv() => Ok(end.unwrap_or(End::Down)),
             exit = self.tasks.exited() => {
-                if !self.mesh.has_stopped() {
+                if !self.context.mesh.has_stopped() {
                     return Err(exit);
                 }
                 // A task has exited. If the peer-to-peer layer stopped cleanly, the cause may be a
                 // `mesh leave` request. Wait briefly for the API handler to confirm that; otherwise
                 // the exit is a fatal error.
-                self.mesh.stopped().await?;
-                let end = tokio::time::timeout(LEFT_WITHIN, &mut self.ended).await;
+                self.context.mesh.stopped().await?;
+                let end = tokio::time::timeout(LEFT_WITHIN, self.ended.recv()).await;
                 end.map_err(|_| exit).map(|end| end.unwrap_or(End::Down))
             }
         }
@@ -171,9 +146,11 @@ impl Process {
 
     /// Shuts the node down. `end` is `None` after a fatal error.
     async fn end(mut self, end: Option<End>) {
+        let Context { mesh, handle, clock, worker, socket, state, .. } = &*self.context;
+        let port = worker.port();
         match end {
-            Some(End::Down) => absence::announce(&self.mesh, &self.handle, self.clock, AbsenceKind::Process).await,
-            Some(End::Reboot) => absence::announce(&self.mesh, &self.handle, self.clock, AbsenceKind::Reboot).await,
+            Some(End::Down) => absence::announce(mesh, handle, *clock, AbsenceKind::Process).await,
+            Some(End::Reboot) => absence::announce(mesh, handle, *clock, AbsenceKind::Reboot).await,
             // Do not announce the shutdown to peers. Either the node has already left the mesh, or
             // a task has failed and the announcement might not work.
             Some(End::Left) | None => {}
@@ -182,17 +159,17 @@ impl Process {
             // Flush the scheduler's queued writes before stopping the tasks.
             let _ = tokio::time::timeout(SETTLE_WITHIN, self.writer.settled()).await;
         }
-        if let Some(roots) = self.port.roots().filter(|_| end == Some(End::Reboot)) {
+        if let Some(roots) = port.roots().filter(|_| end == Some(End::Reboot)) {
             fleet::backfill::save(roots).await;
         }
         // A command whose connection this node carries waits until the socket is gone.
-        let _ = std::fs::remove_file(&self.socket);
-        drop(tokio::time::timeout(RESULT_WITHIN, self.stopping_commands.write()).await);
+        let _ = std::fs::remove_file(socket);
+        drop(tokio::time::timeout(RESULT_WITHIN, state.stopping_commands.write()).await);
         self.tasks.stop().await;
         // Ignore the error that occurs if the mesh layer has already stopped, as it has after
         // `mesh leave`.
-        let _ = self.mesh.stop().await;
-        let (port, me) = (self.port, self.me);
+        let _ = mesh.stop().await;
+        let me = mesh.id().to_string();
         if end != Some(End::Left) {
             let _ = tokio::task::spawn_blocking(move || port.rest()).await;
             return;
@@ -253,34 +230,22 @@ async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::host::idle::Idle;
     use p2p::table::{Key, Table};
     use scheduler::workload::Inventory;
     use service::NodeFacts;
 
-    fn options(folder: &std::path::Path) -> Options {
+    pub(crate) fn options(folder: &std::path::Path) -> Options {
         let mesh = p2p::mesh::Config {
             dir: folder.join("mesh"),
             name: "n1".to_owned(),
             listen: vec!["127.0.0.1:0".to_owned()],
             ..p2p::mesh::Config::default()
         };
-        let api = crate::ApiListen {
-            address: "127.0.0.1:0".to_owned(),
-            folder: folder.join("api"),
-            names: Vec::new(),
-            command_arguments: Vec::new(),
-        };
-        Options {
-            mesh,
-            socket: folder.join("socket"),
-            api: Some(api),
-            capacity: None,
-            generic_resources: [].into(),
-            acme: None,
-        }
+
+        Options { mesh, socket: folder.join("socket"), capacity: None, generic_resources: [].into(), acme: None }
     }
 
     fn journal() -> Arc<Journal> {
@@ -294,7 +259,7 @@ mod tests {
         while at < names.len() {
             let folder = tempfile::tempdir().unwrap();
             let mut process =
-                Process::start(options(folder.path()), Arc::new(Idle::default()), journal()).await.unwrap();
+                Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();
             names = process.tasks.names().map(str::to_owned).collect();
             process.tasks.abort(&names[at]);
             let exit = tokio::time::timeout(LEFT_WITHIN, process.wait(std::future::pending())).await.unwrap();
@@ -310,12 +275,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let engine = Arc::new(Idle::default());
         let port: Arc<dyn Engine> = Arc::<Idle>::clone(&engine);
-        let process = Process::start(options(folder.path()), port, journal()).await.unwrap();
+        let process = Process::start(options(folder.path()), None, port, journal()).await.unwrap();
         let pulled = Inventory { images: vec!["sha256:0123".to_owned()], ..Inventory::default() };
         *engine.inventory.lock().unwrap() = Some(pulled);
-        let key = Key::owned(Table::NODE_FACTS, process.mesh.id(), "");
+        let key = Key::owned(Table::NODE_FACTS, process.context.mesh.id(), "");
         let tells = async || {
-            let row = process.mesh.get(key.clone()).await.unwrap().unwrap();
+            let row = process.context.mesh.get(key.clone()).await.unwrap().unwrap();
             row.body.parse::<NodeFacts>().unwrap().images.contains("0123")
         };
         let told = async {
@@ -330,6 +295,7 @@ mod tests {
     #[tokio::test]
     async fn node_exits_on_the_stop_signal() {
         let folder = tempfile::tempdir().unwrap();
-        run(options(folder.path()), Arc::new(Idle::default()), journal(), async {}, |_, _| {}).await.unwrap();
+        let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();
+        process.run(async {}, |_, _| {}).await.unwrap();
     }
 }

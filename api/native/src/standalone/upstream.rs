@@ -3,28 +3,24 @@
 //! The node of this host comes first. While it lives, it provides grants of other members, which
 //! take over when it stops answering.
 
-use crate::api::browser::{self, SESSION_PATH};
-use crate::api::reply::Body;
-use crate::api::{PAGE_HEADER, ROLE_HEADER, Role, standby};
-use crate::error::Cause;
+use crate::server::{PAGE_HEADER, ROLE_HEADER};
+use crate::{browser, reply, standby};
+use access::Role;
+use axum::body::Body;
+use client::payload::Payload;
 use client::remote::Trust;
+use client::request;
 use client::view::{SessionView, Standby};
-use futures::StreamExt as _;
-use http_body_util::{BodyExt as _, BodyStream, Full, Limited, StreamBody};
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1::{SendRequest, handshake};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
-use hyper::{Method, Request, Response};
-use hyper_util::rt::TokioIo;
+use hyper::{Request, Response};
+use node::error::Cause;
 use p2p::membership::{Liveness, Member, Role as MeshRole};
-use p2p::supervisor::Spawner;
-use serde::de::DeserializeOwned;
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -84,7 +80,6 @@ pub(super) enum Failure {
 pub(super) struct Upstream {
     socket: PathBuf,
     role: Role,
-    tasks: Spawner,
     nodes: watch::Sender<Nodes>,
     /// The id and the name that the node of this host gave last.
     local_node: Mutex<Option<(String, String)>>,
@@ -92,9 +87,9 @@ pub(super) struct Upstream {
 
 impl Upstream {
     /// Probes the node behind `socket` once, so that the first request already finds it.
-    pub(super) async fn new(socket: PathBuf, role: Role, tasks: Spawner) -> Self {
+    pub(super) async fn new(socket: PathBuf, role: Role) -> Self {
         let nodes = watch::Sender::new(Nodes(vec![(Target::Local, false)]));
-        let upstream = Self { socket, role, tasks, nodes, local_node: Mutex::default() };
+        let upstream = Self { socket, role, nodes, local_node: Mutex::default() };
         upstream.probe(&Target::Local).await;
         upstream
     }
@@ -113,7 +108,7 @@ impl Upstream {
     pub(super) async fn is_listening(&self) -> bool {
         let path = self.socket.clone();
         // Connecting blocks if the node's queue of connections is full.
-        let connected = crate::spawn_blocking(move || client::socket::connect(&path).is_ok());
+        let connected = tokio::task::spawn_blocking(move || client::socket::connect(&path).is_ok());
         !matches!(tokio::time::timeout(PROBE_WITHIN, connected).await, Ok(Ok(false)))
     }
 
@@ -170,69 +165,62 @@ impl Upstream {
     pub(super) async fn send(
         &self,
         target: &Target,
-        mut request: Request<Full<Bytes>>,
-        browser: Option<SocketAddr>,
+        mut request: Request<Vec<u8>>,
+        browser: &str,
     ) -> Result<Response<Body>, Failure> {
         let connected = tokio::time::timeout(PROBE_WITHIN, self.connect(target)).await.map_err(Cause::from).flatten();
-        let mut sender = connected.map_err(Failure::Unreachable)?;
+        let stream = connected.map_err(Failure::Unreachable)?;
         let headers = request.headers_mut();
         let value = |text: String| HeaderValue::try_from(text).map_err(|error| Failure::Unreachable(error.into()));
         headers.entry(HOST).or_insert(HeaderValue::from_static("localhost"));
-        headers.insert(PAGE_HEADER, value(browser.map_or_else(|| "unix".to_owned(), |from| from.to_string()))?);
+        headers.insert(PAGE_HEADER, value(browser.to_owned())?);
         if self.role == Role::Reader {
             headers.insert(ROLE_HEADER, HeaderValue::from_static("reader"));
         }
         if let Target::Peer(peer) = target {
             headers.insert(AUTHORIZATION, value(format!("Bearer {}", peer.standby.secret))?);
         }
-        let response = sender.send_request(request).await.map_err(|error| Failure::Broken(error.into()))?;
+        let response = serve::client::send(stream, request.map(Full::from))
+            .await
+            .map_err(|error| Failure::Broken(error.into()))?;
         receive(response).await.map_err(Failure::Broken)
     }
 
-    async fn connect(&self, target: &Target) -> Result<SendRequest<Full<Bytes>>, Cause> {
+    async fn connect(&self, target: &Target) -> Result<Box<dyn serve::Stream>, Cause> {
         match target {
             Target::Local => {
                 let path = self.socket.clone();
-                let stream = crate::spawn_blocking(move || client::socket::connect(&path)).await??;
+                let stream = tokio::task::spawn_blocking(move || client::socket::connect(&path)).await??;
                 stream.set_nonblocking(true)?;
-                self.start_http(tokio::net::UnixStream::from_std(stream)?).await
+                Ok(Box::new(tokio::net::UnixStream::from_std(stream)?))
             }
             Target::Peer(peer) => {
                 let Standby { address, pin, secret: _ } = &peer.standby;
                 let (host, trust) = (address.ip().to_string(), Trust::Pin(pin.clone()));
-                self.start_http(client::remote::connect_tls(&host, address.port(), &trust).await?).await
+                Ok(Box::new(client::remote::connect_tls(&host, address.port(), &trust).await?))
             }
         }
     }
 
-    async fn start_http(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    ) -> Result<SendRequest<Full<Bytes>>, Cause> {
-        let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-        self.tasks.spawn("connection to a node", async move { drop(connection.with_upgrades().await) });
-        Ok(sender)
-    }
-
-    /// Sends a request without a body and parses the answer.
-    async fn ask<T: DeserializeOwned>(&self, target: &Target, method: Method, path: &str) -> Result<T, Cause> {
-        let request = Request::builder().method(method).uri(path).body(Full::default())?;
-        let asked = async {
-            let (parts, body) = self.send(target, request, None).await?.into_parts();
+    /// Sends a request and parses the answer.
+    async fn call<R: client::Request>(&self, target: &Target, request: &R) -> Result<R::Response, Cause> {
+        let request = request.to_http()?;
+        let exchange = async {
+            let (parts, body) = self.send(target, request, "unix").await?.into_parts();
             Ok::<_, Cause>((parts.status, Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes()))
         };
-        let (status, bytes) = tokio::time::timeout(PROBE_WITHIN, asked).await.map_err(|_| "no answer in time")??;
+        let (status, bytes) = tokio::time::timeout(PROBE_WITHIN, exchange).await.map_err(|_| "no answer in time")??;
         if !status.is_success() {
             let problem: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
             return Err(problem["detail"].as_str().unwrap_or("no reason given").into());
         }
-        Ok(serde_json::from_slice(&bytes)?)
+        Ok(Payload::from_response(bytes.into())?)
     }
 
     /// A node that is too old for the page fails the probe, so it never gets a reader's request,
     /// which it would answer as an operator's.
     async fn probe(&self, target: &Target) -> Option<SessionView> {
-        let answer: Option<SessionView> = self.ask(target, Method::GET, SESSION_PATH).await.ok();
+        let answer: Option<SessionView> = self.call(target, &request::Session).await.ok();
         if let (Target::Local, Some(SessionView { node_id: Some(id), node, .. })) = (target, &answer) {
             *self.local_node.lock().expect("the lock is not poisoned") = Some((id.clone(), node.clone()));
         }
@@ -275,7 +263,8 @@ impl Upstream {
         if held.len() >= STANDBYS {
             return;
         }
-        let mut members: Vec<Member> = self.ask(&Target::Local, Method::GET, "/v1/members").await.unwrap_or_default();
+        let views = self.call(&Target::Local, &request::Members).await.unwrap_or_default();
+        let mut members: Vec<Member> = views.into_iter().map(|view| view.member).collect();
         failed.retain(|id, _| members.iter().any(|member| member.id == *id));
         members.retain(|member| {
             let is_new = !member.is_self && held.iter().all(|(peer, _)| peer.id != member.id);
@@ -293,11 +282,12 @@ impl Upstream {
     }
 
     async fn add_standby(&self, member: &Member) -> Result<(), Cause> {
-        let standby: Standby = self.ask(&Target::Local, Method::POST, &format!("/v1/standbys/{}", member.id)).await?;
+        let standby: Standby =
+            self.call(&Target::Local, &request::StandbyCreate { node: member.id.to_string() }).await?;
         let address = standby.address;
         let peer = Peer { id: member.id, name: member.name.clone(), standby, granted: Instant::now() };
         let target = Target::Peer(Arc::new(peer));
-        let reached = self.ask::<SessionView>(&target, Method::GET, SESSION_PATH).await;
+        let reached = self.call(&target, &request::Session).await;
         reached.map_err(|error| format!("failed to reach {address}: {error}; allow this port in the firewall"))?;
         self.nodes.send_modify(|nodes| nodes.0.push((target, true)));
         Ok(())
@@ -306,7 +296,7 @@ impl Upstream {
     async fn release(&self, peer: Arc<Peer>) {
         let target = Target::Peer(peer);
         self.nodes.send_modify(|nodes| nodes.0.retain(|(known, _)| *known != target));
-        let released = self.ask::<serde_json::Value>(&target, Method::DELETE, SESSION_PATH);
+        let released = self.call(&target, &request::Logout);
         let _ = tokio::time::timeout(RELEASE_WITHIN, released).await;
     }
 }
@@ -314,11 +304,9 @@ impl Upstream {
 async fn receive(response: Response<Incoming>) -> Result<Response<Body>, Cause> {
     let (parts, body) = response.into_parts();
     let body = if browser::is_stream(&parts.headers) {
-        // A broken stream ends cleanly, and the page reconnects.
-        let frames = BodyStream::new(body).scan((), |(), frame| std::future::ready(frame.ok().map(Ok)));
-        StreamBody::new(frames).boxed_unsync()
+        reply::forwarded(body)
     } else {
-        Full::new(Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes()).boxed_unsync()
+        Body::from(Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes())
     };
     Ok(Response::from_parts(parts, body))
 }

@@ -7,7 +7,6 @@ use crate::commands::service::each;
 use crate::error::Error;
 use clap::{Args, ValueEnum};
 use client::view::{ApiTokenAsk, Done, TokenAsk, TokenMade};
-use node::api;
 use p2p::membership::Role;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};

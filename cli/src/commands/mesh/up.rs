@@ -9,9 +9,10 @@ use crate::error::Error;
 use clap::Args;
 use container::Amount;
 use engine::host::process::{NODE_OOM_SCORE, protect_from_oom};
+use native::ApiListen;
+use node::Clock;
 use node::journal::Journal;
 use node::journal::spool::BoundedFile;
-use node::{ApiListen, Clock};
 use p2p::mesh::{Change, Intent};
 use p2p::table::Table;
 use std::collections::BTreeMap;
@@ -124,6 +125,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
         nix::unistd::setsid()?;
     }
     let roots = roots(global)?;
+    let listen = tls_listener(&up, &roots);
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
     let port = node::adapter::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
@@ -157,12 +159,24 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
                 eprintln!("{ALREADY_MEMBER}");
             }
         };
-        node::run(options, Arc::new(port), journal, stop, ready).await.map_err(Error::from)
+        let process = native::start(options, listen, Arc::new(port), journal).await?;
+        process.run(stop, ready).await.map_err(Error::from)
     });
     // Limit the wait for background tasks, because stopping a container or copying an image can
     // take minutes. The node cleans up interrupted work the next time it starts.
     runtime.shutdown_timeout(LAST_WORK);
     done.map(|()| ExitCode::SUCCESS)
+}
+
+fn tls_listener(up: &Up, roots: &engine::Roots) -> Option<ApiListen> {
+    up.api.clone().map(|address| ApiListen {
+        address,
+        folder: roots.data.join("api"),
+        names: up.api_name.clone(),
+        command_arguments: (roots.root().into_iter().flat_map(|root| ["--root".into(), root.into()]))
+            .chain([crate::remote::protocol::SERVE_COMMAND.into()])
+            .collect(),
+    })
 }
 
 fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
@@ -322,14 +336,6 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
             version: env!("CARGO_PKG_VERSION").to_owned(),
         },
         socket: roots.run.join("node.sock"),
-        api: up.api.clone().map(|address| ApiListen {
-            address,
-            folder: roots.data.join("api"),
-            names: up.api_name.clone(),
-            command_arguments: (roots.root().into_iter().flat_map(|root| ["--root".into(), root.into()]))
-                .chain([crate::remote::protocol::SERVE_COMMAND.into()])
-                .collect(),
-        }),
         capacity,
         generic_resources: scheduler::generic_resource::declare(&up.generic_resource)
             .map_err(|error| Error::from(error).code(2))?,

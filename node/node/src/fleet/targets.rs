@@ -79,7 +79,7 @@ pub(crate) async fn nodes(fleet: &Fleet, own: Option<&str>) -> Result<Vec<Target
 
 /// Makes `own`, the address of `shoal ui`, the target for the node of its host. That address needs
 /// no token and answers with and without the node.
-pub(crate) fn set_own(groups: &mut Vec<TargetGroup>, own: &str, id: String, name: String) {
+pub fn set_own(groups: &mut Vec<TargetGroup>, own: &str, id: String, name: String) {
     let listed = groups.iter().position(|group| group.labels.get(NODE_ID_LABEL) == Some(&id));
     let name = listed.and_then(|index| groups.remove(index).labels.remove("node")).unwrap_or(name);
     groups.insert(0, group(own.to_owned(), &Node { id, name, peer: None }, &[]));

@@ -16,8 +16,6 @@ use tracing::{debug, warn};
 
 /// The protocol between nodes.
 const PROTOCOL: &str = "/shoal/build/1";
-/// The protocol to which the API upgrades a request.
-pub const UPGRADE: &str = "shoal-build/1";
 /// The most builder processes that serve other members at once.
 const BUILDERS_MAX: usize = 64;
 /// The time after which the step of a member that is down is ended. Its build waits as long.

@@ -275,19 +275,20 @@ async fn feed(input: Option<OwnedFd>, mut typed: mpsc::Receiver<Vec<u8>>) {
 }
 
 /// Reads frames from a stream.
-pub(crate) struct Incoming<T> {
+#[derive(Debug)]
+pub struct Incoming<T> {
     reader: ReadHalf<T>,
     frames: Frames,
 }
 
 impl<T: AsyncRead> Incoming<T> {
-    pub(crate) fn new(reader: ReadHalf<T>) -> Self {
+    pub fn new(reader: ReadHalf<T>) -> Self {
         Self { reader, frames: Frames::default() }
     }
 
     /// Returns the next frame, or `None` on disconnect or a protocol error. This method is cancel
     /// safe.
-    pub(crate) async fn next(&mut self) -> Option<Frame> {
+    pub async fn next(&mut self) -> Option<Frame> {
         let mut block = vec![0; BLOCK_BYTES];
         loop {
             if let Some(frame) = self.frames.next_frame().ok()? {

@@ -1,49 +1,47 @@
-//! Endpoints for the TLS certificates of HTTP routes. None of them returns a private key.
+//! Operations for the TLS certificates of HTTP routes. None of them returns a private key.
 
-use super::kv::word;
-use super::reply::{Body, Problem, json};
-use super::{Call, Context};
-use crate::routes::certificates::CertificateError;
-use client::view::Done;
-use hyper::Response;
+use super::context::{Call, Context, Operation, durability_name};
+use client::view::{AuthorityView, CertificateView, Done};
+use client::{Problem, request};
+use std::sync::Arc;
 
-type Answer = Result<Response<Body>, Problem>;
-
-pub(super) async fn list(context: &Context) -> Answer {
-    Ok(json(200, &context.certificates.list().await?))
+impl Operation for request::CertificateList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<CertificateView>, Problem> {
+        Ok(context.certificates.list().await?)
+    }
 }
 
-pub(super) async fn add(context: &Context, call: &Call) -> Answer {
-    Ok(json(200, &context.certificates.add(call.json()?, &call.actor).await?))
+impl Operation for request::CertificateAdd {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CertificateView, Problem> {
+        Ok(context.certificates.add(self.body, &call.actor).await?)
+    }
 }
 
-pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
-    let name = call.part("name");
-    let durability = Some(word(context.certificates.remove(name, &call.actor).await?));
-    Ok(json(200, &Done { subject: name.to_owned(), durability, count: None }))
+impl Operation for request::CertificateRemove {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let name = self.name.as_str();
+        let durability = Some(durability_name(context.certificates.remove(name, &call.actor).await?));
+        Ok(Done { subject: name.to_owned(), durability, count: None })
+    }
 }
 
-pub(super) async fn retry(context: &Context, call: &Call) -> Answer {
-    let name = call.part("name");
-    let durability = context.certificates.retry(name, &call.actor).await?.map(word);
-    Ok(json(200, &Done { subject: name.to_owned(), durability, count: None }))
+impl Operation for request::CertificateRetry {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let name = self.name.as_str();
+        let durability = context.certificates.retry(name, &call.actor).await?.map(durability_name);
+        Ok(Done { subject: name.to_owned(), durability, count: None })
+    }
 }
 
-pub(super) async fn authority(context: &Context) -> Answer {
-    Ok(json(200, &context.certificates.authority().await?))
+impl Operation for request::AuthorityGet {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<AuthorityView, Problem> {
+        Ok(context.certificates.authority().await?)
+    }
 }
 
-pub(super) async fn create_authority(context: &Context, call: &Call) -> Answer {
-    context.certificates.create_authority(&call.actor).await?;
-    authority(context).await
-}
-
-impl From<CertificateError> for Problem {
-    fn from(error: CertificateError) -> Self {
-        match error {
-            CertificateError::Secret(error) => error.into(),
-            CertificateError::NotFound(_) => Self::not_found(error.to_string()),
-            _ => Self::new(422, "refused", error.to_string()),
-        }
+impl Operation for request::AuthorityCreate {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<AuthorityView, Problem> {
+        context.certificates.create_authority(&call.actor).await?;
+        request::AuthorityGet.run(context, call).await
     }
 }

@@ -1,46 +1,199 @@
-//! The endpoint behind `shoal --host https://NODE`. It connects an upgraded TLS connection to a new
-//! `shoal` process, which speaks the remote command protocol on its stdin and stdout.
+//! Operations that connect the caller to a process or a protocol on some node.
 
-use super::reply::{Body, Problem};
-use super::{Call, Context, exec, keys};
-use hyper::{Request, Response};
+use super::context::{Call, Context, Principal, given};
+use super::{nodes, tokens};
+use crate::error::HostError;
+use crate::fleet::Fleet;
+use crate::images::builds;
+use crate::instances::exec;
+use crate::journal::{self, Subject};
+use client::{Problem, ProblemKind, request};
+use futures::future::BoxFuture;
+use scheduler::core::Core;
+use scheduler::exec::Ask;
+use service::NodeId;
 use std::ffi::OsString;
 use std::sync::Arc;
+use tokio::io::DuplexStream;
 
+/// Size of the buffer between the caller and the process, per direction.
+const BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum length of a command's name, such as `mesh token create`.
 const NAME_BYTES_MAX: usize = 64;
+/// Maximum length of a container's name, a command or a user. They go into the audit log.
+const WORD_BYTES_MAX: usize = 256;
+/// The script that starts the default shell.
+const SHELL: &str = "command -v bash >/dev/null && exec bash; exec sh";
 
-/// The arguments that make this program serve one remote command. The command's name is appended.
-#[derive(Debug, Clone)]
-pub(super) struct ServerArguments(pub(super) Arc<[OsString]>);
+/// An authorized and audited byte stream.
+#[expect(missing_debug_implementations, reason = "it consists of futures")]
+pub struct Connection {
+    /// The caller's end. Dropping it ends the process at the other end.
+    pub stream: DuplexStream,
+    /// Serves the other end. Spawn it once the caller is ready.
+    pub server: BoxFuture<'static, ()>,
+    /// Resolves when the caller's token is no longer valid. The stream must then be dropped.
+    pub revoked: BoxFuture<'static, ()>,
+}
 
-/// Records the command's name in the audit log, starts the process and upgrades the request.
-pub(super) async fn begin(
-    context: &Arc<Context>,
-    call: &Call,
-    request: Request<()>,
-) -> Result<Response<Body>, Problem> {
-    let Some(arguments) = request.extensions().get::<ServerArguments>().cloned() else {
-        return Err(Problem::not_found("this endpoint is served only over TLS"));
-    };
-    let name = call.query.get("command").filter(|name| is_command_name(name));
-    let name = name.ok_or_else(|| Problem::bad_request("`command` must be a command's name, such as `compose up`"))?;
-    // The command acts with this node's role, so a token from a node with a lower role would gain
-    // permissions through it.
-    if keys::admits(context, &call.actor.who).await? < context.mesh.role(context.mesh.id()).await? {
-        let detail = "the token was created on a node with a lower role than this one; create one on this node";
-        return Err(Problem::new(403, "not allowed", detail));
+impl Connection {
+    fn new<F: Future<Output = ()> + Send + 'static>(serve: impl FnOnce(DuplexStream) -> F) -> Self {
+        let (stream, far) = tokio::io::duplex(BUFFER_BYTES);
+        Self { stream, server: Box::pin(serve(far)), revoked: Box::pin(std::future::pending()) }
     }
-    context.mesh.audit(call.actor.clone(), format!("run shoal {name}")).await?;
-    let mut process = crate::streams::start_shoal(&[&arguments.0[..], &[name.into()]].concat())
-        .map_err(|error| Problem::new(503, "cannot run commands", format!("failed to start shoal: {error}")))?;
-    let stops_node = name == "mesh down" || name == "mesh leave";
-    let running = stops_node.then(|| Arc::clone(&context.stopping_commands).try_read_owned());
-    exec::upgrade(context, call, request, client::remote::UPGRADE, move |mut stream| async move {
-        // The process ends its command and exits when its socket closes.
-        let _ = tokio::io::copy_bidirectional(&mut stream, &mut process).await;
-        drop(running);
-    })
+
+    fn while_valid(self, context: &Arc<Context>, call: Call) -> Self {
+        let context = Arc::clone(context);
+        let revoked = Box::pin(async move {
+            tokens::ended(&context, &call.actor.who).await;
+            // After `mesh leave`, no token can be checked. The node's exit ends the stream.
+            if context.mesh.has_stopped() {
+                std::future::pending::<()>().await;
+            }
+        });
+        Self { revoked, ..self }
+    }
+}
+
+impl Context {
+    /// Connects to the node of an instance, with the protocol of [`scheduler::exec`].
+    pub async fn exec(self: &Arc<Self>, principal: &Principal, request: request::Exec) -> Result<Connection, Problem> {
+        let call = principal.authorize(&request)?;
+        let id = request.id.clone();
+        self.audit(&call, &format!("exec in instance {id}")).await?;
+        let query = move |core: &Core, _| core.instances().find(|row| row.id == id).map(|row| row.node.clone());
+        let Some(node) = self.query(query).await? else {
+            return Err(Problem::not_found("there is no such instance; `shoal service ps` lists them"));
+        };
+        journal::note("exec", Subject::Instance(&request.id), &format!("asked for by {}", call.actor.who));
+        Ok(self.connect_exec(call, exec::Service::instances(&self.worker), node))
+    }
+
+    /// Connects to the node of any container. Also returns the first frame to send.
+    pub async fn terminal(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: request::Terminal,
+    ) -> Result<(Connection, Ask), Problem> {
+        let call = principal.authorize(&request)?;
+        let (process, action) = terminal_process(&request)?;
+        let node = nodes::find(self, given(&request.node).unwrap_or("self")).await?;
+        self.mesh.audit(call.actor.clone(), format!("{action} on {}", node.name)).await?;
+        Ok((self.connect_exec(call, exec::Service::terminals(&self.worker), node.id), process))
+    }
+
+    fn connect_exec(self: &Arc<Self>, call: Call, service: exec::Service, node: NodeId) -> Connection {
+        let mesh = self.mesh.clone();
+        Connection::new(|far| async move { exec::pass(far, &mesh, &service, &node).await }).while_valid(self, call)
+    }
+
+    /// Connects to the builder of another member.
+    pub async fn builder(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: request::Builder,
+    ) -> Result<Connection, Problem> {
+        let call = principal.authorize(&request)?;
+        let node = nodes::find(self, &request.node).await?;
+        let peer = node.id.parse().ok().filter(|_| !node.reader && !node.is_self);
+        let peer = peer.ok_or_else(|| Problem::bad_request(format!("{} is this node, or may only read", node.name)))?;
+        let mesh = self.mesh.clone();
+        Ok(Connection::new(|far| async move { builds::pass(far, &mesh, peer).await }).while_valid(self, call))
+    }
+
+    /// Connects to a node in order to export or import its volumes.
+    pub async fn volume_content(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: request::VolumeContent,
+    ) -> Result<Connection, Problem> {
+        let call = principal.authorize(&request)?;
+        self.audit(&call, &format!("export or import volumes on {}", request.node)).await?;
+        let node = nodes::find(self, &request.node).await?;
+        journal::note("volume", Subject::Node(&node.name), &format!("content asked for by {}", call.actor.who));
+        let volumes = self.volumes.clone();
+        Ok(Connection::new(|far| async move { volumes.pass(far, &node.id).await }).while_valid(self, call))
+    }
+
+    /// Starts this program with `arguments` and a command's name, and connects to its stdin and
+    /// stdout. This serves `shoal --host https://NODE`.
+    pub async fn command(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: request::Command,
+        arguments: &[OsString],
+    ) -> Result<Connection, Problem> {
+        let call = principal.authorize(&request)?;
+        let name = request.command.as_str();
+        if !is_command_name(name) {
+            return Err(Problem::bad_request("`command` must be a command's name, such as `compose up`"));
+        }
+        // The command acts with this node's role, so a token from a node with a lower role would gain
+        // permissions through it.
+        if tokens::admits(self, &call.actor.who).await? < self.mesh.role(self.mesh.id()).await? {
+            let detail = "the token was created on a node with a lower role than this one; create one on this node";
+            return Err(Problem::forbidden(detail));
+        }
+        self.mesh.audit(call.actor.clone(), format!("run shoal {name}")).await?;
+        let mut process = crate::streams::start_shoal(&[arguments, &[name.into()]].concat()).map_err(|error| {
+            Problem::new(ProblemKind::Unavailable, "cannot run commands", format!("failed to start shoal: {error}"))
+        })?;
+        let stops_node = name == "mesh down" || name == "mesh leave";
+        let running = stops_node.then(|| Arc::clone(&self.state.stopping_commands).try_read_owned());
+        let connection = Connection::new(|mut far| async move {
+            // The process ends its command and exits when its socket closes.
+            let _ = tokio::io::copy_bidirectional(&mut far, &mut process).await;
+            drop(running);
+        });
+        Ok(connection.while_valid(self, call))
+    }
+}
+
+impl Fleet {
+    /// Like [`Context::terminal`], on a host without a node.
+    pub async fn terminal(
+        &self,
+        principal: &Principal,
+        request: request::Terminal,
+        roots: engine::Roots,
+    ) -> Result<(Connection, Ask), Problem> {
+        let call = principal.authorize(&request)?;
+        let (process, action) = terminal_process(&request)?;
+        // Refuses the name of any other node.
+        self.nodes(given(&request.node)).await?;
+        self.audit(&call.actor, action).await?;
+        let service = exec::Service::with_terminals(move |ask| {
+            crate::adapter::exec::terminal(&roots, ask).map_err(HostError::of)
+        });
+        Ok((Connection::new(|far| async move { exec::carry(far, &service).await }), process))
+    }
+}
+
+/// Validates a request for a terminal. Returns its process and the text for the audit log.
+fn terminal_process(request: &request::Terminal) -> Result<(Ask, String), Problem> {
+    let container = word("the container", &request.id)?;
+    let command = given(&request.command).map(|text| word("command", text)).transpose()?;
+    let user = given(&request.user).map(|text| word("user", text)).transpose()?;
+    let mut action = format!("open a terminal in container {container}");
+    action.extend(command.iter().map(|command| format!(" with {command}")));
+    action.extend(user.iter().map(|user| format!(" as {user}")));
+    let process = Ask {
+        instance: container,
+        args: command.map_or_else(|| ["sh", "-c", SHELL].map(str::to_owned).into(), |command| vec![command]),
+        user: user.unwrap_or_default(),
+        size: Some((request.rows.unwrap_or(24), request.columns.unwrap_or(80))),
+        tty: true,
+        interactive: true,
+        ..Ask::default()
+    };
+    Ok((process, action))
+}
+
+fn word(name: &str, text: &str) -> Result<String, Problem> {
+    if (1..=WORD_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(text.to_owned());
+    }
+    Err(Problem::bad_request(format!("{name} must be one word of at most {WORD_BYTES_MAX} ASCII characters")))
 }
 
 fn is_command_name(name: &str) -> bool {
@@ -51,13 +204,21 @@ fn is_command_name(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::is_command_name;
+    use super::*;
 
     #[test]
     fn only_plain_names_reach_the_audit_log() {
         assert!(is_command_name("ps") && is_command_name("mesh token create"));
         for name in ["", "--root", "run -e A=b", "ps\nrm", &"a".repeat(65)] {
             assert!(!is_command_name(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_plain_words_reach_the_audit_log() {
+        assert!(word("command", "/bin/zsh").is_ok());
+        for text in ["", "sh on n2", "sh\n", "\u{1b}[2J", &"a".repeat(WORD_BYTES_MAX + 1)] {
+            assert!(word("command", text).is_err(), "{text}");
         }
     }
 }

@@ -3,12 +3,11 @@
 //! This module chooses a target node for each volume, checks it, and has it fetch the images. Only
 //! then does it write the target into the volume's [`VolumeHome`], which stops the replica.
 
-use super::reply::Problem;
-use super::{Call, Context};
+use super::context::{Call, Context};
 use crate::host::traits::Content;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
-use client::view::STILL_PREPARING;
+use client::{Problem, ProblemKind};
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
@@ -125,7 +124,11 @@ pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Inst
         match fetching {
             None => return Ok(steps.into_iter().map(|step| (step.volume, step.to)).collect()),
             Some(text) if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
-                return Err(Problem::new(STILL_PREPARING, "try again", format!("{text}; nothing was stopped yet")));
+                return Err(Problem::new(
+                    ProblemKind::TooEarly,
+                    "try again",
+                    format!("{text}; nothing was stopped yet"),
+                ));
             }
             Some(_) => tokio::time::sleep(POLL_EVERY).await,
         }
@@ -133,7 +136,7 @@ pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Inst
 }
 
 fn refused(reason: &str) -> Problem {
-    Problem::new(422, "refused", format!("{reason}. Nothing was changed"))
+    Problem::refused(format!("{reason}. Nothing was changed"))
 }
 
 /// Chooses targets from the replicated state. Skips volumes that already move to a living node.
@@ -240,8 +243,8 @@ pub(super) async fn write(
         let body = Body::json(&VolumeHome { moving_to: to, move_failure: None, ..home })
             .expect("the value serializes to JSON");
         let (key, actor) = (row.key.clone(), call.actor.clone());
-        let stands = move |get: &dyn Fn(&Key) -> Option<Row>| get(&row.key).as_ref() == Some(&row);
-        let _ = context.mesh.put_if(Some(actor), key, body, stands).await?;
+        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| get(&row.key).as_ref() == Some(&row);
+        let _ = context.mesh.put_if(Some(actor), key, body, is_unchanged).await?;
     }
     Ok(())
 }

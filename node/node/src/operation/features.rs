@@ -1,8 +1,8 @@
 //! Checks a changed service or route against members that run an older release. See [`Feature`]
 //! for the rules.
 
-use super::Context;
-use super::reply::Problem;
+use super::context::Context;
+use client::Problem;
 use routes::Route;
 use scheduler::core::Core;
 use service::{Feature, Node, NodeLiveness, Port, ServiceRow};
@@ -18,8 +18,8 @@ pub(super) async fn check_members(
 ) -> Result<Option<String>, Problem> {
     let (name, needed, before) =
         (row.spec.name.clone(), row.required_features(), before.map(ServiceRow::required_features));
-    let look = move |core: &Core, _| compare(core.nodes(), &name, &needed, before.as_ref());
-    context.handle.query(look).await.ok_or_else(Problem::ending)?.map_err(|text| Problem::new(422, "refused", text))
+    let query = move |core: &Core, _| compare(core.nodes(), &name, &needed, before.as_ref());
+    context.query(query).await?.map_err(Problem::refused)
 }
 
 fn compare<'a>(

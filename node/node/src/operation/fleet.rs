@@ -1,30 +1,56 @@
-//! The endpoints for the containers of all nodes.
+//! Operations for the containers and images of all nodes.
 
-use super::Call;
-use super::reply::{Body, Problem, json};
-use crate::fleet::Fleet;
+use super::context::{Call, FleetOperation, given};
 use crate::fleet::containers::{self, Change, List, REMOVED, Verb};
-use client::view::{ContainerChange, ContainersView};
-use hyper::Response;
+use crate::fleet::images::{self, Remove};
+use crate::fleet::{ErrorKind, Fleet};
+use client::view::{ContainerChange, ContainerDetails, ContainersView, ImageRemoval, ImagesView, SessionView, Via};
+use client::{Problem, request};
 
-type Answer = Result<Response<Body>, Problem>;
-
-pub(super) async fn list(fleet: &Fleet, call: &Call) -> Answer {
-    let service = call.text("service").map(str::to_owned);
-    let request = List { service, container: None, removed: !call.off("removed") };
-    let (containers, warnings) = containers::list(fleet, fleet.nodes(call.text("node")).await?, &request).await?;
-    Ok(json(200, &ContainersView { containers, answered_by: fleet.me().await?.name, warnings }))
+impl FleetOperation for request::ContainerList {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<ContainersView, Problem> {
+        let service = given(&self.service).map(str::to_owned);
+        let request = List { service, container: None, removed: self.removed != Some(false) };
+        let (containers, warnings) = containers::list(fleet, fleet.nodes(given(&self.node)).await?, &request).await?;
+        Ok(ContainersView { containers, answered_by: fleet.me().await?.name, warnings })
+    }
 }
 
-pub(super) async fn get(fleet: &Fleet, call: &Call) -> Answer {
-    let (node, found) = containers::locate(fleet, call.part("id"), call.text("node")).await?;
-    let mut details = containers::inspect(fleet, &node, &found.id).await.map_err(|error| error.on(&node.name))?;
-    details.answered_by = fleet.me().await?.name;
-    Ok(json(200, &details))
+impl FleetOperation for request::ContainerGet {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<ContainerDetails, Problem> {
+        let (node, found) = containers::locate(fleet, &self.id, given(&self.node)).await?;
+        let mut details = containers::inspect(fleet, &node, &found.id).await.map_err(|error| error.on(&node.name))?;
+        details.answered_by = fleet.me().await?.name;
+        Ok(details)
+    }
 }
 
-pub(super) async fn change(fleet: &Fleet, call: &Call, verb: Verb) -> Answer {
-    let (node, found) = containers::locate(fleet, call.part("id"), call.text("node")).await?;
+impl FleetOperation for request::ContainerStart {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerChange, Problem> {
+        change(fleet, call, &self.id, given(&self.node), Verb::Start).await
+    }
+}
+
+impl FleetOperation for request::ContainerStop {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerChange, Problem> {
+        change(fleet, call, &self.id, given(&self.node), Verb::Stop).await
+    }
+}
+
+impl FleetOperation for request::ContainerRestart {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerChange, Problem> {
+        change(fleet, call, &self.id, given(&self.node), Verb::Restart).await
+    }
+}
+
+async fn change(
+    fleet: &Fleet,
+    call: &Call,
+    id: &str,
+    node: Option<&str>,
+    verb: Verb,
+) -> Result<ContainerChange, Problem> {
+    let (node, found) = containers::locate(fleet, id, node).await?;
     if found.status == REMOVED {
         return Err(Problem::conflict(format!("the container {} has been removed", found.name)));
     }
@@ -32,5 +58,53 @@ pub(super) async fn change(fleet: &Fleet, call: &Call, verb: Verb) -> Answer {
     fleet.audit(&call.actor, format!("{} container {} ({short_id}) on {}", verb.word(), found.name, node.name)).await?;
     let changed =
         fleet.ask(&node, &Change { id: found.id.clone(), verb }).await.map_err(|error| error.on(&node.name))?;
-    Ok(json(200, &ContainerChange { id: found.id, node: node.name, ..changed }))
+    Ok(ContainerChange { id: found.id, node: node.name, ..changed })
+}
+
+impl FleetOperation for request::ImageList {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<ImagesView, Problem> {
+        let all = fleet.ask_all(fleet.nodes(given(&self.node)).await?, &images::List {}).await?;
+        let (warnings, answered_by) = (all.warnings(), fleet.me().await?.name);
+        Ok(ImagesView { images: images::merge(all.answers), answered_by, warnings })
+    }
+}
+
+/// Removes an image from the nodes that have it. Fails only if no node removed it.
+impl FleetOperation for request::ImageRemove {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ImageRemoval, Problem> {
+        if self.image.is_empty() {
+            return Err(Problem::bad_request("image= is missing"));
+        }
+        let image = &self.image;
+        let nodes = fleet.nodes(given(&self.node)).await?;
+        let place = if let [node] = nodes.as_slice() { node.name.as_str() } else { "all nodes" };
+        fleet.audit(&call.actor, format!("remove image {image} on {place}")).await?;
+        let mut all = fleet.ask_all(nodes, &Remove { image: image.to_owned(), force: self.force }).await?;
+        all.failures.retain(|(_, error)| error.kind != ErrorKind::NotFound);
+        let warnings = all.warnings();
+        match all.failures.first() {
+            _ if !all.answers.is_empty() => {
+                Ok(ImageRemoval { nodes: all.answers.into_iter().map(|(node, ())| node.name).collect(), warnings })
+            }
+            Some((_, error)) => Err(crate::fleet::FleetError::new(error.kind, warnings.join("; ")).into()),
+            None => Err(Problem::not_found(format!("no such image: {image}"))),
+        }
+    }
+}
+
+impl FleetOperation for request::Session {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<SessionView, Problem> {
+        let mesh = fleet.process().map(|process| &process.mesh);
+        Ok(SessionView {
+            role: call.role,
+            user: call.actor.who.clone(),
+            mesh: mesh.is_some(),
+            node: fleet.me().await?.name,
+            node_id: mesh.map(|mesh| mesh.id().to_string()),
+            via: if mesh.is_some() { Via::Local } else { Via::Host },
+            standbys: Vec::new(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            proof: None,
+        })
+    }
 }

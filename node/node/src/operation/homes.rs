@@ -1,22 +1,21 @@
-//! Endpoints that update the replicated records of which node stores each service volume
+//! Operations that update the replicated records of which node stores each service volume
 //! ([`VolumeHome`]). They abandon lost volumes, adopt another copy, or record that a volume was
 //! removed.
 
-use super::kv::{soon, word};
-use super::reply::{Body, Problem, json};
-use super::{Call, Context, nodes, services};
+use super::context::{Call, Context, Operation, durability_name, given};
+use super::nodes;
+use super::services::view;
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
-use client::view::Done;
-use hyper::Response;
+use client::view::{Done, ServiceView};
+use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
 use service::{Node, NodeId, NodeLiveness, Service, ServiceChange, VolumeHome};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-
-type Answer = Result<Response<Body>, Problem>;
 
 /// The time that all nodes have to report their copies of a service's volumes.
 const COPIES_WITHIN: Duration = Duration::from_secs(3);
@@ -33,40 +32,42 @@ fn is_still(row: &VolumeHome, get: &dyn Fn(&Key) -> Option<Row>) -> bool {
 
 /// Abandons a service's volumes whose home is down, is gone or lacks the data, so that the
 /// affected replicas can start with new volumes.
-pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
-    let mut view = services::find(context, call.part("name")).await?;
-    let name = view.service.spec.name.clone();
-    let asked = name.clone();
-    let look = move |core: &Core, _| -> Vec<(VolumeHome, String)> {
-        core.homes_away(&asked).map(|row| (row.clone(), new_volume_warning(core, &asked, row))).collect()
-    };
-    let away = context.handle.query(look).await.ok_or_else(Problem::ending)?;
-    let change = ServiceChange { service_id: view.service.id.clone(), generation: view.service.generation };
-    if away.is_empty() {
-        let text = format!(
-            "no volume of service {name} is missing or on a node that is down: nothing is given up. If only a node's process is stopped, \
-             its containers keep running: start the process with `shoal mesh up`, or switch the host off. To move a volume from a living node: shoal node drain \
-             --move-volumes NODE"
-        );
-        return Err(Problem::conflict(text));
-    }
-    for (row, warning) in away {
-        view.warnings.push(warning);
-        if call.flag("dry_run") {
-            continue;
+impl Operation for request::ServiceNewVolumes {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+        let mut view = view::find(context, &self.name).await?;
+        let name = view.service.spec.name.clone();
+        let wanted = name.clone();
+        let query = move |core: &Core, _| -> Vec<(VolumeHome, String)> {
+            core.homes_away(&wanted).map(|row| (row.clone(), new_volume_warning(core, &wanted, row))).collect()
+        };
+        let away = context.query(query).await?;
+        let change = ServiceChange { service_id: view.service.id.clone(), generation: view.service.generation };
+        if away.is_empty() {
+            let text = format!(
+                "no volume of service {name} is missing or on a node that is down: nothing is given up. If only a node's process is stopped, \
+                 its containers keep running: start the process with `shoal mesh up`, or switch the host off. To move a volume from a living node: shoal node drain \
+                 --move-volumes NODE"
+            );
+            return Err(Problem::conflict(text));
         }
-        let (mesh, actor, key) = (context.mesh.clone(), call.actor.clone(), key(&row));
-        let body = RowBody::json(&home::give_up(&row, change.clone())).expect("the value serializes to JSON");
-        let stands = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
-        let written = soon(context, async move { mesh.put_if(Some(actor), key, body, stands).await }).await?;
-        view.durability = Some(word(written.durability));
-    }
-    if !call.flag("dry_run") {
-        for warning in &view.warnings {
-            journal::fault("volume", Subject::Volume(&name), warning);
+        for (row, warning) in away {
+            view.warnings.push(warning);
+            if self.dry_run {
+                continue;
+            }
+            let key = key(&row);
+            let body = RowBody::json(&home::give_up(&row, change.clone())).expect("the value serializes to JSON");
+            let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
+            let written = context.put_if(call, key, body, is_unchanged).await?;
+            view.durability = Some(durability_name(written.durability));
         }
+        if !self.dry_run {
+            for warning in &view.warnings {
+                journal::fault("volume", Subject::Volume(&name), warning);
+            }
+        }
+        Ok(view)
     }
-    Ok(json(200, &view))
 }
 
 fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
@@ -84,34 +85,35 @@ fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
 }
 
 /// Makes a node the home of a volume that it has a copy of. The count is 0 if no replica needs it.
-pub(super) async fn adopt(context: &Context, call: &Call) -> Answer {
-    let volume = call.part("volume");
-    let node = nodes::find(context, call.text("node").unwrap_or("self")).await?;
-    let request = Adoption {
-        volume: volume.to_owned(),
-        node: node.id.clone(),
-        replica: call.number("replica")?,
-        force: call.flag("force"),
-    };
-    let rows = context.handle.query(move |core, _| request.rows(core)).await.ok_or_else(Problem::ending)??;
-    let subject = format!("{}:{volume}", node.name);
-    let status = context.volumes.status(&node.id, volume, &node.id).await;
-    if !rows.is_empty() && status.map_err(|error| Problem::of_volumes(&node.name, &error))?.content == Content::Absent {
-        return Err(Problem::not_found(format!("there is no volume {subject}; `shoal volume ls` lists them")));
+impl Operation for request::HomeAdopt {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let volume = self.volume.as_str();
+        let node = nodes::find(context, given(&self.node).unwrap_or("self")).await?;
+        let request =
+            Adoption { volume: volume.to_owned(), node: node.id.clone(), replica: self.replica, force: self.force };
+        let rows = context.query(move |core, _| request.rows(core)).await??;
+        let subject = format!("{}:{volume}", node.name);
+        let status = context.volumes.status(&node.id, volume, &node.id).await;
+        if !rows.is_empty() && status.map_err(|error| error.on(&node.name))?.content == Content::Absent {
+            return Err(Problem::not_found(format!("there is no volume {subject}; `shoal volume ls` lists them")));
+        }
+        let count = Some(rows.len());
+        let mut durability = None;
+        for row in rows {
+            let adopted = home::adopt(&row, &node.id, context.clock.unix_ms());
+            let body = RowBody::json(&adopted).expect("the value serializes to JSON");
+
+            let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
+            let written = context.put_if(call, key(&adopted), body, is_unchanged).await?;
+            durability = Some(durability_name(written.durability));
+            journal::note(
+                "volume",
+                Subject::Volume(volume),
+                &format!("adopted on {} by {}", node.name, call.actor.who),
+            );
+        }
+        Ok(Done { subject, durability, count })
     }
-    let count = Some(rows.len());
-    let mut durability = None;
-    for row in rows {
-        let adopted = home::adopt(&row, &node.id, context.clock.unix_ms());
-        let body = RowBody::json(&adopted).expect("the value serializes to JSON");
-        let mesh = context.mesh.clone();
-        let actor = Some(call.actor.clone());
-        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
-        let written = soon(context, async move { mesh.put_if(actor, key(&adopted), body, is_unchanged).await }).await?;
-        durability = Some(word(written.durability));
-        journal::note("volume", Subject::Volume(volume), &format!("adopted on {} by {}", node.name, call.actor.who));
-    }
-    Ok(json(200, &Done { subject, durability, count }))
 }
 
 /// A request to use a node's copy of a volume.
@@ -175,8 +177,8 @@ pub(super) async fn check_constraints(context: &Context, service: &Service) -> R
             row.volume, service.spec.name
         ))
     };
-    let refusal = context.handle.query(query).await.ok_or_else(Problem::ending)?;
-    refusal.map_or(Ok(()), |text| Err(Problem::new(422, "refused", text)))
+    let refusal = context.query(query).await?;
+    refusal.map_or(Ok(()), |text| Err(Problem::refused(text)))
 }
 
 /// Fails if a volume that no service has used yet has data, but exists on none of the nodes that
@@ -189,12 +191,12 @@ async fn check_unused_copies(context: &Context, service: Service) -> Result<(), 
             nodes.partition(|node| service.constraints.iter().all(|constraint| constraint.holds(node)));
         (volumes, allowed, excluded)
     };
-    let (volumes, allowed, excluded) = context.handle.query(query).await.ok_or_else(Problem::ending)?;
+    let (volumes, allowed, excluded) = context.query(query).await?;
     let Some(target) = allowed.first().map(Node::name) else { return Ok(()) };
     let deadline = Instant::now() + COPIES_WITHIN;
     for volume in &volumes {
-        let asked = allowed.iter().chain(&excluded).map(|node| content(context, node, volume, deadline));
-        let contents = futures::future::join_all(asked).await;
+        let requests = allowed.iter().chain(&excluded).map(|node| content(context, node, volume, deadline));
+        let contents = futures::future::join_all(requests).await;
         let (inside, outside) = contents.split_at(allowed.len());
         if inside.iter().all(|content| *content == Content::Absent)
             && let Some(index) = outside.iter().position(|content| *content == Content::Filled)
@@ -205,7 +207,7 @@ async fn check_unused_copies(context: &Context, service: Service) -> Result<(), 
                  `shoal volume copy {source}:{volume} {target}:{volume}`, or run `shoal volume create {volume}` on \
                  {target} to start empty. The service was not changed"
             );
-            return Err(Problem::new(422, "refused", text));
+            return Err(Problem::refused(text));
         }
     }
     Ok(())
@@ -224,17 +226,19 @@ async fn content(context: &Context, node: &Node, volume: &str, deadline: Instant
 }
 
 /// Records in the replicated table that a volume no longer exists on the given node.
-pub(super) async fn forget(context: &Context, call: &Call) -> Answer {
-    let volume = call.part("volume").to_owned();
-    let node = call.query.get("node").ok_or_else(|| Problem::bad_request("missing query parameter `node`"))?;
-    let node = match nodes::find(context, node).await {
-        // Accept a well-formed node id even if the lookup fails, because an evicted node is no
-        // longer listed.
-        Err(_) if node.parse::<p2p::NodeId>().is_ok() => node.clone(),
-        found => found?.id,
-    };
-    let (count, durability) = removed(context, call, &volume, &node).await?;
-    Ok(json(200, &Done { subject: volume, durability, count: Some(count) }))
+impl Operation for request::HomeForget {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let volume = self.volume;
+        let node = self.node.as_ref().ok_or_else(|| Problem::bad_request("missing query parameter `node`"))?;
+        let node = match nodes::find(context, node).await {
+            // Accept a well-formed node id even if the lookup fails, because an evicted node is no
+            // longer listed.
+            Err(_) if node.parse::<p2p::NodeId>().is_ok() => node.clone(),
+            found => found?.id,
+        };
+        let (count, durability) = removed(context, call, &volume, &node).await?;
+        Ok(Done { subject: volume, durability, count: Some(count) })
+    }
 }
 
 /// Updates a volume's location records after the volume was removed from `node`. Returns the number
@@ -245,34 +249,34 @@ pub(super) async fn removed(
     volume: &str,
     node: &NodeId,
 ) -> Result<(usize, Option<String>), Problem> {
-    let asked = volume.to_owned();
-    let look =
-        move |core: &Core, _| -> Vec<VolumeHome> { core.homes().filter(|row| row.volume == asked).cloned().collect() };
-    let rows = context.handle.query(look).await.ok_or_else(Problem::ending)?;
+    let wanted = volume.to_owned();
+    let query =
+        move |core: &Core, _| -> Vec<VolumeHome> { core.homes().filter(|row| row.volume == wanted).cloned().collect() };
+    let rows = context.query(query).await?;
     let (mut count, mut durability) = (0, None);
     for row in rows {
         let next = home::without(&row, node);
         if next.as_ref() == Some(&row) {
             continue;
         }
-        let (mesh, actor, key) = (context.mesh.clone(), call.actor.clone(), key(&row));
+        let key = key(&row);
         // Write only if the volume's location record is unchanged since it was read. Otherwise this
         // could overwrite the result of a volume move that has just finished.
-        let stands = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
+        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
         let written = match next {
             None => {
-                let held = mesh.get(key.clone()).await?;
-                if !stands(&|_| held.clone()) {
+                let held = context.mesh.get(key.clone()).await?;
+                if !is_unchanged(&|_| held.clone()) {
                     continue;
                 }
-                soon(context, async move { mesh.delete(key, Some(actor)).await }).await?
+                context.delete(call, key).await?
             }
             Some(next) => {
                 let body = RowBody::json(&next).expect("the value serializes to JSON");
-                soon(context, async move { mesh.put_if(Some(actor), key, body, stands).await }).await?
+                context.put_if(call, key, body, is_unchanged).await?
             }
         };
-        (count, durability) = (count + 1, Some(word(written.durability)));
+        (count, durability) = (count + 1, Some(durability_name(written.durability)));
     }
     Ok((count, durability))
 }

@@ -1,31 +1,26 @@
-//! Endpoints for the key-value store, and for read-only access to any replicated table.
+//! Operations for the key-value store, and for read-only access to any replicated table.
 
-use super::reply::{Body, Problem, build, json};
-use super::{Call, Context, WRITE_WAIT_MS, stream};
+use super::context::{Call, Context, Operation, Principal, durability_name};
+use super::stream::{self, Events};
+use super::tokens::without_secrets;
 use client::view::{Done, KvView, RowView};
-use hyper::Response;
-use p2p::mesh::{Durability, Error, Written};
-use p2p::table::{Key, Row, Table, Version};
+use client::{Binary, Problem, request};
+use p2p::table::{Body, Key, Row, Table, Version};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Special value of `?over=VERSION`, the query parameter for conditional writes. It makes the write
 /// succeed only if the key does not exist yet.
 const ABSENT: &str = "none";
 
-type Answer = Result<Response<Body>, Problem>;
+impl Operation for request::Rows {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<RowView>, Problem> {
+        let table = table(&self.table)?;
+        let prefix = self.prefix.unwrap_or_default();
 
-pub(super) async fn rows(context: &Arc<Context>, call: &Call) -> Answer {
-    let name = call.part("table");
-    let table = Table::named(name).ok_or_else(|| Problem::not_found(format!("there is no table {name}")))?;
-    let prefix = call.query.get("prefix").cloned().unwrap_or_default();
-    if call.flag("watch") {
-        let show = |row: &Row| serde_json::to_value(shown(row)).expect("the value serializes to JSON");
-        return stream::table(context, table, prefix, call, show).await;
+        let rows = context.mesh.rows_with(table, &prefix, true).await?;
+        Ok(rows.iter().map(shown).collect::<Vec<_>>())
     }
-    let rows = context.mesh.rows_with(table, &prefix, true).await?;
-    Ok(json(200, &rows.iter().map(shown).collect::<Vec<_>>()))
 }
 
 /// Converts a row for display. The body is included if it is JSON or UTF-8 text.
@@ -47,83 +42,48 @@ pub(super) fn shown(row: &Row) -> RowView {
     }
 }
 
-/// Removes the hash of the secret from an API token's row.
-pub(super) fn without_secrets(mut row: Value) -> Option<Value> {
-    row.as_object_mut()?.remove("verifier");
-    Some(row)
+impl Operation for request::KvList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<KvView>, Problem> {
+        let prefix = self.prefix.unwrap_or_default();
+
+        let rows = context.mesh.rows_with(Table::KV, &prefix, true).await?;
+        Ok(rows.iter().map(|row| view(row, None)).collect::<Vec<_>>())
+    }
 }
 
-pub(super) async fn list(context: &Arc<Context>, call: &Call) -> Answer {
-    let prefix = call.query.get("prefix").cloned().unwrap_or_default();
-    if call.flag("watch") {
-        let show = |row: &Row| match row.deleted {
-            true => json!({"key": row.key.id, "deleted": true}),
-            false => serde_json::to_value(view(row, None)).expect("the value serializes to JSON"),
+impl Operation for request::KvGet {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Binary, Problem> {
+        let key = self.key.as_str();
+        let row = context.mesh.get(Key::global(Table::KV, key)).await?;
+        let row = row.ok_or_else(|| Problem::not_found(format!("there is no key {key}")))?;
+        Ok(Binary(row.body.0))
+    }
+}
+
+impl Operation for request::KvPut {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<KvView, Problem> {
+        let key = Key::global(Table::KV, &self.key);
+        let body = Body(self.body.0);
+        let over = self.over;
+        let wanted = key.clone();
+        let check = move |get: &dyn Fn(&Key) -> Option<Row>| {
+            over.is_none_or(|over| over == get(&wanted).map_or_else(|| ABSENT.to_owned(), |row| version(&row)))
         };
-        return stream::table(context, Table::KV, prefix, call, show).await;
-    }
-    let rows = context.mesh.rows_with(Table::KV, &prefix, true).await?;
-    Ok(json(200, &rows.iter().map(|row| view(row, None)).collect::<Vec<_>>()))
-}
-
-pub(super) async fn get(context: &Context, call: &Call) -> Answer {
-    let key = call.part("key");
-    let row = context.mesh.get(Key::global(Table::KV, key)).await?;
-    let row = row.ok_or_else(|| Problem::not_found(format!("there is no key {key}")))?;
-    Ok(build(200, "application/octet-stream", row.body.0))
-}
-
-pub(super) async fn put(context: &Context, call: &Call) -> Answer {
-    let (mesh, actor) = (context.mesh.clone(), call.actor.clone());
-    let key = Key::global(Table::KV, call.part("key"));
-    let (body, over) = (call.body.clone(), call.query.get("over").cloned());
-    let wanted = key.clone();
-    let check = move |get: &dyn Fn(&Key) -> Option<Row>| {
-        over.is_none_or(|over| over == get(&wanted).map_or_else(|| ABSENT.to_owned(), |row| version(&row)))
-    };
-    let written = soon(context, async move { mesh.put_if(Some(actor), key, body, check).await }).await?;
-    Ok(json(200, &view(&written.row, Some(word(written.durability)))))
-}
-
-pub(super) async fn delete(context: &Context, call: &Call) -> Answer {
-    let (mesh, actor, key) = (context.mesh.clone(), call.actor.clone(), Key::global(Table::KV, call.part("key")));
-    if context.mesh.get(key.clone()).await?.is_none() {
-        return Err(Problem::not_found(format!("there is no key {}", call.part("key"))));
-    }
-    let written = soon(context, async move { mesh.delete(key, Some(actor)).await }).await?;
-    let durability = Some(word(written.durability));
-    Ok(json(200, &Done { subject: call.part("key").to_owned(), durability, count: None }))
-}
-
-/// Runs a table write and waits for the result. The write runs in its own task, so that it
-/// continues if the client disconnects. Returns a 503 error if the local disk does not confirm the
-/// write in time.
-pub(super) async fn soon(
-    context: &Context,
-    write: impl Future<Output = Result<Written, Error>> + Send + 'static,
-) -> Result<Written, Problem> {
-    let task = context.handle.tasks.run("API write", write);
-    match tokio::time::timeout(Duration::from_millis(WRITE_WAIT_MS), task).await {
-        Ok(Ok(written)) => Ok(written?),
-        Ok(Err(_)) => Err(Problem::ending()),
-        Err(_) => Err(Problem::new(
-            503,
-            "the disk is slow",
-            format!(
-                "this node's disk has not confirmed the write within {WRITE_WAIT_MS} ms; it may still succeed, so check before retrying"
-            ),
-        )),
+        let written = context.put_if(call, key, body, check).await?;
+        Ok(view(&written.row, Some(durability_name(written.durability))))
     }
 }
 
-/// Returns the API name of a durability level.
-pub(super) fn word(durability: Durability) -> String {
-    match durability {
-        Durability::Replicated => "replicated",
-        Durability::Local => "local",
-        Durability::Remote => "remote",
+impl Operation for request::KvDelete {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let key = Key::global(Table::KV, &self.key);
+        if context.mesh.get(key.clone()).await?.is_none() {
+            return Err(Problem::not_found(format!("there is no key {}", self.key)));
+        }
+        let written = context.delete(call, key).await?;
+        let durability = Some(durability_name(written.durability));
+        Ok(Done { subject: self.key, durability, count: None })
     }
-    .to_owned()
 }
 
 /// Returns a string that uniquely identifies a version of a table row. The row's generation counter
@@ -150,4 +110,33 @@ fn view(row: &Row, durability: Option<String>) -> KvView {
         writer: row.version.writer().to_string(),
         durability,
     }
+}
+
+impl Context {
+    /// Streams the rows of a table and their changes, or the changes after the event `last_id`.
+    pub async fn watch_rows(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: request::Rows,
+        last_id: Option<String>,
+    ) -> Result<Events, Problem> {
+        let call = principal.authorize(&request)?;
+        stream::table(self, call, table(&request.table)?, request.prefix, last_id, |row| json!(shown(row))).await
+    }
+
+    /// Streams the keys and their changes, or the changes after the event `last_id`.
+    pub async fn watch_keys(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: request::KvList,
+        last_id: Option<String>,
+    ) -> Result<Events, Problem> {
+        let show =
+            |row: &Row| if row.deleted { json!({"key": row.key.id, "deleted": true}) } else { json!(view(row, None)) };
+        stream::table(self, principal.authorize(&request)?, Table::KV, request.prefix, last_id, show).await
+    }
+}
+
+fn table(name: &str) -> Result<Table, Problem> {
+    Table::named(name).ok_or_else(|| Problem::not_found(format!("there is no table {name}")))
 }

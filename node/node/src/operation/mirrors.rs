@@ -1,76 +1,83 @@
-//! Endpoints for mirror policies, the rules for periodically copying images between repositories.
+//! Operations for mirror policies, the rules for periodically copying images between repositories.
 //!
 //! The policies are stored in a replicated table. The node that runs a policy reports its progress
 //! in a second table.
 
-use super::kv::{soon, word};
-use super::reply::{Body, Problem, json};
-use super::{Call, Context};
+use super::context::{Call, Context, Operation, durability_name};
 use crate::images::mirror::{policies, read_states};
 use crate::instances::requests;
 use client::view::{Done, MirrorView};
-use hyper::Response;
+use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::mirror::Policy;
 use service::random::{Rng, mix};
 use service::{NodeId, NodeLiveness};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-type Answer = Result<Response<Body>, Problem>;
-
-pub(super) async fn list(context: &Context) -> Answer {
-    Ok(json(200, &views(context).await?))
-}
-
-pub(super) async fn get(context: &Context, call: &Call) -> Answer {
-    Ok(json(200, &find(context, call.part("name")).await?))
-}
-
-pub(super) async fn add(context: &Context, call: &Call) -> Answer {
-    let mut policy: Policy = call.json()?;
-    policy.v = 1;
-    policy.check().map_err(|reason| Problem::new(422, "refused", format!("mirror {}: {reason}", policy.name)))?;
-    let (name, key) = (policy.name.clone(), Key::global(Table::MIRROR_POLICY, &policy.name));
-    if context.mesh.get(key.clone()).await?.is_some() {
-        return Err(Problem::conflict(format!("mirror {name} exists; `shoal image mirror rm {name}` removes it")));
+impl Operation for request::MirrorList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<MirrorView>, Problem> {
+        views(context).await
     }
-    let now = context.clock.unix_ms();
-    policy.id = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name)).id(now);
-    policy.created_ms = now;
-    let (mesh, actor) = (context.mesh.clone(), call.actor.clone());
-    let body = RowBody::json(&policy).expect("the value serializes to JSON");
-    let wanted = key.clone();
-    let check = move |get: &dyn Fn(&Key) -> Option<Row>| get(&wanted).is_none();
-    let written = soon(context, async move { mesh.put_if(Some(actor), key, body, check).await }).await?;
-    let durability = Some(word(written.durability));
-    Ok(json(201, &MirrorView { policy, node_name: None, state: None, durability }))
 }
 
-pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
-    let name = find(context, call.part("name")).await?.policy.name;
-    let (mesh, actor, key) = (context.mesh.clone(), call.actor.clone(), Key::global(Table::MIRROR_POLICY, &name));
-    let written = soon(context, async move { mesh.delete(key, Some(actor)).await }).await?;
-    Ok(json(200, &Done { subject: name, durability: Some(word(written.durability)), count: None }))
+impl Operation for request::MirrorGet {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<MirrorView, Problem> {
+        find(context, &self.name).await
+    }
+}
+
+impl Operation for request::MirrorAdd {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<MirrorView, Problem> {
+        let mut policy = self.body;
+        policy.v = 1;
+        policy.check().map_err(|reason| Problem::refused(format!("mirror {}: {reason}", policy.name)))?;
+        let (name, key) = (policy.name.clone(), Key::global(Table::MIRROR_POLICY, &policy.name));
+        if context.mesh.get(key.clone()).await?.is_some() {
+            return Err(Problem::conflict(format!("mirror {name} exists; `shoal image mirror rm {name}` removes it")));
+        }
+        let now = context.clock.unix_ms();
+        policy.id = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name)).id(now);
+        policy.created_ms = now;
+        let body = RowBody::json(&policy).expect("the value serializes to JSON");
+        let wanted = key.clone();
+        let check = move |get: &dyn Fn(&Key) -> Option<Row>| get(&wanted).is_none();
+        let written = context.put_if(call, key, body, check).await?;
+        let durability = Some(durability_name(written.durability));
+        Ok(MirrorView { policy, node_name: None, state: None, durability })
+    }
+}
+
+impl Operation for request::MirrorRemove {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let name = find(context, &self.name).await?.policy.name;
+        let key = Key::global(Table::MIRROR_POLICY, &name);
+        let written = context.delete(call, key).await?;
+        Ok(Done { subject: name, durability: Some(durability_name(written.durability)), count: None })
+    }
 }
 
 /// Notifies all live nodes that an image was pushed to a repository. A node that mirrors this
 /// repository then starts copying immediately.
-pub(super) async fn pushed(context: &Context, call: &Call) -> Answer {
-    let Some(repository) = call.query.get("repository") else {
-        return Err(Problem::bad_request("missing query parameter `repository`"));
-    };
-    context.pushes.tell(repository);
-    let look = |core: &Core, _| -> Vec<NodeId> {
-        core.nodes().filter(|node| node.liveness == NodeLiveness::Alive).map(|node| node.id.clone()).collect()
-    };
-    let me = context.mesh.id().to_string();
-    for node in context.handle.query(look).await.ok_or_else(Problem::ending)?.into_iter().filter(|node| *node != me) {
-        let (mesh, repository) = (context.mesh.clone(), repository.clone());
-        let tell = async move { requests::tell_pushed(&mesh, &node, &repository).await };
-        context.handle.tasks.spawn("push notice", tell);
+impl Operation for request::Pushed {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Done, Problem> {
+        if self.repository.is_empty() {
+            return Err(Problem::bad_request("missing query parameter `repository`"));
+        }
+        let repository = &self.repository;
+        context.pushes.tell(repository);
+        let query = |core: &Core, _| -> Vec<NodeId> {
+            core.nodes().filter(|node| node.liveness == NodeLiveness::Alive).map(|node| node.id.clone()).collect()
+        };
+        let me = context.mesh.id().to_string();
+        for node in context.query(query).await?.into_iter().filter(|node| *node != me) {
+            let (mesh, repository) = (context.mesh.clone(), repository.clone());
+            let tell = async move { requests::tell_pushed(&mesh, &node, &repository).await };
+            context.handle.tasks.spawn("push notice", tell);
+        }
+        Ok(Done { subject: repository.clone(), durability: None, count: None })
     }
-    Ok(json(200, &Done { subject: repository.clone(), durability: None, count: None }))
 }
 
 async fn find(context: &Context, name: &str) -> Result<MirrorView, Problem> {
@@ -83,12 +90,12 @@ async fn find(context: &Context, name: &str) -> Result<MirrorView, Problem> {
 async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
     let policies = policies(&context.mesh).await.ok_or_else(Problem::ending)?;
     let states = read_states(&context.mesh).await.ok_or_else(Problem::ending)?;
-    let look = |core: &Core, _| -> BTreeMap<NodeId, (String, bool)> {
+    let query = |core: &Core, _| -> BTreeMap<NodeId, (String, bool)> {
         core.nodes()
             .map(|node| (node.id.clone(), (node.name().to_owned(), node.liveness == NodeLiveness::Alive)))
             .collect()
     };
-    let nodes = context.handle.query(look).await.ok_or_else(Problem::ending)?;
+    let nodes = context.query(query).await?;
     let view = |policy: Policy| {
         let lives = |node: &NodeId| nodes.get(node).is_some_and(|(_, lives)| *lives);
         let of_policy = states.iter().filter(|(_, state)| state.policy_id == policy.id);

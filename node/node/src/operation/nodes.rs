@@ -1,94 +1,102 @@
-//! Endpoints that list nodes and change their labels and availability.
+//! Operations that list nodes and change their labels and availability.
 
-use super::kv::{soon, word};
-use super::reply::{Body, Problem, json};
-use super::services::shown;
-use super::{Call, Context, drain};
+use super::context::{Call, Context, Operation, durability_name};
+use super::drain;
 use crate::cluster::{capacity, naming, policy};
 use crate::merged_labels;
-use client::view::{Done, NodePatch, NodeView, VolumesAtDrain};
+use client::view::{Done, NodeView, VolumesAtDrain};
+use client::{Problem, request};
 use container::Amount;
-use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row};
 use scheduler::core::Core;
+use scheduler::core::moves::Move;
 use service::{Availability, Node, NodePolicy};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-type Answer = Result<Response<Body>, Problem>;
-
-pub(super) async fn list(context: &Context) -> Answer {
-    Ok(json(200, &views(context).await?))
+impl Operation for request::NodeList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<NodeView>, Problem> {
+        views(context).await
+    }
 }
 
-pub(super) async fn get(context: &Context, call: &Call) -> Answer {
-    Ok(json(200, &find(context, call.part("node")).await?))
+impl Operation for request::NodeGet {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<NodeView, Problem> {
+        find(context, &self.node).await
+    }
 }
 
 /// Returns where the instances of a node would go if the node were drained.
-pub(super) async fn moves(context: &Context, call: &Call) -> Answer {
-    let id = find(context, call.part("node")).await?.id;
-    let targets = match call.text("volumes") {
-        Some("move") => drain::plan(context, &id, None).await?,
-        Some("leave") | None => drain::Targets::new(),
-        Some(other) => return Err(Problem::bad_request(format!("volumes={other}: expected move or leave"))),
-    };
-    let moves = context.handle.query(move |core, _| core.moves(&id, &targets)).await.ok_or_else(Problem::ending)?;
-    Ok(json(200, &moves))
+impl Operation for request::NodeMoves {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Move>, Problem> {
+        let id = find(context, &self.node).await?.id;
+        let targets = match self.volumes {
+            Some(VolumesAtDrain::Move) => drain::plan(context, &id, None).await?,
+            Some(VolumesAtDrain::Leave) | None => drain::Targets::new(),
+        };
+        let moves = context.query(move |core, _| core.moves(&id, &targets)).await?;
+        Ok(moves)
+    }
 }
 
-pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
-    let request: NodePatch = call.json()?;
-    let node = find(context, call.part("node")).await?;
-    for key in request.label_add.keys().chain(&request.label_rm) {
-        service::check_name(key).map_err(|reason| Problem::bad_request(format!("label: {reason}")))?;
-    }
-    let id = node.id.clone();
-    let look = move |core: &Core, _| core.nodes().find(|known| known.id == id).map(|known| known.facts.labels.clone());
-    let own = context.handle.query(look).await.flatten().ok_or_else(Problem::ending)?;
-    let drains = request.availability == Some(Availability::Drain);
-    if request.volumes.is_some() && !drains {
-        return Err(Problem::bad_request("volumes: only valid when availability is set to `drain`"));
-    }
-    // Plan the volume moves before writing anything. If no node can take a volume, the request then
-    // fails without having changed the node.
-    let wait = call.number("wait_ms")?.map_or(Duration::MAX, Duration::from_millis).min(drain::PREPARE_WITHIN);
-    let plan = match request.volumes {
-        Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id, Some(Instant::now() + wait)).await?),
-        Some(VolumesAtDrain::Leave) => None,
-        None => Some(drain::Targets::new()),
-    };
-    let mut durability = None;
-    if !request.label_add.is_empty() || !request.label_rm.is_empty() {
-        let label = |policy: &mut NodePolicy| {
-            for (key, value) in &request.label_add {
-                policy.hidden_labels.retain(|hidden| hidden != key);
-                policy.labels.insert(key.clone(), value.clone());
-            }
-            for key in &request.label_rm {
-                let was_there = policy.labels.remove(key).is_some();
-                if own.contains_key(key) && !policy.hidden_labels.contains(key) {
-                    policy.hidden_labels.push(key.clone());
-                } else if !was_there {
-                    return Err(Problem::not_found(format!("{} has no label {key}", node.name)));
+impl Operation for request::NodePatch {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let request = self.body;
+        let node = find(context, &self.node).await?;
+        for key in request.label_add.keys().chain(&request.label_rm) {
+            service::check_name(key).map_err(|reason| Problem::bad_request(format!("label: {reason}")))?;
+        }
+        let id = node.id.clone();
+        let query =
+            move |core: &Core, _| core.nodes().find(|known| known.id == id).map(|known| known.facts.labels.clone());
+        let own = context.handle.query(query).await.flatten().ok_or_else(Problem::ending)?;
+        let drains = request.availability == Some(Availability::Drain);
+        if request.volumes.is_some() && !drains {
+            return Err(Problem::bad_request("volumes: only valid when availability is set to `drain`"));
+        }
+        // Plan the volume moves before writing anything. If no node can take a volume, the request then
+        // fails without having changed the node.
+        let wait = self.wait_ms.map_or(Duration::MAX, Duration::from_millis).min(drain::PREPARE_WITHIN);
+        let plan = match request.volumes {
+            Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id, Some(Instant::now() + wait)).await?),
+            Some(VolumesAtDrain::Leave) => None,
+            None => Some(drain::Targets::new()),
+        };
+        let mut durability = None;
+        if !request.label_add.is_empty() || !request.label_rm.is_empty() {
+            let label = |policy: &mut NodePolicy| {
+                for (key, value) in &request.label_add {
+                    policy.hidden_labels.retain(|hidden| hidden != key);
+                    policy.labels.insert(key.clone(), value.clone());
                 }
-            }
-            Ok(())
-        };
-        durability = Some(write(context, call, policy::labels_key(&node.id), label).await?);
+                for key in &request.label_rm {
+                    let was_there = policy.labels.remove(key).is_some();
+                    if own.contains_key(key) && !policy.hidden_labels.contains(key) {
+                        policy.hidden_labels.push(key.clone());
+                    } else if !was_there {
+                        return Err(Problem::not_found(format!("{} has no label {key}", node.name)));
+                    }
+                }
+                Ok(())
+            };
+            durability = Some(write(context, call, policy::labels_key(&node.id), label).await?);
+        }
+        if let Some(availability) = request.availability {
+            let set = |policy: &mut NodePolicy| {
+                policy.availability = availability;
+                Ok(())
+            };
+            durability = Some(write(context, call, policy::availability_key(&node.id), set).await?);
+            drain::write(context, call, &node.id, plan.as_ref()).await?;
+        }
+        let policy = policy::read(&context.mesh, &node.id).await.1.unwrap_or_default();
+        let id = node.id.clone();
+        context
+            .wait_until(move |core| core.nodes().find(|node| node.id == id).is_none_or(|node| node.policy == policy))
+            .await;
+        Ok(Done { subject: node.name, durability, count: None })
     }
-    if let Some(availability) = request.availability {
-        let set = |policy: &mut NodePolicy| {
-            policy.availability = availability;
-            Ok(())
-        };
-        durability = Some(write(context, call, policy::availability_key(&node.id), set).await?);
-        drain::write(context, call, &node.id, plan.as_ref()).await?;
-    }
-    let said = policy::read(&context.mesh, &node.id).await.1.unwrap_or_default();
-    let id = node.id.clone();
-    shown(context, move |core| core.nodes().find(|node| node.id == id).is_none_or(|node| node.policy == said)).await;
-    Ok(json(200, &Done { subject: node.name, durability, count: None }))
 }
 
 /// Applies `change` to the replicated record at `key`, which holds either a node's availability or
@@ -102,24 +110,26 @@ async fn write(
     key: Key,
     change: impl FnOnce(&mut NodePolicy) -> Result<(), Problem>,
 ) -> Result<String, Problem> {
-    let (mesh, actor) = (context.mesh.clone(), call.actor.clone());
-    let held = mesh.get(key.clone()).await?;
-    let mut said = match (&held, policy::subject(&key.id)) {
+    let held = context.mesh.get(key.clone()).await?;
+    let mut policy = match (&held, policy::subject(&key.id)) {
         (Some(row), _) => row.body.parse().unwrap_or_default(),
         (None, (node, true)) => {
-            let (labels, hidden_labels) =
-                policy::read(&mesh, node).await.1.map(|old| (old.labels, old.hidden_labels)).unwrap_or_default();
+            let (labels, hidden_labels) = policy::read(&context.mesh, node)
+                .await
+                .1
+                .map(|old| (old.labels, old.hidden_labels))
+                .unwrap_or_default();
             NodePolicy { labels, hidden_labels, ..NodePolicy::default() }
         }
         (None, _) => NodePolicy::default(),
     };
-    said.v = 1;
-    change(&mut said)?;
-    let body = RowBody::json(&said).expect("the value serializes to JSON");
+    policy.v = 1;
+    change(&mut policy)?;
+    let body = RowBody::json(&policy).expect("the value serializes to JSON");
     let wanted = key.clone();
     let check = move |get: &dyn Fn(&Key) -> Option<Row>| get(&wanted) == held;
-    let written = soon(context, async move { mesh.put_if(Some(actor), key, body, check).await }).await?;
-    Ok(word(written.durability))
+    let written = context.put_if(call, key, body, check).await?;
+    Ok(durability_name(written.durability))
 }
 
 /// Finds a node by id, id prefix (at least four digits) or name. `self` means the local node.
@@ -150,7 +160,7 @@ async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
         members.into_iter().map(|member| (member.id.to_string(), member.addresses)).collect();
     let me = context.mesh.id().to_string();
     let mut means = capacity::of_all(&context.mesh).await?;
-    let look = move |core: &Core, now| {
+    let query = move |core: &Core, now| {
         let all = core.conditions(now);
         let mut kept = drain::kept(core);
         core.nodes()
@@ -162,7 +172,7 @@ async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
             })
             .collect()
     };
-    context.handle.query(look).await.ok_or_else(Problem::ending)
+    context.query(query).await
 }
 
 fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView {

@@ -1,95 +1,129 @@
-//! The endpoints for metrics, logs and the history of tasks, and the dispatch of all operations
-//! that need only a [`Fleet`].
+//! Operations for metrics, logs and the history of tasks.
 
-use super::reply::{Body, Problem, events, json};
-use super::route::Op;
-use super::{Call, containers, images, prometheus};
-use crate::fleet::containers::Verb;
+use super::context::{Call, Context, FleetOperation, Principal, given};
+use super::stream::{Event, Events, KEEP_ALIVE};
+use super::tokens;
 use crate::fleet::logs::Follower;
-use crate::fleet::{self, Fleet, millis};
-use client::view::{LogsView, MetricsView};
+use crate::fleet::targets::{self, PATH_LABEL};
+use crate::fleet::{self, Fleet, exposition, millis};
+use client::parameter::Parameters;
+use client::view::{LogsView, MetricsView, TargetGroup, TargetKind, TasksView};
+use client::{Problem, Text, request};
 use futures::StreamExt;
-use hyper::Response;
 use observe::logs::{Batch, Case, LineId, Search};
 use observe::metrics::MetricsQuery;
 use observe::series::Millis;
 use serde::Serialize;
 use std::fmt::Display;
 use std::str::FromStr;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
+use text::prometheus::label_name;
 use text::time::Nanos;
-
-type Answer = Result<Response<Body>, Problem>;
 
 /// The time range of a graph if the request names no start.
 const RANGE_DEFAULT_MS: Millis = 3_600_000;
-/// Interval between keep-alive comments, which detect dead connections.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// Serves an operation that works with and without a node. Returns `None` for other operations.
-///
-/// The caller has checked the role and the names of the query parameters, and redacts the response.
-pub(super) async fn dispatch(fleet: &Fleet, op: Op, call: &Call) -> Option<Answer> {
-    Some(match op {
-        Op::ObserveMetrics => metrics(fleet, call).await,
-        Op::ObserveLogs => logs(fleet, call).await,
-        Op::ObserveTasks => tasks(fleet, call).await,
-        Op::NodeMetrics => prometheus::node(fleet).await,
-        Op::ClusterMetrics => prometheus::cluster(fleet).await,
-        Op::ObserveTargets => prometheus::targets(fleet, call, None).await,
-        Op::ContainerList => containers::list(fleet, call).await,
-        Op::ContainerGet => containers::get(fleet, call).await,
-        Op::ContainerStart => containers::change(fleet, call, Verb::Start).await,
-        Op::ContainerStop => containers::change(fleet, call, Verb::Stop).await,
-        Op::ContainerRestart => containers::change(fleet, call, Verb::Restart).await,
-        Op::ImageList => images::list(fleet, call).await,
-        Op::ImageRemove => images::remove(fleet, call).await,
-        _ => return None,
-    })
+impl FleetOperation for request::ObserveMetrics {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<MetricsView, Problem> {
+        let missing = || Problem::bad_request("match= is missing; give a selector such as `node_load1`");
+        let selector =
+            parsed("match", Some(self.r#match.as_str()).filter(|text| !text.is_empty()))?.ok_or_else(missing)?;
+        let until = time("until", given(&self.until))?.map_or_else(fleet::now_ms, millis);
+        let query = MetricsQuery {
+            selector,
+            since: time("since", given(&self.since))?.map_or_else(|| (until - RANGE_DEFAULT_MS).max(0), millis),
+            until,
+            step_ms: duration("step", given(&self.step))?.map(millis),
+            rate: self.rate,
+            aggregate: parsed("aggregate", given(&self.aggregate))?,
+            by: list(given(&self.by)),
+        };
+        let answer = fleet::metrics::query(fleet, &query, given(&self.node)).await?;
+        Ok(MetricsView { answer, answered_by: fleet.me().await?.name })
+    }
 }
 
-async fn metrics(fleet: &Fleet, call: &Call) -> Answer {
-    let missing = || Problem::bad_request("match= is missing; give a selector such as `node_load1`");
-    let selector = parsed(call, "match")?.ok_or_else(missing)?;
-    let until = time(call, "until")?.map_or_else(fleet::now_ms, millis);
-    let query = MetricsQuery {
-        selector,
-        since: time(call, "since")?.map_or_else(|| (until - RANGE_DEFAULT_MS).max(0), millis),
-        until,
-        step_ms: duration(call, "step")?.map(millis),
-        rate: call.flag("rate"),
-        aggregate: parsed(call, "aggregate")?,
-        by: list(call, "by"),
-    };
-    let answer = fleet::metrics::query(fleet, &query, call.text("node")).await?;
-    large_json(MetricsView { answer, answered_by: fleet.me().await?.name }).await
+impl FleetOperation for request::ObserveTasks {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<TasksView, Problem> {
+        Ok(fleet::history::tasks(fleet, time("at", given(&self.at))?.map(millis)).await?)
+    }
 }
 
-async fn tasks(fleet: &Fleet, call: &Call) -> Answer {
-    large_json(fleet::history::tasks(fleet, time(call, "at")?.map(millis)).await?).await
+impl FleetOperation for request::ObserveLogs {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<LogsView, Problem> {
+        let answer = fleet::logs::search(fleet, &search(&self)?, given(&self.node)).await?;
+        Ok(LogsView { answer, answered_by: fleet.me().await?.name })
+    }
 }
 
-async fn logs(fleet: &Fleet, call: &Call) -> Answer {
-    let (mut search, answered_by) = (search(call)?, fleet.me().await?.name);
-    if !call.flag("follow") {
-        let answer = fleet::logs::search(fleet, &search, call.text("node")).await?;
-        return large_json(LogsView { answer, answered_by }).await;
+impl FleetOperation for request::NodeMetrics {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<Text, Problem> {
+        Ok(Text(exposition::of_this_node(fleet).await?))
     }
-    if search.until.is_some() || search.before.is_some() {
-        return Err(Problem::bad_request("follow=1 cannot be combined with `until` or `before`"));
+}
+
+impl FleetOperation for request::ClusterMetrics {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<Text, Problem> {
+        Ok(Text(exposition::of_all_nodes(fleet).await?))
     }
-    if let Some(id) = &call.last_event_id {
-        search.after = Some(id.parse().map_err(|error| Problem::bad_request(format!("Last-Event-ID: {error}")))?);
-        search.limit = observe::logs::LIMIT_MAX;
+}
+
+impl Context {
+    /// Like [`Fleet::follow_logs`], and ends the stream with the caller's token.
+    pub async fn follow_logs(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: &request::ObserveLogs,
+        last_id: Option<&str>,
+    ) -> Result<Events, Problem> {
+        let events = self.fleet.follow_logs(principal, request, last_id).await?;
+        Ok(tokens::while_valid(self, principal.actor.clone(), events))
     }
-    // Without a line, the stream resumes from the time at which it began.
-    let began = present();
-    let resumed = search.after;
-    let (answer, follower) = Follower::start(fleet, search, call.text("node")).await?;
-    let last = answer.lines.first().map(|line| line.id).or(resumed).unwrap_or(began).min(present());
-    let stream = LogStream { follower, last, warnings: answer.warnings.clone() };
-    let first = event("answer", last, &LogsView { answer, answered_by });
-    Ok(events(futures::stream::iter([first]).chain(futures::stream::unfold(stream, LogStream::next))))
+}
+
+impl Fleet {
+    /// Lists the targets for Prometheus. `own` is the address at which a host without a node serves
+    /// its metrics.
+    pub async fn targets(
+        &self,
+        principal: &Principal,
+        request: &request::ObserveTargets,
+        own: Option<&str>,
+    ) -> Result<Vec<TargetGroup>, Problem> {
+        principal.authorize(request)?;
+        Ok(match request.kind {
+            None | Some(TargetKind::Nodes) => targets::nodes(self, own).await?,
+            Some(TargetKind::Programs) => targets::programs(self).await?.into_iter().map(with_parameters).collect(),
+        })
+    }
+
+    /// Streams the result of a search, and then new lines. `last_id` resumes an earlier stream.
+    pub async fn follow_logs(
+        &self,
+        principal: &Principal,
+        request: &request::ObserveLogs,
+        last_id: Option<&str>,
+    ) -> Result<Events, Problem> {
+        principal.authorize(request)?;
+        let mut search = search(request)?;
+        let answered_by = self.me().await?.name;
+        if search.until.is_some() || search.before.is_some() {
+            return Err(Problem::bad_request("follow=1 cannot be combined with `until` or `before`"));
+        }
+        if let Some(id) = last_id {
+            search.after = Some(id.parse().map_err(|error| Problem::bad_request(format!("Last-Event-ID: {error}")))?);
+            search.limit = observe::logs::LIMIT_MAX;
+        }
+        // Without a line, the stream resumes from the time at which it began.
+        let began = present();
+        let resumed = search.after;
+        let (answer, follower) = Follower::start(self, search, given(&request.node)).await?;
+        let last = answer.lines.first().map(|line| line.id).or(resumed).unwrap_or(began).min(present());
+        let stream = LogStream { follower, last, warnings: answer.warnings.clone() };
+        let first = event("answer", last, &LogsView { answer, answered_by });
+        Ok(futures::stream::iter([first]).chain(futures::stream::unfold(stream, LogStream::next)).boxed())
+    }
 }
 
 /// Returns the id that a line of this moment would have. A stream never resumes from a later id,
@@ -100,26 +134,27 @@ fn present() -> LineId {
     id
 }
 
-fn search(call: &Call) -> Result<Search, Problem> {
+fn search(request: &request::ObserveLogs) -> Result<Search, Problem> {
     let defaults = Search::default();
-    let case = call.text("case").map(|text| serde_json::from_value::<Case>(text.into()));
+    let case = given(&request.case).map(|text| serde_json::from_value::<Case>(text.into()));
     Ok(Search {
-        query: call.text("q").unwrap_or_default().to_owned(),
+        query: given(&request.q).unwrap_or_default().to_owned(),
         case: case
             .transpose()
             .map_err(|error| Problem::bad_request(format!("case: {error}")))?
             .unwrap_or(defaults.case),
-        since: time(call, "since")?,
-        until: time(call, "until")?,
-        before: parsed(call, "before")?,
-        after: parsed(call, "after")?,
-        services: list(call, "service"),
-        containers: list(call, "container"),
-        limit: parsed(call, "limit")?.unwrap_or(defaults.limit),
-        buckets: parsed(call, "buckets")?.unwrap_or(defaults.buckets),
-        count: call.flag("count"),
+        since: time("since", given(&request.since))?,
+        until: time("until", given(&request.until))?,
+        before: parsed("before", given(&request.before))?,
+        after: parsed("after", given(&request.after))?,
+        services: list(given(&request.service)),
+        containers: list(given(&request.container)),
+        limit: request.limit.unwrap_or(defaults.limit),
+        buckets: request.buckets.unwrap_or(defaults.buckets),
+        count: request.count,
         follow: false,
-        timeout_ms: duration(call, "timeout")?.map_or(defaults.timeout_ms, |nanos| nanos / 1_000_000),
+        timeout_ms: duration("timeout", given(&request.timeout))?
+            .map_or(defaults.timeout_ms, |nanos| nanos / 1_000_000),
     })
 }
 
@@ -135,7 +170,7 @@ struct LogStream {
 impl LogStream {
     /// Waits for new lines or changed warnings. After an error the stream ends, and the client
     /// resumes it.
-    async fn next(mut self) -> Option<(String, Self)> {
+    async fn next(mut self) -> Option<(Event, Self)> {
         let began = Instant::now();
         while began.elapsed() < KEEP_ALIVE {
             let batch: Batch = self.follower.next().await.ok()?;
@@ -146,45 +181,49 @@ impl LogStream {
                 return Some((crate::spawn_blocking(move || event("lines", last, &batch)).await.ok()?, self));
             }
         }
-        Some((": still here\n\n".to_owned(), self))
+        Some((Event::KeepAlive, self))
     }
 }
 
-fn event(kind: &str, id: LineId, data: &impl Serialize) -> String {
-    let data = serde_json::to_string(data).expect("the value serializes to JSON");
-    format!("id: {id}\nevent: {kind}\ndata: {data}\n\n")
+fn event(kind: &str, id: LineId, data: &impl Serialize) -> Event {
+    let json = serde_json::to_string(data).expect("the value serializes to JSON");
+    Event::Data { id: Some(id.to_string()), kind: kind.to_owned(), json }
 }
 
-/// Builds a JSON response that may have megabytes, away from the threads of the runtime.
-async fn large_json(value: impl Serialize + Send + 'static) -> Answer {
-    crate::spawn_blocking(move || json(200, &value)).await.map_err(|_| Problem::ending())
+fn parsed<T: FromStr<Err: Display>>(name: &str, text: Option<&str>) -> Result<Option<T>, Problem> {
+    text.map(|text| text.parse().map_err(|error| Problem::bad_request(format!("{name}: {error}")))).transpose()
 }
 
-fn parsed<T: FromStr<Err: Display>>(call: &Call, name: &str) -> Result<Option<T>, Problem> {
-    call.text(name)
-        .map(|text| text.parse().map_err(|error| Problem::bad_request(format!("{name}: {error}"))))
-        .transpose()
+fn list(text: Option<&str>) -> Vec<String> {
+    text.unwrap_or_default().split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-fn list(call: &Call, name: &str) -> Vec<String> {
-    call.text(name).unwrap_or_default().split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
-}
-
-fn time(call: &Call, name: &str) -> Result<Option<Nanos>, Problem> {
+fn time(name: &str, text: Option<&str>) -> Result<Option<Nanos>, Problem> {
     let invalid = || {
         Problem::bad_request(format!(
             "{name}: expected a duration such as 15m, seconds since 1970, or an RFC 3339 time"
         ))
     };
-    call.text(name).map(|text| text::time::parse(text, kernel::time::now()).ok_or_else(invalid)).transpose()
+    text.map(|text| text::time::parse(text, kernel::time::now()).ok_or_else(invalid)).transpose()
 }
 
 /// Parses a duration such as `30s`, or a number of seconds.
-fn duration(call: &Call, name: &str) -> Result<Option<Nanos>, Problem> {
+fn duration(name: &str, text: Option<&str>) -> Result<Option<Nanos>, Problem> {
     let parse = |text: &str| {
         let unit = if text.ends_with(|letter: char| letter.is_ascii_digit()) { "s" } else { "" };
         let nanos = text::quantity::parse_duration_nanos(&format!("{text}{unit}"));
         nanos.map_err(|_| Problem::bad_request(format!("{name}: expected a duration such as 30s")))
     };
-    call.text(name).map(parse).transpose()
+    text.map(parse).transpose()
+}
+
+/// Moves the query of a target's path to labels, because Prometheus would escape the `?`.
+fn with_parameters(mut group: TargetGroup) -> TargetGroup {
+    let whole = group.labels.get(PATH_LABEL).cloned().unwrap_or_default();
+    if let Some((path, query)) = whole.split_once('?') {
+        group.labels.insert(PATH_LABEL.to_owned(), path.to_owned());
+        let parameters = Parameters::from_query(query).unwrap_or_default().0.into_iter();
+        group.labels.extend(parameters.map(|(name, value)| (format!("__param_{}", label_name(&name)), value)));
+    }
+    group
 }

@@ -1,12 +1,12 @@
-//! Endpoints for the recovery from a stolen or compromised node. Each can be repeated safely.
+//! Operations for the recovery from a stolen or compromised node. Each can be repeated safely.
 
-use super::reply::{Body, Problem, json};
-use super::{Call, Context, mesh, relay};
+use super::context::{Call, Context, Operation};
+use super::{mesh, relay};
 use crate::routes::certificates::Rotated;
 use crate::routes::edge::rows::ROUTE_PREFIX;
-use client::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
+use client::view::{CertifiedNode, KeyRotation, Recovery};
+use client::{Problem, request};
 use futures::StreamExt as _;
-use hyper::Response;
 use p2p::NodeId;
 use p2p::admission::{Certificate, REVOKED_SUFFIX, TokenRow};
 use p2p::membership::{Liveness, Role};
@@ -25,37 +25,41 @@ const CONFIRM_AGAIN: Duration = Duration::from_millis(200);
 /// Number of members that are asked at once.
 const REQUESTS_MAX: usize = 64;
 
-pub(super) async fn evict(context: &Arc<Context>, call: &Call) -> Result<Response<Body>, Problem> {
-    let request: RecoveryRequest = call.json()?;
-    context.worker.secrets().check_access().await?;
-    let roster = Roster::read(context).await?;
-    let stolen = roster.find(call.part("node"))?.clone();
-    let mut trusted = BTreeSet::from([context.mesh.id()]);
-    for name in &request.keep {
-        trusted.insert(roster.find(name)?.id);
+impl Operation for request::EvictCompromised {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Recovery, Problem> {
+        let request = self.body;
+        context.worker.secrets().check_access().await?;
+        let roster = Roster::read(context).await?;
+        let stolen = roster.find(&self.node)?.clone();
+        let mut trusted = BTreeSet::from([context.mesh.id()]);
+        for name in &request.keep {
+            trusted.insert(roster.find(name)?.id);
+        }
+        if trusted.contains(&stolen.id) {
+            let detail = format!("{} is this node or a kept one; evict it from a node that you trust", stolen.name);
+            return Err(Problem::refused(detail));
+        }
+        let plan = roster.plan(stolen, &trusted);
+        if self.dry_run {
+            return Ok(plan);
+        }
+        if !plan.suspects.is_empty() && !request.evict_others {
+            let names: Vec<&str> = plan.suspects.iter().map(|node| node.name.as_str()).collect();
+            let detail = format!("{} could have admitted {}; keep or evict them", plan.node.name, names.join(", "));
+            return Err(Problem::conflict(detail));
+        }
+        // The work continues if the client disconnects, as it may once its token is revoked.
+        let work = recover(Arc::clone(context), plan, trusted, call.actor.clone());
+        context.handle.tasks.run("recovery", work).await.map_err(|_| Problem::ending())?
     }
-    if trusted.contains(&stolen.id) {
-        let detail = format!("{} is this node or a kept one; evict it from a node that you trust", stolen.name);
-        return Err(Problem::new(422, "refused", detail));
-    }
-    let plan = roster.plan(stolen, &trusted);
-    if call.flag("dry_run") {
-        return Ok(json(200, &plan));
-    }
-    if !plan.suspects.is_empty() && !request.evict_others {
-        let names: Vec<&str> = plan.suspects.iter().map(|node| node.name.as_str()).collect();
-        let detail = format!("{} could have admitted {}; keep or evict them", plan.node.name, names.join(", "));
-        return Err(Problem::conflict(detail));
-    }
-    // The work continues if the client disconnects, as it may once its token is revoked.
-    let work = recover(Arc::clone(context), plan, trusted, call.actor.clone());
-    Ok(json(200, &context.handle.tasks.run("recovery", work).await.map_err(|_| Problem::ending())??))
 }
 
-pub(super) async fn rotate_keys(context: &Context, call: &Call) -> Result<Response<Body>, Problem> {
-    context.worker.secrets().check_access().await?;
-    let failures = unconfirmed(context).await?;
-    Ok(json(200, &rotate(context, failures, &call.actor).await?))
+impl Operation for request::RotateKeys {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<KeyRotation, Problem> {
+        context.worker.secrets().check_access().await?;
+        let failures = unconfirmed(context).await?;
+        rotate(context, failures, &call.actor).await
+    }
 }
 
 async fn recover(
@@ -132,7 +136,8 @@ async fn unconfirmed(context: &Context) -> Result<Vec<String>, Problem> {
 
 async fn confirm(context: &Context, member: NodeId, revoked: &[Row]) {
     loop {
-        let rows = relay::get(context, member, "/v1/rows/revoked").await.unwrap_or_default();
+        let request = request::Rows { table: Table::REVOKED.to_string(), ..Default::default() };
+        let rows = relay::call(context, member, &request).await.unwrap_or_default();
         let known: BTreeSet<&str> =
             rows.as_array().into_iter().flatten().filter_map(|row| row["id"].as_str()).collect();
         if revoked.iter().all(|row| known.contains(row.key.id.as_str())) {

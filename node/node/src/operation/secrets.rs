@@ -1,17 +1,16 @@
-//! Endpoints for secrets and configs, and the selection of their versions in service specs.
+//! Operations for secrets and configs.
 
-use super::kv::word;
-use super::reply::{Body, Problem, build, json};
-use super::{Call, Context, services};
+use super::context::{Call, Context, Operation, durability_name};
+use super::services;
 use crate::secrets::{Edit, Record, SecretError, Secrets};
 use base64::Engine as _;
+use client::request::{self, SecretUpdate, ServiceUpdate};
 use client::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
-use hyper::Response;
+use client::{Binary, Problem, ProblemKind};
 use scheduler::core::Core;
 use service::{FileKind, FileRef, RolloutState, STACK_LABEL, ServiceRow, ServiceSpec};
-use std::collections::{BTreeMap, BTreeSet};
-
-type Answer = Result<Response<Body>, Problem>;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Maximum number of attempts to update a service that other requests change at the same time.
 const ATTEMPTS_MAX: usize = 3;
@@ -30,26 +29,74 @@ impl Consumer {
     }
 }
 
-pub(super) async fn list(context: &Context, kind: FileKind) -> Answer {
-    let (records, consumers) = (store(context).list(kind).await?, consumers(context).await?);
-    let views: Vec<FileView> = records.into_iter().map(|record| view(context, kind, record, &consumers)).collect();
-    Ok(json(200, &views))
+/// Implements the operations that secrets and configs have in common.
+macro_rules! file_operations {
+    ($kind:ident: $list:ident, $get:ident, $create:ident, $update:ident, $remove:ident) => {
+        impl Operation for request::$list {
+            async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<FileView>, Problem> {
+                list(context, FileKind::$kind).await
+            }
+        }
+
+        impl Operation for request::$get {
+            async fn run(self, context: &Arc<Context>, _: &Call) -> Result<FileView, Problem> {
+                get(context, FileKind::$kind, &self.name).await
+            }
+        }
+
+        impl Operation for request::$create {
+            async fn run(self, context: &Arc<Context>, call: &Call) -> Result<FileChange, Problem> {
+                create(context, call, FileKind::$kind, self.body, self.dry_run).await
+            }
+        }
+
+        impl Operation for request::$update {
+            async fn run(self, context: &Arc<Context>, call: &Call) -> Result<FileChange, Problem> {
+                let Self { name, generation, dry_run, skip_stack, body } = self;
+                let request = SecretUpdate { name, generation, dry_run, skip_stack, body };
+                update(context, call, FileKind::$kind, request).await
+            }
+        }
+
+        impl Operation for request::$remove {
+            async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+                remove(context, call, FileKind::$kind, &self.name, self.dry_run).await
+            }
+        }
+    };
 }
 
-pub(super) async fn get(context: &Context, call: &Call, kind: FileKind) -> Answer {
-    let record = store(context).find(kind, call.part("name")).await?;
-    Ok(json(200, &view(context, kind, record, &consumers(context).await?)))
+file_operations!(Secret: SecretList, SecretGet, SecretCreate, SecretUpdate, SecretRemove);
+file_operations!(Config: ConfigList, ConfigGet, ConfigCreate, ConfigUpdate, ConfigRemove);
+
+async fn list(context: &Context, kind: FileKind) -> Result<Vec<FileView>, Problem> {
+    let (records, consumers) = (store(context).list(kind).await?, consumers(context).await?);
+    let views: Vec<FileView> = records.into_iter().map(|record| view(context, kind, record, &consumers)).collect();
+    Ok(views)
+}
+
+async fn get(context: &Context, kind: FileKind, name: &str) -> Result<FileView, Problem> {
+    let record = store(context).find(kind, name).await?;
+    Ok(view(context, kind, record, &consumers(context).await?))
 }
 
 /// Returns the value of a config. Secrets have no such endpoint.
-pub(super) async fn config_data(context: &Context, call: &Call) -> Answer {
-    let record = store(context).find(FileKind::Config, call.part("name")).await?;
-    let value = store(context).value(FileKind::Config, &record.name, &record.version).await?;
-    Ok(build(200, "application/octet-stream", value))
+impl Operation for request::ConfigData {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Binary, Problem> {
+        let record = store(context).find(FileKind::Config, &self.name).await?;
+        let value = store(context).value(FileKind::Config, &record.name, &record.version).await?;
+        Ok(Binary(value))
+    }
 }
 
-pub(super) async fn create(context: &Context, call: &Call, kind: FileKind) -> Answer {
-    let FileCreate { name, labels, data, templated } = call.json()?;
+async fn create(
+    context: &Context,
+    call: &Call,
+    kind: FileKind,
+    file: FileCreate,
+    dry_run: bool,
+) -> Result<FileChange, Problem> {
+    let FileCreate { name, labels, data, templated } = file;
     let value = decode(&data)?;
     store(context).check_access().await?;
     if store(context).get(kind, &name).await?.is_some() {
@@ -64,7 +111,7 @@ pub(super) async fn create(context: &Context, call: &Call, kind: FileKind) -> An
         templated,
         now_ms: context.clock.unix_ms(),
     };
-    let (record, durability) = apply(context, call, &edit).await?;
+    let (record, durability) = apply(context, call, &edit, dry_run).await?;
     let file = view(context, kind, record, &[]);
     let change = FileChange {
         file,
@@ -74,15 +121,20 @@ pub(super) async fn create(context: &Context, call: &Call, kind: FileKind) -> An
         warnings: Vec::new(),
         durability,
     };
-    Ok(json(if call.flag("dry_run") { 200 } else { 201 }, &change))
+    Ok(change)
 }
 
-pub(super) async fn update(context: &Context, call: &Call, kind: FileKind) -> Answer {
-    let FileUpdate { labels, data } = call.json()?;
+async fn update(
+    context: &Arc<Context>,
+    call: &Call,
+    kind: FileKind,
+    update: SecretUpdate,
+) -> Result<FileChange, Problem> {
+    let SecretUpdate { name, generation, dry_run, skip_stack, body: FileUpdate { labels, data } } = update;
     let given = data.as_deref().map(decode).transpose()?;
     store(context).check_access().await?;
-    let before = store(context).find(kind, call.part("name")).await?;
-    if call.number::<u64>("generation")?.is_some_and(|wanted| wanted != before.generation) {
+    let before = store(context).find(kind, &name).await?;
+    if generation.is_some_and(|wanted| wanted != before.generation) {
         return Err(Problem::conflict(format!("{kind} {} was changed by another request; try again", before.name)));
     }
     // Store the given value only if it differs from the current one. If the current value cannot be
@@ -104,13 +156,17 @@ pub(super) async fn update(context: &Context, call: &Call, kind: FileKind) -> An
         templated: before.templated,
         now_ms: context.clock.unix_ms(),
     };
-    let (record, durability) = if changed { apply(context, call, &edit).await? } else { (before.clone(), None) };
+    let (record, durability) =
+        if changed { apply(context, call, &edit, dry_run).await? } else { (before.clone(), None) };
     // Update the services that use this secret or config even if its value is unchanged. An earlier
     // request may have stored the value and been interrupted before it updated them.
-    let Updates { updated_services, failures, warnings } =
-        if given.is_some() { update_services(context, call, kind, &record).await? } else { Default::default() };
+    let Updates { updated_services, failures, warnings } = if given.is_some() {
+        update_services(context, call, kind, &record, skip_stack.as_ref(), dry_run).await?
+    } else {
+        Default::default()
+    };
     let consumers = consumers(context).await?;
-    if value.is_some() && !call.flag("dry_run") {
+    if value.is_some() && !dry_run {
         // Delete old versions of the value that no service uses. Keep the version that was just
         // replaced, because another node may have created a service with it that we have not seen
         // yet.
@@ -119,11 +175,11 @@ pub(super) async fn update(context: &Context, call: &Call, kind: FileKind) -> An
         store(context).prune(kind, &record.name, &needed, edit.now_ms).await;
     }
     let file = view(context, kind, record, &consumers);
-    Ok(json(200, &FileChange { file, changed, updated_services, failures, warnings, durability }))
+    Ok(FileChange { file, changed, updated_services, failures, warnings, durability })
 }
 
-pub(super) async fn remove(context: &Context, call: &Call, kind: FileKind) -> Answer {
-    let record = store(context).find(kind, call.part("name")).await?;
+async fn remove(context: &Context, call: &Call, kind: FileKind, name: &str, dry_run: bool) -> Result<Done, Problem> {
+    let record = store(context).find(kind, name).await?;
     let FileView { name, services, .. } = view(context, kind, record, &consumers(context).await?);
     if !services.is_empty() {
         return Err(Problem::conflict(format!(
@@ -132,38 +188,11 @@ pub(super) async fn remove(context: &Context, call: &Call, kind: FileKind) -> An
             services.join(", ")
         )));
     }
-    let durability = match call.flag("dry_run") {
+    let durability = match dry_run {
         true => None,
-        false => Some(word(store(context).remove(kind, &name, &call.actor).await?)),
+        false => Some(durability_name(store(context).remove(kind, &name, &call.actor).await?)),
     };
-    Ok(json(200, &Done { subject: name, durability, count: None }))
-}
-
-/// Fills in the current version where a reference has none, and checks that the other versions
-/// exist. References that are also in `unchanged` are not checked.
-pub(super) async fn select_versions(
-    context: &Context,
-    files: &mut [FileRef],
-    unchanged: &[FileRef],
-) -> Result<(), Problem> {
-    for file in files {
-        let (kind, name) = (file.kind, file.source.clone());
-        let record = store(context).get(kind, &name).await?;
-        file.templated = record.as_ref().map_or(file.templated, |record| record.templated);
-        let text = if file.version.is_empty() {
-            if let Some(record) = record {
-                file.version = record.version;
-                continue;
-            }
-            format!("no {kind} {name}; create it with `shoal {kind} create {name} FILE`")
-        } else if unchanged.contains(file) || store(context).has_version(file).await? {
-            continue;
-        } else {
-            format!("version {} of {kind} {name} no longer exists", file.version)
-        };
-        return Err(Problem::new(422, "refused", text));
-    }
-    Ok(())
+    Ok(Done { subject: name, durability, count: None })
 }
 
 fn store(context: &Context) -> &Secrets {
@@ -175,12 +204,17 @@ fn decode(data: &str) -> Result<Vec<u8>, Problem> {
 }
 
 /// Writes a change and returns the new record and the write's durability. A dry run only validates.
-async fn apply(context: &Context, call: &Call, edit: &Edit<'_>) -> Result<(Record, Option<String>), Problem> {
-    if call.flag("dry_run") {
+async fn apply(
+    context: &Context,
+    call: &Call,
+    edit: &Edit<'_>,
+    dry_run: bool,
+) -> Result<(Record, Option<String>), Problem> {
+    if dry_run {
         return Ok((edit.record()?, None));
     }
     let (record, durability) = store(context).write(edit, &call.actor).await?;
-    Ok((record, Some(word(durability))))
+    Ok((record, Some(durability_name(durability))))
 }
 
 /// The results of [`update_services`], as [`FileChange`] reports them.
@@ -193,9 +227,16 @@ struct Updates {
 
 /// Starts a rolling update of each service that uses an outdated version of the secret or config
 /// `record`.
-async fn update_services(context: &Context, call: &Call, kind: FileKind, record: &Record) -> Result<Updates, Problem> {
+async fn update_services(
+    context: &Arc<Context>,
+    call: &Call,
+    kind: FileKind,
+    record: &Record,
+    skipped: Option<&String>,
+    dry_run: bool,
+) -> Result<Updates, Problem> {
     let is_outdated = |file: &FileRef| file.refers_to(kind, &record.name) && file.version != record.version;
-    let skipped = call.query.get("skip_stack");
+
     let mut updates = Updates::default();
     for Consumer { row: ServiceRow { spec, .. }, .. } in consumers(context).await? {
         if !spec.template.files.iter().any(is_outdated)
@@ -203,28 +244,24 @@ async fn update_services(context: &Context, call: &Call, kind: FileKind, record:
         {
             continue;
         }
-        let done = if call.flag("dry_run") {
-            Ok(Vec::new())
-        } else {
-            update_service(context, call, &spec.name, kind, record).await
-        };
+        let done = if dry_run { Ok(Vec::new()) } else { update_service(context, call, &spec.name, kind, record).await };
         match done {
             Ok(warnings) => {
                 updates.updated_services.push(spec.name);
                 updates.warnings.extend(warnings);
             }
             Err(problem) => {
-                updates.failures.push(format!("failed to update service {}: {}", spec.name, problem.detail()))
+                updates.failures.push(format!("failed to update service {}: {}", spec.name, problem.detail))
             }
         }
     }
     Ok(updates)
 }
 
-/// Updates one service to the current version of the secret or config `record`, through the handler
-/// of `PUT /v1/services/{name}`. Returns the warnings about the update.
+/// Updates one service to the current version of the secret or config `record`.
+/// Returns the warnings about the update.
 async fn update_service(
-    context: &Context,
+    context: &Arc<Context>,
     call: &Call,
     service: &str,
     kind: FileKind,
@@ -232,19 +269,19 @@ async fn update_service(
 ) -> Result<Vec<String>, Problem> {
     let mut attempts = 1;
     loop {
-        let ServiceRow { mut spec, generation, .. } = services::find(context, service).await?.service;
+        let ServiceRow { mut spec, generation, .. } = services::view::find(context, service).await?.service;
         for file in spec.template.files.iter_mut().filter(|file| file.refers_to(kind, &record.name)) {
             file.version.clone_from(&record.version);
         }
-        let request = Call {
-            path: BTreeMap::from([("name", service.to_owned())]),
-            query: BTreeMap::from([("generation".to_owned(), generation.to_string())]),
-            body: serde_json::to_vec(&spec).expect("the value serializes to JSON"),
-            last_event_id: None,
-            actor: call.actor.clone(),
+        let request = ServiceUpdate {
+            name: service.to_owned(),
+            generation: Some(generation),
+            dry_run: false,
+            resolve: None,
+            body: spec,
         };
-        match services::apply_update(context, &request).await {
-            Err(problem) if problem.is_conflict() && attempts < ATTEMPTS_MAX => attempts += 1,
+        match request.run(context, call).await {
+            Err(problem) if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
             done => return done.map(|view| view.warnings),
         }
     }
@@ -257,7 +294,7 @@ fn versions_in_specs(consumers: &[Consumer]) -> BTreeSet<String> {
 }
 
 async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {
-    let look = |core: &Core, _| -> Vec<Consumer> {
+    let query = |core: &Core, _| -> Vec<Consumer> {
         let consumer = |row: &ServiceRow| {
             let rollout = core.rollout(&row.spec.name).filter(|rollout| rollout.service_id == row.id);
             let is_updating = rollout.is_some_and(|rollout| rollout.state == RolloutState::Updating);
@@ -267,7 +304,7 @@ async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {
         let rows = core.services().map(|(row, _)| row);
         rows.filter(|row| row.specs().any(|spec| !spec.template.files.is_empty())).map(consumer).collect()
     };
-    context.handle.query(look).await.ok_or_else(Problem::ending)
+    context.query(query).await
 }
 
 fn view(context: &Context, kind: FileKind, record: Record, consumers: &[Consumer]) -> FileView {

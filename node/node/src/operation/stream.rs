@@ -1,96 +1,87 @@
-//! Streams the node's journal and tables as server-sent events.
+//! Streams the node's journal and tables as events.
 //!
 //! A client resumes with `Last-Event-ID` after losing its connection. If that id is too old, it
 //! gets a `reset` event followed by everything available.
 
+use super::context::{Call, Context, Principal};
 use super::feed::Feed;
-use super::reply::{Body, Problem, events as respond};
-use super::{Call, Context, keys};
+use super::tokens;
 use crate::cluster::tables::KnownKeys;
-use hyper::Response;
+use crate::journal::Journal;
+use client::{Problem, request};
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
 use p2p::Mesh;
 use p2p::mesh::Change;
 use p2p::table::{Key, Row, Table};
 use serde_json::{Value, json};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
 
 /// Interval between keep-alive comments, which detect dead connections.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// The event that tells a client that it has missed entries.
-const RESET: &str = "event: reset\ndata: {}\n\n";
+/// A stream of events. It ends when the node stops or the caller's token becomes invalid.
+pub type Events = BoxStream<'static, Event>;
 
-/// Streams the node's event journal, starting after the entry named by the `Last-Event-ID` header.
-/// Without that header, streams only new entries, or all stored ones with `past=1`. If requested
-/// entries were already discarded, sends a `reset` event first.
-pub(super) fn events(context: &Arc<Context>, call: &Call) -> Response<Body> {
-    let journal = Arc::clone(&context.journal);
-    let watcher = Watcher::new(context, call);
-    let mut pending = VecDeque::new();
-    let next = match &call.last_event_id {
-        Some(id) => journal.after(id).unwrap_or_else(|| {
-            pending.push_back(RESET.to_owned());
-            journal.oldest()
-        }),
-        None if call.flag("past") => journal.oldest(),
-        None => journal.next(),
+/// An item of a stream.
+#[derive(Debug)]
+pub enum Event {
+    /// A JSON document. It has an id only if a client can resume from it.
+    Data { id: Option<String>, kind: String, json: String },
+    /// The id from which a client can resume if it disconnects before the first document.
+    Listening(String),
+    /// Nothing has happened for some time.
+    KeepAlive,
+}
+
+impl Event {
+    /// Returns the event that tells a client that it has missed entries.
+    fn reset() -> Self {
+        Self::Data { id: None, kind: "reset".to_owned(), json: "{}".to_owned() }
+    }
+}
+
+impl Context {
+    /// Streams the node's journal after the entry `last_id`. Without an id, streams only new
+    /// entries, or with `past` all stored ones.
+    pub fn events(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: &request::Events,
+        last_id: Option<&str>,
+    ) -> Result<Events, Problem> {
+        let call = principal.authorize(request)?;
+        let journal = Arc::clone(&self.journal);
+        let (next, reset) = match last_id.map(|id| journal.after(id)) {
+            Some(Some(next)) => (next, None),
+            Some(None) => (journal.oldest(), Some(Event::reset())),
+            None if request.past => (journal.oldest(), None),
+            None => (journal.next(), None),
+        };
+        let first = std::iter::once(Event::Listening(journal.id(next - 1))).chain(reset);
+        let batches = stream::unfold(next, move |next| read_journal(Arc::clone(&journal), next));
+        Ok(tokens::while_valid(self, call.actor, stream::iter(first).chain(batches.flat_map(stream::iter)).boxed()))
+    }
+}
+
+/// Waits for the entries from the number `next` on. Returns their events and the following number.
+async fn read_journal(journal: Arc<Journal>, mut next: u64) -> Option<(Vec<Event>, u64)> {
+    let Ok(entries) = tokio::time::timeout(KEEP_ALIVE, journal.read(next)).await else {
+        return Some((vec![Event::KeepAlive], next));
     };
-    // Start the stream with the current event id. The client can then resume with `Last-Event-ID`
-    // even if it disconnects before the first event.
-    pending.push_front(format!(": listening\nid: {}\n\n", journal.id(next - 1)));
-    respond(futures::stream::unfold((watcher, next, pending), move |(mut watcher, mut next, mut pending)| async move {
-        if let Some(text) = pending.pop_front() {
-            return Some((text, (watcher, next, pending)));
-        }
-        if !watcher.may_go_on().await {
-            return None;
-        }
-        let journal = Arc::clone(&watcher.context.journal);
-        match tokio::time::timeout(KEEP_ALIVE, journal.read(next)).await {
-            Ok(entries) => {
-                if entries.first().is_some_and(|entry| entry.serial > next) {
-                    pending.push_back(RESET.to_owned());
-                }
-                for entry in &entries {
-                    let id = journal.id(entry.serial);
-                    pending.push_back(format!("id: {id}\nevent: {}\ndata: {}\n\n", entry.kind, entry.data));
-                    next = entry.serial + 1;
-                }
-            }
-            Err(_) => pending.push_back(": still here\n\n".to_owned()),
-        }
-        let text = pending.pop_front().unwrap_or_default();
-        Some((text, (watcher, next, pending)))
-    }))
-}
-
-/// The client of an event stream, whose token is rechecked periodically.
-struct Watcher {
-    context: Arc<Context>,
-    who: String,
-    looked: tokio::time::Instant,
-}
-
-impl Watcher {
-    fn new(context: &Arc<Context>, call: &Call) -> Self {
-        Self { context: Arc::clone(context), who: call.actor.who.clone(), looked: tokio::time::Instant::now() }
+    let mut events = Vec::from_iter(entries.first().is_some_and(|entry| entry.serial > next).then(Event::reset));
+    for entry in &entries {
+        let id = Some(journal.id(entry.serial));
+        events.push(Event::Data { id, kind: entry.kind.to_string(), json: entry.data.to_string() });
+        next = entry.serial + 1;
     }
-
-    /// Returns false if the client's token is no longer valid. Checks at most once per
-    /// [`KEEP_ALIVE`].
-    async fn may_go_on(&mut self) -> bool {
-        if self.looked.elapsed() < KEEP_ALIVE {
-            return true;
-        }
-        self.looked = tokio::time::Instant::now();
-        keys::stands(&self.context, &self.who).await
-    }
+    Some((events, next))
 }
 
-/// Streams a replicated table as server-sent events. Sends a `row` event for each existing row and
+/// Streams a replicated table as events. Sends a `row` event for each existing row and
 /// then a `synced` event. After that, sends `row` for each write and `gone` for each deletion.
 ///
 /// A client that resumes with `Last-Event-ID` gets only the changes that it missed. If the id is
@@ -98,22 +89,22 @@ impl Watcher {
 /// can resume from it.
 pub(super) async fn table(
     context: &Arc<Context>,
+    call: Call,
     table: Table,
-    prefix: String,
-    call: &Call,
+    prefix: Option<String>,
+    last_id: Option<String>,
     show: fn(&Row) -> Value,
-) -> Result<Response<Body>, Problem> {
-    let feed = context.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, table).await?;
-    let (sender, receiver) = tokio::sync::mpsc::channel::<String>(64);
-    let (watcher, told) = (Watcher::new(context, call), KnownKeys::default());
-    let watch = TableWatch { feed, mesh: context.mesh.clone(), table, prefix, show, watcher, told, sender };
-    let last_id = call.last_event_id.clone();
+) -> Result<Events, Problem> {
+    let feed = context.state.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, table).await?;
+    let (sender, mut receiver) = tokio::sync::mpsc::channel(64);
+    let prefix = prefix.unwrap_or_default();
+    let watch =
+        TableWatch { feed, mesh: context.mesh.clone(), table, prefix, show, sent: KnownKeys::default(), sender };
+
     context.handle.tasks.spawn("table watcher", async move {
         let _ = watch.run(last_id).await;
     });
-    Ok(respond(futures::stream::unfold(receiver, |mut receiver| async move {
-        receiver.recv().await.map(|text| (text, receiver))
-    })))
+    Ok(tokens::while_valid(context, call.actor, stream::poll_fn(move |task| receiver.poll_recv(task)).boxed()))
 }
 
 /// The state of one client's table watch.
@@ -123,13 +114,13 @@ struct TableWatch {
     table: Table,
     prefix: String,
     show: fn(&Row) -> Value,
-    watcher: Watcher,
-    told: KnownKeys,
-    sender: tokio::sync::mpsc::Sender<String>,
+
+    sent: KnownKeys,
+    sender: tokio::sync::mpsc::Sender<Event>,
 }
 
 impl TableWatch {
-    /// Streams events until the client disconnects, its token becomes invalid or the mesh stops.
+    /// Streams events until the client disconnects or the mesh stops.
     /// The result is always `None`; the `Option` only allows the use of `?`.
     async fn run(mut self, last_id: Option<String>) -> Option<()> {
         let mut joined = self.feed.join(last_id.as_deref())?;
@@ -138,9 +129,6 @@ impl TableWatch {
             None => self.whole(last_id.is_some(), &joined.id).await?,
         }
         loop {
-            if !self.watcher.may_go_on().await {
-                return None;
-            }
             match tokio::time::timeout(KEEP_ALIVE, joined.changes.recv()).await {
                 Ok(Ok((_, Change::Lagged)) | Err(RecvError::Lagged(_))) => {
                     joined = self.feed.join(None)?;
@@ -158,30 +146,32 @@ impl TableWatch {
                     }
                 }
                 Ok(Err(RecvError::Closed)) => return None,
-                Err(_) => self.sender.send(": still here\n\n".to_owned()).await.ok()?,
+                Err(_) => self.sender.send(Event::KeepAlive).await.ok()?,
             }
         }
     }
 
-    async fn say(&self, kind: &str, id: Option<&str>, data: Value) -> Option<()> {
-        let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
-        self.sender.send(format!("{id}event: {kind}\ndata: {data}\n\n")).await.ok()
+    async fn send(&self, kind: &str, id: Option<&str>, data: Value) -> Option<()> {
+        self.sender
+            .send(Event::Data { id: id.map(str::to_owned), kind: kind.to_owned(), json: data.to_string() })
+            .await
+            .ok()
     }
 
     async fn row(&mut self, row: &Row, id: Option<&str>) -> Option<()> {
         if !row.key.id.starts_with(&self.prefix) {
             return Some(());
         }
-        self.told.saw(row);
-        self.say(if row.deleted { "gone" } else { "row" }, id, (self.show)(row)).await
+        self.sent.saw(row);
+        self.send(if row.deleted { "gone" } else { "row" }, id, (self.show)(row)).await
     }
 
     async fn gone(&mut self, key: &Key, id: Option<&str>) -> Option<()> {
         if !key.id.starts_with(&self.prefix) {
             return Some(());
         }
-        self.told.gone(key);
-        self.say("gone", id, json!({"key": key.id, "id": key.id, "deleted": true})).await
+        self.sent.gone(key);
+        self.send("gone", id, json!({"key": key.id, "id": key.id, "deleted": true})).await
     }
 
     /// Sends the current state of each changed key, followed by `synced`.
@@ -193,22 +183,22 @@ impl TableWatch {
                 None => self.gone(&key, None).await?,
             }
         }
-        self.say("synced", Some(id), json!({"rows": count})).await
+        self.send("synced", Some(id), json!({"rows": count})).await
     }
 
     /// Sends every row of the table. Before the rows, sends a `reset` event if `reset` is true, and
     /// a `gone` event for each previously sent row that no longer exists.
     async fn whole(&mut self, reset: bool, id: &str) -> Option<()> {
         if reset {
-            self.sender.send(RESET.to_owned()).await.ok()?;
+            self.sender.send(Event::reset()).await.ok()?;
         }
         let rows = self.mesh.rows_with(self.table, &self.prefix, true).await.ok()?;
-        for key in self.told.missing(self.table, &rows) {
+        for key in self.sent.missing(self.table, &rows) {
             self.gone(&key, None).await?;
         }
         for row in &rows {
             self.row(row, None).await?;
         }
-        self.say("synced", Some(id), json!({"rows": rows.len()})).await
+        self.send("synced", Some(id), json!({"rows": rows.len()})).await
     }
 }

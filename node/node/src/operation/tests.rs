@@ -1,25 +1,35 @@
-//! API tests against a real single-node mesh and scheduler, with a fake engine that runs no
+//! Tests of operations on a real single-node mesh and scheduler, with a fake engine that runs no
 //! containers.
 
-use super::*;
-use crate::cluster::{facts, tables, writer};
+use super::context::{Context, Operation, Principal};
+use super::stream::Event;
+use super::{nodes, tokens};
 use crate::host::idle::Idle;
-use crate::host::traits::Engine;
-use crate::{Driver, Input};
+use crate::journal::Journal;
+use crate::startup::Startup;
+use crate::{Clock, Handle, Input};
+use access::Role;
+use client::view::{ApiTokenAsk, BackupAsk, TokenMade};
+use client::{Problem, ProblemKind, Request as _, request};
+use futures::StreamExt as _;
+use p2p::Mesh;
+use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
 use p2p::table::{Body as RowBody, Key, Table};
-use scheduler::core::{Config, Core};
+use serde::Serialize;
+use serde_json::Value;
 use service::{Mode, NodeFacts, Port, ServiceRow, ServiceSpec};
-use std::sync::atomic::AtomicUsize;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 
 struct Bench {
     context: Arc<Context>,
-    /// Number of events that API handlers sent directly to the scheduler instead of writing to the
+    /// Number of events that operations sent directly to the scheduler instead of writing to the
     /// replicated table. Expected to stay zero.
     pushed: Arc<AtomicUsize>,
-    folder: tempfile::TempDir,
+    _folder: tempfile::TempDir,
     _tasks: Supervisor,
 }
 
@@ -30,88 +40,49 @@ impl Bench {
 
     async fn start_at(clock: Clock) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let config = p2p::mesh::Config {
-            dir: folder.path().join("mesh"),
-            name: "n1".to_owned(),
-            listen: vec!["127.0.0.1:0".to_owned()],
-            ..p2p::mesh::Config::default()
-        };
-        let mesh = Mesh::start(config).await.unwrap();
-        let me = mesh.id().to_string();
-        let (inputs, receiver) = mpsc::channel(1_024);
-        let mut tasks = Supervisor::default();
-        let handle = Handle { inputs, tasks: tasks.spawner() };
-        let journal = Arc::new(Journal::new(clock));
+        let options = crate::process::tests::options(folder.path());
+        let mesh = Mesh::start(options.mesh.clone()).await.unwrap();
+        let (mut node, inputs) = Startup::new(options, mesh, Arc::new(Idle::default()), clock);
         let facts = NodeFacts { v: 1, name: "n1".to_owned(), ..NodeFacts::default() };
-        let port: Arc<dyn Engine> = Arc::new(Idle::default());
-        let secrets = crate::secrets::Secrets::start(&mesh, folder.path()).await.unwrap();
-        let worker = Worker::new(me.clone(), facts.clone(), port, handle.clone(), mesh.clone(), secrets);
-        let volumes = Volumes {
-            mesh: mesh.clone(),
-            port: worker.port(),
-            copies: Arc::default(),
-            fetches: worker.fetches(),
-            tasks: tasks.spawner(),
-        };
-        let driver = Driver {
-            core: Core::new(Config { me: me.clone(), seed: 1 }, clock.now()),
-            clock,
-            me: me.clone(),
-            handle: handle.clone(),
-            writer: writer::Writer::start(mesh.clone(), &mut tasks),
-            mesh: mesh.clone(),
-            worker: worker.clone(),
-            calls: std::collections::HashMap::new(),
-            call_serial: 0,
-            changed: Arc::new(Notify::new()),
-            edge: Edge::new(None),
-            ready: tokio::sync::watch::channel(false).0,
-            settled: false,
-        };
-        tokio::spawn(driver.run(receiver));
-        tokio::spawn(tables::follow(mesh.clone(), handle.clone()));
-        tokio::spawn(worker.clone().watch());
-        facts::announce(&mesh, &handle, &me, &facts).await.unwrap();
-        let (outer, mut asked) = mpsc::channel(1_024);
+        let secrets = crate::secrets::start(&mut node).await.unwrap();
+        let routes = crate::routes::start(&mut node, secrets.clone()).await.unwrap();
+        let pushes = crate::images::start(&mut node).await.unwrap();
+        let worker = crate::instances::start(&mut node, facts.clone(), secrets, &pushes).await.unwrap();
+        let volumes = crate::volumes::start(&mut node, worker.fetches()).await.unwrap();
+        let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None).await.unwrap();
+        let writer = crate::cluster::start(&mut node);
+        crate::services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), &writer).await.unwrap();
+        let Startup { options, mesh, handle, tasks, .. } = node;
+        let (outer, mut received) = mpsc::channel(1_024);
         let pushed = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&pushed);
         tokio::spawn(async move {
-            while let Some(input) = asked.recv().await {
+            while let Some(input) = received.recv().await {
                 counted.fetch_add(usize::from(matches!(input, Input::Event(_))), Ordering::Relaxed);
                 let _ = handle.inputs.send(input).await;
             }
         });
-        let (ended, _) = oneshot::channel();
-        let handle = Handle { inputs: outer, tasks: tasks.spawner() };
-        let socket = folder.path().join("socket");
-        let certificates = Certificates::start(&mesh, worker.secrets().clone(), clock, None).await.unwrap();
-        let process = NodeProcess::new(mesh.clone(), handle.clone(), Edge::new(None), None);
-        let context = Context::new(
+        let context = Arc::new(Context {
             mesh,
-            handle,
+            handle: Handle { inputs: outer, tasks: tasks.spawner() },
             worker,
-            certificates,
-            journal,
-            Pushes::new(),
+            certificates: routes.certificates,
+            journal: Arc::new(Journal::new(clock)),
+            pushes,
             volumes,
-            Edge::new(None),
-            Fleet::new(None, Some(process)),
+            edge: routes.edge,
+            fleet,
             clock,
-            ended,
-            socket,
-            None,
-        );
-        Self { context, pushed, folder, _tasks: tasks }
+            socket: options.socket,
+            tls_endpoint: None,
+            shutdown: mpsc::channel(1).0,
+            state: Default::default(),
+        });
+        Self { context, pushed, _folder: folder, _tasks: tasks }
     }
 
-    fn call(&self, path: &[(&'static str, &str)], body: &impl Serialize) -> Call {
-        Call {
-            path: path.iter().map(|(part, value)| (*part, (*value).to_owned())).collect(),
-            query: BTreeMap::from([("resolve".to_owned(), "0".to_owned())]),
-            body: serde_json::to_vec(body).unwrap(),
-            last_event_id: None,
-            actor: Actor { who: "me".to_owned(), from: "here".to_owned() },
-        }
+    async fn call<R: Operation>(&self, request: R) -> Result<R::Response, Problem> {
+        self.context.call(&operator("me"), request).await
     }
 
     async fn shown(&self, name: &str) -> Option<ServiceRow> {
@@ -129,6 +100,30 @@ impl Bench {
     }
 }
 
+fn operator(who: &str) -> Principal {
+    Principal { actor: Actor { who: who.to_owned(), from: "here".to_owned() }, role: Role::Operator, is_page: false }
+}
+
+fn create(body: ServiceSpec) -> request::ServiceCreate {
+    request::ServiceCreate { dry_run: false, resolve: Some(false), body }
+}
+
+fn update(body: ServiceSpec) -> request::ServiceUpdate {
+    request::ServiceUpdate { name: body.name.clone(), generation: None, dry_run: false, resolve: Some(false), body }
+}
+
+fn patch(body: Value) -> request::NodePatch {
+    request::NodePatch { node: "n1".to_owned(), wait_ms: None, body: serde_json::from_value(body).unwrap() }
+}
+
+fn api_token(ttl_ms: Option<u64>) -> request::ApiTokenCreate {
+    request::ApiTokenCreate { body: ApiTokenAsk { role: Role::Operator, ttl_ms } }
+}
+
+fn parse_service(body: &str) -> Result<(), Problem> {
+    request::ServiceCreate::from_http(&client::endpoint::Input { body: body.into(), ..Default::default() }).map(drop)
+}
+
 fn spec(image: &str, replicas: u32) -> ServiceSpec {
     let mut spec = ServiceSpec::new("web", image);
     spec.mode = Mode::Replicated { replicas };
@@ -138,16 +133,16 @@ fn spec(image: &str, replicas: u32) -> ServiceSpec {
 #[tokio::test]
 async fn api_writes_reach_the_scheduler_only_through_the_table() {
     let bench = Bench::start().await;
-    services::create(&bench.context, &bench.call(&[], &spec("a:1", 1))).await.unwrap();
+    bench.call(create(spec("a:1", 1))).await.unwrap();
     assert_eq!(bench.shown("web").await.unwrap().generation, 1, "the answer shows what was written");
-    services::update(&bench.context, &bench.call(&[("name", "web")], &spec("a:2", 1))).await.unwrap();
+    bench.call(update(spec("a:2", 1))).await.unwrap();
     assert_eq!(bench.shown("web").await.unwrap().generation, 2);
-    let patch = bench.call(&[("node", "n1")], &serde_json::json!({"availability": "drain"}));
+
     bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
-    nodes::patch(&bench.context, &patch).await.unwrap();
+    bench.call(patch(serde_json::json!({"availability": "drain"}))).await.unwrap();
     let node = nodes::find(&bench.context, "n1").await.unwrap();
     assert_eq!(node.availability, service::Availability::Drain);
-    services::remove(&bench.context, &bench.call(&[("name", "web")], &())).await.unwrap();
+    bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
     assert_eq!(bench.shown("web").await, None);
     assert_eq!(bench.pushed.load(Ordering::Relaxed), 0, "a row pushed in late would undo a newer one");
 }
@@ -155,11 +150,11 @@ async fn api_writes_reach_the_scheduler_only_through_the_table() {
 #[tokio::test]
 async fn rollback_after_scaling_restores_the_previous_template() {
     let bench = Bench::start().await;
-    let web = [("name", "web")];
-    services::create(&bench.context, &bench.call(&[], &spec("a:1", 0))).await.unwrap();
-    services::update(&bench.context, &bench.call(&web, &spec("a:2", 1))).await.unwrap();
-    services::update(&bench.context, &bench.call(&web, &spec("a:2", 3))).await.unwrap();
-    services::rollback(&bench.context, &bench.call(&web, &())).await.unwrap();
+
+    bench.call(create(spec("a:1", 0))).await.unwrap();
+    bench.call(update(spec("a:2", 1))).await.unwrap();
+    bench.call(update(spec("a:2", 3))).await.unwrap();
+    bench.call(request::ServiceRollback { name: "web".to_owned(), ..Default::default() }).await.unwrap();
     let row = bench.shown("web").await.unwrap();
     assert_eq!((row.spec.template.container.image.as_str(), row.spec.mode), ("a:1", Mode::Replicated { replicas: 3 }));
 }
@@ -168,9 +163,9 @@ async fn rollback_after_scaling_restores_the_previous_template() {
 async fn update_rejects_a_field_that_services_do_not_support() {
     let bench = Bench::start().await;
     let mut web = spec("a:1", 1);
-    services::create(&bench.context, &bench.call(&[], &web)).await.unwrap();
+    bench.call(create(web.clone())).await.unwrap();
     web.template.container.privileged = true;
-    assert!(services::update(&bench.context, &bench.call(&[("name", "web")], &web)).await.is_err());
+    assert!(bench.call(update(web)).await.is_err());
 }
 
 #[tokio::test]
@@ -186,12 +181,11 @@ async fn dry_run_of_giving_up_a_volume_is_not_journaled() {
     let mut web = spec("a:1", 1);
     let mount = r#"{"kind": "volume", "source": "data", "target": "/data"}"#;
     web.template.container.mounts.push(serde_json::from_str(mount).unwrap());
-    services::create(&bench.context, &bench.call(&[], &web)).await.unwrap();
-    let mut call = bench.call(&[("name", "web")], &());
-    call.query.insert("dry_run".to_owned(), "1".to_owned());
-    bench.eventually(async || homes::give_up(&bench.context, &call).await.is_ok()).await;
+    bench.call(create(web)).await.unwrap();
+    let give_up = request::ServiceNewVolumes { name: "web".to_owned(), dry_run: true };
+    bench.eventually(async || bench.call(give_up.clone()).await.is_ok()).await;
     let log = tracing_subscriber::registry().with(bench.context.journal.layer());
-    homes::give_up(&bench.context, &call).with_subscriber(log).await.unwrap();
+    bench.call(give_up.clone()).with_subscriber(log).await.unwrap();
     assert_eq!(bench.context.journal.next(), 1, "the journal must stay empty");
 }
 
@@ -203,7 +197,7 @@ async fn a_service_whose_row_is_not_understood_can_be_removed() {
     });
     let key = Key::global(Table::SERVICE, "web");
     bench.context.mesh.put(key.clone(), RowBody::json(&row).unwrap()).await.unwrap();
-    services::remove(&bench.context, &bench.call(&[("name", "web")], &())).await.unwrap();
+    bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
     assert_eq!(bench.context.mesh.get(key).await.unwrap(), None);
 }
 
@@ -213,10 +207,9 @@ async fn only_one_of_two_concurrent_services_gets_a_port() {
     let request = |name: &str| {
         let mut spec = ServiceSpec::new(name, "a:1");
         spec.ports = vec![Port::new(8080, 80)];
-        bench.call(&[], &spec)
+        bench.call(create(spec))
     };
-    let (first, second) = (request("one"), request("two"));
-    let made = futures::join!(services::create(&bench.context, &first), services::create(&bench.context, &second));
+    let made = futures::join!(request("one"), request("two"));
     assert_eq!(usize::from(made.0.is_ok()) + usize::from(made.1.is_ok()), 1);
 }
 
@@ -225,29 +218,30 @@ async fn tokens_expire_by_the_system_clock_and_revocation_ends_watches() {
     // Simulate a system clock that was two hours slow at startup and has since been corrected.
     let late = Clock { base_ms: Clock::start().base_ms - 7_200_000, ..Clock::start() };
     let bench = Bench::start_at(late).await;
-    let hour = serde_json::json!({"role": "operator", "ttl_ms": 3_600_000});
-    let made = keys::create(&bench.context, &bench.call(&[], &hour)).await.unwrap();
-    let made = made.into_body().collect().await.unwrap().to_bytes();
-    let text = serde_json::from_slice::<serde_json::Value>(&made).unwrap()["token"].as_str().unwrap().to_owned();
-    let headers =
-        hyper::HeaderMap::from_iter([(hyper::header::AUTHORIZATION, format!("Bearer {text}").parse().unwrap())]);
-    let (id, _) = keys::caller(&bench.context, keys::bearer(&headers)).await.unwrap();
+    let TokenMade { token, id } = bench.call(api_token(Some(3_600_000))).await.unwrap();
+    assert_eq!(tokens::authenticate(&bench.context, Some(&token)).await, Ok((tokens::actor(&id), Role::Operator)));
+    let events = bench.context.events(&operator(&tokens::actor(&id)), &Default::default(), None).unwrap();
     let row = bench.context.mesh.get(Key::global(Table::API_TOKEN, &id)).await.unwrap().unwrap();
     let row: serde_json::Value = row.body.parse().unwrap();
     assert!(row["expires_ms"].as_u64().unwrap() > Clock::start().unix_ms() + 3_000_000, "an hour from now, everywhere");
-    assert!(keys::stands(&bench.context, &keys::actor(&id)).await);
-    assert!(keys::stands(&bench.context, "uid 0").await);
-    keys::revoke(&bench.context, &bench.call(&[("id", &id)], &())).await.unwrap();
-    assert!(!keys::stands(&bench.context, &keys::actor(&id)).await);
+    assert!(tokens::is_valid(&bench.context, &tokens::actor(&id)).await);
+    assert!(tokens::is_valid(&bench.context, "uid 0").await);
+    bench.call(request::ApiTokenRevoke { id: id.clone() }).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(20), events.count()).await.expect("the stream ends");
+    assert!(!tokens::is_valid(&bench.context, &tokens::actor(&id)).await);
 }
 
 #[tokio::test]
 async fn api_token_cannot_grant_a_higher_role_than_its_node() {
     let bench = Bench::start().await;
     let ask = async |role: &str, who: &str| {
-        let mut call = bench.call(&[], &serde_json::json!({"role": role}));
-        call.actor.who = who.to_owned();
-        mesh::token_create(&bench.context, &call).await.map(|_| ()).map_err(|problem| problem.response("1").status())
+        let body = serde_json::from_value(serde_json::json!({"role": role})).unwrap();
+        bench
+            .context
+            .call(&operator(who), request::TokenCreate { body })
+            .await
+            .map(drop)
+            .map_err(|problem| problem.kind)
     };
     // Create two API tokens: one issued by a node that has left the mesh, and one issued by this
     // node (role: operator).
@@ -256,12 +250,10 @@ async fn api_token_cannot_grant_a_higher_role_than_its_node() {
         "node": "00000000000000aa",
     });
     bench.context.mesh.put(Key::global(Table::API_TOKEN, "of-a-member"), RowBody::json(&row).unwrap()).await.unwrap();
-    let _ = keys::create(&bench.context, &bench.call(&[], &serde_json::json!({"role": "operator"}))).await.unwrap();
-    let keys = bench.context.mesh.rows(Table::API_TOKEN).await.unwrap();
-    let own = keys.iter().find(|row| row.key.id != "of-a-member").unwrap().key.id.clone();
-    assert_eq!(ask("operator", &keys::actor("of-a-member")).await, Err(hyper::StatusCode::FORBIDDEN));
-    assert_eq!(ask("member", &keys::actor("of-a-member")).await, Ok(()));
-    assert_eq!(ask("operator", &keys::actor(&own)).await, Ok(()));
+    let own = bench.call(api_token(None)).await.unwrap().id;
+    assert_eq!(ask("operator", &tokens::actor("of-a-member")).await, Err(ProblemKind::Forbidden));
+    assert_eq!(ask("member", &tokens::actor("of-a-member")).await, Ok(()));
+    assert_eq!(ask("operator", &tokens::actor(&own)).await, Ok(()));
     assert_eq!(ask("operator", "uid 0").await, Ok(()));
 }
 
@@ -275,25 +267,17 @@ async fn table_watch_resumes_from_the_last_event_id() {
     // Watches the key-value store until the `synced` event. Returns each event as "TYPE KEY", and
     // the id of the last event.
     let watch = async |last: Option<String>| {
-        let mut call = bench.call(&[], &());
-        call.query = BTreeMap::from([("watch".to_owned(), "1".to_owned())]);
-        call.last_event_id = last;
-        let mut body = kv::list(&bench.context, &call).await.unwrap().into_body();
-        let mut text = String::new();
-        while !text.contains("event: synced") {
-            let frame = tokio::time::timeout(Duration::from_secs(20), body.frame()).await.expect("in time");
-            text += std::str::from_utf8(frame.unwrap().unwrap().data_ref().unwrap()).unwrap();
+        let mut events = bench.context.watch_keys(&operator("me"), Default::default(), last).await.unwrap();
+        let mut kinds = Vec::new();
+        loop {
+            let event = tokio::time::timeout(Duration::from_secs(20), events.next()).await.expect("in time");
+            let Event::Data { id, kind, json } = event.unwrap() else { continue };
+            let data: Value = serde_json::from_str(&json).unwrap();
+            kinds.push(format!("{kind} {}", data["key"].as_str().unwrap_or_default()).trim().to_owned());
+            if kind == "synced" {
+                return (kinds, id.unwrap());
+            }
         }
-        let kinds: Vec<String> = text
-            .split("\n\n")
-            .filter_map(|event| {
-                let kind = event.lines().find_map(|line| line.strip_prefix("event: "))?;
-                let data = event.lines().find_map(|line| line.strip_prefix("data: "))?;
-                let data: serde_json::Value = serde_json::from_str(data).ok()?;
-                Some(format!("{kind} {}", data["key"].as_str().unwrap_or_default()).trim().to_owned())
-            })
-            .collect();
-        (kinds, text.lines().filter_map(|line| line.strip_prefix("id: ")).next_back().unwrap().to_owned())
     };
     let (first, id) = watch(None).await;
     assert_eq!(first, ["row a", "row b", "synced"]);
@@ -315,7 +299,7 @@ async fn labels_and_availability_use_separate_rows() {
     let old = serde_json::json!({"v": 1, "availability": "pause", "labels": {"rack": "1", "disk": "ssd"}});
     bench.context.mesh.put(Key::global(Table::NODE_POLICY, &id), RowBody::json(&old).unwrap()).await.unwrap();
     let patch = async |request: serde_json::Value| {
-        nodes::patch(&bench.context, &bench.call(&[("node", "n1")], &request)).await.unwrap();
+        bench.call(patch(request)).await.unwrap();
     };
     patch(serde_json::json!({"label_add": {"rack": "2"}, "label_rm": ["disk"]})).await;
     patch(serde_json::json!({"availability": "drain"})).await;
@@ -327,65 +311,56 @@ async fn labels_and_availability_use_separate_rows() {
 }
 
 #[tokio::test]
-async fn a_process_in_an_instance_is_reached_over_tls_too() {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
-    use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto::ring};
+async fn exec_reports_an_unreachable_node() {
+    use tokio::io::AsyncReadExt as _;
     let bench = Bench::start().await;
-    let operator = serde_json::json!({"role": "operator"});
-    let made = keys::create(&bench.context, &bench.call(&[], &operator)).await.unwrap();
-    let made = made.into_body().collect().await.unwrap().to_bytes();
-    let made: serde_json::Value = serde_json::from_slice(&made).unwrap();
-    // Put the instance on a node outside the mesh. The exec stream then returns an error message,
-    // and receiving that message proves that the HTTP upgrade worked.
     let row = crate::samples::row("i1", "00000000000000ab", service::Phase::Running);
     bench.context.handle.event(scheduler::core::Event::Instance(Box::new(row))).await;
+    let mut connection = bench.context.exec(&operator("me"), request::Exec { id: "i1".to_owned() }).await.unwrap();
+    tokio::spawn(connection.server);
+    let mut frames = Vec::new();
+    let _ = tokio::time::timeout(Duration::from_secs(20), connection.stream.read_to_end(&mut frames))
+        .await
+        .expect("it ends");
+    assert!(String::from_utf8_lossy(&frames).contains("its node: "), "{frames:?}");
+}
 
-    let listener = tls::open("127.0.0.1:0", bench.folder.path(), "n1", &[]).unwrap();
-    let told = listener.told.clone();
-    tokio::spawn(tls::serve(listener, Vec::new(), Arc::clone(&bench.context)));
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(&told.certificate).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let config = config.with_safe_default_protocol_versions().unwrap();
-    let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
-    let stream = tokio::net::TcpStream::connect(told.url.strip_prefix("https://").unwrap()).await.unwrap();
-    let name = "localhost".try_into().unwrap();
-    let mut stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await.unwrap();
-    let (token, upgrade) = (made["token"].as_str().unwrap(), scheduler::exec::UPGRADE);
-    let head = format!(
-        "POST /v1/instances/i1/exec HTTP/1.1\r\nhost: n1\r\nauthorization: Bearer {token}\r\nconnection: upgrade\r\nupgrade: {upgrade}\r\n\r\n"
-    );
-    stream.write_all(head.as_bytes()).await.unwrap();
-    let mut said = Vec::new();
-    let read = stream.read_to_end(&mut said);
-    let _ = tokio::time::timeout(Duration::from_secs(20), read).await.expect("it ends");
-    let said = String::from_utf8_lossy(&said);
-    assert!(said.starts_with("HTTP/1.1 101") && said.contains("its node: "), "{said}");
+#[tokio::test]
+async fn operations_authorize_their_callers() {
+    let bench = Bench::start().await;
+    let reader = Principal { role: Role::Reader, ..operator("me") };
+    assert_eq!(bench.context.call(&reader, create(spec("a:1", 1))).await.unwrap_err().kind, ProblemKind::Forbidden);
+    assert_eq!(bench.context.call(&reader, request::ServiceList).await, Ok(Vec::new()));
+    let page = Principal { is_page: true, ..operator("me") };
+    assert_eq!(bench.context.call(&page, api_token(None)).await.unwrap_err().kind, ProblemKind::Forbidden);
+}
+
+#[tokio::test]
+async fn actions_without_a_row_are_audited_even_if_they_fail() {
+    let bench = Bench::start().await;
+    let _ = bench.call(request::Backup).await;
+    let _ = bench.call(request::BackupWithKeys { body: BackupAsk { passphrase: String::new() } }).await;
+    let _ = bench.call(request::VolumeRemove::default()).await;
+    let _ = bench.call(request::VolumeCopy::default()).await;
+    let _ = bench.context.volume_content(&operator("me"), Default::default()).await;
+    let _ = bench.context.exec(&operator("me"), Default::default()).await;
+    let _ = bench.call(request::Down::default()).await;
+    let rows = bench.context.mesh.rows(Table::AUDIT).await.unwrap();
+    assert_eq!(rows.iter().filter(|row| row.body.parse::<Value>().unwrap()["who"] == "me").count(), 7);
 }
 
 #[test]
 fn unknown_body_field_is_rejected_by_name() {
-    let read = |body: &str| {
-        let call = Call {
-            path: BTreeMap::new(),
-            query: BTreeMap::new(),
-            body: body.into(),
-            last_event_id: None,
-            actor: Actor::default(),
-        };
-        call.service().map(drop).map_err(|problem| format!("{problem:?}"))
-    };
     let spec = |limits: &str| {
         format!(r#"{{"name": "web", "template": {{"image": "a", "resources": {{"limits": {limits}}}}}}}"#)
     };
-    assert_eq!(read(&spec(r#"{"memory_bytes": 1}"#)), Ok(()));
-    let refused = read(&spec(r#"{"memory": 1}"#)).unwrap_err();
-    assert!(refused.contains("template.resources.limits.memory"), "{refused}");
+    assert_eq!(parse_service(&spec(r#"{"memory_bytes": 1}"#)), Ok(()));
+    let refused = parse_service(&spec(r#"{"memory": 1}"#)).unwrap_err();
+    assert!(refused.detail.contains("template.resources.limits.memory"), "{refused}");
 }
 
 /// Formats a response for a snapshot, replacing ids, times and addresses with `…`.
-async fn document(answer: Result<hyper::Response<Body>, Problem>) -> String {
+fn document(status: u16, answer: Result<impl Serialize, Problem>) -> String {
     fn fix(value: &mut serde_json::Value) {
         const DIFFERENT: [&str; 7] =
             ["id", "at_ms", "created_ms", "updated_ms", "addresses", "virtual_addresses", "version"];
@@ -402,10 +377,11 @@ async fn document(answer: Result<hyper::Response<Body>, Problem>) -> String {
             _ => (),
         }
     }
-    let response = answer.unwrap_or_else(|problem| problem.response("1"));
-    let status = response.status();
-    let bytes = response.into_body().collect().await.unwrap().to_bytes();
-    let mut value = serde_json::from_slice(&bytes).unwrap();
+    let (status, mut value) = match answer {
+        Ok(value) => (status, serde_json::json!(value)),
+        Err(problem) => (problem.kind as u16, serde_json::json!(problem.document("1"))),
+    };
+    let status = hyper::StatusCode::from_u16(status).unwrap();
     fix(&mut value);
     format!("{status}\n{value:#}\n")
 }
@@ -413,19 +389,13 @@ async fn document(answer: Result<hyper::Response<Body>, Problem>) -> String {
 #[tokio::test]
 async fn answers_about_a_service() {
     let bench = Bench::start().await;
-    let call = bench.call(&[], &spec("registry.example/web:1", 0));
-    insta::assert_snapshot!("create_a_service", document(services::create(&bench.context, &call).await).await);
-    insta::assert_snapshot!("create_a_service_twice", document(services::create(&bench.context, &call).await).await);
-    let unknown = bench.call(&[], &serde_json::json!({"name": "web", "replicas": 2}));
-    insta::assert_snapshot!(
-        "create_with_an_unknown_field",
-        document(services::create(&bench.context, &unknown).await).await
-    );
-    let missing = bench.call(&[("name", "shop")], &());
-    insta::assert_snapshot!(
-        "remove_what_is_not_there",
-        document(services::remove(&bench.context, &missing).await).await
-    );
+    let web = || bench.call(create(spec("registry.example/web:1", 0)));
+    insta::assert_snapshot!("create_a_service", document(201, web().await));
+    insta::assert_snapshot!("create_a_service_twice", document(201, web().await));
+    let unknown = parse_service(r#"{"name":"web","replicas":2}"#);
+    insta::assert_snapshot!("create_with_an_unknown_field", document(201, unknown));
+    let missing = bench.call(request::ServiceRemove { name: "shop".to_owned() }).await;
+    insta::assert_snapshot!("remove_what_is_not_there", document(200, missing));
 }
 
 #[tokio::test]
@@ -434,5 +404,5 @@ async fn an_answer_about_a_node() {
     bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
     bench.context.handle.event(scheduler::core::Event::Observation(Default::default())).await;
     let node = nodes::find(&bench.context, "n1").await;
-    insta::assert_snapshot!(document(node.map(|node| reply::json(200, &node))).await);
+    insta::assert_snapshot!(document(200, node));
 }

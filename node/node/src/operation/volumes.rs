@@ -1,55 +1,57 @@
-//! Endpoints that list, remove, copy, export and import the volumes of any node.
+//! Operations that list, remove and copy the volumes of any node.
 
-use super::reply::{Body, Problem, json};
-use super::{Call, Context, exec, homes, nodes};
+use super::context::{Call, Context, Operation};
+use super::{homes, nodes};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::volumes::Copy;
-use crate::volumes::protocol::UPGRADE;
-use client::view::{Done, VolumeView, VolumesView};
+use client::view::{CopyState, Done, VolumeView, VolumesView};
+use client::{Problem, request};
 use container::MountKind;
-use hyper::{Request, Response};
 use p2p::table::Table;
 use scheduler::workload::VolumeSeen;
 use service::{NodeId, ServiceRow, VolumeHome};
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
 
-type Answer = Result<Response<Body>, Problem>;
+/// Number of volume copies that are remembered, so that polling for progress is recorded once.
+const COPIES_MAX: usize = 64;
 
-pub(super) async fn list(context: &Context, call: &Call) -> Answer {
-    let names = names(context).await?;
-    let asked = match call.query.get("node") {
-        Some(node) => vec![nodes::find(context, node).await?.id],
-        None => context.volumes.nodes().await?,
-    };
-    let users = users(context).await?;
-    let homes = homes(context).await?;
-    let name = |node: &NodeId| names.get(node).unwrap_or(node).clone();
-    let mut view = VolumesView::default();
-    for (node, answer) in context.volumes.list(asked).await {
-        match answer {
-            Err(error) => drop(view.silent.insert(name(&node), error.to_string())),
-            Ok(volumes) => view.volumes.extend(volumes.into_iter().map(|volume| {
-                let is_home = |row: &&VolumeHome| row.home() == Some(&node) && row.volume == volume.name;
-                VolumeView {
-                    node_name: name(&node),
-                    slots: homes.iter().filter(is_home).map(|row| row.slot).collect(),
-                    unneeded: unneeded(&volume, &users, &names),
-                    node: node.clone(),
-                    volume,
-                }
-            })),
+impl Operation for request::VolumeList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<VolumesView, Problem> {
+        let names = names(context).await?;
+        let selected = match self.node.as_ref() {
+            Some(node) => vec![nodes::find(context, node).await?.id],
+            None => context.volumes.nodes().await?,
+        };
+        let users = users(context).await?;
+        let homes = homes(context).await?;
+        let name = |node: &NodeId| names.get(node).unwrap_or(node).clone();
+        let mut view = VolumesView::default();
+        for (node, answer) in context.volumes.list(selected).await {
+            match answer {
+                Err(error) => drop(view.silent.insert(name(&node), error.to_string())),
+                Ok(volumes) => view.volumes.extend(volumes.into_iter().map(|volume| {
+                    let is_home = |row: &&VolumeHome| row.home() == Some(&node) && row.volume == volume.name;
+                    VolumeView {
+                        node_name: name(&node),
+                        slots: homes.iter().filter(is_home).map(|row| row.slot).collect(),
+                        unneeded: unneeded(&volume, &users, &names),
+                        node: node.clone(),
+                        volume,
+                    }
+                })),
+            }
         }
+        view.volumes.sort_by(|a, b| (&a.volume.name, &a.node_name).cmp(&(&b.volume.name, &b.node_name)));
+        Ok(view)
     }
-    view.volumes.sort_by(|a, b| (&a.volume.name, &a.node_name).cmp(&(&b.volume.name, &b.node_name)));
-    Ok(json(200, &view))
 }
 
 async fn names(context: &Context) -> Result<BTreeMap<NodeId, String>, Problem> {
-    let look =
+    let query =
         |core: &scheduler::core::Core, _| core.nodes().map(|node| (node.id.clone(), node.name().to_owned())).collect();
-    context.handle.query(look).await.ok_or_else(Problem::ending)
+    context.query(query).await
 }
 
 async fn homes(context: &Context) -> Result<Vec<VolumeHome>, Problem> {
@@ -97,60 +99,74 @@ fn may_name(source: &str, volume: &str) -> bool {
     }
 }
 
-pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
-    let node = nodes::find(context, call.part("node")).await?;
-    let volume = call.part("volume");
-    let before = context.volumes.status(&node.id, volume, &node.id).await;
-    context.volumes.remove(&node.id, volume).await.map_err(|error| Problem::of_volumes(&node.name, &error))?;
-    let (records, _) = homes::removed(context, call, volume, &node.id).await?;
-    if records == 0 && before.is_ok_and(|status| status.content == Content::Absent) {
-        return Err(Problem::not_found(format!(
-            "no such volume: {}:{volume}; `shoal volume ls` lists them",
-            node.name
-        )));
+impl Operation for request::VolumeRemove {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let volume = self.volume.as_str();
+        context.audit(call, &format!("remove volume {volume} on {}", self.node)).await?;
+        let node = nodes::find(context, &self.node).await?;
+        let before = context.volumes.status(&node.id, volume, &node.id).await;
+        context.volumes.remove(&node.id, volume).await.map_err(|error| error.on(&node.name))?;
+        let (records, _) = homes::removed(context, call, volume, &node.id).await?;
+        if records == 0 && before.is_ok_and(|status| status.content == Content::Absent) {
+            return Err(Problem::not_found(format!(
+                "no such volume: {}:{volume}; `shoal volume ls` lists them",
+                node.name
+            )));
+        }
+        journal::note("volume", Subject::Volume(volume), &format!("removed from {} by {}", node.name, call.actor.who));
+        Ok(Done { subject: format!("{}:{volume}", node.name), durability: None, count: None })
     }
-    journal::note("volume", Subject::Volume(volume), &format!("removed from {} by {}", node.name, call.actor.who));
-    Ok(json(200, &Done { subject: format!("{}:{volume}", node.name), durability: None, count: None }))
 }
 
-pub(super) async fn copies(context: &Context, call: &Call) -> Answer {
-    let node = nodes::find(context, call.part("node")).await?;
-    let copies = context.volumes.copies(&node.id).await;
-    Ok(json(200, &copies.map_err(|error| Problem::of_volumes(&node.name, &error))?))
+impl Operation for request::VolumeCopies {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<CopyState>, Problem> {
+        let node = nodes::find(context, &self.node).await?;
+        let copies = context.volumes.copies(&node.id).await;
+        copies.map_err(|error| error.on(&node.name))
+    }
 }
 
-pub(super) async fn copy(context: &Context, call: &Call) -> Answer {
-    let wanted = |name: &str| {
-        let value = call.query.get(name).filter(|value| !value.is_empty()).cloned();
-        value.ok_or_else(|| Problem::bad_request(format!("{name}= is missing")))
-    };
-    let (id, new) = (wanted("id")?, wanted("name")?);
-    let from = nodes::find(context, call.part("node")).await?;
-    let to = nodes::find(context, &wanted("to")?).await?;
-    let copy = Copy {
-        id: format!("{id}/{}", call.actor.who),
-        volume: call.part("volume").to_owned(),
-        to: to.id,
-        new,
-        moves: false,
-    };
-    let state = context.volumes.copy(&from.id, copy).await;
-    Ok(json(200, &state.map_err(|error| Problem::of_volumes(&from.name, &error))?))
+impl Operation for request::VolumeCopy {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CopyState, Problem> {
+        let Self { node, volume, id, to, name } = self;
+        let action = format!("copy volume {volume} on {node} to {name} on {to} ({id})");
+        if is_new_copy(&context.state.copies, &call.actor.who, &action) {
+            context.audit(call, &action).await?;
+        }
+        for (parameter, value) in [("id", &id), ("name", &name), ("to", &to)] {
+            if value.is_empty() {
+                return Err(Problem::bad_request(format!("{parameter}= is missing")));
+            }
+        }
+        let from = nodes::find(context, &node).await?;
+        let to = nodes::find(context, &to).await?;
+        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id, new: name, moves: false };
+        let state = context.volumes.copy(&from.id, copy).await;
+        state.map_err(|error| error.on(&from.name))
+    }
 }
 
-/// Upgrades the HTTP request to a byte stream for exporting or importing a volume, and connects the
-/// stream to the node that stores the volume.
-pub(super) async fn content(context: &Arc<Context>, call: &Call, request: Request<()>) -> Answer {
-    let node = nodes::find(context, call.part("node")).await?;
-    journal::note("volume", Subject::Node(&node.name), &format!("content asked for by {}", call.actor.who));
-    let volumes = context.volumes.clone();
-    let serve = move |stream| async move { volumes.pass(stream, &node.id).await };
-    exec::upgrade(context, call, request, UPGRADE, serve)
+/// Remembers a copy, and returns false if the caller only polls its progress.
+fn is_new_copy(copies: &Mutex<VecDeque<(String, String)>>, who: &str, action: &str) -> bool {
+    let mut copies = copies.lock().expect("the lock is not poisoned");
+    let copy = (who.to_owned(), action.to_owned());
+    let is_new = !copies.contains(&copy);
+    if is_new {
+        copies.push_front(copy);
+        copies.truncate(COPIES_MAX);
+    }
+    is_new
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_volume_copy_is_recorded_once() {
+        let copies = Mutex::default();
+        assert_eq!(["ann", "ann", "bob"].map(|who| is_new_copy(&copies, who, "copy")), [true, false, true]);
+    }
 
     #[test]
     fn a_volume_is_needed_while_any_service_may_name_it() {

@@ -1,0 +1,227 @@
+//! Translates between HTTP and the operations of the node.
+//!
+//! An endpoint that takes and returns a document needs no code here.
+
+use crate::call::Call;
+use crate::openapi;
+use crate::reply::{self, Answer};
+use crate::terminal::Handshake;
+use client::endpoint::Endpoint;
+use client::{Problem, ProblemKind, request};
+use futures::future::BoxFuture;
+use node::fleet::Fleet;
+use node::operation::{Context, FleetOperation, Operation};
+use p2p::supervisor::Spawner;
+use std::ffi::OsString;
+use std::sync::{Arc, LazyLock};
+
+/// Every endpoint with its handler.
+pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
+    let mut routes = vec![
+        on_node::<request::StandbyCreate>(),
+        on_fleet::<request::Session>(),
+        Route::new::<request::Rows>(|backend, call| Box::pin(rows(backend, call))),
+        Route::new::<request::KvList>(|backend, call| Box::pin(keys(backend, call))),
+        Route::new::<request::Events>(|backend, call| Box::pin(events(backend, call))),
+        Route::new::<request::ObserveLogs>(|backend, call| Box::pin(logs(backend, call))),
+        Route::new::<request::ObserveTargets>(|backend, call| Box::pin(targets(backend, call))),
+        Route::new::<request::Exec>(|backend, call| Box::pin(exec(backend, call))),
+        Route::new::<request::Builder>(|backend, call| Box::pin(builder(backend, call))),
+        Route::new::<request::VolumeContent>(|backend, call| Box::pin(volume_content(backend, call))),
+        Route::new::<request::Command>(|backend, call| Box::pin(command(backend, call))),
+        Route::new::<request::Terminal>(|backend, call| Box::pin(terminal(backend, call))),
+        Route::new::<request::Login>(|_, _| Box::pin(no_session())),
+        Route::new::<request::Logout>(|_, _| Box::pin(no_session())),
+        Route::new::<request::OpenApi>(|_, _| Box::pin(async { Ok(reply::ok(&openapi::document(endpoints()))) })),
+    ];
+    routes.extend(client::cluster_endpoints!(on_node));
+    routes.extend(client::service_endpoints!(on_node));
+    routes.extend(client::route_endpoints!(on_node));
+    routes.extend(client::storage_endpoints!(on_node));
+    routes.extend(client::fleet_endpoints!(on_fleet));
+    routes
+});
+
+/// Returns all endpoints.
+pub(crate) fn endpoints() -> impl Iterator<Item = &'static Endpoint> {
+    ROUTES.iter().map(|route| route.endpoint)
+}
+
+type Handler = fn(Backend, Call) -> BoxFuture<'static, Answer>;
+
+/// An endpoint and its handler.
+pub(crate) struct Route {
+    pub(crate) endpoint: &'static Endpoint,
+    pub(crate) handler: Handler,
+}
+
+impl Route {
+    fn new<R: client::Request>(handler: Handler) -> Self {
+        Self { endpoint: R::ENDPOINT, handler }
+    }
+}
+
+/// The process that carries out operations.
+#[derive(Clone)]
+pub(crate) enum Backend {
+    Node(Arc<Context>),
+    /// `shoal ui`, while no node answers.
+    Host {
+        fleet: Fleet,
+        roots: engine::Roots,
+        tasks: Spawner,
+    },
+}
+
+impl Backend {
+    pub(crate) fn fleet(&self) -> &Fleet {
+        match self {
+            Self::Node(context) => &context.fleet,
+            Self::Host { fleet, .. } => fleet,
+        }
+    }
+
+    fn tasks(&self) -> &Spawner {
+        match self {
+            Self::Node(context) => context.tasks(),
+            Self::Host { tasks, .. } => tasks,
+        }
+    }
+
+    fn node(&self, call: &Call) -> Result<&Arc<Context>, Problem> {
+        if let Self::Node(context) = self {
+            return Ok(context);
+        }
+        let path = call.parts.uri.path();
+        let detail = format!("{path} needs a mesh, and no node answers; start one with `shoal mesh up --detach`");
+        Err(Problem::new(ProblemKind::Unavailable, "no mesh", detail))
+    }
+}
+
+/// The arguments that make this program serve one remote command. The TLS listener adds them to
+/// each request as an extension.
+#[derive(Debug, Clone)]
+pub(crate) struct ServerArguments(pub(crate) Arc<[OsString]>);
+
+fn on_node<R: Operation>() -> Route {
+    Route::new::<R>(|backend, call| Box::pin(call_node::<R>(backend, call)))
+}
+
+fn on_fleet<R: FleetOperation>() -> Route {
+    Route::new::<R>(|backend, call| Box::pin(call_fleet::<R>(backend, call)))
+}
+
+async fn call_node<R: Operation>(backend: Backend, call: Call) -> Answer {
+    let response = backend.node(&call)?.call(&call.principal, call.parse::<R>()?).await?;
+    Ok(reply::with_status(call.status(), &response))
+}
+
+async fn call_fleet<R: FleetOperation>(backend: Backend, call: Call) -> Answer {
+    let response = backend.fleet().call(&call.principal, call.parse::<R>()?).await?;
+    // A graph or a search can have megabytes, which would occupy a thread of the runtime.
+    let encode: Box<dyn FnOnce() -> _ + Send> = Box::new(move || reply::with_status(call.status(), &response));
+    tokio::task::spawn_blocking(encode).await.map_err(|_| Problem::ending())
+}
+
+async fn rows(backend: Backend, call: Call) -> Answer {
+    let request: request::Rows = call.parse()?;
+    if !request.watch {
+        return call_node::<request::Rows>(backend, call).await;
+    }
+    let last_id = call.last_event_id().map(str::to_owned);
+    backend.node(&call)?.watch_rows(&call.principal, request, last_id).await.map(reply::events)
+}
+
+async fn keys(backend: Backend, call: Call) -> Answer {
+    let request: request::KvList = call.parse()?;
+    if !request.watch {
+        return call_node::<request::KvList>(backend, call).await;
+    }
+    let last_id = call.last_event_id().map(str::to_owned);
+    backend.node(&call)?.watch_keys(&call.principal, request, last_id).await.map(reply::events)
+}
+
+async fn events(backend: Backend, call: Call) -> Answer {
+    backend.node(&call)?.events(&call.principal, &call.parse()?, call.last_event_id()).map(reply::events)
+}
+
+async fn logs(backend: Backend, call: Call) -> Answer {
+    let request: request::ObserveLogs = call.parse()?;
+    if !request.follow {
+        return call_fleet::<request::ObserveLogs>(backend, call).await;
+    }
+    Ok(reply::events(match backend {
+        Backend::Node(context) => context.follow_logs(&call.principal, &request, call.last_event_id()).await?,
+        Backend::Host { fleet, .. } => fleet.follow_logs(&call.principal, &request, call.last_event_id()).await?,
+    }))
+}
+
+async fn targets(backend: Backend, call: Call) -> Answer {
+    let own = call.header("host").filter(|_| matches!(backend, Backend::Host { .. }));
+    Ok(reply::ok(&backend.fleet().targets(&call.principal, &call.parse()?, own).await?))
+}
+
+async fn exec(backend: Backend, call: Call) -> Answer {
+    let connection = backend.node(&call)?.exec(&call.principal, call.parse()?).await?;
+    reply::upgrade(call, backend.tasks(), connection)
+}
+
+async fn builder(backend: Backend, call: Call) -> Answer {
+    let connection = backend.node(&call)?.builder(&call.principal, call.parse()?).await?;
+    reply::upgrade(call, backend.tasks(), connection)
+}
+
+async fn volume_content(backend: Backend, call: Call) -> Answer {
+    let connection = backend.node(&call)?.volume_content(&call.principal, call.parse()?).await?;
+    reply::upgrade(call, backend.tasks(), connection)
+}
+
+async fn command(backend: Backend, call: Call) -> Answer {
+    let Some(ServerArguments(arguments)) = call.parts.extensions.get() else {
+        return Err(Problem::not_found("this endpoint is served only over TLS"));
+    };
+    let connection = backend.node(&call)?.command(&call.principal, call.parse()?, arguments).await?;
+    reply::upgrade(call, backend.tasks(), connection)
+}
+
+async fn terminal(backend: Backend, call: Call) -> Answer {
+    let request = call.parse()?;
+    let handshake = Handshake::check(call.parts)?;
+    let (connection, process) = match &backend {
+        Backend::Node(context) => context.terminal(&call.principal, request).await?,
+        Backend::Host { fleet, roots, .. } => fleet.terminal(&call.principal, request, roots.clone()).await?,
+    };
+    Ok(handshake.accept(backend.tasks(), connection, process))
+}
+
+/// Answers a login or logout that no listener for browsers has taken.
+async fn no_session() -> Answer {
+    Err(Problem::bad_request("only browsers have sessions; this caller needs none"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_endpoint_with_its_own_handler_has_one() {
+        fn check<R: client::Request>() {
+            assert!(endpoints().any(Endpoint::is::<R>), "{} has no handler", R::ENDPOINT.name);
+        }
+        let _ = client::connection_endpoints!(check);
+    }
+
+    #[test]
+    fn every_action_is_recorded() {
+        // The paths whose operations write a row with the actor, or an audit entry.
+        let recorded = "api-tokens backup certificate-authority certificates commands configs conflicts containers \
+            down http-routes images instances key-rotation kv leave members mirrors nodes proxy/settings restore \
+            secrets services stacks standbys tokens volume-homes volumes";
+        // The paths that change nothing in the mesh or on a host.
+        let harmless = "proxy/explain pushes session";
+        for Endpoint { method, path, .. } in endpoints().filter(|endpoint| endpoint.method != "GET") {
+            let mut known = recorded.split_whitespace().chain(harmless.split_whitespace());
+            assert!(known.any(|known| path.starts_with(&format!("/v1/{known}"))), "{method} {path} is not audited");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Tests of the API through its sockets, on a real node with a fake engine.
+
+#[path = "../../../node/node/src/host/idle.rs"]
+mod idle;
+
+use client::remote::{Trust, connect_tls};
+use client::view::ApiTokenAsk;
+use client::{Client, Request as _, request};
+use http_body_util::Full;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+struct Bench {
+    client: Client,
+    _process: node::Process,
+    runtime: tokio::runtime::Runtime,
+    _folder: tempfile::TempDir,
+}
+
+impl Bench {
+    fn start() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let address = "127.0.0.1:0".to_owned();
+        let mesh = p2p::mesh::Config {
+            dir: folder.path().join("mesh"),
+            name: "n1".to_owned(),
+            listen: vec![address.clone()],
+            ..Default::default()
+        };
+        let socket = folder.path().join("socket");
+        let client = Client::new(socket.clone());
+        let options = node::Options { mesh, socket, capacity: None, generic_resources: [].into(), acme: None };
+        let listen = crate::ApiListen {
+            address,
+            folder: folder.path().join("api"),
+            names: Vec::new(),
+            command_arguments: Vec::new(),
+        };
+        let journal = Arc::new(node::journal::Journal::new(node::Clock::start()));
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let process = runtime.block_on(crate::start(options, Some(listen), Arc::new(idle::Idle::default()), journal));
+        Self { client, _process: process.unwrap(), runtime, _folder: folder }
+    }
+}
+
+#[test]
+fn a_creation_answers_201_unless_it_is_a_dry_run() {
+    let bench = Bench::start();
+    for (dry_run, status) in [(true, 200), (false, 201), (false, 409)] {
+        let create =
+            request::ServiceCreate { dry_run, resolve: Some(false), body: service::ServiceSpec::new("web", "a:1") };
+        let response = serve::blocking::send(bench.client.connect().unwrap(), create.to_http().unwrap(), None);
+        assert_eq!(response.unwrap().status(), status);
+    }
+}
+
+#[test]
+fn a_watch_resumes_from_the_last_event_id() {
+    let bench = Bench::start();
+    let mut last_id = String::new();
+    for key in ["a", "b/c d"] {
+        let watch = request::KvList { prefix: None, watch: true };
+        bench
+            .client
+            .call(&request::KvPut { key: key.to_owned(), over: None, body: client::Binary(Vec::new()) })
+            .unwrap();
+        let mut events = bench.client.events(&watch, &last_id).unwrap();
+        let row = events.find(|event| event.kind == "row").unwrap();
+        assert_eq!(serde_json::from_str::<client::view::KvView>(&row.data).unwrap().key, key);
+        if last_id.is_empty() {
+            assert_eq!(events.next().unwrap().kind, "synced");
+        }
+        last_id = events.last_id;
+    }
+}
+
+#[test]
+fn a_connection_is_upgraded_over_tls_too() {
+    let bench = Bench::start();
+    let body = ApiTokenAsk { role: access::Role::Operator, ttl_ms: None };
+    let token = bench.client.call(&request::ApiTokenCreate { body }).unwrap().token;
+    let api = bench.client.call(&request::Status).unwrap().api.unwrap();
+    let port = api.url.rsplit(':').next().unwrap().parse().unwrap();
+    let trust = Trust::Ca(std::fs::read_to_string(api.certificate).unwrap());
+    let mut request = request::VolumeContent { node: "self".to_owned() }.to_http().unwrap();
+    request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+    bench.runtime.block_on(async {
+        let stream = connect_tls("localhost", port, &trust).await.unwrap();
+        let response = serve::client::send(stream, request.map(Full::from)).await.unwrap();
+        assert_eq!(response.status(), 101);
+        let mut stream = hyper_util::rt::TokioIo::new(hyper::upgrade::on(response).await.unwrap());
+        stream.write_all(b"\0\0\0\0\x19{\"export\":{\"volume\":\"v\"}}").await.unwrap();
+        stream.flush().await.unwrap();
+        let kind = tokio::time::timeout(Duration::from_secs(20), stream.read_u8()).await.expect("in time");
+        assert!(kind.is_ok(), "the node answers with a frame");
+    });
+}

@@ -1,0 +1,41 @@
+//! The operations of a node: everything that a user, a program or an API can ask it to do.
+//!
+//! Each request type of [`client::request`] implements [`Operation`], or [`FleetOperation`] if it
+//! also works without a mesh. [`Context::call`] authorizes the caller, and the operation validates
+//! its arguments and writes the audit entry. Streams are methods of [`Context`].
+//!
+//! Results are complete. An API must reduce them with [`client::public`] before a reader sees them.
+//!
+//! An operation may use several parts of the node, so this module lies above all of them.
+
+mod backup;
+mod certificates;
+mod connections;
+mod context;
+mod drain;
+mod errors;
+mod features;
+mod feed;
+mod fleet;
+mod homes;
+mod kv;
+mod mesh;
+mod mirrors;
+mod nodes;
+mod observe;
+mod recovery;
+pub mod relay;
+mod routes;
+mod secrets;
+mod services;
+pub mod standby;
+mod stream;
+pub mod tokens;
+mod volumes;
+
+pub use connections::Connection;
+pub use context::{Call, Context, FleetOperation, Operation, Principal};
+pub use stream::{Event, Events};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,269 @@
+//! The parts that all operations share: the caller, the node's handles, and audited writes.
+
+use super::feed::Feeds;
+use crate::fleet::{Fleet, NodeProcess};
+use crate::images::mirror::Pushes;
+use crate::instances::worker::Worker;
+use crate::journal::Journal;
+use crate::routes::certificates::Certificates;
+use crate::routes::edge::Edge;
+use crate::volumes::Volumes;
+use crate::{Clock, End, Handle};
+use access::Role;
+use client::endpoint::Endpoint;
+use client::view::ApiEndpoint;
+use client::{Problem, ProblemKind, Request};
+use futures::future::BoxFuture;
+use p2p::Mesh;
+use p2p::mesh::{Actor, Durability, Written};
+use p2p::supervisor::Spawner;
+use p2p::table::{Body, Key, Row};
+use scheduler::core::Core;
+use service::Ms;
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Maximum time that an API write waits for the local disk. After that, the client is told that the
+/// outcome is unknown.
+///
+/// Replication to peers has a separate, much shorter timeout. If only replication times out, the
+/// write succeeds and reports its durability as `local`.
+const WRITE_WAIT_MS: u64 = 10_000;
+/// Maximum time that an operation waits for its write to become visible in the scheduler's state.
+/// This normally takes milliseconds.
+const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
+const VISIBLE_POLL: Duration = Duration::from_millis(5);
+
+/// An operation that needs a running node.
+pub trait Operation: Request {
+    /// Carries the operation out. Only other operations call this; see [`Context::call`].
+    fn run(self, context: &Arc<Context>, call: &Call) -> impl Future<Output = Result<Self::Response, Problem>> + Send;
+}
+
+/// An operation that also works on a host without a node.
+pub trait FleetOperation: Request {
+    /// Carries the operation out. Only other operations call this; see [`Fleet::call`].
+    fn run(self, fleet: &Fleet, call: &Call) -> impl Future<Output = Result<Self::Response, Problem>> + Send;
+}
+
+/// An authenticated caller.
+#[derive(Debug, Clone)]
+pub struct Principal {
+    /// The name and the address for the audit log.
+    pub actor: Actor,
+    pub role: Role,
+    /// True if the caller holds a session of the web page, or a standby grant.
+    pub is_page: bool,
+}
+
+/// The proof that a caller was authorized. An operation cannot run without one.
+#[derive(Debug)]
+pub struct Call {
+    pub(super) actor: Actor,
+    pub(super) role: Role,
+}
+
+impl Principal {
+    /// Fails if the caller may not use `endpoint`. Operations check this themselves, but a server
+    /// can use it to refuse a request before it reads the body.
+    pub fn check(&self, endpoint: &Endpoint) -> Result<(), Problem> {
+        let Endpoint { method, path, .. } = endpoint;
+        if self.is_page && !endpoint.for_page {
+            return Err(Problem::forbidden(format!("the web page may not use {method} {path}; use the command line")));
+        }
+        if self.role < endpoint.role {
+            return Err(Problem::forbidden(format!("{method} {path} needs an operator")));
+        }
+        Ok(())
+    }
+
+    pub(super) fn authorize<R: Request>(&self, _: &R) -> Result<Call, Problem> {
+        self.check(R::ENDPOINT).map(|()| Call { actor: self.actor.clone(), role: self.role })
+    }
+}
+
+impl Fleet {
+    /// Runs an operation on behalf of `principal`.
+    pub async fn call<R: FleetOperation>(&self, principal: &Principal, request: R) -> Result<R::Response, Problem> {
+        let call = principal.authorize(&request)?;
+        request.run(self, &call).await
+    }
+}
+
+/// The handles of a running node.
+#[derive(Debug)]
+pub struct Context {
+    pub(crate) mesh: Mesh,
+    pub(crate) handle: Handle,
+    pub(crate) worker: Worker,
+    pub(crate) certificates: Certificates,
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) pushes: Arc<Pushes>,
+    pub(crate) volumes: Volumes,
+    pub(crate) edge: Edge,
+    /// Runs the operations that also work without a node.
+    pub fleet: Fleet,
+    pub(crate) clock: Clock,
+    pub(crate) socket: PathBuf,
+    /// The API's TLS listener, if there is one.
+    pub(crate) tls_endpoint: Option<ApiEndpoint>,
+    /// Asks the process to shut down.
+    pub(crate) shutdown: mpsc::Sender<End>,
+    pub(crate) state: State,
+}
+
+/// The state that operations keep between calls.
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    pub(super) feeds: Feeds,
+    /// The actor and the description of the latest volume copies.
+    pub(super) copies: Mutex<VecDeque<(String, String)>>,
+    /// Prevents two concurrent requests from assigning the same published port to different
+    /// services. Used ports are looked up in the scheduler's state, so a request holds this lock
+    /// until its service has appeared there.
+    pub(super) ports: tokio::sync::Mutex<()>,
+    /// Read-locked by each remote command that stops this node, until its client has the result.
+    pub(crate) stopping_commands: Arc<tokio::sync::RwLock<()>>,
+}
+
+impl Context {
+    /// Runs an operation on behalf of `principal`.
+    pub async fn call<R: Operation>(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: R,
+    ) -> Result<R::Response, Problem> {
+        let call = principal.authorize(&request)?;
+        self.check_tables(R::ENDPOINT).await?;
+        request.run(self, &call).await
+    }
+
+    /// Returns true if this node is a reader, and lacks the rows that `endpoint` needs.
+    pub async fn needs_member(&self, endpoint: &Endpoint) -> Result<bool, Problem> {
+        Ok(endpoint.needs_member && self.mesh.role(self.id()).await? == p2p::membership::Role::Reader)
+    }
+
+    async fn check_tables(&self, endpoint: &Endpoint) -> Result<(), Problem> {
+        if self.needs_member(endpoint).await? {
+            Err(Problem::forbidden("this node is a reader; ask a member"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the id of this node.
+    pub fn id(&self) -> p2p::NodeId {
+        self.mesh.id()
+    }
+
+    /// Returns a spawner whose tasks end with the node.
+    pub fn tasks(&self) -> &Spawner {
+        &self.handle.tasks
+    }
+
+    /// Counts a request to an API. Returns the id that the caller supplied, or generates one.
+    pub fn request_id(&self, given: Option<&str>) -> String {
+        let serial = self.process().api_requests.fetch_add(1, Ordering::Relaxed);
+        given.filter(|id| id.len() <= 64).map_or_else(|| format!("{:x}-{serial:x}", self.clock.now()), str::to_owned)
+    }
+
+    /// Counts a failed request to an API.
+    pub fn count_failure(&self) {
+        self.process().api_failures.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn process(&self) -> &NodeProcess {
+        self.fleet.process().expect("the fleet of a node has its process")
+    }
+
+    /// Shuts the node down after a short delay, so that the current response can be sent.
+    pub(super) fn end(&self, end: End) {
+        let Ok(permit) = self.shutdown.clone().try_reserve_owned() else { return };
+        self.tasks().spawn("end", async move {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            permit.send(end);
+        });
+    }
+
+    /// Runs a closure on the scheduler's state.
+    pub(super) async fn query<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&Core, Ms) -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        self.handle.query(query).await.ok_or_else(Problem::ending)
+    }
+
+    /// Waits up to [`VISIBLE_WITHIN`] until `condition` holds for the scheduler's state, which lags
+    /// behind the writes to the table.
+    pub(super) async fn wait_until(&self, condition: impl Fn(&Core) -> bool + Clone + Send + 'static) {
+        let deadline = tokio::time::Instant::now() + VISIBLE_WITHIN;
+        while tokio::time::Instant::now() < deadline {
+            let condition = condition.clone();
+            if self.handle.query(move |core, _| condition(core)).await != Some(false) {
+                return;
+            }
+            tokio::time::sleep(VISIBLE_POLL).await;
+        }
+    }
+
+    /// Records an action that writes no row in the audit log.
+    pub(super) async fn audit(&self, call: &Call, action: &str) -> Result<(), Problem> {
+        Ok(self.fleet.audit(&call.actor, action.to_owned()).await?)
+    }
+
+    /// Writes a row and its audit entry if `check` accepts the current rows.
+    pub(super) async fn put_if(
+        &self,
+        call: &Call,
+        key: Key,
+        body: Body,
+        check: impl FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send + 'static,
+    ) -> Result<Written, Problem> {
+        let mesh = self.mesh.clone();
+        let actor = call.actor.clone();
+        self.confirm(Box::pin(async move { mesh.put_if(Some(actor), key, body, check).await })).await
+    }
+
+    /// Deletes a row and writes its audit entry.
+    pub(super) async fn delete(&self, call: &Call, key: Key) -> Result<Written, Problem> {
+        let mesh = self.mesh.clone();
+        let actor = call.actor.clone();
+        self.confirm(Box::pin(async move { mesh.delete(key, Some(actor)).await })).await
+    }
+
+    /// Runs a write in its own task, so that it continues if the client disconnects. Fails if the
+    /// local disk does not confirm it in time.
+    pub(super) async fn confirm(
+        &self,
+        write: BoxFuture<'static, Result<Written, p2p::mesh::Error>>,
+    ) -> Result<Written, Problem> {
+        let task = self.tasks().run("API write", write);
+        let Ok(written) = tokio::time::timeout(Duration::from_millis(WRITE_WAIT_MS), task).await else {
+            let detail = format!(
+                "this node's disk has not confirmed the write within {WRITE_WAIT_MS} ms; it may still succeed, so \
+                 check before retrying"
+            );
+            return Err(Problem::new(ProblemKind::Unavailable, "the disk is slow", detail));
+        };
+        Ok(written.map_err(|_| Problem::ending())??)
+    }
+}
+
+/// Returns an optional argument, unless it is empty.
+pub(super) fn given(text: &Option<String>) -> Option<&str> {
+    text.as_deref().filter(|text| !text.is_empty())
+}
+
+/// Returns the API name of a durability level.
+pub(super) fn durability_name(durability: Durability) -> String {
+    match durability {
+        Durability::Replicated => "replicated",
+        Durability::Local => "local",
+        Durability::Remote => "remote",
+    }
+    .to_owned()
+}

@@ -1,0 +1,174 @@
+//! Checks a service spec against the mesh, and fills in its id, digest, ports and versions.
+
+use crate::host::traits::Images;
+use crate::images::pin::pin as pin_image;
+use crate::instances::requests;
+use crate::network::traffic;
+use crate::operation::context::Context;
+use client::Problem;
+use container::{HostPort, NetworkRef};
+use scheduler::core::Core;
+use scheduler::discovery::endpoint;
+use scheduler::place::lacks_network;
+use service::random::{Rng, mix};
+use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeLiveness, Port, PortMode, ServiceSpec};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Maximum number of random ids to try for a new service. The id determines the service's virtual
+/// IP address, and that address may already be in use.
+const IDS_MAX: usize = 32;
+
+/// Generates an id for a new service. The id determines the service's virtual IP address, so this
+/// tries up to [`IDS_MAX`] ids to find an unused address. If all are in use, returns the first id.
+pub(super) fn free_id(core: &Core, mut rng: Rng, now: Ms) -> String {
+    let subnets = traffic::subnets(core);
+    let is_free = |id: &String| endpoint::is_free(id, core.services().map(|(row, _)| row), &subnets);
+    let first = rng.id(now);
+    std::iter::once(first.clone()).chain((1..IDS_MAX).map(|_| rng.id(now))).find(is_free).unwrap_or(first)
+}
+
+/// Returns an error for container options that the engine rejects on every node.
+pub(super) fn check_template(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
+    let checked = context.worker.port().check_template(&spec.template.container);
+    checked.map_err(Problem::refused)
+}
+
+/// Fails if the spec uses a network that exists on no node. The networks in `before` were already
+/// used by the service before this update and are not checked.
+pub(super) async fn networks_exist(
+    context: &Context,
+    spec: &ServiceSpec,
+    before: &[NetworkRef],
+) -> Result<(), Problem> {
+    let port = context.worker.port();
+    let own = tokio::task::spawn_blocking(move || port.inventory()).await.ok().flatten();
+    let own: BTreeSet<String> = own.map(|inventory| inventory.networks.into_iter().collect()).unwrap_or_default();
+    let new: Vec<NetworkRef> = spec
+        .template
+        .container
+        .networks
+        .iter()
+        .filter(|name| !before.contains(name) && !own.contains(&name.to_string()))
+        .cloned()
+        .collect();
+    let query = move |core: &Core, _| -> Option<NetworkRef> {
+        let lacks = |name: &NetworkRef, node: &Node| lacks_network(std::slice::from_ref(name), node).is_some();
+        new.into_iter().find(|name| core.placeable().all(|node| lacks(name, node)))
+    };
+    match context.query(query).await? {
+        None => Ok(()),
+        Some(name) => {
+            let text = format!(
+                "no node has a network {name}; create it on the nodes that should run the service: shoal network create {name}"
+            );
+            Err(Problem::refused(text))
+        }
+    }
+}
+
+/// Pins a service's image to its digest. Returns any warning from resolving the tag.
+pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec) -> Vec<String> {
+    let pin =
+        pin_image(&context.mesh, &(context.worker.port() as Arc<dyn Images>), &spec.template.container.image).await;
+    spec.template.container.image = pin.image;
+    pin.warning.into_iter().collect()
+}
+
+/// Takes the lock that serializes the assignment of published ports, if the service has ingress
+/// ports (ports published on every node).
+pub(super) async fn one_at_a_time<'a>(
+    context: &'a Context,
+    spec: &ServiceSpec,
+) -> Option<tokio::sync::MutexGuard<'a, ()>> {
+    match spec.ports.iter().any(|port| port.mode == PortMode::Ingress) {
+        true => Some(context.state.ports.lock().await),
+        false => None,
+    }
+}
+
+/// Picks a free port number for each ingress port that does not specify one. Fails if a requested
+/// port is already published by another service.
+pub(super) async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> Result<(), Problem> {
+    let name = spec.name.clone();
+    let query = move |core: &Core, _| -> BTreeMap<HostPort, String> {
+        let others = core.services().filter(|(row, _)| row.spec.name != name);
+        others
+            .flat_map(|(row, _)| row.spec.ports.iter().map(|port| (port, row.spec.name.clone())))
+            .filter(|(port, _)| port.mode == PortMode::Ingress && port.published != 0)
+            .map(|(port, name)| (port.on_host(), name))
+            .collect()
+    };
+    let mut taken = context.query(query).await?;
+    let begin = usize::try_from(mix(&spec.name, "ports")).unwrap_or(0) % GIVEN_PORTS.len();
+    for port in spec.ports.iter_mut().filter(|port| port.mode == PortMode::Ingress) {
+        let holder = |port: Port| taken.iter().find(|(other, _)| other.overlaps(&port.on_host()));
+        if port.published == 0 {
+            let mut from_begin = GIVEN_PORTS.cycle().skip(begin).take(GIVEN_PORTS.len());
+            let free = from_begin.find(|number| holder(Port { published: *number, ..*port }).is_none());
+            port.published = free.ok_or_else(|| Problem::conflict("every port from 30000 to 32767 is taken"))?;
+        } else if let Some((port, other)) = holder(*port) {
+            return Err(Problem::conflict(format!("port {port} is published by service {other}")));
+        }
+        taken.insert(port.on_host(), spec.name.clone());
+    }
+    Ok(())
+}
+
+/// Returns a warning for each newly published port that a program on some node already listens on.
+/// That program keeps the port, so the service cannot be reached through it on that node.
+/// Fails if a standalone container publishes such a port.
+pub(super) async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> Result<Vec<String>, Problem> {
+    let new = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && !before.contains(port));
+    let ports: Vec<HostPort> = new.map(Port::on_host).collect();
+    if ports.is_empty() {
+        return Ok(Vec::new());
+    }
+    let query = |core: &Core, _| -> Vec<(String, String)> {
+        let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+        alive.map(|node| (node.id.clone(), node.name().to_owned())).collect()
+    };
+    let nodes = context.query(query).await?;
+    let ports = &ports;
+    let pending = nodes.iter().map(|(id, _)| async move {
+        let held = requests::ask_held(&context.mesh, &context.worker, id, ports).await;
+        crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await
+    });
+    let answers = futures::future::join_all(pending).await;
+    let mut warnings = Vec::new();
+    for ((_, name), all) in nodes.iter().zip(answers) {
+        if let Some(held) = all.iter().find(|held| held.is_published) {
+            return Err(Problem::conflict(format!("{held} on {name}; stop the container, or publish another port")));
+        }
+        warnings
+            .extend(all.iter().map(|held| format!("{held} on {name}: the service does not answer on that port there")));
+    }
+    Ok(warnings)
+}
+
+/// Fills in the current version where a reference has none, and checks that the other versions
+/// exist. References that are also in `unchanged` are not checked.
+pub(super) async fn select_versions(
+    context: &Context,
+    files: &mut [FileRef],
+    unchanged: &[FileRef],
+) -> Result<(), Problem> {
+    for file in files {
+        let (kind, name) = (file.kind, file.source.clone());
+        let record = context.worker.secrets().get(kind, &name).await?;
+        file.templated = record.as_ref().map_or(file.templated, |record| record.templated);
+        let text = if file.version.is_empty() {
+            if let Some(record) = record {
+                file.version = record.version;
+                continue;
+            }
+            format!("no {kind} {name}; create it with `shoal {kind} create {name} FILE`")
+        } else if unchanged.contains(file) || context.worker.secrets().has_version(file).await? {
+            continue;
+        } else {
+            format!("version {} of {kind} {name} no longer exists", file.version)
+        };
+        return Err(Problem::refused(text));
+    }
+    Ok(())
+}
