@@ -18,7 +18,6 @@ mod events;
 pub mod fuzz;
 mod images;
 mod json;
-pub mod mesh;
 mod mesh_node;
 mod networks;
 mod overlays;

@@ -2,13 +2,12 @@
 
 use crate::context::Context;
 use crate::error::ApiError;
-use crate::mesh::client::{Client, ClientError, encode};
 use crate::request::Request;
-use client::view::NodeView;
+use client::request::{NodeGet, NodeList, ServiceGet};
+use client::view::{FileView, NodeView, ServiceView};
+use client::{Client, ClientError};
 use hyper::StatusCode;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use service::NodeLiveness;
+use service::{FileKind, NodeLiveness};
 use std::time::Duration;
 
 /// The longest wait for the node in endpoints that also work without it, such as `/info`.
@@ -27,35 +26,32 @@ pub(crate) fn connect(context: &Context) -> Result<Client, ApiError> {
     Ok(client)
 }
 
-/// Returns the node's path for one object, such as `/v1/services/web` for the kind `service`.
-pub(crate) fn path(kind: &str, name: &str) -> String {
-    format!("/v1/{kind}s/{}", encode(name).replace('/', "%2F"))
+pub(crate) fn find_service(client: &Client, name: &str) -> Result<ServiceView, ApiError> {
+    client.call(&ServiceGet { name: name.to_owned() }).map_err(|error| lookup_error(error, "service", name))
 }
 
-/// Fetches a service, node, secret or config by its name, its id or a prefix of its id.
-pub(crate) fn find<T: DeserializeOwned>(client: &Client, kind: &str, name: &str) -> Result<T, ApiError> {
-    client.get(&path(kind, name)).map_err(|error| match error {
+pub(crate) fn find_node(client: &Client, name: &str) -> Result<NodeView, ApiError> {
+    client.call(&NodeGet { node: name.to_owned() }).map_err(|error| lookup_error(error, "node", name))
+}
+
+pub(crate) fn find_file(client: &Client, kind: FileKind, name: &str) -> Result<FileView, ApiError> {
+    client.get_file(kind, name).map_err(|error| lookup_error(error, &kind.to_string(), name))
+}
+
+/// Converts the error for a name, an id or a prefix of an id that matches no object, or several.
+fn lookup_error(error: ClientError, kind: &str, name: &str) -> ApiError {
+    match error {
         ClientError::Refused { status: 404, .. } => ApiError::not_found(format!("{kind} {name} not found")),
         ClientError::Refused { status: 409, detail } => ApiError::bad_request(detail),
         other => other.into(),
-    })
+    }
 }
 
 /// Lists the nodes, except those that have left or were evicted. Docker forgets a removed node.
 pub(crate) fn members(client: &Client) -> Result<Vec<NodeView>, ClientError> {
-    let mut views: Vec<NodeView> = client.get("/v1/nodes")?;
+    let mut views = client.call(&NodeList)?;
     views.retain(|view| view.liveness != NodeLiveness::Left);
     Ok(views)
-}
-
-/// Sends `body` as JSON and parses the response.
-pub(crate) fn send<T: DeserializeOwned>(
-    client: &Client,
-    method: &str,
-    path: &str,
-    body: &impl Serialize,
-) -> Result<T, ClientError> {
-    client.send(method, path, &serde_json::to_vec(body).map_err(ClientError::Json)?)?.json()
 }
 
 /// Checks that the query parameter `version` of an update names the object's `current` version.
@@ -85,9 +81,7 @@ impl From<ClientError> for ApiError {
             ClientError::Refused { status, detail } => {
                 Self::new(StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), detail)
             }
-            ClientError::Io(_) | ClientError::NotHttp | ClientError::Json(_) | ClientError::NotUpgraded => {
-                Self::internal(&error)
-            }
+            ClientError::Io(_) | ClientError::Json(_) | ClientError::NotUpgraded => Self::internal(&error),
         }
     }
 }

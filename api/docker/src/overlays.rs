@@ -7,9 +7,10 @@ use crate::context::Context;
 use crate::document::catalog::{Catalog, Overlay};
 use crate::document::model::MS;
 use crate::error::ApiError;
-use crate::mesh::client::{Client, ClientError, encode};
-use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, refuse, send};
+use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, refuse};
 use ::client::view::{KvView, ServiceView};
+use client::request::{KvDelete, KvList, KvPut, ServiceList};
+use client::{Binary, Client, ClientError};
 use container::overlay::NETWORK;
 use container::{ContainerConfig, NetworkRef};
 use engine::filter::{ListFilter, PruneFilter, Subject};
@@ -29,7 +30,7 @@ pub(crate) const WARNING: &str = "overlay networks are names for the mesh's one 
 
 /// Lists `mesh` and the networks that clients have created.
 pub(crate) fn all(context: &Context, client: &Client) -> Result<Vec<Overlay>, ClientError> {
-    let entries: Vec<KvView> = client.get(&format!("/v1/kv?prefix={KEY_PREFIX}"))?;
+    let entries = client.call(&KvList { prefix: Some(KEY_PREFIX.to_owned()), watch: false })?;
     // Anyone who may write keys can put anything under the prefix, so skip what is not a network.
     let parse = |entry: KvView| {
         let overlay: Overlay = serde_json::from_str(&entry.value?).ok()?;
@@ -58,7 +59,7 @@ pub(crate) fn filtered(
         filter.fits(&Subject { id, name, driver: "overlay", scope: "swarm", labels, built_in: name == NETWORK })
     });
     if let Some(dangling) = filter.dangling.filter(|_| !overlays.is_empty()) {
-        let services: Vec<ServiceView> = client(context).get("/v1/services")?;
+        let services = client(context).call(&ServiceList)?;
         overlays.retain(|overlay| (overlay.name != NETWORK && user(&services, overlay).is_none()) == dangling);
     }
     Ok(overlays)
@@ -144,7 +145,8 @@ pub(crate) fn create(context: &Context, wanted: Create) -> Result<String, ApiErr
         ipv6,
         options,
     };
-    match send::<KvView>(&client, "PUT", &(path(name) + "?over=none"), &overlay) {
+    let body = Binary(serde_json::to_vec(&overlay).map_err(ClientError::Json)?);
+    match client.call(&KvPut { key: format!("{KEY_PREFIX}{name}"), over: Some("none".to_owned()), body }) {
         Ok(_) => Ok(overlay.id),
         Err(ClientError::Refused { status: 409, .. }) => Err(name_conflict(name)),
         Err(error) => Err(error.into()),
@@ -157,11 +159,11 @@ pub(crate) fn remove(context: &Context, overlay: &Overlay) -> Result<(), ApiErro
         return Err(ApiError::forbidden(format!("{NETWORK} is a pre-defined network and cannot be removed")));
     }
     let client = connect(context)?;
-    let services: Vec<ServiceView> = client.get("/v1/services")?;
+    let services = client.call(&ServiceList)?;
     if let Some(view) = user(&services, overlay) {
         return Err(ApiError::bad_request(format!("network {} is in use by service {}", overlay.id, view.service.id)));
     }
-    client.send("DELETE", &path(&overlay.name), &[])?.ok()?;
+    client.call(&KvDelete { key: format!("{KEY_PREFIX}{}", overlay.name) })?;
     Ok(())
 }
 
@@ -180,10 +182,6 @@ pub(crate) fn name_conflict(name: &str) -> ApiError {
 /// Returns a service that names the network.
 fn user<'a>(services: &'a [ServiceView], overlay: &Overlay) -> Option<&'a ServiceView> {
     services.iter().find(|view| Catalog::named_overlays(&view.service.spec).contains(&overlay.name.as_str()))
-}
-
-fn path(name: &str) -> String {
-    format!("/v1/kv/{KEY_PREFIX}{}", encode(name))
 }
 
 fn check_name(name: &str) -> Result<(), ApiError> {

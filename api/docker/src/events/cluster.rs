@@ -6,11 +6,13 @@
 use crate::context::Context;
 use crate::document::node::state;
 use crate::document::service::state_word;
-use crate::mesh::client::{Client, ClientError};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, members};
 use ::client::view::{FileView, NodeView, ServiceView};
+use client::request::ServiceList;
+use client::{Client, ClientError};
 use engine::event::{CLUSTER_KINDS, Event, VERSION};
 use kernel::time::now;
+use service::FileKind;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -72,11 +74,11 @@ impl Changes {
     fn list(&self) -> Result<Listing, ClientError> {
         let mut listing = Listing::new();
         for kind in &self.kinds {
-            let path = format!("/v1/{kind}s");
             let objects: Vec<(String, Object)> = match *kind {
-                "service" => self.client.get::<Vec<_>>(&path)?.into_iter().map(service).collect(),
+                "service" => self.client.call(&ServiceList)?.into_iter().map(service).collect(),
                 "node" => members(&self.client)?.into_iter().map(node).collect(),
-                _ => self.client.get::<Vec<_>>(&path)?.into_iter().map(file).collect(),
+                "secret" => self.client.list_files(FileKind::Secret)?.into_iter().map(file).collect(),
+                _ => self.client.list_files(FileKind::Config)?.into_iter().map(file).collect(),
             };
             listing.extend(objects.into_iter().map(|(id, object)| ((*kind, id), object)));
         }

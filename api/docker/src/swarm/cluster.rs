@@ -4,12 +4,13 @@ use crate::context::Context;
 use crate::document::model::{empty, extended, version};
 use crate::document::node::address;
 use crate::error::ApiError;
-use crate::mesh::client::{Client, ClientError};
 use crate::mesh_node::{OPTIONAL_TIMEOUT, client, connect, members};
 use crate::request::Request;
 use crate::response::Response;
 use ::client::view::{NodeView, StatusView};
 use bollard_stubs::models::{ClusterInfo, LocalNodeState, PeerNode, SwarmInfo, SwarmSpec, SwarmSpecEncryptionConfig};
+use client::request::Status;
+use client::{Client, ClientError};
 use serde_json::{Value, json};
 
 /// Returns the header `Swarm` of `/_ping`.
@@ -36,7 +37,7 @@ pub(crate) fn info(context: &Context) -> Value {
 }
 
 fn active(client: &Client) -> Result<SwarmInfo, ClientError> {
-    let status: StatusView = client.get("/v1/status")?;
+    let status = client.call(&Status)?;
     let nodes = members(client)?;
     let manager = |view: &NodeView| {
         let (host, port) = address(view);
@@ -81,7 +82,7 @@ fn cluster(status: &StatusView) -> ClusterInfo {
 }
 
 pub(super) fn inspect(context: &Context, _: &mut Request) -> Result<Response, ApiError> {
-    let mut document = json!(cluster(&client(context).get("/v1/status")?));
+    let mut document = json!(cluster(&client(context).call(&Status)?));
     document["JoinTokens"] = json!({"Worker": "", "Manager": ""});
     Ok(Response::json(&document))
 }

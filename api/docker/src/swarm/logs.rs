@@ -4,13 +4,13 @@ use super::tasks::Snapshot;
 use crate::context::Context;
 use crate::error::ApiError;
 use crate::events::timestamp;
-use crate::mesh::client::{Client, ClientError, encode};
-use crate::mesh::logs::{Batch, Line, POLL_INTERVAL, Reader, Selection, instance_id};
-use crate::mesh_node::{connect, find};
+use crate::mesh_node::{connect, find_service};
 use crate::request::Request;
 use crate::response::{Output, Response};
 use crate::streams::frame::Framing;
-use client::view::{InstanceView, ServiceView};
+use client::logs::{Batch, Line, POLL_INTERVAL, Reader, Selection, instance_id};
+use client::request::Instances;
+use client::{Client, ClientError};
 use engine::log::Stream;
 use service::ServiceRow;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use std::io::Write;
 
 pub(super) fn of_service(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
-    let view: ServiceView = find(&client, "service", request.name())?;
+    let view = find_service(&client, request.name())?;
     respond(client, request, &view.service, None)
 }
 
@@ -84,8 +84,8 @@ impl Printer {
     fn print(&mut self, client: &Client, batch: &Batch, output: &mut Output) -> Result<(), ApiError> {
         batch.notices.iter().for_each(|notice| tracing::warn!("incomplete service log: {notice}"));
         if self.details && batch.lines.iter().any(|line| !self.nodes.contains_key(instance_id(&line.task))) {
-            let path = format!("/v1/instances?service={}", encode(&self.service_id));
-            let views: Vec<InstanceView> = client.get(&path).unwrap_or_default();
+            let instances = Instances { service: Some(self.service_id.clone()), node: None };
+            let views = client.call(&instances).unwrap_or_default();
             self.nodes = views.into_iter().map(|view| (view.instance.id, view.instance.node)).collect();
         }
         for line in batch.lines.iter().filter(|line| self.wants(line)) {

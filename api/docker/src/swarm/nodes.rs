@@ -4,10 +4,11 @@ use super::filters::Filters;
 use crate::context::Context;
 use crate::document::node::{node, role, version};
 use crate::error::ApiError;
-use crate::mesh_node::{check_version, connect, find, members, path, refuse, send};
+use crate::mesh_node::{check_version, connect, find_node, members, refuse};
 use crate::request::Request;
 use crate::response::Response;
-use client::view::{Done, NodePatch, NodeView};
+use client::request::Evict;
+use client::view::{NodePatch, NodeView};
 use hyper::StatusCode;
 use serde::Deserialize;
 use service::{Availability, NodeLiveness};
@@ -38,17 +39,17 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
 }
 
 pub(super) fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    Ok(Response::json(&node(&find(&connect(context)?, "node", request.name())?)))
+    Ok(Response::json(&node(&find_node(&connect(context)?, request.name())?)))
 }
 
 pub(super) fn update(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
     let spec: NodeSpec = request.json()?;
-    let view: NodeView = find(&client, "node", request.name())?;
+    let view = find_node(&client, request.name())?;
     check_version(request, "node", version(&view))?;
     let patch = patch(spec, &view)?;
     if patch != NodePatch::default() {
-        send::<Done>(&client, "PATCH", &path("node", &view.id), &patch)?;
+        client.call(&client::request::NodePatch { node: view.id.to_string(), wait_ms: None, body: patch })?;
     }
     Ok(Response::empty(StatusCode::OK))
 }
@@ -74,12 +75,12 @@ fn patch(spec: NodeSpec, view: &NodeView) -> Result<NodePatch, ApiError> {
 
 pub(super) fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
-    let view: NodeView = find(&client, "node", request.name())?;
+    let view = find_node(&client, request.name())?;
     let is_up = matches!(view.liveness, NodeLiveness::Alive | NodeLiveness::Suspect);
     refuse(&[
         (view.is_self, "a node cannot remove itself: run \"shoal mesh leave\" on it"),
         (is_up && !request.flag("force"), &format!("node {} is not down and can't be removed", view.id)),
     ])?;
-    client.send("DELETE", &path("member", &view.id), &[])?.ok()?;
+    client.call(&Evict { node: view.id.to_string() })?;
     Ok(Response::empty(StatusCode::OK))
 }

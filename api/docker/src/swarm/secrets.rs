@@ -4,11 +4,12 @@ use super::filters::Filters;
 use crate::context::Context;
 use crate::document::secret::secret;
 use crate::error::ApiError;
-use crate::mesh::client::{Client, ClientError};
-use crate::mesh_node::{check_version, connect, find, out_of_sequence, path, refuse, send};
+use crate::mesh_node::{check_version, connect, find_file, out_of_sequence, refuse};
 use crate::request::Request;
 use crate::response::Response;
-use client::view::{FileChange, FileCreate, FileUpdate, FileView};
+use client::request::{ConfigData, SecretUpdate};
+use client::view::{FileCreate, FileUpdate, FileView};
+use client::{Client, ClientError};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
@@ -33,15 +34,10 @@ struct Driver {
     name: String,
 }
 
-/// Lists all secrets or all configs.
-pub(super) fn all(client: &Client, kind: FileKind) -> Result<Vec<FileView>, ClientError> {
-    client.get(&format!("/v1/{kind}s"))
-}
-
 pub(super) fn list(kind: FileKind, context: &Context, request: &Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
     let filters = Filters::of(request, &["id", "name", "names", "label"])?;
-    let mut views = all(&client, kind)?;
+    let mut views = client.list_files(kind)?;
     views.retain(|view| {
         filters.id_and_name(&view.id, &view.name)
             && filters.any("names", |name| name == view.name)
@@ -55,7 +51,7 @@ pub(super) fn list(kind: FileKind, context: &Context, request: &Request) -> Resu
 
 pub(super) fn inspect(kind: FileKind, context: &Context, request: &Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
-    let view = find(&client, &kind.to_string(), request.name())?;
+    let view = find_file(&client, kind, request.name())?;
     Ok(Response::json(&secret(&view, value(&client, kind, &view)?.as_deref())))
 }
 
@@ -63,7 +59,7 @@ pub(super) fn inspect(kind: FileKind, context: &Context, request: &Request) -> R
 fn value(client: &Client, kind: FileKind, view: &FileView) -> Result<Option<Vec<u8>>, ClientError> {
     match kind {
         FileKind::Secret => Ok(None),
-        FileKind::Config => Ok(Some(client.send("GET", &(path("config", &view.name) + "/data"), &[])?.ok()?.body)),
+        FileKind::Config => Ok(Some(client.call(&ConfigData { name: view.name.clone() })?.0)),
     }
 }
 
@@ -72,23 +68,27 @@ pub(super) fn create(kind: FileKind, context: &Context, request: &mut Request) -
     let FileSpec { name, labels, data, driver, templating } = request.json()?;
     refuse(&[(!driver.name.is_empty(), "Driver is not supported: the mesh stores the value itself")])?;
     let templated = is_templated(&templating.name).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let change: FileChange =
-        send(&client, "POST", &format!("/v1/{kind}s"), &FileCreate { name, labels, data, templated })?;
+    let change = client.create_file(kind, FileCreate { name, labels, data, templated }, false)?;
     Ok(Response::json(&json!({"ID": change.file.id})).status(StatusCode::CREATED))
 }
 
 pub(super) fn update(kind: FileKind, context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
     let FileSpec { name, labels, data, driver, templating } = request.json()?;
-    let word = kind.to_string();
-    let view: FileView = find(&client, &word, request.name())?;
-    check_version(request, &word, view.generation)?;
-    let path = format!("{}?generation={}", path(&word, &view.name), view.generation);
+    let view = find_file(&client, kind, request.name())?;
+    check_version(request, &kind.to_string(), view.generation)?;
+    let update = |body| SecretUpdate {
+        name: view.name.clone(),
+        generation: Some(view.generation),
+        dry_run: false,
+        skip_stack: None,
+        body,
+    };
     // `docker stack deploy` sends the value again. The node never returns a secret's value, so ask
     // it whether storing the given one would change anything.
     let is_new_value = || {
-        let update = FileUpdate { labels: None, data: Some(data.clone()) };
-        send::<FileChange>(&client, "PATCH", &format!("{path}&dry_run=1"), &update).map(|change| change.changed)
+        let update = update(FileUpdate { labels: None, data: Some(data.clone()) });
+        client.update_file(kind, SecretUpdate { dry_run: true, ..update }).map(|change| change.changed)
     };
     if name != view.name
         || !driver.name.is_empty()
@@ -97,7 +97,7 @@ pub(super) fn update(kind: FileKind, context: &Context, request: &mut Request) -
     {
         return Err(ApiError::bad_request("only updates to Labels are allowed"));
     }
-    match send::<FileChange>(&client, "PATCH", &path, &FileUpdate { labels: Some(labels), data: None }) {
+    match client.update_file(kind, update(FileUpdate { labels: Some(labels), data: None })) {
         Ok(_) => Ok(Response::empty(StatusCode::OK)),
         Err(ClientError::Refused { status: 409, .. }) => Err(out_of_sequence()),
         Err(error) => Err(error.into()),
@@ -105,9 +105,9 @@ pub(super) fn update(kind: FileKind, context: &Context, request: &mut Request) -
 }
 
 pub(super) fn remove(kind: FileKind, context: &Context, request: &Request) -> Result<Response, ApiError> {
-    let (client, word) = (connect(context)?, kind.to_string());
-    let view: FileView = find(&client, &word, request.name())?;
-    match client.send("DELETE", &path(&word, &view.name), &[])?.ok() {
+    let client = connect(context)?;
+    let view = find_file(&client, kind, request.name())?;
+    match client.remove_file(kind, &view.name, false) {
         Ok(_) => Ok(Response::no_content()),
         // A service uses it. Docker reports that with status 400.
         Err(ClientError::Refused { status: 409, detail }) => Err(ApiError::bad_request(detail)),

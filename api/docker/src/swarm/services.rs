@@ -1,22 +1,23 @@
 //! `/services`, except for logs.
 
 use super::filters::Filters;
+use super::merge;
 use super::spec::Translator;
-use super::{merge, secrets};
 use crate::context::Context;
 use crate::document::catalog::Catalog;
 use crate::document::network::built_in_id;
 use crate::document::service::service;
 use crate::document::spelling;
 use crate::error::ApiError;
-use crate::mesh::client::{Client, ClientError};
-use crate::mesh_node::{check_version, connect, find, out_of_sequence, path, send};
+use crate::mesh_node::{check_version, connect, find_service, out_of_sequence};
 use crate::request::Request;
 use crate::response::Response;
 use crate::version::Version;
 use crate::{json, overlays};
 use base64::Engine as _;
+use client::request::{ServiceCreate, ServiceList, ServiceRemove, ServiceRollback, ServiceUpdate};
 use client::view::ServiceView;
+use client::{Client, ClientError};
 use hyper::StatusCode;
 use kernel::random;
 use serde_json::{Value, json};
@@ -29,7 +30,7 @@ pub(super) fn catalog(context: &Context, client: &Client) -> Result<Catalog, Api
     let overlays = overlays::all(context, client)?;
     let mut catalog = Catalog { overlays, local_networks: local_networks.collect(), files: Default::default() };
     for kind in FileKind::ALL {
-        catalog.files.extend(secrets::all(client, kind)?.into_iter().map(|view| ((kind, view.name), view.id)));
+        catalog.files.extend(client.list_files(kind)?.into_iter().map(|view| ((kind, view.name), view.id)));
     }
     Ok(catalog)
 }
@@ -50,7 +51,7 @@ fn document(view: &ServiceView, catalog: &Catalog, with_status: bool) -> Value {
 pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
     let filters = Filters::of(request, &["id", "name", "label", "mode", "runtime"])?;
-    let mut views: Vec<ServiceView> = client.get("/v1/services")?;
+    let mut views = client.call(&ServiceList)?;
     views.retain(|ServiceView { service: row, .. }| {
         filters.id_and_name(&row.id, &row.spec.name)
             && filters.labels("label", &row.spec.labels)
@@ -63,7 +64,7 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
 
 pub(super) fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
-    let view: ServiceView = find(&client, "service", request.name())?;
+    let view = find_service(&client, request.name())?;
     let catalog = catalog(context, &client)?;
     let mut document = document(&view, &catalog, false);
     if request.flag("insertDefaults") {
@@ -82,7 +83,9 @@ pub(super) fn create(context: &Context, request: &mut Request) -> Result<Respons
         // The mesh would take the part before an underscore for the name of a stack.
         spec.name = engine::container::name::generate(random::bytes()).replace('_', "-");
     }
-    let view = store(&client, "POST", &format!("/v1/services?{}", resolve(request)), spec, &given, &catalog)?;
+    let view = store(spec, &given, &catalog, &|body, dry_run| {
+        client.call(&ServiceCreate { dry_run, resolve: Some(pins_image(request)), body })
+    })?;
     let warnings = warnings(request, translator.warnings, &view);
     Ok(Response::json(&json!({"ID": view.service.id, "Warnings": warnings})).status(StatusCode::CREATED))
 }
@@ -90,16 +93,18 @@ pub(super) fn create(context: &Context, request: &mut Request) -> Result<Respons
 pub(super) fn update(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
     let given: Value = request.json()?;
-    let stored = find::<ServiceView>(&client, "service", request.name())?.service;
+    let stored = find_service(&client, request.name())?.service;
     check_version(request, "service", stored.generation)?;
     let warnings = match request.query("rollback") {
         None | Some("none") => {
             let catalog = catalog(context, &client)?;
             let mut translator = Translator::new(&catalog);
             let spec = merge::updated(&stored.spec, translator.service(json::decode(given.clone())?)?, &catalog)?;
-            let query = format!("generation={}&{}", stored.generation, resolve(request));
-            let answer =
-                store(&client, "PUT", &format!("{}?{query}", path("service", &stored.id)), spec, &given, &catalog);
+            let answer = store(spec, &given, &catalog, &|body, dry_run| {
+                let resolve = Some(pins_image(request));
+                let generation = Some(stored.generation);
+                client.call(&ServiceUpdate { name: stored.id.clone(), generation, dry_run, resolve, body })
+            });
             warnings(request, translator.warnings, &answer.map_err(|error| update_error(&client, &stored, error))?)
         }
         Some("previous") => roll_back(&client, &stored)?.warnings,
@@ -108,29 +113,26 @@ pub(super) fn update(context: &Context, request: &mut Request) -> Result<Respons
     Ok(Response::json(&json!({"Warnings": warnings})))
 }
 
-/// Sends `spec` to the node, with the spelling that it has in `given`. `path` has a query.
+/// Passes `spec` to `send`, with the spelling that it has in `given`. The second argument of `send`
+/// is true for a dry run.
 fn store(
-    client: &Client,
-    method: &str,
-    path: &str,
     mut spec: ServiceSpec,
     given: &Value,
     catalog: &Catalog,
+    send: &dyn Fn(ServiceSpec, bool) -> Result<ServiceView, ClientError>,
 ) -> Result<ServiceView, ClientError> {
     // The spelling refers to stored values, so the node must choose the ports first.
     if spec.ports.iter().any(|port| port.mode == PortMode::Ingress && port.published == 0) {
-        spec.ports = send::<ServiceView>(client, method, &format!("{path}&dry_run=1"), &spec)?.service.spec.ports;
+        spec.ports = send(spec.clone(), true)?.service.spec.ports;
     }
     spec.docker_spelling = spelling::record(&spec, given, catalog);
-    send(client, method, path, &spec)
+    send(spec, false)
 }
 
 /// Converts the error of an update. The node reports both a concurrent change and a taken port with
 /// status 409, so this looks at the service again to tell them apart.
 fn update_error(client: &Client, stored: &ServiceRow, error: ClientError) -> ApiError {
-    let has_changed = || {
-        find::<ServiceView>(client, "service", &stored.id).is_ok_and(|now| now.service.generation != stored.generation)
-    };
+    let has_changed = || find_service(client, &stored.id).is_ok_and(|now| now.service.generation != stored.generation);
     match error {
         ClientError::Refused { status: 409, .. } if has_changed() => out_of_sequence(),
         other => other.into(),
@@ -141,14 +143,14 @@ fn roll_back(client: &Client, stored: &ServiceRow) -> Result<ServiceView, ApiErr
     if stored.previous.is_none() {
         return Err(ApiError::bad_request(format!("service {} does not have a previous spec", stored.id)));
     }
-    let answer = client.send("POST", &(path("service", &stored.id) + "/rollback"), &[])?.json();
+    let answer = client.call(&ServiceRollback { name: stored.id.clone(), revision: None, dry_run: false });
     answer.map_err(|error| update_error(client, stored, error))
 }
 
-/// Returns the query parameter that tells the node whether to pin the image to its digest. From API
-/// version 1.30 on, the client pins the image if the user wants that.
-fn resolve(request: &Request) -> &'static str {
-    if request.version < Version::v1(30) { "resolve=1" } else { "resolve=0" }
+/// Returns true if the node must pin the image to its digest. From API version 1.30 on, the client
+/// pins the image if the user wants that.
+fn pins_image(request: &Request) -> bool {
+    request.version < Version::v1(30)
 }
 
 /// Adds the node's warnings to those of the translation, and one if the request has a login.
@@ -171,7 +173,7 @@ fn has_login(header: &str) -> bool {
 
 pub(super) fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let client = connect(context)?;
-    let view: ServiceView = find(&client, "service", request.name())?;
-    client.send("DELETE", &path("service", &view.service.id), &[])?.ok()?;
+    let view = find_service(&client, request.name())?;
+    client.call(&ServiceRemove { name: view.service.id })?;
     Ok(Response::empty(StatusCode::OK))
 }

@@ -5,11 +5,12 @@ use super::services::catalog;
 use crate::context::Context;
 use crate::document::task::Task;
 use crate::error::ApiError;
-use crate::mesh::client::{Client, encode};
-use crate::mesh_node::{connect, find};
+use crate::mesh_node::{connect, find_node, find_service};
 use crate::request::Request;
 use crate::response::Response;
-use client::view::{InstanceView, NodeView, ServiceView};
+use client::Client;
+use client::request::{Instances, ServiceList};
+use client::view::{InstanceView, ServiceView};
 use std::collections::BTreeMap;
 
 /// The values that docker accepts for the filter `desired-state`.
@@ -42,15 +43,15 @@ impl Snapshot {
     pub(super) fn fetch(client: &Client, names: &[String]) -> Result<Self, ApiError> {
         let by_id = |view: ServiceView| (view.service.id.clone(), view);
         if names.is_empty() {
-            let instances = client.get("/v1/instances")?;
-            let services: Vec<ServiceView> = client.get("/v1/services")?;
+            let instances = client.call(&Instances::default())?;
+            let services = client.call(&ServiceList)?;
             return Ok(Self { instances, services: services.into_iter().map(by_id).collect() });
         }
-        let services = names.iter().map(|name| find(client, "service", name).map(by_id));
+        let services = names.iter().map(|name| find_service(client, name).map(by_id));
         let services: BTreeMap<String, ServiceView> = services.collect::<Result<_, _>>()?;
         let mut instances = Vec::new();
         for id in services.keys() {
-            instances.extend(client.get::<Vec<InstanceView>>(&format!("/v1/instances?service={}", encode(id)))?);
+            instances.extend(client.call(&Instances { service: Some(id.clone()), node: None })?);
         }
         Ok(Self { instances, services })
     }
@@ -77,7 +78,7 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
     let known = ["id", "name", "label", "service", "node", "desired-state", "runtime", "_up-to-date"];
     let filters = Filters::of(request, &known)?;
     filters.check("desired-state", STATES)?;
-    let nodes = filters.values("node").iter().map(|name| find::<NodeView>(&client, "node", name).map(|view| view.id));
+    let nodes = filters.values("node").iter().map(|name| find_node(&client, name).map(|view| view.id));
     let nodes: Vec<String> = nodes.collect::<Result<_, _>>()?;
     let snapshot = Snapshot::fetch(&client, filters.values("service"))?;
     let no_labels = BTreeMap::new();
