@@ -1,7 +1,7 @@
 //! The node process. Each host of a mesh runs one.
 //!
 //! The process connects the scheduler ([`scheduler::core::Core`]) to the other nodes ([`cluster`]),
-//! to the host's containers ([`containers`]) and to the APIs ([`operation`]). A single task owns the
+//! to the host's containers ([`instances`]) and to the APIs ([`operation`]). A single task owns the
 //! scheduler and receives messages over a bounded channel.
 //!
 //! Containers keep running if the node process crashes. The process resumes managing them when it
@@ -32,7 +32,6 @@ pub mod volumes;
 pub use process::Process;
 
 use error::HostError;
-use p2p::Mesh;
 use p2p::supervisor::Spawner;
 use scheduler::core::{Core, Event};
 use service::{Answer, Ms, NodeFacts, Release, Reserve};

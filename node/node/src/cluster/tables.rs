@@ -7,7 +7,7 @@ use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::mesh::Change;
 use p2p::supervisor::Supervisor;
-use p2p::table::{Body, Key, Row, Table, Version, codec};
+use p2p::table::{Key, Row, Table, Version, codec};
 use scheduler::conflict::LostVersion;
 use scheduler::core::Event;
 use service::{InstanceRow, NodeFacts, NodeId, NodeLiveness, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
@@ -358,6 +358,7 @@ pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use p2p::table::Body;
 
     fn row(table: Table, id: &str, deleted: bool) -> Row {
         let writer = p2p::NodeId(1);
