@@ -198,6 +198,32 @@ pub(crate) const IN_LAUNCHER: Group = Group {
     commands: containers![EXEC, PS, Command::group("container", "Manage containers", containers![EXEC, CLEANUP])],
 };
 
+/// Returns true if the command at `path` has a subcommand `name` in `shoal-full`. Knows only the
+/// levels of [`IN_LAUNCHER`]. The names are copied at compile time, so that no handler is linked.
+pub(crate) fn exists(path: &[String], name: &str) -> bool {
+    const TOP: [Option<&str>; NAMES_MAX] = names(GROUPS);
+    const OF_CONTAINER: [Option<&str>; NAMES_MAX] = names(&[Group { commands: CONTAINER, ..IN_LAUNCHER }]);
+    (path.is_empty() && TOP.contains(&Some(name))) || (path == ["container"] && OF_CONTAINER.contains(&Some(name)))
+}
+
+/// Maximum number of commands on one level. More fail to compile.
+const NAMES_MAX: usize = 96;
+
+const fn names(mut groups: &[Group]) -> [Option<&'static str>; NAMES_MAX] {
+    let mut names = [None; NAMES_MAX];
+    let mut count = 0;
+    while let [group, rest @ ..] = groups {
+        groups = rest;
+        let mut commands = group.commands;
+        while let [command, rest @ ..] = commands {
+            commands = rest;
+            names[count] = Some(command.name);
+            count += 1;
+        }
+    }
+    names
+}
+
 const EXEC: Command = command!("exec", container::exec::run(container::exec::Args)).with_codes_of_the_container();
 const PS: Command = command!("ps", container::ps::run(&container::ps::Args));
 const CLEANUP: Command = command!("cleanup", container::prune::cleanup(&container::prune::CleanupArgs)).hidden();

@@ -2,7 +2,7 @@
 //!
 //! Each table names a command (`[run]`, `[service.create]`) and each key one of its long flags. A
 //! default is inserted into the arguments unless the flag is set on the command line or by an
-//! environment variable. Unknown keys anywhere in the file are reported with their line and column.
+//! environment variable. Unknown keys are reported with their line and column.
 
 use crate::error::Error;
 use builder::budget;
@@ -86,6 +86,10 @@ impl Config {
             let mut path = path.to_vec();
             path.push(verb.get_name().to_owned());
             return table.iter().try_for_each(|(key, value)| self.verb(verb, &path, key, value));
+        }
+        // The launcher's definition lacks most commands. `shoal-full` checks their tables.
+        if matches!(value.get_ref(), DeValue::Table(_)) && crate::commands::exists(path, name) {
+            return Ok(());
         }
         let flag = command.get_arguments().find(|arg| names(arg, name));
         let Some(flag) = flag.filter(|_| !path.is_empty() && !NOT_HERE.contains(&name)) else {

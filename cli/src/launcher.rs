@@ -2,7 +2,7 @@
 //!
 //! Loading the full program costs a tenth of a `shoal run`. The linker keeps only the code that
 //! [`main`] can reach, so nothing here may refer to the table of all commands. Help, usage errors,
-//! remote hosts and a `config.toml` that names other commands are left to `shoal-full`.
+//! remote hosts and errors in `config.toml` are left to `shoal-full`.
 
 use crate::commands::{self, IN_LAUNCHER, NOT_OF_THE_CONTAINER};
 use crate::error::Error;
@@ -103,9 +103,10 @@ mod tests {
 
     #[test]
     fn defaults_apply_unless_the_full_program_must_check_them() {
-        let matches = accepted("[run]\ninit = true\n[ps]\nall = true", "container run x").unwrap();
+        let config = "[run]\ninit = true\n[ps]\nall = true\n[pull]\nquiet = true\n[container.ls]\nall = true";
+        let matches = accepted(config, "container run x").unwrap();
         assert!(matches.subcommand().unwrap().1.subcommand().unwrap().1.get_flag("init"));
-        for config in ["[run]\nnosuch = 1", "[run]\nmemory = 'much'", "[pull]\nquiet = true"] {
+        for config in ["[run]\nnosuch = 1", "[run]\nmemory = 'much'", "[rnu]\ninit = true"] {
             assert!(accepted(config, "run x").is_none(), "{config}");
         }
     }

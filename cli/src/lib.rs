@@ -132,7 +132,6 @@ fn line(words: &[OsString]) -> impl Iterator<Item = OsString> {
 }
 
 /// Applies the defaults from `config.toml`, parsing the command line again if any were added.
-/// Fails if the file names a command that `definition` lacks.
 fn with_defaults(
     words: &[OsString],
     matches: clap::ArgMatches,
