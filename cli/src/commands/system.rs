@@ -11,9 +11,7 @@ use crate::commands::Global;
 use crate::commands::container::prune::{self, confirmed};
 use crate::commands::container::{explain, open};
 use crate::error::Error;
-use ::container::{FOREVER, RestartPolicy};
-use engine::container::record::Status;
-use std::path::Path;
+use engine::boot::{container_unit, node_unit};
 use std::process::ExitCode;
 use text::quantity::show_total;
 
@@ -126,24 +124,8 @@ pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<ExitCode, E
         return Ok(ExitCode::SUCCESS);
     };
     let container = engine.find(container).map_err(explain)?;
-    let policy = match container.record.config.restart_policy {
-        RestartPolicy::No => "no",
-        RestartPolicy::OnFailure { .. } => "on-failure",
-        RestartPolicy::Always | RestartPolicy::UnlessStopped => "always",
-    };
-    let (program, name) = (own.display(), container.name());
-    let root = format!(" {}", global.local_flags().join(" ".as_ref()).display());
-    let (wait, patience) = match container.record.config.stop_grace_ms {
-        Some(FOREVER) => ("-1".to_owned(), "infinity".to_owned()),
-        grace => {
-            let seconds = grace.map_or(engine::container::stop::STOP_TIMEOUT_S, |ms| ms.div_ceil(1000));
-            (seconds.to_string(), seconds.saturating_add(60).to_string())
-        }
-    };
-    print!(
-        "# container-{name}.service\n[Unit]\nDescription=shoal container {name}\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={}\n\n[Service]\nType=simple\nRestart={policy}\n# Exit codes of a container that was stopped by SIGKILL or SIGTERM.\nSuccessExitStatus=137 143\nRestartForceExitStatus=137 143\n# Keep the container's monitor running when the attached client restarts.\nKillMode=process\nTimeoutStopSec={patience}\nExecStart={program}{root} start --attach {name}\nExecStop={program}{root} stop -t {wait} {name}\n\n[Install]\nWantedBy=default.target\n",
-        engine.roots().data.display(),
-    );
+    let flags = format!(" {}", global.local_flags().join(" ".as_ref()).display());
+    print!("{}", container_unit(&container, &own, &flags, &engine.roots().data));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -157,86 +139,17 @@ pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, E
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns a systemd unit that runs this host's mesh node. The unit runs `mesh up` without flags,
-/// because the node reuses the settings that it saved on an earlier start.
-fn node_unit(program: &Path, root: &str, data: &Path) -> String {
-    let (program, data) = (program.display(), data.display());
-    format!(
-        "# shoal-node.service\n[Unit]\nDescription=Node of a shoal mesh\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={data}\n\n[Service]\nType=simple\nExecStart={program}{root} mesh up\n# Keep service containers running while the node restarts.\nKillMode=process\nRestart=on-failure\nRestartSec=1\nLimitNOFILE=65536\n\n[Install]\nWantedBy=multi-user.target\n"
-    )
-}
-
 pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let (containers, damaged) = engine.all().map_err(explain)?;
-    for container in damaged {
-        eprintln!("WARNING: container {container}");
-    }
-    let (mut failed, mut pending) = (false, Vec::new());
-    for container in containers.iter().rev() {
-        let state = &container.state;
-        if container.abandoned {
-            // The container's supervising `shoal-monitor` process was killed, so run the cleanup
-            // that it missed. Cleanup may restart the container; if so, print the container's name.
-            match engine.cleanup(container.id()).and_then(|()| Ok(engine.load(container.id())?.monitored)) {
-                Ok(true) => println!("{}", container.name()),
-                Ok(false) | Err(engine::EngineError::NoSuchContainer { .. }) => {}
-                Err(error) => {
-                    explain(error).report();
-                    failed = true;
-                }
-            }
-            continue;
-        }
-        let wanted = match container.record.config.restart_policy {
-            RestartPolicy::Always => true,
-            RestartPolicy::UnlessStopped => !state.stopped_by_hand,
-            // Like Docker, do not start containers with the restart policy `no` or `on-failure` at
-            // boot. A host reboot does not count as a failure of the container.
-            RestartPolicy::OnFailure { .. } | RestartPolicy::No => false,
-        };
-        if container.record.config.remove && state.status == Status::Exited {
-            // Remove this exited `--rm` container now, because its monitor process died before
-            // removing it.
-            if let Err(error) = engine.cleanup(container.id()) {
-                explain(error).report();
-                failed = true;
-            }
-            continue;
-        }
-        if wanted && !state.status.is_active() && state.started != 0 {
-            pending.push(container);
-        }
-    }
-    for error in start_all(&engine, pending) {
+    damaged.iter().for_each(|container| eprintln!("WARNING: container {container}"));
+    let errors = engine::boot::resume(&engine, &containers, &|container, warnings| {
+        crate::commands::container::warn(warnings);
+        println!("{}", container.name());
+    });
+    let code = ExitCode::from(u8::from(!errors.is_empty()));
+    for error in errors {
         explain(error).report();
-        failed = true;
     }
-    Ok(ExitCode::from(u8::from(failed)))
-}
-
-/// Starts containers in order, prints their names, and returns the errors.
-///
-/// A container that links to a newer one, or joins its namespaces, fails until that one runs. Such
-/// containers are tried again as long as others succeed.
-fn start_all(engine: &engine::Engine, mut pending: Vec<&engine::Container>) -> Vec<engine::EngineError> {
-    let mut errors = Vec::new();
-    loop {
-        let (count, mut blocked) = (pending.len(), Vec::new());
-        for container in pending {
-            match engine.start(container.id()) {
-                Ok(warnings) => {
-                    crate::commands::container::warn(&warnings);
-                    println!("{}", container.name());
-                }
-                Err(error @ engine::EngineError::State { .. }) => blocked.push((container, error)),
-                Err(error) => errors.push(error),
-            }
-        }
-        if blocked.len() == count {
-            errors.extend(blocked.into_iter().map(|(_, error)| error));
-            return errors;
-        }
-        pending = blocked.into_iter().map(|(container, _)| container).collect();
-    }
+    Ok(code)
 }

@@ -4,6 +4,7 @@
 //! The command line and the scheduler both use this crate. `shoal-runtime` starts each container, a
 //! dedicated `shoal-monitor` supervises it, and all state is stored in plain files.
 
+pub mod boot;
 #[cfg(feature = "client")]
 pub mod cdi;
 pub mod container;

@@ -1,0 +1,101 @@
+//! Brings containers back after a reboot of the host, directly or through systemd units.
+
+use crate::container::record::Status;
+use crate::{Container, Engine, EngineError};
+use container::{FOREVER, RestartPolicy};
+use std::path::Path;
+
+/// Receives a container that was started, and the warnings of its start.
+pub type OnStart<'a> = &'a dyn Fn(&Container, &[String]);
+
+/// Starts the `containers` whose restart policy asks for it, and finishes interrupted cleanups.
+/// The list begins with the newest container. Continues after errors, and returns them.
+pub fn resume(engine: &Engine, containers: &[Container], on_start: OnStart<'_>) -> Vec<EngineError> {
+    let mut errors = Vec::new();
+    let mut pending = Vec::new();
+    for container in containers.iter().rev() {
+        let state = &container.state;
+        if container.abandoned {
+            // The container's supervising `shoal-monitor` process was killed, so run the cleanup
+            // that it missed. Cleanup may restart the container.
+            match engine.cleanup(container.id()).and_then(|()| Ok(engine.load(container.id())?.monitored)) {
+                Ok(true) => on_start(container, &[]),
+                Ok(false) | Err(EngineError::NoSuchContainer { .. }) => {}
+                Err(error) => errors.push(error),
+            }
+            continue;
+        }
+        let wanted = match container.record.config.restart_policy {
+            RestartPolicy::Always => true,
+            RestartPolicy::UnlessStopped => !state.stopped_by_hand,
+            // Like Docker, do not start containers with the restart policy `no` or `on-failure` at
+            // boot. A host reboot does not count as a failure of the container.
+            RestartPolicy::OnFailure { .. } | RestartPolicy::No => false,
+        };
+        if container.record.config.remove && state.status == Status::Exited {
+            // Remove this exited `--rm` container now, because its monitor process died before
+            // removing it.
+            errors.extend(engine.cleanup(container.id()).err());
+            continue;
+        }
+        if wanted && !state.status.is_active() && state.started != 0 {
+            pending.push(container);
+        }
+    }
+    errors.extend(start_all(engine, pending, on_start));
+    errors
+}
+
+/// Starts containers in order, and returns the errors.
+///
+/// A container that links to a newer one, or joins its namespaces, fails until that one runs. Such
+/// containers are tried again as long as others succeed.
+fn start_all(engine: &Engine, mut pending: Vec<&Container>, on_start: OnStart<'_>) -> Vec<EngineError> {
+    let mut errors = Vec::new();
+    loop {
+        let (count, mut blocked) = (pending.len(), Vec::new());
+        for container in pending {
+            match engine.start(container.id()) {
+                Ok(warnings) => on_start(container, &warnings),
+                Err(error @ EngineError::State { .. }) => blocked.push((container, error)),
+                Err(error) => errors.push(error),
+            }
+        }
+        if blocked.len() == count {
+            errors.extend(blocked.into_iter().map(|(_, error)| error));
+            return errors;
+        }
+        pending = blocked.into_iter().map(|(container, _)| container).collect();
+    }
+}
+/// Returns a systemd unit that runs `container`. `root` is the text after `program`: global flags,
+/// each with a leading space.
+pub fn container_unit(container: &Container, program: &Path, root: &str, data: &Path) -> String {
+    let policy = match container.record.config.restart_policy {
+        RestartPolicy::No => "no",
+        RestartPolicy::OnFailure { .. } => "on-failure",
+        RestartPolicy::Always | RestartPolicy::UnlessStopped => "always",
+    };
+    let program = program.display();
+    let name = container.name();
+    let (wait, patience) = match container.record.config.stop_grace_ms {
+        Some(FOREVER) => ("-1".to_owned(), "infinity".to_owned()),
+        grace => {
+            let seconds = grace.map_or(crate::container::stop::STOP_TIMEOUT_S, |ms| ms.div_ceil(1000));
+            (seconds.to_string(), seconds.saturating_add(60).to_string())
+        }
+    };
+    format!(
+        "# container-{name}.service\n[Unit]\nDescription=shoal container {name}\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={}\n\n[Service]\nType=simple\nRestart={policy}\n# Exit codes of a container that was stopped by SIGKILL or SIGTERM.\nSuccessExitStatus=137 143\nRestartForceExitStatus=137 143\n# Keep the container's monitor running when the attached client restarts.\nKillMode=process\nTimeoutStopSec={patience}\nExecStart={program}{root} start --attach {name}\nExecStop={program}{root} stop -t {wait} {name}\n\n[Install]\nWantedBy=default.target\n",
+        data.display(),
+    )
+}
+
+/// Returns a systemd unit that runs this host's mesh node. The unit runs `mesh up` without flags,
+/// because the node reuses the settings that it saved on an earlier start.
+pub fn node_unit(program: &Path, root: &str, data: &Path) -> String {
+    let (program, data) = (program.display(), data.display());
+    format!(
+        "# shoal-node.service\n[Unit]\nDescription=Node of a shoal mesh\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={data}\n\n[Service]\nType=simple\nExecStart={program}{root} mesh up\n# Keep service containers running while the node restarts.\nKillMode=process\nRestart=on-failure\nRestartSec=1\nLimitNOFILE=65536\n\n[Install]\nWantedBy=multi-user.target\n"
+    )
+}
