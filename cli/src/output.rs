@@ -26,7 +26,6 @@ macro_rules! eprintln {
 
 pub(crate) mod file;
 pub(crate) mod format;
-pub(crate) mod graph;
 pub(crate) mod table;
 
 pub(crate) use format::{Column, Format};

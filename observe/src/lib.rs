@@ -9,6 +9,7 @@ pub mod exposition;
 mod host;
 pub mod logs;
 pub mod metrics;
+pub mod report;
 pub mod scrape;
 pub mod selector;
 pub mod series;

@@ -3,11 +3,12 @@
 use super::explain;
 use crate::commands::Global;
 use crate::commands::route::output::Document;
-use crate::commands::stats_history::{History, Kind, SHORT_ID, Selection, Subject, panel};
+use crate::commands::stats_history::{History, Selection};
 use crate::error::Error;
 use engine::observe::Description;
 use engine::{Container, Engine, EngineError, Filter, Roots};
 use observe::metrics::MetricsQuery;
+use observe::report::{Kind, SHORT_ID, Subject, panel};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use text::time::Nanos;
@@ -31,7 +32,7 @@ pub(super) fn run(
     }
     let host = observe::Host::open(&Roots::from_option(global.root.as_deref())?).map_err(explain)?;
     let source = |query: &MetricsQuery| Ok(host.metrics(query)?);
-    let mut history = History::new(&source, selection, &CONTAINERS)?;
+    let mut history = History::new(&source, selection, CONTAINERS)?;
     let known = known(host.engine(), &mut history)?;
     let found = names.iter().map(|name| named(host.engine(), &known, name)).collect::<Result<Vec<_>, _>>()?.concat();
     if !found.is_empty() && found.iter().all(|container| container.was_brief) {
@@ -87,7 +88,7 @@ fn status(container: &Container) -> String {
 /// Returns the containers that run or have samples in the period. They are ordered by name, and
 /// those of one name by the time of their last sample.
 fn known(engine: &Engine, history: &mut History<'_>) -> Result<Vec<Known>, Error> {
-    let mut sampled = history.sampled(&["id", "name"])?;
+    let mut sampled = history.collector.sampled(&["id", "name"])?;
     // A renamed container has samples under several names, of which the last one counts.
     sampled.sort_by_key(|(_, last)| *last);
     let mut all = BTreeMap::new();

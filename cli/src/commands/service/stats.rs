@@ -3,11 +3,12 @@
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::route::output::Document;
-use crate::commands::stats_history::{History, Kind, Selection, Subject, panel};
+use crate::commands::stats_history::{History, Selection};
 use crate::error::Error;
 use clap::Args;
 use client::view::{NodeView, ServiceView};
 use observe::metrics::{Aggregate, MetricsAnswer, MetricsQuery};
+use observe::report::{Kind, Subject, panel};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
@@ -46,12 +47,12 @@ const NODES: Kind = Kind { heading: "NODE", label: "node", panels: panel::NODE }
 pub(crate) fn services(global: &Global, args: &Services) -> Result<ExitCode, Error> {
     let client = Client::new(global, &args.flags.at)?;
     let source = |query: &MetricsQuery| client.get::<MetricsAnswer>(&path(query));
-    let mut history = History::new(&source, &args.flags.selection, &SERVICES)?;
+    let mut history = History::new(&source, &args.flags.selection, SERVICES)?;
     let describe = |view: ServiceView| (view.service.spec.name, format!("{}/{}", view.running, view.wanted));
     let mut statuses: BTreeMap<String, String> =
         client.get::<Vec<ServiceView>>("/v1/services")?.into_iter().map(describe).collect();
     if args.services.is_empty() || args.services.iter().any(|name| !statuses.contains_key(name)) {
-        for name in history.sampled(&["service"])?.into_iter().flat_map(|(labels, _)| labels.into_values()) {
+        for name in history.collector.sampled(&["service"])?.into_iter().flat_map(|(labels, _)| labels.into_values()) {
             statuses.entry(name).or_insert_with(|| "removed".to_owned());
         }
     }
@@ -69,7 +70,7 @@ pub(crate) fn services(global: &Global, args: &Services) -> Result<ExitCode, Err
 pub(crate) fn nodes(global: &Global, args: &Nodes) -> Result<ExitCode, Error> {
     let client = Client::new(global, &args.flags.at)?;
     let source = |query: &MetricsQuery| client.get::<MetricsAnswer>(&path(query));
-    let history = History::new(&source, &args.flags.selection, &NODES)?;
+    let history = History::new(&source, &args.flags.selection, NODES)?;
     let mut views: Vec<NodeView> = match args.nodes.as_slice() {
         [] => client.get("/v1/nodes")?,
         names => {

@@ -1,10 +1,10 @@
 //! The quantities that are drawn for containers, services and nodes.
 
-use crate::output::graph::Unit;
+use super::graph::Unit;
 
 /// One quantity: the sum of the series that a selector matches.
 #[derive(Debug)]
-pub(crate) struct Panel {
+pub struct Panel {
     /// The name in JSON.
     pub(super) key: &'static str,
     pub(super) title: &'static str,
@@ -24,7 +24,7 @@ const MAGENTA: u8 = 35;
 const CYAN: u8 = 36;
 
 /// The panels of a container, or of all containers of a service. A table shows the first ones.
-pub(crate) const CONTAINER: &[Panel] = &[
+pub const CONTAINER: &[Panel] = &[
     cpu("container_cpu_usage_seconds_total"),
     memory("container_memory_working_set_bytes", None),
     traffic("network_in", "Network in", MAGENTA, "container_network_receive_bytes_total"),
@@ -34,7 +34,7 @@ pub(crate) const CONTAINER: &[Panel] = &[
 ];
 
 /// The panels of a host.
-pub(crate) const NODE: &[Panel] = &[
+pub const NODE: &[Panel] = &[
     cpu(r#"node_cpu_seconds_total{mode!~"idle|iowait|steal"}"#),
     memory("node_memory_MemTotal_bytes", Some("node_memory_MemAvailable_bytes")),
     traffic("network_in", "Network in", MAGENTA, "node_network_receive_bytes_total"),

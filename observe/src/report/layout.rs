@@ -1,9 +1,8 @@
 //! Lays a [`Report`] out as text that fits the screen.
 
+use super::data::{Report, Subject};
+use super::graph::{Scale, Screen};
 use super::panel::Panel;
-use super::report::{Report, Subject};
-use crate::commands::route::output::printable;
-use crate::output::graph::{Scale, Screen};
 
 /// ANSI's code for bold text.
 const BOLD: u8 = 1;
@@ -17,7 +16,7 @@ const SPARKLINE_RANGE: (usize, usize) = (6, 60);
 const PANEL_COLUMNS: usize = 40;
 const NAME_COLUMNS: usize = 20;
 /// The length of an abbreviated container id.
-pub(crate) const SHORT_ID: usize = 12;
+pub const SHORT_ID: usize = 12;
 
 /// Returns the panels that a table has the width for. CPU and memory fit 80 columns.
 pub(super) fn table_panels(panels: &[Panel], screen: Screen) -> &[Panel] {
@@ -118,7 +117,7 @@ impl Layout {
 /// Makes `text` printable and cuts its middle out to fit `width`. Both ends stay, because the names
 /// of replicas differ at their end.
 fn shortened(text: &str, width: usize) -> String {
-    let letters: Vec<char> = printable(text).chars().collect();
+    let letters: Vec<char> = text.replace(char::is_control, " ").chars().collect();
     if letters.len() <= width {
         return letters.into_iter().collect();
     }
@@ -129,9 +128,9 @@ fn shortened(text: &str, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::stats_history::panel::CONTAINER;
-    use crate::commands::stats_history::report::Curve;
-    use crate::output::graph::Period;
+    use crate::report::data::Curve;
+    use crate::report::graph::Period;
+    use crate::report::panel::CONTAINER;
 
     fn report() -> Report {
         let period = Period { since: 1_767_366_000_000, until: 1_767_369_600_000, zone_offset: 0 };

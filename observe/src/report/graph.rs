@@ -3,7 +3,7 @@
 //! A column without a value stays empty, and a column with a value is never empty, so a gap and a
 //! zero look different.
 
-use observe::series::Millis;
+use crate::series::Millis;
 use std::io::IsTerminal;
 use text::quantity::{show_memory, show_size};
 
@@ -54,7 +54,7 @@ const ASCII: Glyphs = Glyphs {
 
 /// The abilities of the output device.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Screen {
+pub struct Screen {
     /// The number of characters that fit in a line.
     pub(crate) width: usize,
     pub(crate) is_unicode: bool,
@@ -74,11 +74,11 @@ pub(crate) enum Unit {
 
 /// A period, and the local time zone's distance from UTC during it.
 #[derive(Debug, Clone, Copy, serde::Serialize)]
-pub(crate) struct Period {
-    pub(crate) since: Millis,
-    pub(crate) until: Millis,
+pub struct Period {
+    pub since: Millis,
+    pub until: Millis,
     #[serde(skip)]
-    pub(crate) zone_offset: Millis,
+    pub zone_offset: Millis,
 }
 
 /// The values at the bottom and at the top of a graph.
@@ -90,11 +90,11 @@ pub(crate) struct Scale {
 
 impl Screen {
     /// The variables that give the user's locale, in the order of their precedence.
-    pub(crate) const LOCALE_VARIABLES: [&str; 3] = ["LC_ALL", "LC_CTYPE", "LANG"];
+    pub const LOCALE_VARIABLES: [&str; 3] = ["LC_ALL", "LC_CTYPE", "LANG"];
 
     /// Reads the abilities of stdout from the terminal and from the user's environment variables,
     /// which `look_up` returns.
-    pub(crate) fn of_stdout(look_up: fn(&str) -> Option<String>) -> Self {
+    pub fn of_stdout(look_up: fn(&str) -> Option<String>) -> Self {
         let variable = |name: &str| look_up(name).filter(|value| !value.is_empty());
         let is_terminal = std::io::stdout().is_terminal();
         let window = engine::host::terminal::size().filter(|(_, columns)| is_terminal && *columns > 0);

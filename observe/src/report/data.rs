@@ -1,42 +1,42 @@
 //! The data behind the graphs. `--format json` prints it.
 
-use crate::output::graph::Period;
-use observe::series::{Labels, Millis};
+use super::graph::Period;
+use crate::series::{Labels, Millis};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The result of one command.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub struct Report {
     #[serde(flatten)]
     pub(super) period: Period,
     /// The length of the interval that each sample describes, from its time on.
     pub(super) step_ms: Millis,
-    pub(super) subjects: Vec<Subject>,
-    pub(super) warnings: BTreeSet<String>,
+    pub subjects: Vec<Subject>,
+    pub warnings: BTreeSet<String>,
 }
 
 /// A container, service, node or series.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Subject {
-    pub(crate) name: String,
+pub struct Subject {
+    pub name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) id: String,
+    pub id: String,
     /// The present state in a word or two, such as `removed` or `3/3`.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) status: String,
+    pub status: String,
     /// The values of the label that marks this subject's series.
     #[serde(skip)]
-    pub(crate) keys: Vec<String>,
+    pub keys: Vec<String>,
     #[serde(skip_serializing_if = "Labels::is_empty")]
-    pub(crate) labels: Labels,
+    pub labels: Labels,
     /// The curve of each panel that has samples, by the panel's key.
-    pub(crate) metrics: BTreeMap<&'static str, Curve>,
+    pub metrics: BTreeMap<&'static str, Curve>,
 }
 
 /// At least one sample, and figures over all of them.
 #[derive(Debug, Serialize)]
-pub(crate) struct Curve {
+pub struct Curve {
     pub(super) last: f64,
     pub(super) average: f64,
     pub(super) max: f64,
