@@ -12,6 +12,7 @@ mod routes;
 mod secrets;
 mod services;
 mod sessions;
+mod stacks;
 
 pub use self::capacity::*;
 pub use self::certificates::*;
@@ -23,3 +24,4 @@ pub use self::routes::*;
 pub use self::secrets::*;
 pub use self::services::*;
 pub use self::sessions::*;
+pub use self::stacks::*;

@@ -28,6 +28,7 @@ pub mod relay;
 mod routes;
 mod secrets;
 mod services;
+mod stacks;
 pub mod standby;
 mod stream;
 pub mod tokens;

@@ -1,12 +1,11 @@
 //! The endpoints for services, and for their secrets and configs.
 
-use crate::endpoint::endpoints;
-use crate::payload::Binary;
-use crate::payload::parse;
+use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
+use crate::payload::{Binary, parse};
 use crate::problem::Problem;
 use crate::view::{
     Deployment, Done, FileChange, FileCreate, FileUpdate, FileView, InstanceView, LogView, PinView, RoutesView,
-    ServiceView,
+    ServiceView, StackChange, StackDefinition,
 };
 use service::ServiceSpec;
 use service::history::RevisionSummary;
@@ -156,6 +155,22 @@ endpoints! {
 
     /// List published ports and services with their backends
     Routes: Reader GET "/v1/routes" => RoutesView;
+    /// Create or update the services, secrets and configs of a stack
+    ///
+    /// Ports, images, secrets and configs are checked before the first change. If a later step
+    /// fails, the earlier ones stay, and the request can be repeated.
+    StackDeploy(name): Operator PUT "/v1/stacks/{name}" (StackDefinition) => StackChange, {
+        /// Remove the stack's services that the definition lacks
+        prune: bool,
+        /// Return the plan and change nothing
+        dry_run: bool,
+    } where needs_member: true, body_bytes_max: LARGE_BODY_BYTES_MAX, check_body: Some(check_templates),
+        example: r#"{"services": [{"name": "shop_web", "template": {"image": "docker.io/library/nginx:1.27"}}]}"#;
+    /// Remove a stack with its services, secrets and configs
+    StackRemove(name): Operator DELETE "/v1/stacks/{name}" => StackChange, {
+        /// Return the plan and change nothing
+        dry_run: bool,
+    } where needs_member: true;
 }
 
 /// Rejects unknown fields inside the container config of a service spec. The config is parsed again
@@ -168,4 +183,10 @@ fn check_template(body: &[u8]) -> Result<(), Problem> {
     }
     // Unknown fields directly in `template` are stored in `template.extra` and checked later.
     parse::<Spec>(body, |path| path.starts_with("template.") && path.matches('.').count() > 1).map(drop)
+}
+
+/// Applies [`check_template`] to each service of a stack.
+fn check_templates(body: &[u8]) -> Result<(), Problem> {
+    let stack: serde_json::Value = serde_json::from_slice(body).map_err(Problem::bad_request)?;
+    stack["services"].as_array().into_iter().flatten().try_for_each(|spec| check_template(spec.to_string().as_bytes()))
 }

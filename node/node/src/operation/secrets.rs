@@ -69,7 +69,7 @@ macro_rules! file_operations {
 file_operations!(Secret: SecretList, SecretGet, SecretCreate, SecretUpdate, SecretRemove);
 file_operations!(Config: ConfigList, ConfigGet, ConfigCreate, ConfigUpdate, ConfigRemove);
 
-async fn list(context: &Context, kind: FileKind) -> Result<Vec<FileView>, Problem> {
+pub(super) async fn list(context: &Context, kind: FileKind) -> Result<Vec<FileView>, Problem> {
     let (records, consumers) = (store(context).list(kind).await?, consumers(context).await?);
     let views: Vec<FileView> = records.into_iter().map(|record| view(context, kind, record, &consumers)).collect();
     Ok(views)
@@ -89,7 +89,7 @@ impl Operation for request::ConfigData {
     }
 }
 
-async fn create(
+pub(super) async fn create(
     context: &Context,
     call: &Call,
     kind: FileKind,
@@ -124,7 +124,7 @@ async fn create(
     Ok(change)
 }
 
-async fn update(
+pub(super) async fn update(
     context: &Arc<Context>,
     call: &Call,
     kind: FileKind,
@@ -178,7 +178,13 @@ async fn update(
     Ok(FileChange { file, changed, updated_services, failures, warnings, durability })
 }
 
-async fn remove(context: &Context, call: &Call, kind: FileKind, name: &str, dry_run: bool) -> Result<Done, Problem> {
+pub(super) async fn remove(
+    context: &Context,
+    call: &Call,
+    kind: FileKind,
+    name: &str,
+    dry_run: bool,
+) -> Result<Done, Problem> {
     let record = store(context).find(kind, name).await?;
     let FileView { name, services, .. } = view(context, kind, record, &consumers(context).await?);
     if !services.is_empty() {
