@@ -2,6 +2,7 @@
 
 use builder::BuildError;
 use builder::excerpt::{self, printable};
+use client::ClientError;
 use engine::EngineError;
 use project::ErrorKind;
 use std::collections::BTreeSet;
@@ -92,11 +93,6 @@ impl Error {
         &self.message
     }
 
-    /// Returns `true` for a conflict (exit code 5), such as a concurrent modification.
-    pub(crate) fn is_conflict(&self) -> bool {
-        self.code == 5
-    }
-
     /// Prints the error on stderr and returns its exit code.
     pub(crate) fn report(&self) -> ExitCode {
         eprintln!("shoal: {}", plain(&self.message));
@@ -126,13 +122,16 @@ pub(crate) fn plain(text: &str) -> String {
 
 /// Conversions from the errors of other crates.
 impl Error {
-    /// Converts any error. Errors of projects and builds keep their hints.
+    /// Converts any error. Errors of projects, builds and the node's client get their hints.
     pub(crate) fn of(error: &(dyn std::error::Error + 'static)) -> Self {
         if let Some(Wrapped(error)) = error.downcast_ref() {
             return error.clone();
         }
         if let Some(error) = error.downcast_ref() {
             return Self::of_project(error);
+        }
+        if let Some(error) = error.downcast_ref() {
+            return Self::of_client(error);
         }
         error.downcast_ref().map_or_else(|| Self::of_chain(error), |error| Self::of_build(error, ""))
     }
@@ -150,6 +149,20 @@ impl Error {
             next = cause.source();
         }
         Self { causes, ..Self::new(message) }
+    }
+
+    /// Converts a failed request to the node. A conflict has exit code 5.
+    fn of_client(error: &ClientError) -> Self {
+        let plain = Self::of_chain(error);
+        match error {
+            ClientError::Connect { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
+                plain.hint("the socket belongs to another user: run this as that user, or use the node's TLS API")
+            }
+            ClientError::Connect { .. } => plain.hint("start one with `shoal mesh up --detach`"),
+            ClientError::NotUpgraded => plain.hint("the node runs an older version: upgrade it"),
+            ClientError::Refused { status: 409, .. } => plain.code(5),
+            ClientError::Refused { .. } | ClientError::Io(_) | ClientError::Json(_) => plain,
+        }
     }
 
     /// Converts an engine error, adding a hint where one applies.

@@ -9,7 +9,6 @@ pub(crate) mod caller;
 pub(crate) mod client;
 pub(crate) mod context;
 pub(crate) mod endpoint;
-pub(crate) mod protocol;
 pub(crate) mod selection;
 pub(crate) mod server;
 pub(crate) mod stored;

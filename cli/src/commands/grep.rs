@@ -4,8 +4,8 @@ mod context;
 pub(crate) mod print;
 pub(crate) mod source;
 
+use crate::commands::connection::HostFlag;
 use crate::commands::container::logs;
-use crate::commands::mesh::client::HostFlag;
 use crate::commands::{Global, log_query};
 use crate::error::Error;
 use clap::ValueEnum;

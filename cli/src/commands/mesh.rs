@@ -3,7 +3,6 @@
 mod acme_flags;
 pub(super) mod audit;
 pub(super) mod backup;
-pub(crate) mod client;
 pub(crate) mod conditions;
 pub(super) mod doctor;
 pub(crate) mod lost;
@@ -15,9 +14,12 @@ pub(crate) mod token;
 pub(super) mod up;
 
 use crate::commands::Global;
+use crate::commands::connection::{HostFlag, roots};
 use crate::error::Error;
 use crate::remote::caller;
 use clap::Args;
+use client::{Client, request};
+use kernel::process::ProcessId;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -32,7 +34,7 @@ const MOVES_WITHIN: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub(crate) struct Confirm {
     #[command(flatten)]
-    at: client::HostFlag,
+    at: HostFlag,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -49,7 +51,7 @@ pub(crate) struct Down {
     #[arg(long)]
     stop_proxy: bool,
     #[command(flatten)]
-    at: client::HostFlag,
+    at: HostFlag,
 }
 
 /// Permanently remove a node from the mesh
@@ -89,13 +91,13 @@ pub(crate) fn confirmed(question: &str, yes: bool) -> Result<(), Error> {
 }
 
 pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Error> {
-    let volumes = lost::volumes(&client::Client::new(global, &confirm.at)?, "self")?;
+    let volumes = lost::volumes(&confirm.at.client(global)?, "self")?;
     lost::warning("this node", &volumes).iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     confirmed(
         "This node will leave the mesh permanently and its services will move to other nodes. Continue?",
         confirm.yes,
     )?;
-    let left = end(global, &confirm.at, "/v1/leave", ENDS_WITHIN);
+    let left = end(global, &confirm.at, &request::Leave, ENDS_WITHIN);
     match left {
         Err(_) if confirm.at.is_here() && !runs(global)? => forget(global).map(|()| ExitCode::SUCCESS),
         _ => left,
@@ -106,15 +108,15 @@ pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Erro
 /// socket is missing or refuses connections, not on other errors such as a denied permission.
 fn runs(global: &Global) -> Result<bool, Error> {
     use std::io::ErrorKind;
-    let socket = client::roots(global)?.run.join("node.sock");
-    let answer = ::client::socket::connect(&socket).map_err(|error| error.kind());
+    let socket = roots(global)?.run.join("node.sock");
+    let answer = client::socket::connect(&socket).map_err(|error| error.kind());
     Ok(!matches!(answer, Err(ErrorKind::NotFound | ErrorKind::ConnectionRefused)))
 }
 
 /// Deletes this host's mesh membership files while the node is stopped, so that even a node that
 /// cannot start can leave the mesh. Other members are not notified.
 fn forget(global: &Global) -> Result<(), Error> {
-    let folder = client::roots(global)?.data.join("mesh");
+    let folder = roots(global)?.data.join("mesh");
     if !folder.join("cluster.json").exists() {
         return Err(Error::new("this host is not a member of a mesh"));
     }
@@ -132,20 +134,20 @@ fn forget(global: &Global) -> Result<(), Error> {
 }
 
 pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
-    let (path, within, then) = match down.reboot {
-        true => ("/v1/down?reboot=1", ENDS_WITHIN + MOVES_WITHIN, "the host can be restarted"),
-        false => ("/v1/down", ENDS_WITHIN, "its containers keep running"),
+    let (within, then) = match down.reboot {
+        true => (ENDS_WITHIN + MOVES_WITHIN, "the host can be restarted"),
+        false => (ENDS_WITHIN, "its containers keep running"),
     };
-    let node = || client::Client::new(global, &down.at).and_then(|client| client.process()).ok().flatten();
+    let node = || down.at.client(global).and_then(|client| node_process(&client)).ok().flatten();
     if down.stop_proxy && (!down.at.is_here() || node().is_some_and(|node| caller::is_carried_by(node.pid))) {
         return Err(Error::new("--stop-proxy works only on this host").hint("run the command on the node's host"));
     }
     if !down.stop_proxy || runs(global)? {
-        end(global, &down.at, path, within)?;
+        end(global, &down.at, &request::Down { reboot: down.reboot }, within)?;
         eprintln!("the node process has stopped, and {then}; start it again: shoal mesh up");
     }
     if down.stop_proxy {
-        let folder = client::roots(global)?.run.join(node::host::traits::PROXY_FOLDER);
+        let folder = roots(global)?.run.join(node::host::traits::PROXY_FOLDER);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         match runtime.block_on(node::routes::edge::stop_proxy(&folder)) {
             true => eprintln!("the HTTP proxy has closed its ports, and ends with its last connection"),
@@ -157,10 +159,10 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
 
 /// Asks the node to shut down, then waits for its process to exit. Waiting ensures that the node's
 /// database and ports are free when this function returns.
-fn end(global: &Global, at: &client::HostFlag, path: &str, within: Duration) -> Result<ExitCode, Error> {
-    let client = client::Client::new(global, at)?;
-    let process = client.process()?;
-    client.send("POST", path, &[])?.ok()?;
+fn end(global: &Global, at: &HostFlag, request: &impl client::Request, within: Duration) -> Result<ExitCode, Error> {
+    let client = at.client(global)?;
+    let process = node_process(&client)?;
+    client.call(request)?;
     let deadline = Instant::now() + within;
     while let Some(process) = process.filter(|process| process.alive()) {
         // A node that carries this command's connection removes its socket and then waits for us.
@@ -177,7 +179,7 @@ fn end(global: &Global, at: &client::HostFlag, path: &str, within: Duration) -> 
 }
 
 pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
-    let client = client::Client::new(global, &evict.confirm.at)?;
+    let client = evict.confirm.at.client(global)?;
     if evict.compromised {
         return recovery::evict(&client, evict);
     }
@@ -191,9 +193,14 @@ pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
         None => format!("{} will be evicted permanently and tokens it issued will stop working. Continue?", evict.node),
     };
     confirmed(&question, evict.confirm.yes)?;
-    let done: ::client::view::Done =
-        client.send("DELETE", &format!("/v1/members/{}", client::encode(&evict.node)), &[])?.json()?;
+    let done = client.call(&request::Evict { node: evict.node.clone() })?;
     println!("{}", done.subject);
     eprintln!("If the host was stolen or broken into, also run: shoal mesh evict --compromised {}", done.subject);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the process that listens on the node's socket.
+fn node_process(client: &Client) -> Result<Option<ProcessId>, Error> {
+    let peer = nix::sys::socket::getsockopt(&client.connect()?, nix::sys::socket::sockopt::PeerCredentials)?;
+    Ok(ProcessId::of(peer.pid()))
 }

@@ -3,14 +3,15 @@
 pub(crate) mod drain;
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::commands::mesh::show::{Entry, Inspection, Output, absent};
 use crate::commands::mesh::{conditions, confirmed, lost};
 use crate::commands::service::each;
 use crate::commands::service::list::{Filters, print_instances};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
-use client::view::{Done, HostCapacity, InstanceView, NodePatch, NodeView};
+use client::request;
+use client::view::{HostCapacity, InstanceView, NodePatch, NodeView};
 use docker::document;
 use service::{Availability, NodeLiveness};
 use std::process::ExitCode;
@@ -121,10 +122,10 @@ pub(crate) struct Update {
 }
 
 pub(crate) fn inspect(global: &Global, some: &Inspect) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &some.at)?;
+    let client = some.at.client(global)?;
     let mut views = Vec::new();
     for node in &some.nodes {
-        views.push(client.get::<NodeView>(&format!("/v1/nodes/{}", encode(node)))?);
+        views.push(client.call(&request::NodeGet { node: node.to_owned() })?);
     }
     if some.pretty {
         views.iter().for_each(pretty);
@@ -135,10 +136,10 @@ pub(crate) fn inspect(global: &Global, some: &Inspect) -> Result<ExitCode, Error
 }
 
 pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &ps.at)?;
+    let client = ps.at.client(global)?;
     let mut views: Vec<InstanceView> = Vec::new();
     for node in &ps.nodes {
-        views.extend(client.get::<Vec<InstanceView>>(&format!("/v1/instances?node={}", encode(node)))?);
+        views.extend(client.call(&request::Instances { node: Some(node.to_owned()), service: None })?);
     }
     print_instances(&ps.output, &views)
 }
@@ -189,40 +190,38 @@ fn change(
     patch: &NodePatch,
     dry_run: bool,
 ) -> Result<ExitCode, Error> {
-    let client = Client::new(global, at)?;
+    let client = at.client(global)?;
     each(nodes, |node| {
-        let path = format!("/v1/nodes/{}", encode(node));
+        let node = node.to_owned();
         if dry_run {
-            return Ok(would(&client.get(&path)?, patch).join("\n"));
+            return Ok(would(&client.call(&request::NodeGet { node })?, patch).join("\n"));
         }
-        Ok(client.send("PATCH", &path, &serde_json::to_vec(patch)?)?.json::<Done>()?.subject)
+        Ok(client.call(&request::NodePatch { node, wait_ms: None, body: patch.clone() })?.subject)
     })
 }
 
 /// Evicts nodes, continuing with the rest if one fails. Live nodes require `--force`.
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &rm.at)?;
+    let client = rm.at.client(global)?;
     each(&rm.nodes, |node| {
-        client.get::<NodeView>(&format!("/v1/nodes/{}", encode(node))).and_then(|view| {
-            if matches!(view.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) && !rm.force {
-                let hint =
-                    format!("on that node: shoal mesh leave; if you cannot access it: shoal node rm --force {node}");
-                return Err(Error::new(format!("node {} is not down and can't be removed", view.name)).hint(hint));
-            }
-            lost::warn_of_secrets(&client, &view.id);
-            if let Some(lost) = lost::warning(&view.name, &lost::volumes(&client, &view.id)?) {
-                eprintln!("{lost}");
-                if !rm.dry_run {
-                    let question =
-                        format!("{} will be evicted permanently and these volumes will be lost. Continue?", view.name);
-                    confirmed(&question, rm.yes)?;
-                }
-            }
+        let view = client.call(&request::NodeGet { node: node.to_owned() })?;
+        if matches!(view.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) && !rm.force {
+            let hint = format!("on that node: shoal mesh leave; if you cannot access it: shoal node rm --force {node}");
+            return Err(Error::new(format!("node {} is not down and can't be removed", view.name)).hint(hint));
+        }
+        lost::warn_of_secrets(&client, &view.id);
+        if let Some(lost) = lost::warning(&view.name, &lost::volumes(&client, &view.id)?) {
+            eprintln!("{lost}");
             if !rm.dry_run {
-                client.send("DELETE", &format!("/v1/members/{}", encode(&view.id)), &[])?.json::<Done>()?;
+                let question =
+                    format!("{} will be evicted permanently and these volumes will be lost. Continue?", view.name);
+                confirmed(&question, rm.yes)?;
             }
-            Ok(view.name)
-        })
+        }
+        if !rm.dry_run {
+            client.call(&request::Evict { node: view.id.clone() })?;
+        }
+        Ok(view.name)
     })
 }
 
@@ -275,7 +274,7 @@ fn disk(means: &HostCapacity) -> String {
 
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
     let filters = Filters::new(&ls.filter, &["name", "id", "label", "node.label", "role"])?;
-    let mut nodes: Vec<NodeView> = Client::new(global, &ls.at)?.get("/v1/nodes")?;
+    let mut nodes = ls.at.client(global)?.call(&request::NodeList)?;
     nodes.retain(|view| {
         filters.all(|key, value| match key {
             "name" => view.name.contains(value),

@@ -5,8 +5,8 @@ pub(super) mod references;
 mod show;
 
 use crate::commands::Global;
+use crate::commands::connection::HostFlag;
 use crate::commands::container::flags::pair;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Inspection, Output};
 use crate::commands::service::each;
 use crate::commands::service::wait::{Wait, wait_for};
@@ -15,7 +15,8 @@ use crate::remote::caller;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
-use client::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
+use client::request;
+use client::view::{FileChange, FileCreate, FileUpdate, FileView};
 use service::FileKind;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -123,17 +124,6 @@ pub(crate) struct Rm {
     at: HostFlag,
 }
 
-/// Returns all secrets or all configs, sorted by name.
-pub(crate) fn list(client: &Client, kind: FileKind) -> Result<Vec<FileView>, Error> {
-    client.get(&format!("/v1/{kind}s"))
-}
-
-/// Lists the secrets or configs. A node of an older version lacks the route and so has none.
-pub(crate) fn list_if_supported(client: &Client, kind: FileKind) -> Result<Vec<FileView>, Error> {
-    let answer = client.send("GET", &format!("/v1/{kind}s"), &[])?;
-    if answer.status() == 404 { Ok(Vec::new()) } else { answer.json() }
-}
-
 fn create(kind: FileKind, global: &Global, create: &Create) -> Result<ExitCode, Error> {
     let Create { name, file, label, driver, template_driver, dry_run, at } = create;
     if driver.is_some() {
@@ -142,7 +132,7 @@ fn create(kind: FileKind, global: &Global, create: &Create) -> Result<ExitCode, 
     let templated = template_driver.is_some();
     let labels = label.iter().map(|label| pair(label)).collect();
     let request = FileCreate { name: name.clone(), labels, data: BASE64.encode(read_value(kind, file)?), templated };
-    let FileChange { file, .. } = send_create(&Client::new(global, at)?, kind, &request, *dry_run)?;
+    let FileChange { file, .. } = at.client(global)?.create_file(kind, request, *dry_run)?;
     if *dry_run {
         println!("would create {kind} {name}");
     } else {
@@ -152,19 +142,19 @@ fn create(kind: FileKind, global: &Global, create: &Create) -> Result<ExitCode, 
 }
 
 fn ls(kind: FileKind, global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let views = show::filtered(list(&Client::new(global, &ls.at)?, kind)?, &ls.filter)?;
+    let views = show::filtered(ls.at.client(global)?.list_files(kind)?, &ls.filter)?;
     print!("{}", show::table(kind, &ls.output, &views)?);
     Ok(ExitCode::SUCCESS)
 }
 
 fn inspect(kind: FileKind, global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &inspect.at)?;
+    let client = inspect.at.client(global)?;
     let mut all = Vec::new();
     for name in &inspect.names {
-        let view: FileView = client.get(&path(kind, name))?;
+        let view = client.get_file(kind, name)?;
         let data = match kind {
             FileKind::Secret => None,
-            FileKind::Config => Some(client.send("GET", &format!("{}/data", path(kind, &view.name)), &[])?.ok()?.body),
+            FileKind::Config => Some(client.call(&request::ConfigData { name: view.name.clone() })?.0),
         };
         all.push(show::Details { view, data });
     }
@@ -179,12 +169,24 @@ fn inspect(kind: FileKind, global: &Global, inspect: &Inspect) -> Result<ExitCod
 fn update(kind: FileKind, global: &Global, update: &Update) -> Result<ExitCode, Error> {
     let Update { name, file, label_add, label_rm, wait, dry_run, at } = update;
     let data = file.as_deref().map(|file| read_value(kind, file)).transpose()?.map(|value| BASE64.encode(value));
-    let client = Client::new(global, at)?;
-    let FileView { name, mut labels, generation, .. } = client.get(&path(kind, name))?;
+    let client = at.client(global)?;
+    let FileView { name, mut labels, generation, .. } = client.get_file(kind, name)?;
     labels.retain(|key, _| !label_rm.contains(key));
     labels.extend(label_add.iter().map(|label| pair(label)));
-    let request = FileUpdate { labels: Some(labels), data };
-    let change = send_update(&client, kind, &name, &request, &format!("generation={generation}&dry_run={dry_run}"))?;
+    let body = FileUpdate { labels: Some(labels), data };
+    let request = request::SecretUpdate {
+        name: name.clone(),
+        generation: Some(generation),
+        dry_run: *dry_run,
+        skip_stack: None,
+        body,
+    };
+    let change = client.update_file(kind, request)?;
+    change.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    if !change.failures.is_empty() {
+        let hint = format!("{kind} {name} has the new value; repeat the command to update the remaining services");
+        return Err(Error::new(change.failures.join("; ")).hint(hint));
+    }
     if *dry_run {
         println!("{} {kind} {name}", if change.changed { "would update" } else { "would not change" });
         change.updated_services.iter().for_each(|service| println!("would update service {service}"));
@@ -195,44 +197,8 @@ fn update(kind: FileKind, global: &Global, update: &Update) -> Result<ExitCode, 
 }
 
 fn rm(kind: FileKind, global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &rm.at)?;
-    each(&rm.names, |name| send_remove(&client, kind, name, rm.dry_run))
-}
-
-fn path(kind: FileKind, name: &str) -> String {
-    format!("/v1/{kind}s/{}", encode(name).replace('/', "%2F"))
-}
-
-pub(super) fn send_create(
-    client: &Client,
-    kind: FileKind,
-    request: &FileCreate,
-    dry_run: bool,
-) -> Result<FileChange, Error> {
-    client.send("POST", &format!("/v1/{kind}s?dry_run={dry_run}"), &serde_json::to_vec(request)?)?.json()
-}
-
-/// Sends an update. Fails if a service could not be given the new version.
-pub(super) fn send_update(
-    client: &Client,
-    kind: FileKind,
-    name: &str,
-    request: &FileUpdate,
-    query: &str,
-) -> Result<FileChange, Error> {
-    let path = format!("{}?{query}", path(kind, name));
-    let change: FileChange = client.send("PATCH", &path, &serde_json::to_vec(request)?)?.json()?;
-    change.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-    if change.failures.is_empty() {
-        return Ok(change);
-    }
-    let hint = format!("{kind} {name} has the new value; repeat the command to update the remaining services");
-    Err(Error::new(change.failures.join("; ")).hint(hint))
-}
-
-/// Removes a secret or config and returns its name.
-pub(super) fn send_remove(client: &Client, kind: FileKind, name: &str, dry_run: bool) -> Result<String, Error> {
-    Ok(client.send("DELETE", &format!("{}?dry_run={dry_run}", path(kind, name)), &[])?.json::<Done>()?.subject)
+    let client = rm.at.client(global)?;
+    each(&rm.names, |name| Ok(client.remove_file(kind, name, rm.dry_run)?.subject))
 }
 
 /// Reads a value from a file or stdin. An empty value is refused, as in docker, because it usually

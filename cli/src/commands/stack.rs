@@ -3,23 +3,26 @@
 //! A stack is the set of services that share the same stack label.
 
 pub(crate) mod file;
-pub(crate) mod secrets;
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::commands::mesh::show::{Entry, Output};
-use crate::commands::service::list::{print_services, ps_of, warn, warn_of_missing_sources};
+use crate::commands::service::list::{print_services, ps_of, warn_of_missing_sources};
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::commands::service::{each, logs};
 use crate::error::Error;
-use ::client::view::{Done, PinView, ServiceView};
 use clap::{Args, ValueEnum};
+use client::view::{self, ServiceView, StackAction, StackChange, StackDefinition, StackStep};
+use client::{Client, request};
 use compose::stack::Stack;
-use container::{ContainerConfig, HostPort};
 use file::File;
-use service::{Port, PortMode, STACK_LABEL, ServiceSpec};
+use service::STACK_LABEL;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// Maximum time for a deploy or removal, in which the node may ask a registry for each service.
+const CHANGE_WITHIN: Duration = Duration::from_secs(1_800);
 
 /// Policy for resolving image tags to digests, with the same values as in docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -135,17 +138,76 @@ pub(crate) struct Rm {
 }
 
 pub(crate) fn plan(global: &Global, plan: &Plan) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &plan.at)?;
-    let mut stack = plan.file.read(plan.stack.as_deref())?;
-    check_ports(&client, &stack)?;
-    pin_images(&client, &mut stack, plan.resolve_image)?;
-    let files = file::store(&client, &mut stack, true)?;
-    let steps = steps(&client, &stack.name, stack.services, plan.prune)?;
-    files.iter().for_each(|file| println!("{file}"));
+    let client = plan.at.client(global)?;
+    let steps = send(&client, plan.file.read(plan.stack.as_deref())?, plan.resolve_image, plan.prune, true)?;
+    Ok(if steps.iter().all(|step| step.action == StackAction::Unchanged) {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(10)
+    })
+}
+
+pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error> {
+    let client = deploy.at.client(global)?;
+    let stack = deploy.file.read(deploy.stack.as_deref())?;
+    stack.services.iter().for_each(|spec| warn_of_missing_sources(spec, &deploy.at));
+    let mut labels =
+        stack.services.iter().flat_map(|spec| spec.labels.keys().chain(spec.template.container.labels.keys()));
+    let has_routers = labels.any(|key| key.starts_with("traefik."));
+    let names: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();
+    send(&client, stack, deploy.resolve_image, deploy.prune, deploy.dry_run)?;
+    if deploy.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    if has_routers {
+        crate::commands::route::list::warn_of_faults(&client, &names);
+    }
+    wait_for(&client, &names, &deploy.wait)
+}
+
+/// Asks the node to deploy `stack`, and prints and returns its steps.
+fn send(
+    client: &Client,
+    stack: Stack,
+    when: ResolveImage,
+    prune: bool,
+    dry_run: bool,
+) -> Result<Vec<StackStep>, Error> {
+    let Stack { name, services, files } = stack;
+    let files = files.into_iter().map(file::definition).collect::<Result<_, _>>()?;
+    let resolve_image = match when {
+        ResolveImage::Always => view::ResolveImage::Always,
+        ResolveImage::Changed => view::ResolveImage::Changed,
+        ResolveImage::Never => view::ResolveImage::Never,
+    };
+    let body = StackDefinition { services, files, resolve_image };
+    let steps = change(client, &request::StackDeploy { name, prune, dry_run, body })?;
     steps.iter().for_each(|step| println!("{step}"));
-    let changes = steps.iter().any(|step| !matches!(step, Step::Same(_)))
-        || files.iter().any(|file| file.outcome != crate::commands::stack::secrets::Outcome::Unchanged);
-    Ok(if changes { ExitCode::from(10) } else { ExitCode::SUCCESS })
+    Ok(steps)
+}
+
+pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
+    let client = rm.at.client(global)?;
+    each(&rm.stacks, |name| {
+        let steps = change(&client, &request::StackRemove { name: name.to_owned(), dry_run: rm.dry_run })?;
+        Ok(steps.iter().map(StackStep::subject).collect::<Vec<_>>().join("\n"))
+    })
+}
+
+/// Sends a request that changes a stack, prints its warnings and returns its steps.
+fn change<R: client::Request<Response = StackChange>>(client: &Client, request: &R) -> Result<Vec<StackStep>, Error> {
+    let StackChange { steps, warnings } = match client.clone().with_timeout(CHANGE_WITHIN).call(request) {
+        Err(error) if error.status() == Some(404) => {
+            let is_older = client
+                .call(&request::OpenApi)
+                .is_ok_and(|api| api.get("paths").is_some_and(|paths| paths[R::ENDPOINT.path].is_null()));
+            let restart = "the node runs an older version; restart it: shoal mesh down, then shoal mesh up --detach";
+            return Err(Error::from(error).hint(if is_older { restart } else { "shoal stack ls" }));
+        }
+        result => result?,
+    };
+    warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    Ok(steps)
 }
 
 pub(crate) fn config(_global: &Global, config: &Config) -> Result<ExitCode, Error> {
@@ -154,119 +216,21 @@ pub(crate) fn config(_global: &Global, config: &Config) -> Result<ExitCode, Erro
 }
 
 pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &ps.one.at)?;
+    let client = ps.one.at.client(global)?;
     let services = services_of(&client, &ps.one.stack)?;
     let names: Vec<String> = services.into_iter().map(|view| view.service.spec.name).collect();
     ps_of(&client, &names, &ps.filter, &ps.one.output)
 }
 
 pub(crate) fn services(global: &Global, one: &One) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &one.at)?;
+    let client = one.at.client(global)?;
     print_services(&one.output, &services_of(&client, &one.stack)?)
 }
 
 pub(crate) fn logs(global: &Global, some: &Logs) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &some.at)?;
+    let client = some.at.client(global)?;
     let names = services_of(&client, &some.stack)?.into_iter().map(|view| view.service.spec.name);
     logs::print(client, &names.collect::<Vec<_>>(), &some.which)
-}
-
-/// The action that a deploy takes for one service.
-enum Step {
-    Create(Box<ServiceSpec>),
-    Update(Box<ServiceSpec>, u64),
-    Same(String),
-    Remove(String),
-}
-
-impl std::fmt::Display for Step {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Create(spec) => write!(f, "create    {}", spec.name),
-            Self::Update(spec, _) => write!(f, "update    {}", spec.name),
-            Self::Same(name) => write!(f, "unchanged {name}"),
-            Self::Remove(name) => write!(f, "remove    {name}"),
-        }
-    }
-}
-
-/// Resolves an image tag to a digest, following the `--resolve-image` policy in `when`. If
-/// resolving fails, keeps the digest of the currently deployed image, `before`, or else fails.
-fn pinned(client: &Client, image: &str, before: Option<&str>, when: ResolveImage) -> Result<String, Error> {
-    let tag = |image: &str| image.split('@').next().and_then(|name| name.parse::<oci::Reference>().ok());
-    let before = before.filter(|before| before.contains('@') && tag(before) == tag(image));
-    match (when, before) {
-        (ResolveImage::Changed | ResolveImage::Never, Some(before)) => return Ok(before.to_owned()),
-        (ResolveImage::Never, None) => return Ok(image.to_owned()),
-        _ => {}
-    }
-    let pin: PinView = client.get(&format!("/v1/images/pin?image={}", encode(image)))?;
-    let Some(warning) = pin.warning else { return Ok(pin.image) };
-    eprintln!("WARNING: {warning}");
-    before.map(str::to_owned).ok_or_else(|| {
-        Error::new(format!("failed to find image {image} in its registry or on any node; nothing was changed"))
-            .hint("push the image or load it on a node; `--resolve-image never` deploys without this check")
-    })
-}
-
-/// Pins the images of all services. Call it before storing anything, because it fails if an image
-/// is missing.
-fn pin_images(client: &Client, stack: &mut Stack, when: ResolveImage) -> Result<(), Error> {
-    let deployed = of_stack(client, &stack.name)?;
-    let mut resolved: BTreeMap<(String, Option<&str>), String> = BTreeMap::new();
-    for spec in &mut stack.services {
-        let before = deployed.iter().map(|view| &view.service.spec).find(|before| before.name == spec.name);
-        let before = before.map(|before| before.template.container.image.as_str());
-        let image = &mut spec.template.container.image;
-        let key = (image.clone(), before);
-        *image = resolved.get(&key).cloned().map_or_else(|| pinned(client, &key.0, before, when), Ok)?;
-        resolved.insert(key, image.clone());
-    }
-    Ok(())
-}
-
-fn steps(client: &Client, stack: &str, specs: Vec<ServiceSpec>, prune: bool) -> Result<Vec<Step>, Error> {
-    let mut there: BTreeMap<String, ServiceView> =
-        of_stack(client, stack)?.into_iter().map(|view| (view.service.spec.name.clone(), view)).collect();
-    let mut out = Vec::new();
-    for mut spec in specs {
-        let Some(view) = there.remove(&spec.name) else {
-            spec.check_creation()?;
-            out.push(Step::Create(Box::new(spec)));
-            continue;
-        };
-        // Copy the automatically assigned ports and the counter of `--force` updates from the
-        // deployed service. A compose file contains neither, so without them an unchanged service
-        // would look changed and be redeployed.
-        let before = &view.service.spec;
-        spec.template.force = before.template.force;
-        for port in spec.ports.iter_mut().filter(|port| port.published == 0) {
-            let same =
-                |old: &&Port| (old.target, old.protocol, old.host_ip) == (port.target, port.protocol, port.host_ip);
-            port.published = before.ports.iter().find(same).map_or(0, |old| old.published);
-        }
-        keep_order(&mut spec.template.container, &before.template.container);
-        spec.docker_spelling.clone_from(&before.docker_spelling);
-        spec.extra.clone_from(&before.extra);
-        spec.template.extra.clone_from(&before.template.extra);
-        out.push(if spec == *before {
-            Step::Same(spec.name)
-        } else {
-            Step::Update(Box::new(spec), view.service.generation)
-        });
-    }
-    if prune {
-        out.extend(there.into_keys().map(Step::Remove));
-    }
-    Ok(out)
-}
-
-/// Takes over the order of the deployed lists that only differ in their order. Release 0.2.0 kept
-/// the order of the file, and sorting the lists alone must not replace every instance.
-fn keep_order(new: &mut ContainerConfig, deployed: &ContainerConfig) {
-    keep_list_order(&mut new.env, &deployed.env);
-    keep_list_order(&mut new.ulimits, &deployed.ulimits);
-    keep_list_order(&mut new.hosts, &deployed.hosts);
 }
 
 fn keep_list_order<T: Clone + PartialEq>(new: &mut [T], deployed: &[T]) {
@@ -275,77 +239,10 @@ fn keep_list_order<T: Clone + PartialEq>(new: &mut [T], deployed: &[T]) {
     }
 }
 
-pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &deploy.at)?;
-    let mut stack = deploy.file.read(deploy.stack.as_deref())?;
-    stack.services.iter().for_each(|spec| warn_of_missing_sources(spec, &deploy.at));
-    check_ports(&client, &stack)?;
-    pin_images(&client, &mut stack, deploy.resolve_image)?;
-    let files = file::store(&client, &mut stack, deploy.dry_run)?;
-    files.iter().for_each(|file| println!("{file}"));
-    let mut labels =
-        stack.services.iter().flat_map(|spec| spec.labels.keys().chain(spec.template.container.labels.keys()));
-    let has_routers = labels.any(|key| key.starts_with("traefik."));
-    let steps = steps(&client, &stack.name, stack.services, deploy.prune)?;
-    let mut names = Vec::new();
-    for step in &steps {
-        println!("{step}");
-        if deploy.dry_run {
-            continue;
-        }
-        match step {
-            Step::Create(spec) => {
-                warn(
-                    &client
-                        .send("POST", "/v1/services?resolve=0", &serde_json::to_vec(spec)?)?
-                        .json::<ServiceView>()?,
-                );
-                names.push(spec.name.clone());
-            }
-            Step::Update(spec, generation) => {
-                let path = format!("/v1/services/{}?generation={generation}&resolve=0", encode(&spec.name));
-                warn(&client.send("PUT", &path, &serde_json::to_vec(spec)?)?.json::<ServiceView>()?);
-                names.push(spec.name.clone());
-            }
-            Step::Same(name) => names.push(name.clone()),
-            Step::Remove(name) => {
-                client.send("DELETE", &format!("/v1/services/{}", encode(name)), &[])?.json::<Done>()?;
-            }
-        }
-    }
-    if has_routers {
-        crate::commands::route::list::warn_of_faults(&client, &names);
-    }
-    wait_for(&client, &names, &deploy.wait)
-}
-
-/// Fails if a service outside `stack` publishes one of its ports. The node checks this too, but by
-/// then a deploy has stored the secrets and created the earlier services.
-fn check_ports(client: &Client, stack: &Stack) -> Result<(), Error> {
-    let ingress = |spec: &ServiceSpec| -> Vec<HostPort> {
-        let fixed = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && port.published != 0);
-        fixed.map(Port::on_host).collect()
-    };
-    let wanted: Vec<HostPort> = stack.services.iter().flat_map(ingress).collect();
-    let deployed: Vec<ServiceView> = client.get("/v1/services")?;
-    let specs = deployed.into_iter().map(|view| view.service.spec);
-    for other in specs.filter(|spec| spec.labels.get(STACK_LABEL) != Some(&stack.name)) {
-        if let Some(port) = ingress(&other).into_iter().find(|port| wanted.iter().any(|own| own.overlaps(port))) {
-            return Err(Error::new(format!("port {port} is published by service {}", other.name)).code(5));
-        }
-    }
-    Ok(())
-}
-
-fn of_stack(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> {
-    let mut all: Vec<ServiceView> = client.get("/v1/services")?;
-    all.retain(|view| view.service.spec.labels.get(STACK_LABEL).is_some_and(|label| label == stack));
-    Ok(all)
-}
-
 /// Returns the services of a stack, or an error if it has none.
 fn services_of(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> {
-    let services = of_stack(client, stack)?;
+    let mut services = client.call(&request::ServiceList)?;
+    services.retain(|view| view.service.spec.labels.get(STACK_LABEL).is_some_and(|label| label == stack));
     if services.is_empty() {
         return Err(Error::new(format!("no stack {stack}")).hint("shoal stack ls"));
     }
@@ -353,7 +250,7 @@ fn services_of(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> 
 }
 
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let all: Vec<ServiceView> = Client::new(global, &ls.at)?.get("/v1/services")?;
+    let all = ls.at.client(global)?.call(&request::ServiceList)?;
     let mut stacks: BTreeMap<String, usize> = BTreeMap::new();
     for view in &all {
         if let Some(stack) = view.service.spec.labels.get(STACK_LABEL) {
@@ -372,24 +269,4 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
         stacks.iter().map(|(name, count)| serde_json::json!({"name": name, "services": count})).collect();
     ls.output.print(&["NAME", "SERVICES"], &entries, &values)?;
     Ok(ExitCode::SUCCESS)
-}
-
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &rm.at)?;
-    each(&rm.stacks, |stack| {
-        let mut names = Vec::new();
-        let files = crate::commands::stack::secrets::owned_by(&client, stack)?;
-        // A stack without services is normally an error. Accept it if the stack still has secrets
-        // or configs, because a failed deploy can leave only those behind.
-        let services = if files.is_empty() { services_of(&client, stack)? } else { of_stack(&client, stack)? };
-        for view in services {
-            let name = view.service.spec.name;
-            if !rm.dry_run {
-                client.send("DELETE", &format!("/v1/services/{}", encode(&name)), &[])?.json::<Done>()?;
-            }
-            names.push(name);
-        }
-        names.extend(crate::commands::stack::secrets::remove(&client, files, &names, rm.dry_run)?);
-        Ok(names.join("\n"))
-    })
 }

@@ -2,7 +2,7 @@
 
 use super::Global;
 use super::image::serve::stopped;
-use super::mesh::client::roots;
+use crate::commands::connection::roots;
 use crate::error::Error;
 use access::Role;
 use kernel::file::Durable;

@@ -3,17 +3,16 @@
 pub(crate) mod mesh;
 
 use crate::commands::Global;
-use crate::commands::mesh::client::HostFlag;
+use crate::commands::connection::HostFlag;
 use crate::commands::network::prune::agreed;
 use crate::commands::network::{each, invalid_filter, open, pair, print_documents};
 use crate::error::Error;
 use crate::output::{Column, Format, labels};
 use clap::Args;
 use docker::document;
-use engine::Engine;
 use engine::filter::{ListFilter, PruneFilter};
 use engine::host::objects::prune_filter;
-use engine::volume;
+use engine::{Engine, volume};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::ExitCode;

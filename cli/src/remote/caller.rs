@@ -3,7 +3,7 @@
 //! For a local command they are those of this process. For a command that a remote client sent,
 //! they come from its request. Commands must use this module for everything that is the client's.
 
-use super::protocol::Request;
+use client::remote::protocol::Request;
 use kernel::file::FileError;
 use std::collections::BTreeMap;
 use std::fs::File;

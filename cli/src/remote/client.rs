@@ -1,8 +1,8 @@
 //! The client side of a remote command: connects, then carries input, output and signals.
 
 use super::endpoint::Endpoint;
-use super::protocol::{self, BODY_BYTES_MAX, GREETING, Kind, PING_AFTER, Request, STDIN_WINDOW, Terminal};
 use crate::error::Error;
+use client::remote::protocol::{self, BODY_BYTES_MAX, GREETING, Kind, PING_AFTER, Request, STDIN_WINDOW, Terminal};
 use client::remote::{RelayError, relay};
 use engine::host::terminal::{self, Raw};
 use nix::sys::signal::{SigSet, Signal};

@@ -1,7 +1,7 @@
 //! The address of a remote host, and the credentials for it.
 
-use super::protocol::SERVE_COMMAND;
 use crate::error::Error;
+use client::remote::protocol::SERVE_COMMAND;
 use client::remote::{PIN_PREFIX, Target, Trust};
 use std::net::Ipv6Addr;
 use std::path::Path;

@@ -4,9 +4,11 @@
 //! that group, so they keep running.
 
 use super::caller::{self, ID_FILE, LOGINS_FILE, REQUEST_FILE, SESSION_VARIABLE};
-use super::protocol::{self, BODY_BYTES_MAX, GREETING, Kind, PING_AFTER, Request, SETTINGS, STDIN_WINDOW, Terminal};
 use super::stored;
 use crate::error::Error;
+use client::remote::protocol::{
+    self, BODY_BYTES_MAX, GREETING, Kind, PING_AFTER, Request, SETTINGS, STDIN_WINDOW, Terminal,
+};
 use engine::Roots;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal, kill, killpg};

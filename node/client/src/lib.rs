@@ -7,6 +7,8 @@
 //! ```
 
 pub mod builders;
+pub mod convergence;
+pub mod doctor;
 pub mod endpoint;
 mod local;
 pub mod logs;
@@ -14,10 +16,12 @@ pub mod parameter;
 pub mod payload;
 mod problem;
 pub mod public;
+mod queries;
 pub mod remote;
 pub mod request;
 pub mod socket;
 pub mod view;
+pub mod watch;
 
 pub use endpoint::Request;
 pub use local::{Client, ClientError, Event, Events, UpgradeReader};

@@ -2,11 +2,11 @@
 
 use crate::endpoint::Request;
 use crate::payload::Payload;
-use crate::view::{Done, FileChange, FileCreate, FileView};
+use crate::view::{Done, FileChange, FileCreate, FileView, ServiceView};
 use crate::{request, socket};
 use hyper::{Response, StatusCode};
 use serve::blocking::Body;
-use service::FileKind;
+use service::{FileKind, ServiceRow, ServiceSpec};
 use std::io::{BufRead as _, BufReader, Chain, Cursor, Read as _};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -18,6 +18,10 @@ const ANSWER_BYTES_MAX: u64 = 256 << 20;
 const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Socket read and write timeout. Most requests take milliseconds, but an eviction takes seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum number of attempts for a change that conflicts with concurrent changes.
+const CHANGES_MAX: u32 = 5;
+const CHANGE_AGAIN: Duration = Duration::from_millis(100);
 
 /// A failed request to the node.
 #[derive(Debug, thiserror::Error)]
@@ -135,6 +139,29 @@ impl Client {
         let problem: serde_json::Value = serde_json::from_slice(&read(response)?).unwrap_or_default();
         let detail = problem["detail"].as_str().unwrap_or("the node gave no reason").to_owned();
         Err(ClientError::Refused { status: status.as_u16(), detail })
+    }
+
+    /// Reads a service, applies `change` to its spec and stores the result. Begins again if another
+    /// request changed the service meanwhile.
+    pub fn change_service<E: From<ClientError>>(
+        &self,
+        name: &str,
+        dry_run: bool,
+        resolve: Option<bool>,
+        change: &dyn Fn(&mut ServiceSpec) -> Result<(), E>,
+    ) -> Result<ServiceView, E> {
+        let mut attempts = 1;
+        loop {
+            let ServiceRow { spec: mut body, generation, .. } =
+                self.call(&request::ServiceGet { name: name.to_owned() })?.service;
+            change(&mut body)?;
+            let name = body.name.clone();
+            match self.call(&request::ServiceUpdate { name, generation: Some(generation), dry_run, resolve, body }) {
+                Err(error) if error.status() == Some(409) && attempts < CHANGES_MAX => attempts += 1,
+                result => return Ok(result?),
+            }
+            std::thread::sleep(CHANGE_AGAIN);
+        }
     }
 
     /// Lists the secrets or the configs.

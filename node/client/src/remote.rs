@@ -1,5 +1,7 @@
 //! The client of the endpoint `POST /v1/commands`.
 
+pub mod protocol;
+
 use crate::endpoint::Request as _;
 use crate::request::Command;
 use base64::Engine as _;

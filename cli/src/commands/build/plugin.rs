@@ -5,12 +5,10 @@
 
 pub(crate) mod install;
 mod invocation;
-
 use super::about::BUILDX_RELEASE;
 use crate::commands::Global;
 use crate::error::Error;
 use builder::host::environment::{docker_directory, variable};
-use docker::mesh::client::Client;
 use engine::Roots;
 use install::{FILE_NAME, is_shoal};
 use invocation::Invocation;
@@ -73,8 +71,10 @@ fn server_info(host: &str) -> Result<Value, Error> {
             .hint("for another engine, install docker's buildx, or remove this plugin: shoal builder uninstall")
     };
     let socket = host.strip_prefix("unix://").ok_or_else(|| refused("it is not a socket on this machine"))?;
-    let answer = Client::new(socket.into()).with_timeout(ANSWER_TIMEOUT).download("/info");
-    let (_, body) = answer.map_err(|_| refused("no server answers there"))?;
+    let request = serve::Request::get("/info").header("host", "docker").body(Vec::new())?;
+    let answer = client::socket::connect(socket.as_ref())
+        .and_then(|socket| serve::blocking::send(socket, request, Some(ANSWER_TIMEOUT)));
+    let body = answer.map_err(|_| refused("no server answers there"))?.into_body();
     let info: Value = serde_json::from_reader(std::io::BufReader::new(body.take(ANSWER_BYTES_MAX))).unwrap_or_default();
     if info["InitBinary"] == "shoal-monitor" { Ok(info) } else { Err(refused("the server is not shoal")) }
 }

@@ -5,8 +5,8 @@ use super::images::Pull;
 use super::lifecycle::{Services, Timeout, exit_code};
 use super::printer::{PrefixFlags, Printers};
 use crate::commands::Global;
+use crate::commands::connection::local_client;
 use crate::commands::container::warn;
-use crate::commands::mesh::client::{Client, HostFlag};
 use crate::error::Error;
 use compose::graph::Graph;
 use compose::plan::Recreate;
@@ -242,7 +242,7 @@ fn warn_of_unserved_routes(global: &Global, session: &Session, members: &[Member
     let mut declared = labels().filter_map(|labels| Declared::from_labels(&labels).ok().flatten());
     let needs_node = declared.any(|declared| !declared.routes.is_empty())
         || labels().any(|labels| wants_routes(&labels)) && !has_traefik();
-    if needs_node && Client::new(global, &HostFlag::default()).is_ok_and(|node| node.0.connect().is_err()) {
+    if needs_node && local_client(global).is_ok_and(|node| node.0.connect().is_err()) {
         let hint = "no node runs to serve the project's HTTP routes; start one with `shoal mesh up --detach`";
         warn(&[hint.to_owned()]);
     }
@@ -256,7 +256,7 @@ fn warn_of_faulty_routes(global: &Global, members: &[Member]) {
     let owners: Vec<String> =
         members.iter().filter(|member| wants_routes(&member.container.record.labels())).map(owner).collect();
     if !owners.is_empty()
-        && let Ok(node) = Client::new(global, &HostFlag::default())
+        && let Ok(node) = local_client(global)
     {
         crate::commands::route::list::warn_of_faults(&node, &owners);
     }

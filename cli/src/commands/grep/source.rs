@@ -2,13 +2,13 @@
 
 use super::print::Printer;
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode, roots};
+use crate::commands::connection::{self, HostFlag, roots};
 use crate::error::Error;
 use crate::output;
+use client::{Client, request};
 use observe::Host;
 use observe::logs::{Answer, Batch, FOLLOW_INTERVAL, LIMIT_MAX, Search, TIMEOUT_MS_MAX};
 use std::time::Duration;
-use text::time::Nanos;
 
 /// Time to wait for a node's answer. The node itself gives up on other nodes earlier.
 const ANSWER_TIME: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX);
@@ -24,8 +24,8 @@ pub(crate) enum Source {
 impl Source {
     /// Uses the node if one runs or `--host` names one, and else this host.
     pub(crate) fn open(global: &Global, at: &HostFlag, node: Option<String>) -> Result<Self, Error> {
-        let client = Client::new(global, at)?;
-        if !at.is_here() || client.0.connect().is_ok() {
+        let client = at.client(global)?;
+        if !at.is_here() || client.connect().is_ok() {
             return Ok(Self::mesh(client, node));
         }
         let name = kernel::machine::hostname();
@@ -33,7 +33,7 @@ impl Source {
             let message = format!("failed to search the node {node}: no node runs on this host");
             return Err(Error::new(message).hint("start one with `shoal mesh up --detach`, or leave out --node"));
         }
-        if client.0.has_socket() {
+        if client.has_socket() {
             eprintln!("shoal: the node on this host does not answer, so only this host is searched");
         }
         Ok(Self::Host { host: Box::new(Host::open(&roots(global)?)?), name })
@@ -41,13 +41,13 @@ impl Source {
 
     /// Searches through the node that `client` connects to.
     pub(crate) fn mesh(client: Client, node: Option<String>) -> Self {
-        Self::Mesh { client: Client(client.0.with_timeout(ANSWER_TIME)), node }
+        Self::Mesh { client: client.with_timeout(ANSWER_TIME), node }
     }
 
     /// Returns true if the mesh is known to have HTTP routes.
     pub(super) fn has_routes(&self) -> bool {
         let Self::Mesh { client, .. } = self else { return false };
-        client.get::<serde_json::Value>("/v1/http-routes").is_ok_and(|list| list["routes"].get(0).is_some())
+        client.call(&request::HttpRouteList).is_ok_and(|list| !list.routes.is_empty())
     }
 
     /// Returns one page of lines.
@@ -57,7 +57,9 @@ impl Source {
 
     fn page(&self, search: &Search, only_node: Option<&str>) -> Result<Answer, Error> {
         match self {
-            Self::Mesh { client, node } => client.get(&path(search, only_node.or(node.as_deref()))),
+            Self::Mesh { client, node } => {
+                Ok(client.call(&request::ObserveLogs::new(search, only_node.or(node.as_deref())))?.answer)
+            }
             Self::Host { host, name } => Ok(host.search_logs(name, search)?),
         }
     }
@@ -101,7 +103,7 @@ impl Source {
         match self {
             Self::Mesh { client, node } => {
                 let mut is_resumed = false;
-                client.follow(&path(&first, node.as_deref()), |kind, data| {
+                connection::follow(client, &request::ObserveLogs::new(&first, node.as_deref()), "", |kind, data| {
                     match kind {
                         // After a lost connection, the answer has the lines of the meantime.
                         "answer" => {
@@ -115,7 +117,7 @@ impl Source {
                         "lines" => printer.batch(&serde_json::from_str(data)?)?,
                         _ => {}
                     }
-                    Ok(!output::closed())
+                    Ok(())
                 })
             }
             Self::Host { host, name } => {
@@ -130,44 +132,4 @@ impl Source {
             }
         }
     }
-}
-
-/// Returns the request to the API for a search.
-fn path(search: &Search, node: Option<&str>) -> String {
-    let Search {
-        query,
-        case,
-        since,
-        until,
-        before,
-        after,
-        services,
-        containers,
-        limit,
-        buckets,
-        count,
-        follow,
-        timeout_ms,
-    } = search;
-    let time = |time: Nanos| format!("{}.{:09}", time / 1_000_000_000, time % 1_000_000_000);
-    let parameters = [
-        ("q", Some(query.clone())),
-        ("case", serde_json::json!(case).as_str().map(str::to_owned)),
-        ("since", since.map(time)),
-        ("until", until.map(time)),
-        ("before", before.map(String::from)),
-        ("after", after.map(String::from)),
-        ("service", Some(services.join(","))),
-        ("container", Some(containers.join(","))),
-        ("node", node.map(str::to_owned)),
-        ("limit", Some(limit.to_string())),
-        ("buckets", Some(buckets.to_string())),
-        ("count", count.then(|| "1".to_owned())),
-        ("follow", follow.then(|| "1".to_owned())),
-        ("timeout", Some(format!("{timeout_ms}ms"))),
-    ];
-    let given =
-        parameters.into_iter().filter_map(|(name, value)| Some((name, value.filter(|value| !value.is_empty())?)));
-    let pairs: Vec<String> = given.map(|(name, value)| format!("{name}={}", encode(&value))).collect();
-    format!("/v1/observe/logs?{}", pairs.join("&"))
 }

@@ -4,10 +4,12 @@ mod metrics;
 
 use super::registry_args::block_on;
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::local_client;
 use crate::error::Error;
+use client::{Client, request};
 use image::repositories::Storage;
-use registry::{Push, Registry, serve, users::Users};
+use registry::users::Users;
+use registry::{Push, Registry, serve};
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -72,7 +74,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if let Some(path) = &args.access_log {
         registry = registry.logging(access_log(path)?);
     }
-    let client = Client::new(global, &HostFlag::default())?;
+    let client = local_client(global)?;
     let (sender, pushes) = mpsc::channel(PUSHES_MAX);
     std::thread::spawn(move || report_pushes(&client, pushes));
     let registry = Arc::new(registry.announcing(sender));
@@ -98,7 +100,7 @@ const PUSHES_MAX: usize = 64;
 fn report_pushes(client: &Client, mut pushes: mpsc::Receiver<Push>) {
     while let Some(push) = pushes.blocking_recv() {
         // Ignore errors: if no node is running, there are no mirrors to notify.
-        let _ = client.send("POST", &format!("/v1/pushes?repository={}", encode(&push.repository)), &[]);
+        let _ = client.call(&request::Pushed { repository: push.repository });
     }
 }
 

@@ -2,11 +2,12 @@
 //!
 //! Each node keeps its last 1000 entries. Entries of evicted nodes are retained.
 
-use super::client::{Client, HostFlag};
 use super::show::{Entry, Output};
 use crate::commands::Global;
+use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
+use client::request;
 use serde_json::Value;
 use std::process::ExitCode;
 
@@ -23,9 +24,10 @@ pub(crate) struct Audit {
 
 /// Prints the audit log.
 pub(crate) fn run(global: &Global, audit: &Audit) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &audit.at)?;
-    let members: Vec<p2p::membership::Member> = client.get("/v1/members")?;
-    let mut rows: Vec<Value> = client.get("/v1/rows/audit")?;
+    let client = audit.at.client(global)?;
+    let members = client.call(&request::Members)?;
+    let mut rows: Vec<Value> =
+        client.call_as(&request::Rows { table: "audit".to_owned(), prefix: None, watch: false })?;
     rows.retain(|row| row["deleted"] != true);
     rows.sort_by_key(|row| row["body"]["at_ms"].as_u64());
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
@@ -33,7 +35,11 @@ pub(crate) fn run(global: &Global, audit: &Audit) -> Result<ExitCode, Error> {
         .into_iter()
         .filter_map(|row| {
             let id = text(&row["writer"]);
-            let name = members.iter().find(|member| member.id.to_string() == id).map(|member| member.name.clone());
+            let name = members
+                .iter()
+                .map(|view| &view.member)
+                .find(|member| member.id.to_string() == id)
+                .map(|member| member.name.clone());
             let name = name.unwrap_or_else(|| id.clone());
             let body = &row["body"];
             let wanted = audit.node.as_ref().is_none_or(|node| *node == name || *node == id);

@@ -1,13 +1,14 @@
 //! `shoal mesh backup` and `shoal mesh restore`.
 
-use super::client::{Client, HostFlag};
+use crate::commands::Global;
+use crate::commands::connection::HostFlag;
 use crate::commands::image::login::ask_hidden;
-use crate::commands::{Global, secret};
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::remote::caller;
 use clap::Args;
 use client::view::{BACKUP_KEYS, BackupAsk, FileView, Restored};
+use client::{Binary, Client, ProblemKind, request};
 use serde_json::{Map, Value};
 use service::FileKind;
 use std::io::{IsTerminal, Read, Write};
@@ -16,9 +17,6 @@ use std::process::ExitCode;
 
 /// Maximum size of a passphrase file.
 const PASSPHRASE_BYTES_MAX: u64 = 64 << 10;
-/// The HTTP status with which the node asks for the passphrase of a backup.
-const PASSPHRASE_REQUIRED: u16 = 428;
-
 /// Arguments of `backup` and `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct BackupFile {
@@ -37,17 +35,16 @@ pub(crate) struct BackupFile {
 }
 
 pub(crate) fn backup(global: &Global, args: &BackupFile) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &args.at)?;
+    let client = args.at.client(global)?;
     let passphrase = match &args.passphrase_file {
         Some(file) => Some(read_passphrase(file)?),
         None if args.without_keys || stored(&client)?.is_empty() => None,
         None => Some(prompt_twice()?),
     };
-    let answer = match passphrase {
-        Some(passphrase) => client.send("POST", "/v1/backup", &serde_json::to_vec(&BackupAsk { passphrase })?)?,
-        None => client.send("GET", "/v1/backup", &[])?,
+    let Binary(bytes) = match passphrase {
+        Some(passphrase) => client.call(&request::BackupWithKeys { body: BackupAsk { passphrase } })?,
+        None => client.call(&request::Backup)?,
     };
-    let bytes = answer.ok()?.body;
     if is_stdio(&args.file) {
         std::io::stdout().write_all(&bytes)?;
     } else {
@@ -65,16 +62,17 @@ pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Er
     if args.without_keys {
         document.remove(BACKUP_KEYS);
     }
-    let client = Client::new(global, &args.at)?;
+    let client = args.at.client(global)?;
     let mut send = |passphrase: Option<String>| {
         document.extend(passphrase.map(|passphrase| ("passphrase".to_owned(), passphrase.into())));
-        client.send("POST", "/v1/restore", &serde_json::to_vec(&document)?)
+        let body = Binary(serde_json::to_vec(&document).expect("the value serializes to JSON"));
+        client.call(&request::Restore { body })
     };
-    let mut answer = send(args.passphrase_file.as_deref().map(read_passphrase).transpose()?)?;
-    if answer.status() == PASSPHRASE_REQUIRED {
-        answer = send(Some(prompt("Passphrase of the backup: ")?))?;
+    let mut answer = send(args.passphrase_file.as_deref().map(read_passphrase).transpose()?);
+    if answer.as_ref().is_err_and(|error| error.status() == Some(ProblemKind::NeedsPassphrase as u16)) {
+        answer = send(Some(prompt("Passphrase of the backup: ")?));
     }
-    let Restored { done, waiting, warnings, failures } = answer.json()?;
+    let Restored { done, waiting, warnings, failures } = answer?;
     println!("{} rows written", done.count.unwrap_or(0));
     warnings.iter().chain(&waiting).for_each(|line| eprintln!("WARNING: {line}"));
     for (kind, FileView { name, .. }) in stored(&client)?.into_iter().filter(|(_, view)| !view.has_key) {
@@ -88,7 +86,11 @@ pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Er
 pub(super) fn stored(client: &Client) -> Result<Vec<(FileKind, FileView)>, Error> {
     let mut all = Vec::new();
     for kind in FileKind::ALL {
-        all.extend(secret::list_if_supported(client, kind)?.into_iter().map(|view| (kind, view)));
+        match client.list_files(kind) {
+            // An older node has no secrets or configs.
+            Err(error) if error.status() == Some(404) => {}
+            views => all.extend(views?.into_iter().map(|view| (kind, view))),
+        }
     }
     Ok(all)
 }

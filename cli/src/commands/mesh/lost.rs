@@ -1,9 +1,8 @@
 //! Warns the operator who evicts a node about its volumes and the secrets that it could read.
 
 use super::backup::stored;
-use super::client::{Client, encode};
 use crate::error::Error;
-use client::view::{MemberView, NodeView, VolumesView};
+use client::{Client, request};
 use p2p::membership::Role;
 use service::FileKind;
 use std::collections::BTreeSet;
@@ -13,11 +12,11 @@ use std::collections::BTreeSet;
 pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error> {
     // If the node cannot be looked up, report no volumes. The lookup fails for a member that has
     // never published its description, and such a member cannot have run any services.
-    let Ok(view) = client.get::<NodeView>(&format!("/v1/nodes/{}", encode(node))) else { return Ok(Vec::new()) };
+    let Ok(view) = client.call(&request::NodeGet { node: node.to_owned() }) else { return Ok(Vec::new()) };
     let mut names: BTreeSet<String> = view.volumes.into_keys().collect();
-    if let Ok(told) = client.get::<VolumesView>(&format!("/v1/volumes?node={}", encode(&view.id))) {
+    if let Ok(listed) = client.call(&request::VolumeList { node: Some(view.id.clone()) }) {
         let needed =
-            told.volumes.into_iter().filter(|known| !known.volume.service.is_empty() && known.unneeded.is_none());
+            listed.volumes.into_iter().filter(|known| !known.volume.service.is_empty() && known.unneeded.is_none());
         names.extend(needed.map(|known| known.volume.name));
     }
     Ok(names.into_iter().collect())
@@ -26,7 +25,7 @@ pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error>
 /// Prints the secrets and configs that `node` could read: all of them, unless it is a reader.
 /// `node` is a name, an id or an id prefix.
 pub(crate) fn warn_of_secrets(client: &Client, node: &str) {
-    let members: Vec<MemberView> = client.get("/v1/members").unwrap_or_default();
+    let members = client.call(&request::Members).unwrap_or_default();
     let mut members = members.into_iter().map(|view| view.member).filter(|member| member.role != Role::Reader);
     let Some(member) = members.find(|member| member.name == node || member.id.to_string().starts_with(node)) else {
         return;

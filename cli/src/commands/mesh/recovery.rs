@@ -1,17 +1,16 @@
 //! `shoal mesh evict --compromised` and `shoal mesh rotate-keys`.
 
-use super::client::{Client, encode};
 use super::{Confirm, Evict, confirmed, lost};
 use crate::commands::Global;
 use crate::error::Error;
 use client::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
+use client::{Client, request};
 use std::process::ExitCode;
 
 pub(super) fn evict(client: &Client, args: &Evict) -> Result<ExitCode, Error> {
-    let request = RecoveryRequest { keep: args.keep.clone(), evict_others: args.evict_others };
-    let body = serde_json::to_vec(&request).expect("the value serializes to JSON");
-    let path = |node: &str| format!("/v1/members/{}/compromised", encode(node));
-    let plan: Recovery = client.send("POST", &format!("{}?dry_run=1", path(&args.node)), &body)?.json()?;
+    let body = RecoveryRequest { keep: args.keep.clone(), evict_others: args.evict_others };
+    let plan =
+        client.call(&request::EvictCompromised { node: args.node.clone(), dry_run: true, body: body.clone() })?;
     if !plan.suspects.is_empty() && !args.evict_others {
         eprint!(
             "{}",
@@ -29,7 +28,7 @@ pub(super) fn evict(client: &Client, args: &Evict) -> Result<ExitCode, Error> {
         }
     }
     confirmed("All join tokens and API tokens will be revoked, and the keys replaced. Continue?", args.confirm.yes)?;
-    let done: Recovery = client.send("POST", &path(&plan.node.id.to_string()), &body)?.json()?;
+    let done = client.call(&request::EvictCompromised { node: plan.node.id.to_string(), dry_run: false, body })?;
     print!("{}", list("Evicted", evicted(&done).map(describe)));
     println!("Revoked join tokens: {}. Revoked API tokens: {}.", done.join_tokens, done.api_tokens);
     print!("{}", list("Check that the remaining nodes are yours", done.remaining.iter().map(describe)));
@@ -37,9 +36,9 @@ pub(super) fn evict(client: &Client, args: &Evict) -> Result<ExitCode, Error> {
 }
 
 pub(crate) fn rotate_keys(global: &Global, args: &Confirm) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &args.at)?;
+    let client = args.at.client(global)?;
     confirmed("Clients of the internal authority will need its new root. Continue?", args.yes)?;
-    report(client.send("POST", "/v1/key-rotation", &[])?.json()?)
+    report(client.call(&request::RotateKeys)?)
 }
 
 fn report(rotation: KeyRotation) -> Result<ExitCode, Error> {

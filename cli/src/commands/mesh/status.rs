@@ -1,12 +1,13 @@
 //! Commands that show the mesh's status, members, latencies, conflicts and events.
 
-use super::client::{Client, HostFlag, encode};
 use super::show::{Entry, Form, Output, absent, print_document, short};
 use crate::commands::Global;
+use crate::commands::connection::{self, HostFlag};
 use crate::error::Error;
 use crate::output::template::Template;
 use clap::Args;
-use client::view::{Done, HostCapacity, MemberView, SiteView, StatusView, Summary};
+use client::request;
+use client::view::{HostCapacity, MemberView, StatusView, Summary};
 use p2p::membership::{Liveness, Member};
 use service::Path;
 use std::io::Write;
@@ -64,9 +65,9 @@ pub(crate) struct Resolve {
 
 /// Prints the status of this node and its view of the mesh.
 pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &status.at)?;
+    let client = status.at.client(global)?;
     loop {
-        let value: serde_json::Value = client.get("/v1/status")?;
+        let value: serde_json::Value = client.call_as(&request::Status)?;
         match (status.format.as_deref(), status.output) {
             (Some("json"), _) => println!("{value}"),
             (Some(text), _) => println!("{}", Template::parse(text)?.render(&value)?),
@@ -146,20 +147,20 @@ fn distance(rtt_us: Option<u64>) -> String {
 
 /// Prints the members.
 pub(crate) fn members(global: &Global, list: &List) -> Result<ExitCode, Error> {
-    let members: Vec<MemberView> = Client::new(global, &list.at)?.get("/v1/members")?;
+    let members = list.at.client(global)?.call(&request::Members)?;
     print_members(list, &members)
 }
 
 /// Prints the members, nearest first.
 pub(crate) fn rtt(global: &Global, list: &List) -> Result<ExitCode, Error> {
-    let mut members: Vec<MemberView> = Client::new(global, &list.at)?.get("/v1/members")?;
+    let mut members = list.at.client(global)?.call(&request::Members)?;
     members.sort_by_key(|view| (!view.member.is_self, view.member.rtt_us.unwrap_or(u64::MAX)));
     print_members(list, &members)
 }
 
 /// Prints a table of the mesh's sites (groups of nodes at one location) with their free resources.
 pub(crate) fn sites(global: &Global, list: &List) -> Result<ExitCode, Error> {
-    let sites: Vec<SiteView> = Client::new(global, &list.at)?.get("/v1/sites")?;
+    let sites = list.at.client(global)?.call(&request::Sites)?;
     let entries: Vec<Entry> = sites
         .iter()
         .map(|site| {
@@ -231,7 +232,7 @@ fn print_members(list: &List, members: &[MemberView]) -> Result<ExitCode, Error>
 
 /// Lists the unresolved write conflicts in the replicated table.
 pub(crate) fn conflicts(global: &Global, list: &List) -> Result<ExitCode, Error> {
-    let all: Vec<serde_json::Value> = Client::new(global, &list.at)?.get("/v1/conflicts")?;
+    let all: Vec<serde_json::Value> = list.at.client(global)?.call_as(&request::ConflictList)?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or("-").to_owned();
     let entries: Vec<Entry> = all
         .iter()
@@ -247,7 +248,7 @@ pub(crate) fn conflicts(global: &Global, list: &List) -> Result<ExitCode, Error>
 
 /// Prints the winning and the losing version of a write conflict.
 pub(crate) fn conflict(global: &Global, one: &OneConflict) -> Result<ExitCode, Error> {
-    let all: Vec<serde_json::Value> = Client::new(global, &one.at)?.get("/v1/conflicts")?;
+    let all: Vec<serde_json::Value> = one.at.client(global)?.call_as(&request::ConflictList)?;
     let fits = |conflict: &&serde_json::Value| conflict["id"].as_str().is_some_and(|id| id.starts_with(&one.id));
     let found = all
         .iter()
@@ -259,9 +260,9 @@ pub(crate) fn conflict(global: &Global, one: &OneConflict) -> Result<ExitCode, E
 
 /// Resolves a write conflict.
 pub(crate) fn resolve(global: &Global, resolve: &Resolve) -> Result<ExitCode, Error> {
-    let take = if resolve.take_lost { "lost" } else { "current" };
-    let path = format!("/v1/conflicts/{}?take={take}", encode(&resolve.id));
-    let done: Done = Client::new(global, &resolve.at)?.send("POST", &path, &[])?.json()?;
+    let take = if resolve.take_lost { p2p::mesh::Resolve::TakeLost } else { p2p::mesh::Resolve::KeepCurrent };
+    let done =
+        resolve.at.client(global)?.call(&request::ConflictResolve { id: resolve.id.clone(), take: Some(take) })?;
     println!("{}", done.subject);
     Ok(ExitCode::SUCCESS)
 }
@@ -281,11 +282,11 @@ pub(crate) fn events(global: &Global, events: &Events) -> Result<ExitCode, Error
     // To get past events for `--past`, ask the node to resume after event ID 0. No event has that
     // ID, and when the node gets an unknown ID, it replays all stored events.
     let since = if events.past { "0" } else { "" };
-    Client::new(global, &events.at)?.follow_since("/v1/events", since, |kind, data| {
+    connection::follow(&events.at.client(global)?, &request::Events::default(), since, |kind, data| {
         if kind != "reset" {
             println!("{data}");
         }
-        Ok(!crate::output::closed())
+        Ok(())
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,12 +1,13 @@
 //! `shoal mesh token`: manages join tokens and, with `--api`, access tokens for the TLS API.
 
-use super::client::{Client, HostFlag, encode};
 use super::show::{Entry, Output};
 use crate::commands::Global;
+use crate::commands::connection::HostFlag;
 use crate::commands::service::each;
 use crate::error::Error;
 use clap::{Args, ValueEnum};
-use client::view::{ApiTokenAsk, Done, TokenAsk, TokenMade};
+use client::view::{ApiTokenAsk, TokenAsk};
+use client::{Client, request};
 use p2p::membership::Role;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -115,13 +116,13 @@ pub(crate) fn create(global: &Global, create: &Create) -> Result<ExitCode, Error
         None | Some(RoleName::Member) => Role::Member,
         Some(RoleName::Operator) => Role::Operator,
     };
-    let ask = TokenAsk {
+    let body = TokenAsk {
         ttl_ms: (create.ttl > 0).then_some(create.ttl),
         uses: (create.uses > 0).then_some(create.uses),
         role,
     };
-    let client = Client::new(global, &create.at)?;
-    let made: TokenMade = client.send("POST", "/v1/tokens", &serde_json::to_vec(&ask)?)?.json()?;
+    let client = create.at.client(global)?;
+    let made = client.call(&request::TokenCreate { body })?;
     if create.quiet {
         println!("{}", made.token);
     } else {
@@ -143,17 +144,16 @@ fn create_for_api(global: &Global, create: &Create) -> Result<ExitCode, Error> {
     if create.uses > 0 {
         return Err(Error::new("--uses applies only to join tokens and cannot be used with --api").code(2));
     }
-    let ask = ApiTokenAsk { role, ttl_ms: (create.ttl > 0).then_some(create.ttl) };
-    let client = Client::new(global, &create.at)?;
-    let made: TokenMade = client.send("POST", "/v1/api-tokens", &serde_json::to_vec(&ask)?)?.json()?;
+    let body = ApiTokenAsk { role, ttl_ms: (create.ttl > 0).then_some(create.ttl) };
+    let client = create.at.client(global)?;
+    let made = client.call(&request::ApiTokenCreate { body })?;
     println!("{}", made.token);
     Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &ls.at)?;
-    let path = if ls.api { "/v1/api-tokens" } else { "/v1/tokens" };
-    let tokens: Vec<serde_json::Value> = client.get(path)?;
+    let client = ls.at.client(global)?;
+    let tokens = list(&client, ls.api)?;
     let text = |value: &serde_json::Value| match value {
         serde_json::Value::String(text) => text.clone(),
         serde_json::Value::Null => "-".to_owned(),
@@ -178,20 +178,27 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
 }
 
 pub(crate) fn revoke(global: &Global, revoke: &Revoke) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &revoke.at)?;
-    let kind = if revoke.api { "api-tokens" } else { "tokens" };
-    let known: Vec<serde_json::Value> = client.get(&format!("/v1/{kind}"))?;
+    let client = revoke.at.client(global)?;
+    let known = list(&client, revoke.api)?;
     each(&revoke.ids, |begun| {
         let ids = known.iter().filter_map(|token| token["id"].as_str());
         let id = match ids.filter(|id| id.starts_with(begun)).collect::<Vec<_>>().as_slice() {
             [one] if begun.len() >= ID_LEAST => (*one).to_owned(),
             _ => begun.to_owned(),
         };
-        let done: Done = client.send("DELETE", &format!("/v1/{kind}/{}", encode(&id)), &[])?.json()?;
+        let done = if revoke.api {
+            client.call(&request::ApiTokenRevoke { id })?
+        } else {
+            client.call(&request::TokenRevoke { id })?
+        };
         Ok(done.subject)
     })
 }
 
+/// Lists the tokens of the API, or else the join tokens.
+fn list(client: &Client, of_api: bool) -> Result<Vec<serde_json::Value>, client::ClientError> {
+    if of_api { client.call(&request::ApiTokenList) } else { client.call(&request::TokenList) }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,12 +1,13 @@
 //! `shoal mesh up`: runs this host's node in the foreground or background.
 
 use super::acme_flags::{AcmeFlags, CLEAR_SETTING};
-use super::client::{Client, roots};
 use super::saved_settings::{SavedSettings, is_member};
 use crate::commands::Global;
+use crate::commands::connection::{local_client, roots};
 use crate::commands::system::service;
 use crate::error::Error;
 use clap::Args;
+use client::{Client, request};
 use container::Amount;
 use engine::host::process::{NODE_OOM_SCORE, protect_from_oom};
 use native::ApiListen;
@@ -174,7 +175,7 @@ fn tls_listener(up: &Up, roots: &engine::Roots) -> Option<ApiListen> {
         folder: roots.data.join("api"),
         names: up.api_name.clone(),
         command_arguments: (roots.root().into_iter().flat_map(|root| ["--root".into(), root.into()]))
-            .chain([crate::remote::protocol::SERVE_COMMAND.into()])
+            .chain([client::remote::protocol::SERVE_COMMAND.into()])
             .collect(),
     })
 }
@@ -345,8 +346,8 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
 
 /// Runs the current command again as a background process and waits until the node is ready.
 fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &super::client::HostFlag::default())?;
-    if client.send("GET", "/v1/health", &[]).is_ok() {
+    let client = local_client(global)?;
+    if health(&client).is_some() {
         let text = format!("a node already runs here: {} answers", options.socket.display());
         return Err(Error::new(text).hint("inspect it: shoal mesh status; stop it: shoal mesh down"));
     }
@@ -374,13 +375,13 @@ fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
     }
     let deadline = Instant::now() + READY_WITHIN;
     loop {
-        if let Ok(answer) = client.send("GET", "/v1/health", &[]) {
-            let status = client.get::<p2p::mesh::Status>("/v1/status");
+        if let Some(is_healthy) = health(&client) {
+            let status = client.call(&request::Status).map(|view| view.status);
             if let Some(why) = status.as_ref().ok().and_then(|status| status.expelled.clone()) {
                 return Err(Error::new(format!("the node is running, but the mesh rejects it: {why}"))
                     .hint("rejoin as a new member: shoal mesh leave, then shoal mesh join TOKEN"));
             }
-            if answer.ok().is_ok() {
+            if is_healthy {
                 println!("{}", status?.id);
                 if stays {
                     eprintln!("{ALREADY_MEMBER}");
@@ -464,6 +465,13 @@ fn ended(log: &Path, status: &str) -> Error {
     Error::new(said)
 }
 
+/// Returns whether the node is healthy, or `None` if it does not answer.
+fn health(client: &Client) -> Option<bool> {
+    match client.call_as::<client::Binary>(&request::Health) {
+        Ok(_) => Some(true),
+        Err(error) => error.status().map(|_| false),
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,12 +2,12 @@
 
 use super::{Names, would};
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, encode};
 use crate::commands::service::each;
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::error::Error;
 use clap::Args;
-use client::view::{CopyState, Done, InstanceView, NodePatch, NodeView, RowView, STILL_PREPARING, VolumesAtDrain};
+use client::view::{CopyState, NodePatch, NodeView, VolumesAtDrain};
+use client::{Client, request};
 use scheduler::core::moves::Move;
 use service::{Availability, MoveFailure, VolumeHome};
 use std::collections::BTreeSet;
@@ -73,12 +73,12 @@ pub(super) fn update(global: &Global, names: Names, volumes: Volumes, patch: &No
 }
 
 fn drain(global: &Global, args: &Drain, patch: &NodePatch) -> Result<ExitCode, Error> {
-    let client = &Client::new(global, &args.names.at)?;
+    let client = &args.names.at.client(global)?;
     let limit = args.wait_timeout.map(Duration::from_millis);
     let mut progress = Progress { limit, since: Instant::now(), printed: None };
     let mut restarting = BTreeSet::new();
     let code = each(&args.names.nodes, |node| {
-        let node: NodeView = client.get(&format!("/v1/nodes/{}", encode(node)))?;
+        let node = client.call(&request::NodeGet { node: node.to_owned() })?;
         if args.names.dry_run {
             return preview(client, &node, patch, args.volumes.choice());
         }
@@ -135,8 +135,8 @@ impl Progress {
 }
 
 fn predict(client: &Client, node: &str, volumes: Option<VolumesAtDrain>) -> Result<Vec<Move>, Error> {
-    let query = if volumes == Some(VolumesAtDrain::Move) { "?volumes=move" } else { "" };
-    client.get(&format!("/v1/nodes/{}/moves{query}", encode(node)))
+    let volumes = volumes.filter(|choice| *choice == VolumesAtDrain::Move);
+    Ok(client.call(&request::NodeMoves { node: node.to_owned(), volumes })?)
 }
 
 /// Returns the text of `--dry-run`. Fails if the drain would be refused.
@@ -179,8 +179,8 @@ fn outage(step: &Move, verb: &str) -> Option<String> {
 
 /// Warns of the drain's effects and starts it, once the targets of volumes have their images.
 fn start(client: &Client, node: &NodeView, patch: &NodePatch, progress: &mut Progress) -> Result<Vec<Move>, Error> {
-    let query = if patch.volumes == Some(VolumesAtDrain::Move) { "?wait_ms=0" } else { "" };
-    let path = format!("/v1/nodes/{}{query}", encode(&node.id));
+    let wait_ms = (patch.volumes == Some(VolumesAtDrain::Move)).then_some(0);
+    let request = request::NodePatch { node: node.id.clone(), wait_ms, body: patch.clone() };
     let mut warned = BTreeSet::new();
     loop {
         let moves = predict(client, &node.id, patch.volumes)?;
@@ -189,11 +189,11 @@ fn start(client: &Client, node: &NodeView, patch: &NodePatch, progress: &mut Pro
                 eprintln!("{}: {warning}", node.name);
             }
         }
-        let answer = client.send("PATCH", &path, &serde_json::to_vec(patch)?)?;
-        let is_preparing = answer.status() == STILL_PREPARING;
-        match answer.json::<Done>() {
-            Err(error) if is_preparing => progress.wait(&node.name, error.message(), "run the command again")?,
-            done => return done.map(|_| moves),
+        match client.call(&request) {
+            Err(error) if error.status() == Some(client::ProblemKind::TooEarly as u16) => {
+                progress.wait(&node.name, &error.to_string(), "run the command again")?
+            }
+            done => return Ok(done.map(|_| moves)?),
         }
     }
 }
@@ -207,14 +207,14 @@ fn blockage(step: &Move) -> Option<String> {
 /// continue if this command exits.
 fn follow_volumes(client: &Client, node: &NodeView, progress: &mut Progress) -> Result<Vec<String>, Error> {
     let name = &node.name;
-    let impatient = Client(client.0.clone().with_timeout(PROGRESS_WITHIN));
+    let impatient = client.clone().with_timeout(PROGRESS_WITHIN);
     let hint =
         format!("the move continues; to cancel it and run the replicas on {name} again: shoal node activate {name}");
     let mut copied = 0;
     let mut started = BTreeSet::new();
     progress.printed = None;
     loop {
-        let rows: Vec<RowView> = client.get("/v1/rows/volume-home")?;
+        let rows = client.call(&request::Rows { table: "volume-home".to_owned(), prefix: None, watch: false })?;
         let homes = rows.into_iter().filter_map(|row| serde_json::from_value::<VolumeHome>(row.body?).ok());
         let here: Vec<VolumeHome> = homes.filter(|home| home.node == node.id).collect();
         for VolumeHome { volume, moving_to, move_failure, .. } in &here {
@@ -231,7 +231,7 @@ fn follow_volumes(client: &Client, node: &NodeView, progress: &mut Progress) -> 
         if moving.is_empty() {
             return moved_services(node, &here, &started);
         }
-        let copies = impatient.get::<Vec<CopyState>>(&format!("/v1/volumes/{}/copies", encode(&node.id))).ok();
+        let copies = impatient.call(&request::VolumeCopies { node: node.id.clone() }).ok();
         let done = copies.iter().flatten().fold(0, |sum: u64, copy| sum.saturating_add(copy.done));
         if std::mem::replace(&mut copied, done) < done && progress.limit.is_none() {
             progress.since = Instant::now();
@@ -273,7 +273,7 @@ fn moved_services(node: &NodeView, remaining: &[VolumeHome], started: &BTreeSet<
 fn wait_until_empty(client: &Client, node: &str, progress: &mut Progress) -> Result<(), Error> {
     let hint = format!("the drain continues; to cancel it: shoal node activate {node}");
     loop {
-        let mut instances: Vec<InstanceView> = client.get(&format!("/v1/instances?node={}", encode(node)))?;
+        let mut instances = client.call(&request::Instances { node: Some(node.to_owned()), service: None })?;
         instances.retain(|view| !view.instance.phase.ended());
         if instances.is_empty() {
             return Ok(());

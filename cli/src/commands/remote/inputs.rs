@@ -7,7 +7,7 @@ use crate::commands::container::copy::End;
 use crate::commands::image::registry_args::environment;
 use crate::error::Error;
 use crate::remote::client::{Input, input_from};
-use crate::remote::protocol::{REGISTRY_CREDENTIALS, Request, SETTINGS};
+use client::remote::protocol::{REGISTRY_CREDENTIALS, Request, SETTINGS};
 use container::Setting;
 use engine::StagedCopy;
 use image::remote::auth::{self, Credentials};

@@ -1,14 +1,15 @@
 //! `shoal route cert`: the TLS certificates of routes.
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::commands::mesh::show::{Entry, Output};
 use crate::commands::service::each;
 use crate::error::Error;
 use crate::remote::caller;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use client::view::{AuthorityView, CertificateAdd, CertificateView, Done};
+use client::request;
+use client::view::{CertificateAdd, CertificateView};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -75,14 +76,14 @@ pub(crate) fn add(global: &Global, add: &Add) -> Result<ExitCode, Error> {
         |path: &Path| caller::read(path, FILE_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let chain = read(chain_file)?;
     let key = key_file.as_deref().map_or_else(|| Ok(chain.clone()), read)?;
-    let body = serde_json::to_vec(&CertificateAdd { name: name.clone(), chain, key })?;
-    let view: CertificateView = Client::new(global, at)?.send("POST", "/v1/certificates", &body)?.json()?;
+    let body = CertificateAdd { name: name.clone(), chain, key };
+    let view = at.client(global)?.call(&request::CertificateAdd { body })?;
     println!("{}", view.name);
     Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let views: Vec<CertificateView> = Client::new(global, &ls.at)?.get("/v1/certificates")?;
+    let views = ls.at.client(global)?.call(&request::CertificateList)?;
     let now_ms = node::Clock::start().unix_ms();
     let entries: Vec<Entry> = views.iter().map(|view| entry(view, now_ms)).collect();
     ls.output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &entries, &views)?;
@@ -108,28 +109,21 @@ fn entry(view: &CertificateView, now_ms: u64) -> Entry {
 }
 
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &rm.at)?;
-    each(&rm.names, |name| {
-        let done: Done = client.send("DELETE", &format!("/v1/certificates/{}", encode(name)), &[])?.json()?;
-        Ok(done.subject)
-    })
+    let client = rm.at.client(global)?;
+    each(&rm.names, |name| Ok(client.call(&request::CertificateRemove { name: name.to_owned() })?.subject))
 }
 
 pub(crate) fn retry(global: &Global, retry: &Retry) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &retry.at)?;
-    each(&retry.names, |name| {
-        let done: Done = client.send("POST", &format!("/v1/certificates/{}/retry", encode(name)), &[])?.json()?;
-        Ok(done.subject)
-    })
+    let client = retry.at.client(global)?;
+    each(&retry.names, |name| Ok(client.call(&request::CertificateRetry { name: name.to_owned() })?.subject))
 }
 
 pub(crate) fn ca(global: &Global, ca: &Ca) -> Result<ExitCode, Error> {
-    const PATH: &str = "/v1/certificate-authority";
-    let client = Client::new(global, &ca.at)?;
+    let client = ca.at.client(global)?;
     // Read first, because a reader may print the root but not create it.
-    let mut view: AuthorityView = client.get(PATH)?;
+    let mut view = client.call(&request::AuthorityGet)?;
     if view.roots.is_empty() {
-        view = client.send("POST", PATH, &[])?.json()?;
+        view = client.call(&request::AuthorityCreate)?;
     }
     print!("{}", view.roots);
     Ok(ExitCode::SUCCESS)

@@ -1,13 +1,14 @@
 //! `shoal route add` and `shoal route rm`.
 
 use super::flags::Flags;
-use super::output::{path, warn};
+use super::output::{find, route_name, warn};
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag};
+use crate::commands::connection::HostFlag;
 use crate::commands::service::each;
 use crate::error::Error;
 use clap::Args;
-use client::view::{Done, RouteChange, RouteDetails};
+use client::request;
+use client::view::{RouteChange, RouteDetails};
 use routes::route::Source;
 use std::process::ExitCode;
 
@@ -38,9 +39,8 @@ pub(crate) struct Rm {
 
 pub(crate) fn add(global: &Global, Add { dry_run, at, flags }: Add) -> Result<ExitCode, Error> {
     let route = flags.into_route()?;
-    let path = format!("{}?dry_run={dry_run}", path(&route.name));
-    let RouteChange { route, created, durability: _, warnings } =
-        Client::new(global, &at)?.send("PUT", &path, &serde_json::to_vec(&route)?)?.json()?;
+    let request = request::HttpRoutePut { name: route_name(&route.name), create: false, dry_run, body: route };
+    let RouteChange { route, created, durability: _, warnings } = at.client(global)?.call(&request)?;
     if dry_run {
         eprintln!("would {} route {}", if created { "add" } else { "replace" }, route.name);
         println!("{}", serde_json::to_string_pretty(&route)?);
@@ -60,12 +60,12 @@ pub(crate) fn add(global: &Global, Add { dry_run, at, flags }: Add) -> Result<Ex
 }
 
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &rm.at)?;
+    let client = rm.at.client(global)?;
     each(&rm.routes, |name| {
         if !rm.dry_run {
-            return Ok(client.send("DELETE", &path(name), &[])?.json::<Done>()?.subject);
+            return Ok(client.call(&request::HttpRouteRemove { name: route_name(name) })?.subject);
         }
-        let RouteDetails { route, .. } = client.get(&path(name))?;
+        let RouteDetails { route, .. } = find(&client, name)?;
         match route.source {
             Source::Command => Ok(format!("would remove route {}", route.name)),
             Source::Compose(owner) | Source::Traefik(owner) => {

@@ -1,12 +1,13 @@
 //! `shoal route ls` and `shoal route inspect`.
 
-use super::output::{Document, path, printable, section, warn};
+use super::output::{Document, find, printable, section, warn};
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag};
+use crate::commands::connection::HostFlag;
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::Args;
 use client::view::{RouteDetails, RouteList};
+use client::{Client, request};
 use routes::Route;
 use routes::route::Source;
 use routes::upstream::Target;
@@ -41,7 +42,7 @@ pub(crate) struct Inspect {
 }
 
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let RouteList { routes, warnings, .. } = Client::new(global, &ls.at)?.get("/v1/http-routes")?;
+    let RouteList { routes, warnings, .. } = ls.at.client(global)?.call(&request::HttpRouteList)?;
     let whole = ls.output.no_trunc || ls.output.format.is_some();
     let entries: Vec<Entry> = routes.iter().map(|details| entry(details, whole)).collect();
     ls.output.print(&HEADINGS, &entries, &routes)?;
@@ -51,8 +52,8 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
 }
 
 pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &inspect.at)?;
-    let all: Vec<RouteDetails> = inspect.routes.iter().map(|name| client.get(&path(name))).collect::<Result<_, _>>()?;
+    let client = inspect.at.client(global)?;
+    let all: Vec<RouteDetails> = inspect.routes.iter().map(|name| find(&client, name)).collect::<Result<_, _>>()?;
     if inspect.pretty {
         all.iter().for_each(summarize);
         return Ok(ExitCode::SUCCESS);
@@ -69,7 +70,7 @@ pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Er
 /// Warns of the routes that answer 503, and of the labels without effect, among those of the
 /// services `owners`. Prints nothing if the node does not answer.
 pub(crate) fn warn_of_faults(client: &Client, owners: &[String]) {
-    let Ok(RouteList { routes, warnings, .. }) = client.get("/v1/http-routes") else { return };
+    let Ok(RouteList { routes, warnings, .. }) = client.call(&request::HttpRouteList) else { return };
     let is_own = |text: &str| {
         let name = text.split(':').next().unwrap_or(text);
         // Containers have this suffix if a service has their name.

@@ -1,12 +1,13 @@
 //! `shoal route logs`: prints the access logs of all nodes.
 
-use super::output::{existing, node_query, printable, warn};
+use super::output::{existing, printable, warn};
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
+use client::logs::POLL_INTERVAL;
+use client::request;
 use client::view::NodeLog;
-use docker::mesh::logs::POLL_INTERVAL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
@@ -41,15 +42,15 @@ struct Fields {
 }
 
 pub(crate) fn run(global: &Global, logs: &Logs) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &logs.at)?;
+    let client = logs.at.client(global)?;
     let routes = existing(&client, &logs.routes)?;
     let tail = if routes.is_empty() { logs.tail } else { SEARCHED_LINES };
     let (mut positions, mut warned) = (BTreeMap::<String, String>::new(), BTreeSet::new());
     loop {
         let after: Vec<String> = positions.iter().map(|(id, position)| format!("{id}={position}")).collect();
-        let query = format!("tail={tail}&after={}&{}", encode(&after.join(",")), node_query(logs.node.as_deref()));
+        let request = request::ProxyLog { node: logs.node.clone(), tail: Some(tail), after: Some(after.join(",")) };
         let mut batch = Vec::new();
-        for NodeLog { id, node, lines, next, error } in client.get::<Vec<_>>(&format!("/v1/proxy/log?{query}"))? {
+        for NodeLog { id, node, lines, next, error } in client.call(&request)? {
             let mut warnings = Vec::from_iter(error.map(|error| format!("failed to read the log of {node}: {error}")));
             if !routes.is_empty() && lines.iter().any(|line| !line.starts_with('{')) {
                 warnings.push("lines in the combined format name no route and are left out".to_owned());

@@ -1,11 +1,11 @@
 //! The output flags and helpers that several route commands share.
 
-use crate::commands::mesh::client::{Client, encode};
 use crate::commands::mesh::show::{Form, print_document};
 use crate::error::Error;
 use crate::output::Template;
 use clap::{Args, ValueEnum};
 use client::view::RouteDetails;
+use client::{Client, request};
 use serde::Serialize;
 
 /// Flags that print a result as data.
@@ -51,17 +51,6 @@ impl Document {
     }
 }
 
-/// Returns the API's path for a route, given by its name or by its address.
-pub(super) fn path(name: &str) -> String {
-    let of_address = routes::Route::from_address(name).ok().filter(|_| name.contains(['/', '*']));
-    format!("/v1/http-routes/{}", encode(of_address.as_ref().map_or(name, |route| &route.name)).replace('/', "%2F"))
-}
-
-/// Returns the query parameter that selects one node, or nothing for all nodes.
-pub(super) fn node_query(node: Option<&str>) -> String {
-    node.map(|node| format!("node={}", encode(node))).unwrap_or_default()
-}
-
 pub(crate) fn warn(warning: impl AsRef<str>) {
     eprintln!("shoal: warning: {}", printable(warning.as_ref()));
 }
@@ -81,5 +70,16 @@ pub(super) fn section(heading: &str, values: impl IntoIterator<Item = String>) {
 
 /// Returns the names of routes that are given by name or address. Fails if one does not exist.
 pub(super) fn existing(client: &Client, routes: &[String]) -> Result<Vec<String>, Error> {
-    routes.iter().map(|route| client.get(&path(route)).map(|details: RouteDetails| details.route.name)).collect()
+    routes.iter().map(|route| find(client, route).map(|details| details.route.name)).collect()
+}
+
+/// Returns the name of a route, which the user may also give as its address.
+pub(super) fn route_name(name: &str) -> String {
+    let of_address = routes::Route::from_address(name).ok().filter(|_| name.contains(['/', '*']));
+    of_address.map_or_else(|| name.to_owned(), |route| route.name)
+}
+
+/// Fetches a route by its name or address.
+pub(super) fn find(client: &Client, name: &str) -> Result<RouteDetails, Error> {
+    Ok(client.call(&request::HttpRouteGet { name: route_name(name) })?)
 }

@@ -1,15 +1,14 @@
 //! `shoal route settings`: the settings that the HTTP proxies of all nodes share.
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag};
+use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
+use client::request;
 use client::view::{Listen, ProxySettings};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::str::FromStr;
-
-const PATH: &str = "/v1/proxy/settings";
 
 /// Change the settings of the HTTP proxies of all nodes, and print them
 #[derive(Debug, Args)]
@@ -40,11 +39,11 @@ pub(crate) struct Settings {
 }
 
 pub(crate) fn run(global: &Global, flags: &Settings) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &flags.at)?;
-    let before: ProxySettings = client.get(PATH)?;
+    let client = flags.at.client(global)?;
+    let before = client.call(&request::ProxySettingsGet)?;
     let after = flags.apply(before.clone())?;
     if after != before {
-        client.send("PUT", PATH, &serde_json::to_vec(&after)?)?.ok()?;
+        client.call(&request::ProxySettingsPut { body: after.clone() })?;
     }
     println!("{}", serde_json::to_string_pretty(&after)?);
     Ok(ExitCode::SUCCESS)

@@ -1,12 +1,13 @@
 //! `shoal route stats` and `shoal route metrics`.
 
-use super::output::{Document, existing, node_query, printable, warn};
+use super::output::{Document, existing, printable, warn};
 use super::stats_table::table;
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag};
+use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
 use client::view::NodeStats;
+use client::{Client, request};
 use routes::stats::{Stats, prometheus};
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -44,7 +45,7 @@ pub(crate) struct Metrics {
 }
 
 pub(crate) fn show(global: &Global, show: &Show) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &show.at)?;
+    let client = show.at.client(global)?;
     let names = existing(&client, &show.routes)?;
     let mut earlier: Option<(Stats, Vec<String>, Instant)> = None;
     loop {
@@ -76,7 +77,7 @@ pub(crate) fn show(global: &Global, show: &Show) -> Result<ExitCode, Error> {
 }
 
 pub(crate) fn metrics(global: &Global, metrics: &Metrics) -> Result<ExitCode, Error> {
-    let (proxies, failures) = fetch(&Client::new(global, &metrics.at)?, metrics.node.as_deref())?;
+    let (proxies, failures) = fetch(&metrics.at.client(global)?, metrics.node.as_deref())?;
     print!("{}", prometheus(&proxies));
     failures.iter().for_each(warn);
     Ok(ExitCode::SUCCESS)
@@ -85,7 +86,7 @@ pub(crate) fn metrics(global: &Global, metrics: &Metrics) -> Result<ExitCode, Er
 /// Returns the statistics of each proxy that answered, and a warning for each one that did not.
 fn fetch(client: &Client, node: Option<&str>) -> Result<(Vec<Stats>, Vec<String>), Error> {
     let (mut proxies, mut failures) = (Vec::new(), Vec::new());
-    for NodeStats { node, stats, error } in client.get::<Vec<_>>(&format!("/v1/proxy/stats?{}", node_query(node)))? {
+    for NodeStats { node, stats, error } in client.call(&request::ProxyStats { node: node.map(str::to_owned) })? {
         failures.extend(error.map(|error| format!("failed to read the statistics of {node}: {error}")));
         proxies.extend(stats.map(|stats| Stats { node, ..stats }));
     }

@@ -2,9 +2,10 @@
 
 use super::output::{Document, section};
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag};
+use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
+use client::request;
 use routes::explain::{Explanation, Match, Question};
 use std::net::IpAddr;
 use std::process::ExitCode;
@@ -39,8 +40,7 @@ pub(crate) fn run(global: &Global, test: &Test) -> Result<ExitCode, Error> {
         headers: header.iter().map(|text| parse_header(text)).collect::<Result<_, _>>()?,
         client: *client,
     };
-    let answer = Client::new(global, at)?.send("POST", "/v1/proxy/explain", &serde_json::to_vec(&question)?)?;
-    let explanation: Explanation = answer.json()?;
+    let explanation = at.client(global)?.call(&request::ProxyExplain { body: question.clone() })?;
     let code = if explanation.route.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     if document.is_asked() {
         document.print(&explanation)?;

@@ -7,20 +7,15 @@ use super::list::warn;
 use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, put, words};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
+use crate::commands::connection::HostFlag;
 use crate::commands::container::flags::pair;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Form, print_document};
 use crate::commands::secret::references::UpdateFiles;
 use crate::error::Error;
 use clap::Args;
-use client::view::{Done, ServiceView};
+use client::request;
 use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};
 use std::process::ExitCode;
-use std::time::Duration;
-
-/// Maximum number of attempts for a change that conflicts with concurrent changes.
-const CHANGES_MAX: u32 = 5;
-const CHANGE_AGAIN: Duration = Duration::from_millis(100);
 
 /// Update a service
 #[derive(Debug, Args)]
@@ -164,30 +159,20 @@ pub(crate) struct Rm {
 
 /// Updates a service.
 pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &update.at)?;
-    let path = format!("/v1/services/{}", encode(&update.service));
+    let client = update.at.client(global)?;
+
     if update.rollback {
         return roll_back(&client, &update.service, None, update.dry_run, &update.wait);
     }
-    let give_up = |query: &str| -> Result<ServiceView, Error> {
-        client.send("POST", &format!("{path}/new-volumes{query}"), &[])?.json()
-    };
+    let give_up = |dry_run| client.call(&request::ServiceNewVolumes { name: update.service.clone(), dry_run });
     if update.force_new_volume {
         // `--force-new-volume` abandons the service's volumes after the update. Check with a dry
         // run that this will be allowed, so that the command fails before it has changed anything.
-        warn(&give_up("?dry_run=1")?);
+        warn(&give_up(true)?);
     }
-    let view = repeated(|| {
-        let view: ServiceView = client.get(&path)?;
-        let mut spec = view.service.spec;
-        change(&update, &mut spec)?;
-        let resolve = match (&update.image, update.no_resolve_image) {
-            (_, true) => "&resolve=0",
-            (Some(_), false) => "&resolve=1",
-            (None, false) => "",
-        };
-        send(&client, &spec, view.service.generation, update.dry_run, resolve)
-    })?;
+    // `--image` resolves the tag again, even if the name is unchanged.
+    let resolve = if update.no_resolve_image { Some(false) } else { update.image.as_ref().map(|_| true) };
+    let view = client.change_service(&update.service, update.dry_run, resolve, &|spec| change(&update, spec))?;
     warn(&view);
     let spec = view.service.spec;
     let name = spec.name.clone();
@@ -199,37 +184,10 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
         // Abandon the old volumes only now that the spec is updated. Abandoning them makes
         // replacement instances start, and those must use the new spec, which may for example have
         // a new placement constraint.
-        let _ = give_up("")?;
+        let _ = give_up(false)?;
     }
     println!("{name}");
     wait_for(&client, &[name], &update.wait)
-}
-
-/// Runs the read-modify-write operation `change`, and retries it if it conflicts with a concurrent
-/// update. Retrying is safe, because each attempt applies the command's flags to a freshly read
-/// service spec.
-fn repeated<T>(mut change: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
-    for _ in 1..CHANGES_MAX {
-        match change() {
-            Err(error) if error.is_conflict() => std::thread::sleep(CHANGE_AGAIN),
-            done => return done,
-        }
-    }
-    change()
-}
-
-/// Submits an updated service spec. `generation` is the version of the service that the caller
-/// read. The request fails with a conflict if the service has changed since then.
-fn send(
-    client: &Client,
-    spec: &ServiceSpec,
-    generation: u64,
-    dry_run: bool,
-    resolve: &str,
-) -> Result<ServiceView, Error> {
-    let dry = if dry_run { "&dry_run=1" } else { "" };
-    let path = format!("/v1/services/{}?generation={generation}{dry}{resolve}", encode(&spec.name));
-    client.send("PUT", &path, &serde_json::to_vec(spec)?)?.json()
 }
 
 fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
@@ -330,7 +288,7 @@ fn replicated(spec: &mut ServiceSpec, replicas: u32) -> Result<(), Error> {
 
 /// Sets the replica count of services.
 pub(crate) fn scale(global: &Global, scale: &Scale) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &scale.at)?;
+    let client = scale.at.client(global)?;
     let mut names = Vec::new();
     for assignment in &scale.targets {
         let (name, number) = assignment
@@ -338,13 +296,7 @@ pub(crate) fn scale(global: &Global, scale: &Scale) -> Result<ExitCode, Error> {
             .and_then(|(name, number)| Some((name, number.parse::<u32>().ok()?)))
             .ok_or_else(|| Error::new(format!("{assignment:?} is not SERVICE=REPLICAS")).code(2))?;
         // Reread the spec on each attempt, so that concurrent changes are preserved.
-        let spec = repeated(|| {
-            let view: ServiceView = client.get(&format!("/v1/services/{}", encode(name)))?;
-            let mut spec = view.service.spec;
-            replicated(&mut spec, number)?;
-            send(&client, &spec, view.service.generation, scale.dry_run, "")?;
-            Ok(spec)
-        })?;
+        let spec = client.change_service(name, scale.dry_run, None, &|spec| replicated(spec, number))?.service.spec;
         println!("{} scaled to {number}", spec.name);
         names.push(spec.name);
     }
@@ -356,14 +308,12 @@ pub(crate) fn scale(global: &Global, scale: &Scale) -> Result<ExitCode, Error> {
 
 /// Replaces all instances of the services, following each service's update policy.
 pub(crate) fn restart(global: &Global, restart: &Restart) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &restart.at)?;
+    let client = restart.at.client(global)?;
     let mut names = Vec::new();
     for name in &restart.services {
-        let view = repeated(|| {
-            let view: ServiceView = client.get(&format!("/v1/services/{}", encode(name)))?;
-            let mut spec = view.service.spec;
+        let view = client.change_service::<Error>(name, restart.dry_run, None, &|spec| {
             spec.template.force += 1;
-            send(&client, &spec, view.service.generation, restart.dry_run, "")
+            Ok(())
         })?;
         warn(&view);
         println!("{}", view.service.spec.name);
@@ -377,14 +327,13 @@ pub(crate) fn restart(global: &Global, restart: &Restart) -> Result<ExitCode, Er
 
 /// Removes services, continuing with the rest if one fails.
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &rm.at)?;
+    let client = rm.at.client(global)?;
     each(&rm.services, |name| {
-        let path = format!("/v1/services/{}", encode(name));
+        let name = name.to_owned();
         if rm.dry_run {
-            client.get::<ServiceView>(&path).map(|view| view.service.spec.name)
-        } else {
-            client.send("DELETE", &path, &[]).and_then(|answer| answer.json::<Done>()).map(|done| done.subject)
+            return Ok(client.call(&request::ServiceGet { name })?.service.spec.name);
         }
+        Ok(client.call(&request::ServiceRemove { name })?.subject)
     })
 }
 

@@ -4,13 +4,13 @@ use super::list::warn;
 use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, read_env_file};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
+use crate::commands::connection::HostFlag;
 use crate::commands::container::flags::pair;
-use crate::commands::mesh::client::{Client, HostFlag};
 use crate::commands::mesh::show::{Form, print_document};
 use crate::commands::secret::references::CreateFiles;
 use crate::error::Error;
 use clap::{Args, ValueEnum};
-use client::view::ServiceView;
+use client::request;
 use service::{Mode, ServiceSpec};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -93,14 +93,13 @@ enum ModeName {
 
 /// Creates the service.
 pub(crate) fn run(global: &Global, create: Create) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &create.at)?;
+    let client = create.at.client(global)?;
     let spec = spec(&create)?;
     spec.check_creation()?;
     spec.clone().accept_new()?;
     super::list::warn_of_missing_sources(&spec, &create.at);
-    let resolve = if create.no_resolve_image { "?resolve=0" } else { "?resolve=1" };
-    let path = format!("/v1/services{resolve}{}", if create.dry_run { "&dry_run=1" } else { "" });
-    let view: ServiceView = client.send("POST", &path, &serde_json::to_vec(&spec)?)?.json()?;
+    let resolve = Some(!create.no_resolve_image);
+    let view = client.call(&request::ServiceCreate { dry_run: create.dry_run, resolve, body: spec })?;
     warn(&view);
     if create.dry_run {
         print_document(Form::Json, &view.service.spec)?;

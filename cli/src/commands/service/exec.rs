@@ -1,13 +1,14 @@
 //! `shoal service exec`: runs a command in a service instance on any node.
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::remote::caller;
 use clap::Args;
-use client::view::{InstanceView, ServiceView};
+use client::view::InstanceView;
+use client::{Client, request};
 use engine::host::terminal::{self, Raw};
-use scheduler::exec::{Ask, Frame, Frames, UPGRADE};
+use scheduler::exec::{Ask, Frame, Frames};
 use service::Phase;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -56,7 +57,7 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
     if exec.tty && exec.interactive && !engine::stdin_is_terminal() {
         return Err(Error::new("the input device is not a TTY").hint("leave -t out when stdin is a pipe or a file"));
     }
-    let client = Client::new(global, &exec.at)?;
+    let client = exec.at.client(global)?;
     let instance = find(&client, &exec.target)?;
     let (tty, interactive) = (exec.tty, exec.interactive);
     let ask = Ask {
@@ -71,8 +72,7 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
         privileged: exec.privileged,
         size: if tty { terminal::size() } else { None },
     };
-    let path = format!("/v1/instances/{}/exec", encode(&instance.instance.id));
-    let (mut from, to) = client.stream(&path, UPGRADE)?;
+    let (mut from, to) = client.upgrade(&request::Exec { id: instance.instance.id })?;
     let to = Arc::new(Mutex::new(to));
     send(&to, &Frame::Ask(ask))?;
     let raw = if tty && interactive { Raw::enter()? } else { None };
@@ -96,7 +96,7 @@ fn with_value(entry: String) -> Option<String> {
 /// Finds a running instance by service name, by replica name (such as `web.2`), or by the ID shown
 /// in `service ps`.
 fn find(client: &Client, target: &str) -> Result<InstanceView, Error> {
-    let all: Vec<InstanceView> = client.get("/v1/instances")?;
+    let all = client.call(&request::Instances::default())?;
     let is_meant = |view: &InstanceView| {
         let row = &view.instance;
         row.service == target || view.name == target || (target.len() >= 4 && row.id.ends_with(target))
@@ -105,7 +105,7 @@ fn find(client: &Client, target: &str) -> Result<InstanceView, Error> {
     if meant.peek().is_none() {
         // No instance matches. Look up the service, so that an unknown name is reported as a
         // missing service rather than as "no running instance".
-        client.get::<ServiceView>(&format!("/v1/services/{}", encode(target)))?;
+        client.call(&request::ServiceGet { name: target.to_owned() })?;
     }
     let mut running: Vec<InstanceView> = meant.filter(|view| view.instance.phase == Phase::Running).collect();
     running.sort_by_key(|view| (!view.desired, !view.instance.works()));

@@ -1,12 +1,12 @@
 //! `shoal service explain`: prints the health conditions that affect a service.
 
-use super::wait::progress;
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::commands::mesh::conditions;
 use crate::error::Error;
 use clap::Args;
-use client::view::ServiceView;
+use client::convergence::progress;
+use client::request;
 use std::process::ExitCode;
 
 /// Explain why a service is not in its desired state
@@ -20,8 +20,8 @@ pub(crate) struct Explain {
 
 /// Prints the root causes of a service's problems, and then their consequences.
 pub(crate) fn run(global: &Global, explain: &Explain) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &explain.at)?;
-    let view: ServiceView = client.get(&format!("/v1/services/{}", encode(&explain.service)))?;
+    let client = explain.at.client(global)?;
+    let view = client.call(&request::ServiceGet { name: explain.service.clone() })?;
     println!("{}: {}", view.service.spec.name, progress(&view));
     match view.conditions.as_deref() {
         None => println!("???  {}", conditions::NOT_REPORTED),

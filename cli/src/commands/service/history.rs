@@ -3,12 +3,12 @@
 use super::list::{shown_image, warn};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::commands::mesh::show::{Entry, Form, Output, print_document};
 use crate::commands::mesh::token::now_ms;
 use crate::error::Error;
 use clap::Args;
-use client::view::ServiceView;
+use client::{Client, request};
 use service::history::RevisionSummary;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -44,8 +44,7 @@ pub(crate) struct Rollback {
 
 /// Lists the revisions of a service, oldest first.
 pub(crate) fn history(global: &Global, history: &History) -> Result<ExitCode, Error> {
-    let path = format!("/v1/services/{}/history", encode(&history.service));
-    let revisions: Vec<RevisionSummary> = Client::new(global, &history.at)?.get(&path)?;
+    let revisions = history.at.client(global)?.call(&request::ServiceHistory { name: history.service.clone() })?;
     let entry = |revision: &RevisionSummary| Entry {
         id: revision.number.to_string(),
         name: revision.number.to_string(),
@@ -65,7 +64,7 @@ pub(crate) fn history(global: &Global, history: &History) -> Result<ExitCode, Er
 /// Runs `shoal service rollback`.
 pub(crate) fn rollback(global: &Global, rollback: &Rollback) -> Result<ExitCode, Error> {
     let Rollback { service, to, wait, dry_run, at } = rollback;
-    roll_back(&Client::new(global, at)?, service, *to, *dry_run, wait)
+    roll_back(&at.client(global)?, service, *to, *dry_run, wait)
 }
 
 /// Rolls a service back to revision `to`, or to its last healthy one, and says which that is.
@@ -76,9 +75,7 @@ pub(super) fn roll_back(
     dry_run: bool,
     wait: &Wait,
 ) -> Result<ExitCode, Error> {
-    let revision = to.map(|number| format!("&revision={number}")).unwrap_or_default();
-    let path = format!("/v1/services/{}/rollback?dry_run={dry_run}{revision}", encode(service));
-    let view: ServiceView = client.send("POST", &path, &[])?.json()?;
+    let view = client.call(&request::ServiceRollback { name: service.to_owned(), revision: to, dry_run })?;
     let spec = &view.service.spec;
     let number = view.service.history.current.and_then(|origin| origin.restores);
     let target = number.map_or_else(|| "the previous revision".to_owned(), |number| format!("revision {number}"));

@@ -1,16 +1,17 @@
 //! `shoal service ls|ps|inspect`, with docker-compatible output.
 
-use super::wait::job_progress;
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::commands::mesh::conditions;
 use crate::commands::mesh::show::{Entry, Inspection, Output, short};
 use crate::error::Error;
 use clap::Args;
+use client::convergence::{job_progress, state_word};
 use client::view::{InstanceView, ServiceView};
+use client::{Client, request};
 use container::MountKind;
 use docker::document::catalog::Catalog;
-use docker::document::service::{service, state_word};
+use docker::document::service::service;
 use engine::filter::has_label;
 use service::random::is_id;
 use service::{Phase, Port, PortMode, ServiceSpec};
@@ -63,7 +64,7 @@ pub(crate) struct Inspect {
 /// Lists services.
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
     let filters = Filters::new(&ls.filter, &["name", "label", "mode", "id"])?;
-    let mut services: Vec<ServiceView> = Client::new(global, &ls.at)?.get("/v1/services")?;
+    let mut services = ls.at.client(global)?.call(&request::ServiceList)?;
     services.retain(|view| {
         let spec = &view.service.spec;
         filters.all(|key, value| match key {
@@ -171,7 +172,7 @@ fn mapping(port: &Port) -> String {
 
 /// Lists instances.
 pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
-    ps_of(&Client::new(global, &ps.at)?, &ps.services, &ps.filter, &ps.output)
+    ps_of(&ps.at.client(global)?, &ps.services, &ps.filter, &ps.output)
 }
 
 /// Lists the instances of `services`. Like Docker Swarm, adds a pending entry with the reason if a
@@ -184,8 +185,8 @@ pub(crate) fn ps_of(
 ) -> Result<ExitCode, Error> {
     let (mut all, mut pending) = (Vec::new(), Vec::new());
     for service in services {
-        let instances: Vec<InstanceView> = client.get(&format!("/v1/instances?service={}", encode(service)))?;
-        let view: ServiceView = client.get(&format!("/v1/services/{}", encode(service)))?;
+        let instances = client.call(&request::Instances { service: Some(service.to_owned()), node: None })?;
+        let view = client.call(&request::ServiceGet { name: service.to_owned() })?;
         if let Some(why) = &view.no_fit {
             let taken = |number: &usize| {
                 let name = format!("{}.{number}", view.service.spec.name);
@@ -294,10 +295,10 @@ fn shortened(error: &str) -> String {
 
 /// Prints the details of services.
 pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &inspect.at)?;
+    let client = inspect.at.client(global)?;
     let mut views = Vec::new();
     for service in &inspect.services {
-        views.push(client.get::<ServiceView>(&format!("/v1/services/{}", encode(service)))?);
+        views.push(client.call(&request::ServiceGet { name: service.to_owned() })?);
     }
     if !inspect.pretty {
         inspect.how.print(&views, |view| service(view, &Catalog::default()))?;

@@ -1,15 +1,15 @@
 //! `shoal service logs` and `stack logs`: prints the merged logs of all instances, fetched through
 //! one node.
 
+use crate::commands::connection::HostFlag;
 use crate::commands::grep::print::{Layout, Printer};
 use crate::commands::grep::source::Source;
 use crate::commands::grep::{LINES_MAX, TIMEOUT_MS};
-use crate::commands::mesh::client::{Client, HostFlag, encode, explained};
 use crate::commands::{Global, log_query};
 use crate::error::Error;
 use clap::Args;
-use client::view::{InstanceView, ServiceView};
-use docker::mesh::logs::{Line, POLL_INTERVAL, Reader, Selection};
+use client::logs::{Line, POLL_INTERVAL, Reader, Selection};
+use client::{Client, request};
 use observe::logs::Search;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -56,7 +56,7 @@ type Selected = BTreeMap<String, Option<BTreeSet<String>>>;
 
 /// Prints the logs of services and replicas.
 pub(crate) fn run(global: &Global, logs: &Logs) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &logs.at)?;
+    let client = logs.at.client(global)?;
     let mut selected = Selected::new();
     for name in &logs.services {
         match resolve(&client, name)? {
@@ -73,14 +73,14 @@ pub(crate) fn run(global: &Global, logs: &Logs) -> Result<ExitCode, Error> {
 
 /// Returns the name of the service that `name` stands for, and the slot if it names a replica.
 fn resolve(client: &Client, name: &str) -> Result<(String, Option<String>), Error> {
-    let find = |name: &str| client.get::<ServiceView>(&format!("/v1/services/{}", encode(name)));
+    let find = |name: &str| client.call(&request::ServiceGet { name: name.to_owned() });
     let error = match find(name) {
         Ok(view) => return Ok((view.service.spec.name, None)),
         Err(error) => error,
     };
     let replica = name.rsplit_once('.').and_then(|(service, slot)| Some((find(service).ok()?.service.spec.name, slot)));
     let (service, slot) = replica.ok_or(error)?;
-    let instances: Vec<InstanceView> = client.get(&format!("/v1/instances?service={}", encode(&service)))?;
+    let instances = client.call(&request::Instances { service: Some(service.clone()), node: None })?;
     if !instances.iter().any(|view| view.name.rsplit('.').next() == Some(slot)) {
         let error = Error::new(format!("service {service} has no replica {slot}"));
         return Err(error.hint(format!("list the replicas with `shoal service ps {service}`")));
@@ -111,7 +111,7 @@ fn print_selected(client: Client, selected: Selected, which: &LogOptions) -> Res
         slots.into_iter().for_each(|slots| reader.select_slots(&service, slots));
     }
     loop {
-        let batch = reader.poll(&client.0).map_err(explained)?;
+        let batch = reader.poll(&client)?;
         batch.notices.iter().for_each(|notice| eprintln!("shoal: {notice}"));
         crate::output::write(|out| write(out, &batch.lines, which));
         if !which.follow || crate::output::closed() {

@@ -1,13 +1,14 @@
 //! `shoal service stats` and `shoal node stats`: draws graphs from the metrics of all nodes.
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::commands::route::output::Document;
 use crate::commands::stats_history::{History, Selection};
 use crate::error::Error;
 use clap::Args;
+use client::request;
 use client::view::{NodeView, ServiceView};
-use observe::metrics::{Aggregate, MetricsAnswer, MetricsQuery};
+use observe::metrics::MetricsQuery;
 use observe::report::{Kind, Subject, panel};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -45,12 +46,12 @@ const SERVICES: Kind = Kind { heading: "SERVICE", label: "service", panels: pane
 const NODES: Kind = Kind { heading: "NODE", label: "node", panels: panel::NODE };
 
 pub(crate) fn services(global: &Global, args: &Services) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &args.flags.at)?;
-    let source = |query: &MetricsQuery| client.get::<MetricsAnswer>(&path(query));
+    let client = args.flags.at.client(global)?;
+    let source = |query: &MetricsQuery| Ok(client.call(&request::ObserveMetrics::from(query))?.answer);
     let mut history = History::new(&source, &args.flags.selection, SERVICES)?;
     let describe = |view: ServiceView| (view.service.spec.name, format!("{}/{}", view.running, view.wanted));
     let mut statuses: BTreeMap<String, String> =
-        client.get::<Vec<ServiceView>>("/v1/services")?.into_iter().map(describe).collect();
+        client.call(&request::ServiceList)?.into_iter().map(describe).collect();
     if args.services.is_empty() || args.services.iter().any(|name| !statuses.contains_key(name)) {
         for name in history.collector.sampled(&["service"])?.into_iter().flat_map(|(labels, _)| labels.into_values()) {
             statuses.entry(name).or_insert_with(|| "removed".to_owned());
@@ -58,7 +59,7 @@ pub(crate) fn services(global: &Global, args: &Services) -> Result<ExitCode, Err
     }
     let named = |name: &String| match statuses.get(name) {
         Some(status) => Ok((name.clone(), status.clone())),
-        None => client.get(&format!("/v1/services/{}", encode(name))).map(describe),
+        None => client.call(&request::ServiceGet { name: name.to_owned() }).map(describe),
     };
     let chosen = match args.services.as_slice() {
         [] => statuses.clone().into_iter().collect(),
@@ -68,14 +69,15 @@ pub(crate) fn services(global: &Global, args: &Services) -> Result<ExitCode, Err
 }
 
 pub(crate) fn nodes(global: &Global, args: &Nodes) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &args.flags.at)?;
-    let source = |query: &MetricsQuery| client.get::<MetricsAnswer>(&path(query));
+    let client = args.flags.at.client(global)?;
+    let source = |query: &MetricsQuery| Ok(client.call(&request::ObserveMetrics::from(query))?.answer);
     let history = History::new(&source, &args.flags.selection, NODES)?;
     let mut views: Vec<NodeView> = match args.nodes.as_slice() {
-        [] => client.get("/v1/nodes")?,
-        names => {
-            names.iter().map(|name| client.get(&format!("/v1/nodes/{}", encode(name)))).collect::<Result<_, _>>()?
-        }
+        [] => client.call(&request::NodeList)?,
+        names => names
+            .iter()
+            .map(|name| client.call(&request::NodeGet { node: name.to_owned() }))
+            .collect::<Result<_, _>>()?,
     };
     views.sort_by(|one, other| one.name.cmp(&other.name));
     let subjects = views
@@ -87,20 +89,4 @@ pub(crate) fn nodes(global: &Global, args: &Nodes) -> Result<ExitCode, Error> {
 
 fn subject((name, status): (String, String)) -> Subject {
     Subject { keys: vec![name.clone()], name, status, ..Subject::default() }
-}
-
-/// Returns the request that asks all nodes `query`.
-fn path(query: &MetricsQuery) -> String {
-    let MetricsQuery { selector, since, until, step_ms: _, rate, aggregate, by } = query;
-    let seconds = |millis: &i64| format!("{}.{:03}", millis / 1000, millis % 1000);
-    let (selector, since, until, step) = (encode(&selector.to_string()), seconds(since), seconds(until), query.step());
-    let rate = if *rate { "&rate=1" } else { "" };
-    let aggregate = match aggregate {
-        Some(Aggregate::Sum) => "&aggregate=sum",
-        Some(Aggregate::Avg) => "&aggregate=avg",
-        Some(Aggregate::Max) => "&aggregate=max",
-        None => "",
-    };
-    let by = if by.is_empty() { String::new() } else { format!("&by={}", encode(&by.join(","))) };
-    format!("/v1/observe/metrics?match={selector}&since={since}&until={until}&step={step}ms{rate}{aggregate}{by}")
 }

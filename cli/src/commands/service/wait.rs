@@ -3,28 +3,17 @@
 //! Commands wait by default, even without a terminal, unless `--detach` is given.
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
-use crate::commands::mesh::conditions;
+use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
-use client::view::ServiceView;
-use docker::document::service::state_word;
-use scheduler::condition::{Condition, Kind, SubjectType};
-use scheduler::core::jobs::JobStatus;
-use service::RolloutState;
-use std::collections::BTreeSet;
+use client::convergence::{Progress, Verdict};
+use client::{Client, request};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use text::quantity::{parse_duration_ms, show_duration};
 
 /// Interval for polling the state of services.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Time for which success or a permanent failure must persist before it is reported.
-const STEADY: Duration = Duration::from_secs(2);
-/// A service without a health check counts as started once it has kept running for this long.
-/// Docker uses the same value.
-const STEADY_UNCHECKED: Duration = Duration::from_secs(5);
-
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Flags that control waiting after a change to services.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Wait {
@@ -67,7 +56,7 @@ pub(crate) struct WaitFor {
 
 /// Runs `shoal service wait`.
 pub(crate) fn run(global: &Global, wait: &WaitFor) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &wait.at)?;
+    let client = wait.at.client(global)?;
     let how = Wait { wait_timeout: wait.wait_timeout, ..Wait::default() };
     wait_for(&client, &wait.services, &how)
 }
@@ -85,12 +74,12 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
     loop {
         let mut next = Vec::new();
         for mut progress in left {
-            let view: ServiceView = client.get(&format!("/v1/services/{}", encode(&progress.name)))?;
-            let (news, verdict) = progress.look(&view, Instant::now());
+            let view = client.call(&request::ServiceGet { name: progress.name.clone() })?;
+            let (news, verdict) = progress.update(&view, Instant::now());
             if !wait.quiet {
                 news.iter().for_each(|line| eprintln!("{}: {line}", progress.name));
             }
-            if verdict? == Verdict::Wait {
+            if verdict.map_err(|stuck| Error::new(stuck.to_string()).hint(stuck.hint))? == Verdict::Wait {
                 next.push(progress);
             }
         }
@@ -102,247 +91,6 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
                 .hint(format!("for details, run: shoal service explain {}", first.name))
                 .code(4));
         }
-        std::thread::sleep(LOOK_EVERY);
-    }
-}
-
-/// The outcome of one poll of a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
-    Wait,
-    Done,
-}
-
-/// State kept between polls of one service.
-#[derive(Debug, Default)]
-struct Progress {
-    name: String,
-    /// The last progress line printed.
-    shown: String,
-    /// The lines about conditions that have been printed.
-    printed: BTreeSet<String>,
-    /// `true` once a poll has seen a rolling update in progress. Until then, a reported "paused" or
-    /// "rolled back" state may belong to an earlier update instead of the one being waited for.
-    begun: bool,
-    converged_since: Option<Instant>,
-    paused_since: Option<Instant>,
-    hopeless_since: Option<Instant>,
-}
-
-impl Progress {
-    fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), ..Self::default() }
-    }
-
-    /// Processes one poll result. Returns the new lines to print and whether to keep waiting.
-    fn look(&mut self, view: &ServiceView, now: Instant) -> (Vec<String>, Result<Verdict, Error>) {
-        let mut news = Vec::new();
-        let line = progress(view);
-        if line != self.shown {
-            news.push(line.clone());
-            self.shown = line;
-        }
-        news.extend(obstacles(view).into_iter().filter(|line| self.printed.insert(line.clone())));
-        (news, self.verdict(view, now))
-    }
-
-    fn verdict(&mut self, view: &ServiceView, now: Instant) -> Result<Verdict, Error> {
-        let name = &self.name;
-        let lasts_for = |since: &mut Option<Instant>, time| now.duration_since(*since.get_or_insert(now)) >= time;
-        let lasts = |since: &mut Option<Instant>| lasts_for(since, STEADY);
-        match view.job {
-            Some(_) if view.converged() => return Ok(Verdict::Done),
-            Some(job) if job.failed > 0 => {
-                let why = view.causes.iter().find(|cause| cause.hopeless);
-                let why = why.map_or_else(String::new, |cause| format!(" ({cause})"));
-                return Err(Error::new(format!("job {name} failed: {}{why}", job_progress(job)))
-                    .hint(format!("to run it again: shoal service update --force {name}")));
-            }
-            _ => {}
-        }
-        let state = view.rollout.as_ref().map(|rollout| rollout.state);
-        // A "paused" state may be left over from an earlier update, and must then not fail this
-        // command. Assume that it is left over if the service is in its desired state and we have
-        // not seen an update in progress.
-        let earlier = !self.begun && view.converged();
-        if let Some(state @ (RolloutState::Paused | RolloutState::RollbackPaused)) = state.filter(|_| !earlier) {
-            // Fail only if the paused state persists. Right after a change, the node may still
-            // report the state of the previous update.
-            if !lasts(&mut self.paused_since) {
-                return Ok(Verdict::Wait);
-            }
-            let message = view.rollout.as_ref().map_or("", |rollout| rollout.message.as_str());
-            let unquoted = view.causes.first().filter(|cause| !message.contains(&cause.text));
-            let why = unquoted.map_or_else(String::new, |cause| format!(" ({cause})"));
-            return Err(Error::new(format!("{name}: {}: {message}{why}", state_word(state)))
-                .hint(format!("for details, run: shoal service explain {name}")));
-        }
-        self.paused_since = None;
-        if state == Some(RolloutState::RollbackCompleted)
-            && self.begun
-            && let Some(why) = failed_of(view)
-        {
-            return Err(Error::new(format!("{name}: the update failed and was rolled back: {why}"))
-                .hint(format!("for details, run: shoal service ps --no-trunc {name}")));
-        }
-        match view.causes.iter().find(|cause| cause.hopeless) {
-            // Report a permanent failure only after it has persisted for a while, because a
-            // rollback or a successful retry may still clear it.
-            Some(cause) if lasts(&mut self.hopeless_since) => {
-                return Err(Error::new(format!("{name} cannot reach its desired state: {cause}"))
-                    .hint(format!("for details, run: shoal service explain {name}")));
-            }
-            Some(_) => {}
-            None => self.hopeless_since = None,
-        }
-        if matches!(state, Some(RolloutState::Updating | RolloutState::RollbackStarted)) {
-            (self.converged_since, self.begun) = (None, true);
-        } else if !is_done(view) {
-            self.converged_since = None;
-        } else if lasts_for(&mut self.converged_since, steady(view)) {
-            // Report success only after the service has stayed in its desired state for a while,
-            // because a crash-looping instance looks healthy briefly after each start.
-            return Ok(Verdict::Done);
-        }
-        Ok(Verdict::Wait)
-    }
-}
-
-/// Describes the conditions of a service, except those that every normal start has.
-fn obstacles(view: &ServiceView) -> Vec<String> {
-    let Some(all) = &view.conditions else { return view.causes.iter().map(ToString::to_string).collect() };
-    let is_normal = |condition: &Condition| {
-        let kind = condition.caused_by.as_ref().map_or(condition.kind, |root| root.kind);
-        let kinds = [Kind::ReplicaStarting, Kind::ReplicaMissing, Kind::RouteNoBackend];
-        kinds.contains(&kind) || !condition.is_problem()
-    };
-    let describe = |condition: &Condition| match condition.subject.of_type {
-        SubjectType::Service => format!("{} ({})", condition.cause, condition.remedy),
-        _ => format!("{} ({})", conditions::line(condition), condition.remedy),
-    };
-    all.iter().filter(|condition| !is_normal(condition)).map(describe).collect()
-}
-
-/// Returns true if the replicas run as specified, each on a node that may run it.
-fn is_done(view: &ServiceView) -> bool {
-    view.converged() && !view.conditions.iter().flatten().any(|condition| condition.kind == Kind::ConstraintViolated)
-}
-
-/// Returns the time for which a service must stay converged before waiting ends.
-fn steady(view: &ServiceView) -> Duration {
-    let has_check = view.service.spec.template.container.healthcheck.is_some();
-    if has_check || view.running == 0 { STEADY } else { STEADY_UNCHECKED }
-}
-
-/// Returns the failure that triggered a rollback, or `None` for a manual rollback.
-fn failed_of(view: &ServiceView) -> Option<String> {
-    view.rollout.as_ref().map(|rollout| rollout.message.clone()).filter(|message| !message.is_empty())
-}
-
-/// Formats the results of a job, such as `2/5 completed, 1 failed`.
-pub(super) fn job_progress(job: JobStatus) -> String {
-    let JobStatus { total, completed, failed } = job;
-    let failed = if failed == 0 { String::new() } else { format!(", {failed} failed") };
-    format!("{completed}/{total} completed{failed}")
-}
-
-/// Formats the counts of a service, such as `2/3 running` or `3 serving, 1 of 3 updated`.
-pub(super) fn progress(view: &ServiceView) -> String {
-    if let Some(job) = view.job {
-        return format!("{}, {} running", job_progress(job), view.running);
-    }
-    let ServiceView { running, current, wanted, .. } = view;
-    let mut line = match running > current && current < wanted {
-        true => format!("{running} serving, {current} of {wanted} updated"),
-        false => format!("{running}/{wanted} running"),
-    };
-    if view.finished > 0 {
-        line.push_str(&format!(", {} done", view.finished));
-    }
-    // Do not show the update as "completed" until the service has reached its desired state,
-    // because a replica may still be waiting for its node.
-    let is_over = |state| matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
-    if let Some(rollout) = view.rollout.as_ref().filter(|rollout| view.converged() || !is_over(rollout.state)) {
-        line.push_str(&format!(", {}", state_word(rollout.state)));
-    }
-    // Nodes with an older shoal version do not fill in `causes`. For those, print `no_fit` instead,
-    // which explains why a replica cannot be scheduled.
-    if let Some(why) = view.no_fit.as_ref().filter(|_| view.causes.is_empty()) {
-        line.push_str(&format!(", {why}"));
-    }
-    line
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::{Value, json};
-
-    fn view(current: usize, state: Option<&str>, causes: Value) -> ServiceView {
-        let rollout = state.map(|state| {
-            json!({"v": 1, "service_id": "sid", "revision": "r", "generation": 2, "state": state,
-                   "message": "1 of 2 slots failed", "started_ms": 0, "changed_ms": 0})
-        });
-        serde_json::from_value(json!({
-            "service": {"v": 1, "id": "sid", "generation": 2, "spec": {"name": "web", "template": {"image": "a"}},
-                        "created_ms": 0, "updated_ms": 0},
-            "revision": "r", "running": current, "wanted": 2, "current": current, "guarantee": "",
-            "rollout": rollout, "causes": causes,
-        }))
-        .expect("a view")
-    }
-
-    fn cause(text: &str, hopeless: bool) -> Value {
-        json!({"text": text, "count": 1, "node": "n1", "age_ms": 5, "hopeless": hopeless})
-    }
-
-    #[test]
-    fn causes_are_printed_once_and_a_permanent_failure_stops_waiting() {
-        let (mut progress, begun) = (Progress::new("web"), Instant::now());
-        let at = |ms| begun + Duration::from_millis(ms);
-        // Keep waiting after an instance has crashed, because its next start may succeed.
-        let crash = view(1, None, json!([cause("exit code 3", false)]));
-        let (news, verdict) = progress.look(&crash, at(0));
-        assert_eq!(news, ["1/2 running", "failed on n1: exit code 3"]);
-        assert_eq!(verdict.expect("it goes on"), Verdict::Wait);
-        let mut again = cause("exit code 3", false);
-        again["count"] = json!(2);
-        let (news, _) = progress.look(&view(1, None, json!([again])), at(9_000));
-        assert_eq!(news, ["failed 2 times, the last on n1: exit code 3"]);
-        let (news, verdict) = progress.look(&crash, at(600_000));
-        assert!(news.is_empty() && verdict.is_ok(), "{news:?}");
-        // An image tag that does not exist is a permanent failure, because retrying cannot fix it.
-        let missing = view(1, None, json!([cause("no such tag", true), cause("exit code 3", false)]));
-        let (news, verdict) = progress.look(&missing, at(600_100));
-        assert_eq!(news, ["failed on n1: no such tag"]);
-        assert!(verdict.is_ok(), "it may have been pushed a moment ago");
-        let error = progress.look(&missing, at(602_200)).1.expect_err("no attempt can help");
-        assert!(format!("{error:?}").contains("no such tag"), "{error:?}");
-    }
-
-    #[test]
-    fn an_update_counts_the_old_replicas_as_serving() {
-        let view = ServiceView { running: 2, ..view(0, Some("updating"), json!([])) };
-        assert_eq!(progress(&view), "2 serving, 0 of 2 updated, updating");
-    }
-
-    #[test]
-    fn paused_or_rolled_back_update_is_an_error() {
-        let (mut progress, begun) = (Progress::new("web"), Instant::now());
-        let at = |ms| begun + Duration::from_millis(ms);
-        let failing = json!([cause("unhealthy: its health check failed", false)]);
-        assert!(progress.look(&view(1, Some("updating"), failing.clone()), at(0)).1.is_ok());
-        assert!(progress.look(&view(1, Some("paused"), failing.clone()), at(100)).1.is_ok());
-        let error = progress.look(&view(1, Some("paused"), failing), at(2_200)).1.expect_err("it stands still");
-        let error = format!("{error:?}");
-        assert!(error.contains("paused: 1 of 2 slots failed (failed on n1: unhealthy"), "{error}");
-        let back = progress.look(&view(2, Some("rollback_completed"), json!([])), at(2_300)).1;
-        assert!(format!("{:?}", back.expect_err("it went back")).contains("was rolled back"));
-        // A rollback that completed before this change is not reported as a failure.
-        let mut progress = Progress::new("web");
-        let done = view(2, Some("rollback_completed"), json!([]));
-        assert_eq!(progress.look(&done, at(0)).1.expect("good"), Verdict::Wait);
-        assert_eq!(progress.look(&done, at(4_900)).1.expect("good"), Verdict::Wait, "it may crash yet");
-        assert_eq!(progress.look(&done, at(5_000)).1.expect("good"), Verdict::Done);
+        std::thread::sleep(POLL_EVERY);
     }
 }

@@ -1,11 +1,13 @@
-//! Reads a stack from compose files, and stores its secrets and configs in the mesh.
+//! Reads a stack from compose files, with the values of its secrets and configs.
 
-use super::secrets::{Prepared, ensure, require, set_versions};
 use crate::commands::compose::files::{ProjectFlags, load_with};
 use crate::commands::container::flags::read;
-use crate::commands::mesh::client::Client;
+use crate::commands::secret::check_size;
 use crate::error::Error;
 use crate::remote::caller;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use client::view::FileDefinition;
 use compose::Options;
 use compose::stack::{Stack, StackFile, StackFileSource, Unencrypted};
 use engine::Engine;
@@ -63,31 +65,18 @@ impl File {
     }
 }
 
-/// Creates or updates the secrets and configs of `stack`, and makes its services use their current
-/// versions. Nothing is stored unless a dry run has succeeded for all of them.
-pub(super) fn store(client: &Client, stack: &mut Stack, dry_run: bool) -> Result<Vec<Prepared>, Error> {
-    let values: Vec<Option<Vec<u8>>> = stack.files.iter().map(value).collect::<Result<_, _>>()?;
-    let prepare_all = |dry_run: bool| -> Result<Vec<Prepared>, Error> {
-        let prepare = |(file, value): (&StackFile, &Option<Vec<u8>>)| match value {
-            Some(value) => ensure(client, &stack.name, file, value, dry_run),
-            None => require(client, file.kind, &file.name),
-        };
-        stack.files.iter().zip(&values).map(prepare).collect()
-    };
-    let planned = prepare_all(true)?;
-    let prepared = if dry_run { planned } else { prepare_all(false)? };
-    stack.services.iter_mut().for_each(|spec| set_versions(spec, &prepared));
-    Ok(prepared)
-}
-
-/// Returns the value of a secret or config, or `None` for an external one.
-fn value(file: &StackFile) -> Result<Option<Vec<u8>>, Error> {
-    Ok(match &file.source {
+/// Reads the value of a secret or config, unless it is external.
+pub(super) fn definition(
+    StackFile { kind, name, labels, source, templated }: StackFile,
+) -> Result<FileDefinition, Error> {
+    let value = match source {
         StackFileSource::External => None,
-        StackFileSource::Value(value) => Some(value.clone().into_bytes()),
+        StackFileSource::Value(value) => Some(value.into_bytes()),
         StackFileSource::Path(path) => Some(
-            caller::read(path, file.kind.bytes_max() as u64)
-                .map_err(|error| Error::from(error).context(format!("failed to read {} {}", file.kind, file.name)))?,
+            caller::read(&path, kind.bytes_max() as u64)
+                .map_err(|error| Error::from(error).context(format!("failed to read {kind} {name}")))?,
         ),
-    })
+    };
+    check_size(kind, &name, value.as_deref().unwrap_or_default())?;
+    Ok(FileDefinition { kind, name, labels, data: value.map(|value| BASE64.encode(value)), templated })
 }

@@ -2,7 +2,7 @@
 
 use super::{Adopt, Copy, Export, Import};
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::local_client;
 use crate::commands::network::open;
 use crate::commands::network::prune::agreed;
 use crate::error::Error;
@@ -10,11 +10,12 @@ use crate::output::file::{FOR_OWNER, write_file};
 use crate::output::{Column, Format};
 use crate::progress;
 use crate::remote::caller;
+use client::request;
 use client::view::{CopyState, Done, VolumeView, VolumesView};
 use engine::{Engine, volume};
-use node::volumes::protocol::{Control, Transfer, UPGRADE};
+use node::volumes::protocol::{Control, Transfer};
 use serde_json::{Value, json};
-use std::io::{self, BufReader, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
@@ -37,6 +38,17 @@ pub(crate) struct Place {
     pub(crate) volume: String,
 }
 
+impl Place {
+    fn node_or_self(&self) -> String {
+        self.node.as_deref().unwrap_or("self").to_owned()
+    }
+
+    /// Returns the request that gives this volume to the replicas that wait for it.
+    fn adoption(&self) -> request::HomeAdopt {
+        request::HomeAdopt { volume: self.volume.clone(), node: Some(self.node_or_self()), replica: None, force: false }
+    }
+}
+
 /// Parses `VOLUME` or `NODE:VOLUME`.
 pub(crate) fn place(text: &str) -> Result<Place, String> {
     let (node, volume) = match text.rsplit_once(':') {
@@ -51,7 +63,7 @@ pub(crate) fn place(text: &str) -> Result<Place, String> {
 
 /// Returns the volumes of all nodes, or `None` if the request to the local node fails.
 pub(super) fn all(global: &Global) -> Option<VolumesView> {
-    Client::new(global, &HostFlag::default()).ok()?.get("/v1/volumes").ok()
+    local_client(global).ok()?.call(&request::VolumeList::default()).ok()
 }
 
 const COLUMNS: [Column; 6] = [
@@ -104,8 +116,8 @@ fn ago(time_ms: u64) -> String {
 
 /// Removes volumes that no service needs from all nodes, after confirmation.
 pub(super) fn prune(global: &Global, force: bool) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &HostFlag::default())?;
-    let mut view: VolumesView = client.get("/v1/volumes")?;
+    let client = local_client(global)?;
+    let mut view = client.call(&request::VolumeList::default())?;
     view.volumes.retain(|volume| volume.unneeded.is_some());
     warn_unreachable(&view);
     if view.volumes.is_empty() {
@@ -122,39 +134,33 @@ pub(super) fn prune(global: &Global, force: bool) -> Result<ExitCode, Error> {
     }
     let (mut code, mut freed) = (ExitCode::SUCCESS, 0);
     for volume in &view.volumes {
-        match client
-            .send("DELETE", &path(&volume.node, &volume.volume.name), &[])
-            .and_then(|answer| answer.json::<Done>())
-        {
+        match client.call(&request::VolumeRemove { node: volume.node.clone(), volume: volume.volume.name.clone() }) {
             Ok(done) => {
                 println!("{}", done.subject);
                 freed += volume.volume.bytes;
             }
-            Err(error) => code = error.report(),
+            Err(error) => code = Error::from(error).report(),
         }
     }
     println!("Total reclaimed space: {}", show_total(freed));
     Ok(code)
 }
 
-fn path(node: &str, volume: &str) -> String {
-    format!("/v1/volumes/{}/{}", encode(node), encode(volume))
-}
-
 /// Removes a volume of a node and returns its name. With `force`, a missing volume gives `None`.
 pub(super) fn remove(global: &Global, node: &str, volume: &str, force: bool) -> Result<Option<String>, Error> {
-    let client = Client::new(global, &HostFlag::default())?;
-    let answer = client.send("DELETE", &path(node, volume), &[])?;
-    if force && answer.status() == 404 {
+    let client = local_client(global)?;
+    let answer = client.call(&request::VolumeRemove { node: node.to_owned(), volume: volume.to_owned() });
+    if force && answer.as_ref().is_err_and(|error| error.status() == Some(404)) {
         // A missing node is still an error.
-        return client.get::<Value>(&format!("/v1/nodes/{}", encode(node))).map(|_| None);
+        client.call(&request::NodeGet { node: node.to_owned() })?;
+        return Ok(None);
     }
-    Ok(Some(answer.json::<Done>()?.subject))
+    Ok(Some(answer?.subject))
 }
 
 /// Tells the mesh that a volume was removed from this host, or prints a warning.
 pub(super) fn forget(global: &Global, volume: &str) {
-    if !Client::new(global, &HostFlag::default()).is_ok_and(|client| client.0.forget_volume(volume).is_ok()) {
+    if !local_client(global).is_ok_and(|client| client.forget_volume(volume).is_ok()) {
         eprintln!(
             "shoal: warning: the mesh was not told that volume {volume} is gone: services that used it wait for its data; once the node runs: shoal volume rm self:{volume}"
         );
@@ -163,20 +169,19 @@ pub(super) fn forget(global: &Global, volume: &str) {
 
 /// Copies a volume from one node to another.
 pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &copy.at)?;
+    let client = copy.at.client(global)?;
     let id = format!("{}-{}", std::process::id(), kernel::time::now());
-    let node = |place: &Place| encode(place.node.as_deref().unwrap_or("self"));
-    let path = format!(
-        "/v1/volumes/{}/{}/copy?id={id}&to={}&name={}",
-        node(&copy.from),
-        encode(&copy.from.volume),
-        node(&copy.to),
-        encode(&copy.to.volume)
-    );
+    let request = request::VolumeCopy {
+        node: copy.from.node_or_self(),
+        volume: copy.from.volume.clone(),
+        id,
+        to: copy.to.node_or_self(),
+        name: copy.to.volume.clone(),
+    };
     let bar = progress::Transfer::new(&copy.from.volume);
     let mut heard = Instant::now();
     loop {
-        match client.send("POST", &path, &[]).and_then(|answer| answer.json::<CopyState>()) {
+        match client.call(&request) {
             Ok(CopyState { ended: true, problem: None, .. }) => break,
             Ok(CopyState { ended: true, problem: Some(why), .. }) => {
                 return Err(Error::new(format!("failed to copy volume {}: {why}", copy.from.volume))
@@ -189,7 +194,7 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
             // Ignore the error and retry, because the node may be restarting. The repeated request
             // resumes the copy where it stopped.
             Err(error) if bar.is_begun() && heard.elapsed() < SILENT_MAX => drop(error),
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         }
         std::thread::sleep(ASK_EVERY);
     }
@@ -212,8 +217,8 @@ pub(super) fn missing(global: &Global, volume: &str, error: volume::Error) -> Er
 }
 
 fn conversation(global: &Global, node: &str) -> Result<Transfer<Duplex>, Error> {
-    let client = Client::new(global, &HostFlag::default())?;
-    let (from, to) = client.stream(&format!("/v1/volumes/{}/content", encode(node)), UPGRADE)?;
+    let client = local_client(global)?;
+    let (from, to) = client.upgrade(&request::VolumeContent { node: node.to_owned() })?;
     Ok(Transfer::new(Duplex { from, to }))
 }
 
@@ -221,7 +226,7 @@ fn conversation(global: &Global, node: &str) -> Result<Transfer<Duplex>, Error> 
 /// the response headers.
 #[derive(Debug)]
 struct Duplex {
-    from: BufReader<UnixStream>,
+    from: client::UpgradeReader,
     to: UnixStream,
 }
 
@@ -267,8 +272,7 @@ pub(crate) fn export(global: &Global, export: &Export) -> Result<ExitCode, Error
 
 fn is_in_use(global: &Global, engine: &Engine, place: &Place) -> Result<bool, Error> {
     let Some(node) = &place.node else { return Ok(engine.running_with(&place.volume)?.is_some()) };
-    let view: VolumesView =
-        Client::new(global, &HostFlag::default())?.get(&format!("/v1/volumes?node={}", encode(node)))?;
+    let view = local_client(global)?.call(&request::VolumeList { node: Some(node.to_owned()) })?;
     Ok(view.volumes.iter().any(|view| view.volume.name == place.volume && view.volume.running))
 }
 
@@ -332,12 +336,12 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
         }
     }
     // A host without a node, or with an older one, has no replicas to release.
-    let client = Client::new(global, &HostFlag::default())?;
-    match request_adoption(&client, &import.volume, "") {
+    let client = local_client(global)?;
+    match client.call(&import.volume.adoption()) {
         Ok(Done { subject, count: Some(1..), .. }) => {
             eprintln!("the replicas that waited for {volume} now use {subject}")
         }
-        Err(error) if error.is_conflict() => eprintln!("shoal: warning: {}", error.message()),
+        Err(error) if error.status() == Some(409) => eprintln!("shoal: warning: {error}"),
         Ok(_) | Err(_) => {}
     }
     println!("{volume}");
@@ -346,18 +350,13 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
 
 /// Makes a node the home of a lost volume.
 pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<ExitCode, Error> {
-    let replica = adopt.replica.map(|replica| format!("&replica={replica}")).unwrap_or_default();
-    let done = request_adoption(&Client::new(global, &adopt.at)?, &adopt.volume, &format!("&force=1{replica}"))?;
+    let request = request::HomeAdopt { replica: adopt.replica.map(u64::from), force: true, ..adopt.volume.adoption() };
+    let done = adopt.at.client(global)?.call(&request)?;
     if done.count == Some(0) {
         eprintln!("nothing was changed: {} already belongs to a replica", done.subject);
     }
     println!("{}", done.subject);
     Ok(ExitCode::SUCCESS)
-}
-
-fn request_adoption(client: &Client, place: &Place, query: &str) -> Result<Done, Error> {
-    let node = encode(place.node.as_deref().unwrap_or("self"));
-    client.send("POST", &format!("/v1/volume-homes/{}?node={node}{query}", encode(&place.volume)), &[])?.json()
 }
 
 #[cfg(test)]

@@ -2,11 +2,12 @@
 
 use super::bandwidth;
 use crate::commands::Global;
-use crate::commands::mesh::client::{Client, HostFlag, encode};
+use crate::commands::connection::HostFlag;
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::{ArgAction, Args};
-use client::view::{Done, MirrorView};
+use client::request;
+use client::view::MirrorView;
 use scheduler::mirror::Policy;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -102,21 +103,20 @@ pub(crate) fn add(global: &Global, add: Add) -> Result<ExitCode, Error> {
         site: add.site,
         ..Policy::default()
     };
-    let body = serde_json::to_vec(&policy)?;
-    let view: MirrorView = Client::new(global, &add.at)?.send("POST", "/v1/mirrors", &body)?.json()?;
+    let view = add.at.client(global)?.call(&request::MirrorAdd { body: policy })?;
     println!("{}", view.policy.name);
     Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let views: Vec<MirrorView> = Client::new(global, &ls.at)?.get("/v1/mirrors")?;
+    let views = ls.at.client(global)?.call(&request::MirrorList)?;
     print(&ls.output, &views)?;
     Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &status.at)?;
-    let view: MirrorView = client.get(&format!("/v1/mirrors/{}", encode(&status.name)))?;
+    let client = status.at.client(global)?;
+    let view = client.call(&request::MirrorGet { name: status.name.clone() })?;
     let reasons = view.state.iter().flat_map(|state| state.report.reasons.iter().chain([&state.error]));
     let mut reasons: Vec<String> = reasons.filter(|reason| !reason.is_empty()).cloned().collect();
     reasons.dedup();
@@ -128,9 +128,9 @@ pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error
 }
 
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &rm.at)?;
+    let client = rm.at.client(global)?;
     for name in &rm.names {
-        let done: Done = client.send("DELETE", &format!("/v1/mirrors/{}", encode(name)), &[])?.json()?;
+        let done = client.call(&request::MirrorRemove { name: name.to_owned() })?;
         println!("{}", done.subject);
     }
     Ok(ExitCode::SUCCESS)

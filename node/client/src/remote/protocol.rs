@@ -12,24 +12,24 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The first bytes from the server: the protocol's name and version.
-pub(crate) const GREETING: &str = client::remote::UPGRADE;
+pub const GREETING: &str = crate::remote::UPGRADE;
 /// The hidden command that serves the protocol on stdin and stdout.
-pub(crate) const SERVE_COMMAND: &str = "__serve-remote";
+pub const SERVE_COMMAND: &str = "__serve-remote";
 /// Maximum body size of a frame other than the request.
-pub(crate) const BODY_BYTES_MAX: usize = 64 << 10;
+pub const BODY_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a file in a request. The largest is a backup, and a node accepts none above it.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum size of a request: the largest file in base64, and some more.
 const REQUEST_BYTES_MAX: usize = 96 << 20;
 /// Number of [`Kind::Stdin`] frames that may be unacknowledged. The server buffers them, so it can
 /// receive signals and notice a lost connection while the command does not read its input.
-pub(crate) const STDIN_WINDOW: usize = 64;
+pub const STDIN_WINDOW: usize = 64;
 /// Time after which a server that has nothing to send sends [`Kind::Ping`].
-pub(crate) const PING_AFTER: Duration = Duration::from_secs(15);
+pub const PING_AFTER: Duration = Duration::from_secs(15);
 
 /// Variables that change the behaviour of `shoal` itself. The server puts those that the request
 /// has into the command's real environment.
-pub(crate) const SETTINGS: [&str; 8] = [
+pub const SETTINGS: [&str; 8] = [
     "COMPOSE_ANSI",
     "COMPOSE_PARALLEL_LIMIT",
     "COMPOSE_PROGRESS",
@@ -40,11 +40,11 @@ pub(crate) const SETTINGS: [&str; 8] = [
     REGISTRY_CREDENTIALS,
 ];
 /// The only one of the [`SETTINGS`] that is secret.
-pub(crate) const REGISTRY_CREDENTIALS: &str = "SHOAL_REGISTRY_CREDS";
+pub const REGISTRY_CREDENTIALS: &str = "SHOAL_REGISTRY_CREDS";
 
 /// The kind of a frame. The client sends the first five, and the server the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// The [`Request`] as JSON.
     Request = 0,
     /// Input of the command. An empty body ends the input.
@@ -81,39 +81,39 @@ impl Kind {
 /// A command, with everything that it may know about the client.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Request {
+pub struct Request {
     /// The arguments, without the program name.
-    pub(crate) arguments: Vec<String>,
+    pub arguments: Vec<String>,
     /// The value of `--root`, a directory on the server.
-    pub(crate) root: Option<PathBuf>,
+    pub root: Option<PathBuf>,
     /// The client's current directory.
-    pub(crate) directory: PathBuf,
-    pub(crate) variables: BTreeMap<String, String>,
+    pub directory: PathBuf,
+    pub variables: BTreeMap<String, String>,
     /// Files, by the path with which the command opens them.
-    pub(crate) files: BTreeMap<PathBuf, SentFile>,
+    pub files: BTreeMap<PathBuf, SentFile>,
     /// The path of a large file that arrives as the command's stdin.
-    pub(crate) streamed: Option<PathBuf>,
+    pub streamed: Option<PathBuf>,
     /// Registry logins, as the `auths` object of docker's `config.json`.
-    pub(crate) logins: serde_json::Map<String, serde_json::Value>,
+    pub logins: serde_json::Map<String, serde_json::Value>,
     /// True if the client waits for [`Kind::IdFile`].
-    pub(crate) id_file: bool,
-    pub(crate) terminal: Terminal,
+    pub id_file: bool,
+    pub terminal: Terminal,
 }
 
 /// The standard streams that are terminals on the client, and the terminal's size.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Terminal {
-    pub(crate) stdin: bool,
-    pub(crate) stdout: bool,
-    pub(crate) stderr: bool,
+pub struct Terminal {
+    pub stdin: bool,
+    pub stdout: bool,
+    pub stderr: bool,
     /// Rows and columns.
-    pub(crate) size: (u16, u16),
+    pub size: (u16, u16),
 }
 
 impl Terminal {
     /// Returns true if the server's terminal translates line ends. Otherwise the client's does.
-    pub(crate) fn is_translated_by_server(self) -> bool {
+    pub fn is_translated_by_server(self) -> bool {
         self.stdin && self.stdout
     }
 }
@@ -121,14 +121,14 @@ impl Terminal {
 /// The result of reading a file on the client.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum SentFile {
+pub enum SentFile {
     Base64(String),
     /// The `errno` of a failed read.
     Errno(i32),
 }
 
 impl SentFile {
-    pub(crate) fn read(source: io::Result<impl Read>) -> Self {
+    pub fn read(source: io::Result<impl Read>) -> Self {
         let mut bytes = Vec::new();
         match source.and_then(|source| source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
             Ok(count) if count as u64 > FILE_BYTES_MAX => Self::Errno(nix::Error::EFBIG as i32),
@@ -137,7 +137,7 @@ impl SentFile {
         }
     }
 
-    pub(crate) fn content(&self) -> io::Result<Vec<u8>> {
+    pub fn content(&self) -> io::Result<Vec<u8>> {
         match self {
             Self::Base64(text) => BASE64.decode(text).map_err(io::Error::other),
             Self::Errno(number) => Err(io::Error::from_raw_os_error(*number)),
@@ -147,25 +147,25 @@ impl SentFile {
 
 impl Request {
     /// Reads a file of this host into the request, unless it is there already, and returns it.
-    pub(crate) fn add_file(&mut self, path: &Path) -> &SentFile {
+    pub fn add_file(&mut self, path: &Path) -> &SentFile {
         self.files.entry(path.to_owned()).or_insert_with(|| SentFile::read(std::fs::File::open(path)))
     }
 
     /// Copies a variable of this process into the request, if it is set.
-    pub(crate) fn add_variable(&mut self, name: &str) {
+    pub fn add_variable(&mut self, name: &str) {
         self.variables.extend(std::env::var(name).ok().map(|value| (name.to_owned(), value)));
     }
 }
 
 /// Writes one frame.
-pub(crate) fn write(out: &mut impl Write, kind: Kind, body: &[u8]) -> io::Result<()> {
+pub fn write(out: &mut impl Write, kind: Kind, body: &[u8]) -> io::Result<()> {
     let length = u32::try_from(body.len()).ok().filter(|_| body.len() <= REQUEST_BYTES_MAX);
     let length = length.ok_or_else(|| io::Error::other("the files of the command are too large"))?;
     out.write_all(&[&[kind as u8][..], &length.to_be_bytes(), body].concat())
 }
 
 /// Reads the client's first frame and returns its JSON.
-pub(crate) fn read_request(input: &mut impl Read) -> io::Result<Vec<u8>> {
+pub fn read_request(input: &mut impl Read) -> io::Result<Vec<u8>> {
     match read_at_most(input, REQUEST_BYTES_MAX)? {
         (Kind::Request, body) => Ok(body),
         _ => Err(invalid()),
@@ -173,7 +173,7 @@ pub(crate) fn read_request(input: &mut impl Read) -> io::Result<Vec<u8>> {
 }
 
 /// Reads one frame other than the request.
-pub(crate) fn read(input: &mut impl Read) -> io::Result<(Kind, Vec<u8>)> {
+pub fn read(input: &mut impl Read) -> io::Result<(Kind, Vec<u8>)> {
     read_at_most(input, BODY_BYTES_MAX)
 }
 
@@ -189,7 +189,7 @@ fn read_at_most(input: &mut impl Read, most: usize) -> io::Result<(Kind, Vec<u8>
 }
 
 /// Returns the error for a frame that the protocol does not allow.
-pub(crate) fn invalid() -> io::Error {
+pub fn invalid() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the other side sent an invalid frame")
 }
 

@@ -1,0 +1,373 @@
+//! Checks this host, and collects the health conditions of the whole mesh.
+//!
+//! The host checks inspect `/proc` and `/sys`. Without a node, they also inspect the data directory
+//! and port 4700. The only changes to the host are a temporary file and temporary cgroups, which
+//! are removed immediately.
+
+use crate::local::{Client, ClientError};
+use crate::request;
+use crate::view::{MemberView, ServiceView};
+use engine::Roots;
+use p2p::membership::Liveness;
+use scheduler::condition::{Condition, Kind};
+use serde::Serialize;
+use std::fs;
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// The default mesh port.
+const PORT: u16 = 4700;
+/// Maximum number of silent members whose port is tried, each by its own thread.
+const DIALS_MAX: usize = 16;
+/// Timeout for connecting to a member's port.
+const DIAL: Duration = Duration::from_secs(2);
+/// Minimum free disk space. With less, a pull is likely to fail.
+const FREE_BYTES_MIN: u64 = 1 << 30;
+/// Lowest acceptable hard limit on open files. The node needs three file descriptors per container,
+/// plus more for the container connections that it handles.
+const OPEN_FILES_MIN: u64 = 4_096;
+/// Minimum MTU: the 1280 bytes that IPv6 requires plus 50 bytes of VXLAN overhead.
+const MTU_MIN: u32 = 1_280 + 50;
+
+/// The result of one check, with a hint if it failed.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct Check {
+    pub ok: bool,
+    pub what: String,
+    pub hint: Option<String>,
+}
+
+fn good(what: impl Into<String>) -> Check {
+    Check { ok: true, what: what.into(), hint: None }
+}
+
+fn bad(what: impl Into<String>, hint: impl Into<String>) -> Check {
+    Check { ok: false, what: what.into(), hint: Some(hint.into()) }
+}
+
+/// The result of [`diagnose`].
+#[derive(Debug, Serialize)]
+pub struct Diagnosis {
+    pub checks: Vec<Check>,
+    /// The root causes of the mesh's problems, the most severe first.
+    pub conditions: Vec<Condition>,
+}
+
+/// Checks this host and its mesh. If no node answers, looks for the reason instead.
+pub fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError> {
+    let mut checks = host();
+    let Ok(members) = client.call(&request::Members) else {
+        checks.extend(without_node(roots));
+        return Ok(Diagnosis { checks, conditions: Vec::new() });
+    };
+    let mut conditions = client.call(&request::Conditions)?;
+    checks.extend(passed(&members, &client.call(&request::ServiceList)?));
+    dial_silent(&members, &mut conditions);
+    Ok(Diagnosis { checks, conditions })
+}
+
+/// Runs the checks that do not need a running node.
+fn host() -> Vec<Check> {
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    vec![
+        kernel(&read("/proc/sys/kernel/osrelease"), &read("/proc/filesystems")),
+        forwarding(&read("/proc/sys/net/ipv4/ip_forward")),
+        cgroups(&read("/proc/self/mounts")),
+        open_files(&read("/proc/self/limits")),
+        helpers(),
+        mtu(&links(Path::new("/sys/class/net"))),
+    ]
+}
+
+/// Looks for reasons why no node runs. A running node checks the disk itself, so that this command
+/// does not hang on a stalled one.
+fn without_node(roots: &Roots) -> Vec<Check> {
+    let mut checks = vec![writes(&roots.data)];
+    checks.extend(disk_space(&roots.data));
+    checks.push(port_is_free());
+    checks.push(bad("no node answers on this host", "start it: shoal mesh up --detach"));
+    checks
+}
+
+/// Checks that the required kernel modules are built in, loaded or loadable.
+fn kernel(release: &str, filesystems: &str) -> Check {
+    let folder = PathBuf::from("/lib/modules").join(release.trim());
+    let modules: String = ["modules.builtin", "modules.dep"]
+        .iter()
+        .filter_map(|name| fs::read_to_string(folder.join(name)).ok())
+        .collect();
+    let there = |name: &str| Path::new("/sys/module").join(name).exists() || modules.contains(&format!("/{name}.ko"));
+    let mut lacks: Vec<&str> = Vec::new();
+    if !filesystems.lines().any(|line| line.ends_with("overlay")) && !there("overlay") {
+        lacks.push("overlay");
+    }
+    // Check for the network modules only if `/lib/modules` has a module list. Many VMs have no
+    // list, and built-in modules could then be wrongly reported as missing.
+    if !modules.is_empty() {
+        lacks.extend(["bridge", "veth", "vxlan", "nf_tables", "nf_nat"].into_iter().filter(|name| !there(name)));
+    }
+    if lacks.is_empty() {
+        return good("the kernel has what containers and their networks need");
+    }
+    let names = lacks.join(" ");
+    bad(
+        format!("this kernel ({}) lacks: {names}", release.trim()),
+        format!("modprobe -a {names}; else install the distribution's full kernel, not its cloud or minimal one"),
+    )
+}
+
+fn forwarding(value: &str) -> Check {
+    if value.trim() == "1" {
+        good("the kernel forwards packets")
+    } else {
+        bad(
+            "the kernel does not forward packets: containers reach this host only",
+            "sysctl -w net.ipv4.ip_forward=1, and write it to /etc/sysctl.d/ for the next start",
+        )
+    }
+}
+
+/// Checks that cgroups are writable by creating and removing one. Mount options do not reveal
+/// restrictions imposed by an outer container.
+fn cgroups(mounts: &str) -> Check {
+    let trees: Vec<&str> = mounts
+        .lines()
+        .filter_map(|line| {
+            let mut words = line.split(' ').skip(1);
+            let (point, kind, options) = (words.next()?, words.next()?, words.next()?);
+            let named = options.split(',').any(|word| word.starts_with("name="));
+            (kind.starts_with("cgroup") && !named).then_some(point)
+        })
+        .collect();
+    if trees.is_empty() {
+        return bad("no cgroup tree is mounted", "mount -t cgroup2 none /sys/fs/cgroup");
+    }
+    let name = format!("shoal-doctor-{}", std::process::id());
+    let refused: Vec<(&str, std::io::Error)> = trees
+        .iter()
+        .filter_map(|tree| {
+            let group = Path::new(tree).join(&name);
+            let made = fs::create_dir(&group);
+            let _ = fs::remove_dir(&group);
+            made.err().map(|error| (*tree, error))
+        })
+        .collect();
+    let Some((tree, error)) = refused.first() else { return good("cgroups can be created") };
+    let others = if refused.len() > 1 { format!(" and {} more", refused.len() - 1) } else { String::new() };
+    bad(
+        format!("cgroups cannot be created under {tree}{others}: {error}"),
+        "run as root; inside a container, mount its cgroup tree read-write (docker run --cgroupns private --privileged)",
+    )
+}
+
+/// Returns `folder` if it exists, or else its nearest existing ancestor.
+fn nearest(folder: &Path) -> &Path {
+    folder.ancestors().find(|path| path.is_dir()).unwrap_or(folder)
+}
+
+fn writes(data: &Path) -> Check {
+    let probe = nearest(data).join(format!(".doctor-{}", std::process::id()));
+    let written = fs::write(&probe, [0u8; 4096]);
+    let _ = fs::remove_file(&probe);
+    match written {
+        Ok(()) => good(format!("{} is writable", data.display())),
+        Err(error) if error.kind() == std::io::ErrorKind::StorageFull => bad(
+            format!("{} is full: {error}", data.display()),
+            "free disk space: shoal system df, shoal image prune, shoal volume prune",
+        ),
+        Err(error) => {
+            bad(format!("{} is not writable: {error}", data.display()), "run as root, or choose a folder with --root")
+        }
+    }
+}
+
+/// Checks the free space and inodes of the data directory using df(1).
+fn disk_space(data: &Path) -> Option<Check> {
+    let ask = |column: &str| -> Option<u64> {
+        let output = Command::new("df")
+            .args(["--block-size=1", &format!("--output={column}")])
+            .arg(nearest(data))
+            .output()
+            .ok()?;
+        String::from_utf8_lossy(&output.stdout).lines().nth(1)?.trim().parse().ok()
+    };
+    let (bytes, inodes, files) = (ask("avail")?, ask("iavail")?, ask("itotal")?);
+    Some(check_disk_space(&data.display().to_string(), bytes, inodes, files))
+}
+
+/// Compares free space and inodes with their thresholds. `files` is the total inode count, or 0 if
+/// the file system has no fixed limit.
+fn check_disk_space(data: &str, bytes: u64, inodes: u64, files: u64) -> Check {
+    let hint = "free disk space: shoal system df, shoal image prune, shoal volume prune";
+    let shown = text::quantity::show_memory(bytes);
+    if bytes < FREE_BYTES_MIN {
+        bad(format!("only {shown} are free in {data}"), hint)
+    } else if files > 0 && inodes < files / 50 {
+        bad(format!("only {inodes} of {files} inodes are free in {data}"), hint)
+    } else {
+        good(format!("{shown} are free in {data}"))
+    }
+}
+
+fn open_files(limits: &str) -> Check {
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
+    let hard = line.and_then(|line| line.split_whitespace().nth(1));
+    match hard.map(str::parse::<u64>) {
+        Some(Ok(hard)) if hard < OPEN_FILES_MIN => bad(
+            format!("the limit on open files is only {hard}"),
+            "LimitNOFILE=65536 in the unit, or `ulimit -Hn 65536` before the node starts",
+        ),
+        _ => good("the limit on open files is sufficient"),
+    }
+}
+
+/// Checks that `shoal-runtime` and `shoal-monitor` can be found and executed.
+fn helpers() -> Check {
+    let beside = std::env::current_exe().ok();
+    let missing: Vec<&str> = [("shoal-runtime", "SHOAL_RUNTIME"), ("shoal-monitor", "SHOAL_MONITOR")]
+        .into_iter()
+        .filter(|(name, variable)| {
+            let named = std::env::var_os(variable).map(PathBuf::from);
+            let beside = beside.as_ref().map(|path| path.with_file_name(name)).filter(|path| path.exists());
+            let program = named.or(beside).unwrap_or_else(|| PathBuf::from(name));
+            Command::new(program).arg("--version").stdin(Stdio::null()).output().is_err()
+        })
+        .map(|(name, _)| name)
+        .collect();
+    if missing.is_empty() {
+        return good("shoal-runtime and shoal-monitor are installed");
+    }
+    bad(
+        format!("not found or not executable: {}", missing.join(", ")),
+        "install them beside shoal, or name them in SHOAL_RUNTIME and SHOAL_MONITOR",
+    )
+}
+
+/// Returns the name and MTU of each device-backed interface, which excludes loopback and container
+/// interfaces.
+fn links(folder: &Path) -> Vec<(String, u32)> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut links: Vec<(String, u32)> = entries
+        .filter(|entry| entry.path().join("device").exists())
+        .filter_map(|entry| {
+            let mtu = fs::read_to_string(entry.path().join("mtu")).ok()?.trim().parse().ok()?;
+            Some((entry.file_name().to_string_lossy().into_owned(), mtu))
+        })
+        .collect();
+    links.sort();
+    links
+}
+
+fn mtu(links: &[(String, u32)]) -> Check {
+    let small: Vec<String> =
+        links.iter().filter(|(_, mtu)| *mtu < MTU_MIN).map(|(name, mtu)| format!("{name} ({mtu})")).collect();
+    if small.is_empty() {
+        return good("the MTU is large enough for the mesh network");
+    }
+    bad(
+        format!("the MTU is too small for the mesh network (50 bytes of overhead): {}", small.join(", ")),
+        format!("ip link set dev LINK mtu {MTU_MIN} or more, on every host alike"),
+    )
+}
+
+/// Checks that the default mesh port is free. Only meaningful while no node is running.
+fn port_is_free() -> Check {
+    let any = SocketAddr::from(([0, 0, 0, 0], PORT));
+    let taken: Vec<&str> = [("tcp", TcpListener::bind(any).err()), ("udp", UdpSocket::bind(any).err())]
+        .into_iter()
+        .filter_map(|(name, error)| error.map(|_| name))
+        .collect();
+    if taken.is_empty() {
+        return good(format!("port {PORT} is free"));
+    }
+    bad(
+        format!("port {PORT} is taken ({}) by another program", taken.join(", ")),
+        format!("find the program: ss -lntup sport = :{PORT}; or choose another: shoal mesh up --listen HOST:PORT"),
+    )
+}
+
+/// Returns a passed check for the members and one for the services, if all of them are well.
+fn passed(members: &[MemberView], services: &[ServiceView]) -> impl Iterator<Item = Check> + use<> {
+    let answer = members.iter().all(|view| view.member.liveness == Liveness::Alive);
+    let are_served = !services.iter().flat_map(|view| view.conditions.iter().flatten()).any(Condition::is_problem);
+    let members = answer.then(|| good(format!("all {} members answer", members.len())));
+    members.into_iter().chain(are_served.then(|| good("every service is served as specified")))
+}
+
+/// Connects to the port of each silent member, and adds the result to the member's condition.
+fn dial_silent(members: &[MemberView], conditions: &mut [Condition]) {
+    let silent = conditions.iter_mut().filter(|condition| matches!(condition.kind, Kind::NodeDown | Kind::NodeStopped));
+    std::thread::scope(|scope| {
+        for condition in silent.take(DIALS_MAX) {
+            let named = members.iter().filter(|view| view.member.name == condition.subject.name);
+            let Some(address) = named.flat_map(|view| &view.member.addresses).find_map(|text| dialled(text)) else {
+                continue;
+            };
+            scope.spawn(move || {
+                let answer = TcpStream::connect_timeout(&address, DIAL).map(drop).map_err(|error| error.kind());
+                condition.cause += &format!("; {}", silence(address, answer));
+            });
+        }
+    });
+}
+
+/// Diagnoses an unresponsive member from the result of connecting to its port.
+fn silence(address: SocketAddr, answer: Result<(), std::io::ErrorKind>) -> String {
+    match answer {
+        Ok(()) => format!("its port {address} is open (the node hangs, or has left)"),
+        Err(std::io::ErrorKind::ConnectionRefused) => format!("{address} refuses (the host is up, the node is not)"),
+        Err(std::io::ErrorKind::TimedOut | std::io::ErrorKind::WouldBlock) => {
+            format!("nothing comes back from {address} (the host is off, or a firewall drops it)")
+        }
+        Err(kind) => format!("{address}: {kind}"),
+    }
+}
+
+/// Parses a multiaddr that starts with `/ip4/ADDR/tcp/PORT` or `/ip6/ADDR/tcp/PORT`.
+fn dialled(address: &str) -> Option<SocketAddr> {
+    let mut words = address.split('/').skip(1);
+    let (family, ip, transport, port) = (words.next()?, words.next()?, words.next()?, words.next()?);
+    (matches!(family, "ip4" | "ip6") && transport == "tcp")
+        .then(|| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?)))
+        .flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::ErrorKind;
+
+    #[test]
+    fn unresponsive_member_is_diagnosed_by_its_connect_result() {
+        let address = dialled("/ip4/10.0.0.2/tcp/4700/p2p/abc");
+        assert_eq!(address, Some(SocketAddr::from(([10, 0, 0, 2], 4700))));
+        let text = |answer| silence(address.unwrap(), answer);
+        assert!(text(Err(ErrorKind::ConnectionRefused)).contains("the node is not"));
+        assert!(text(Err(ErrorKind::TimedOut)).contains("the host is off"));
+        assert!(text(Ok(())).contains("its port 10.0.0.2:4700 is open"));
+        assert!(dialled("/dns4/host/tcp/1").is_none());
+    }
+
+    #[test]
+    fn low_disk_space_inodes_or_file_limit_fail() {
+        assert!(check_disk_space("/d", 1 << 20, 10, 10).hint.is_some());
+        assert!(check_disk_space("/d", 1 << 40, 1, 1_000).hint.is_some());
+        assert!(check_disk_space("/d", 1 << 40, 0, 0).hint.is_none(), "no fixed number of inodes");
+        assert!(
+            open_files("Max open files            1024                 1024                 files\n").hint.is_some()
+        );
+        assert!(
+            open_files("Max open files            1024                 524288               files\n").hint.is_none()
+        );
+    }
+
+    #[test]
+    fn small_mtu_disabled_forwarding_or_missing_cgroups_fail() {
+        assert!(mtu(&[("eth0".to_owned(), 1_200)]).what.contains("eth0 (1200)"));
+        assert!(mtu(&[("eth0".to_owned(), 1_500)]).hint.is_none());
+        assert!(forwarding("0\n").hint.is_some_and(|hint| hint.contains("net.ipv4.ip_forward=1")));
+        assert!(cgroups("proc /proc proc rw 0 0\n").what.contains("no cgroup tree"));
+    }
+}

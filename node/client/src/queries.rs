@@ -1,0 +1,71 @@
+//! Converts the queries of `observe` to requests.
+
+use crate::request::{ObserveLogs, ObserveMetrics};
+use observe::logs::Search;
+use observe::metrics::{Aggregate, MetricsQuery};
+use observe::series::Millis;
+use text::time::Nanos;
+
+impl ObserveLogs {
+    /// Returns the request for a search on all nodes, or only on `node`.
+    pub fn new(search: &Search, node: Option<&str>) -> Self {
+        let Search {
+            query,
+            case,
+            since,
+            until,
+            before,
+            after,
+            services,
+            containers,
+            limit,
+            buckets,
+            count,
+            follow,
+            timeout_ms,
+        } = search;
+        let seconds = |time: Nanos| format!("{}.{:09}", time / 1_000_000_000, time % 1_000_000_000);
+        Self {
+            q: non_empty(query),
+            case: serde_json::json!(case).as_str().map(str::to_owned),
+            since: since.map(seconds),
+            until: until.map(seconds),
+            before: before.map(String::from),
+            after: after.map(String::from),
+            service: non_empty(&services.join(",")),
+            container: non_empty(&containers.join(",")),
+            node: node.and_then(non_empty),
+            limit: Some(*limit),
+            buckets: Some(*buckets),
+            count: *count,
+            follow: *follow,
+            timeout: Some(format!("{timeout_ms}ms")),
+        }
+    }
+}
+
+impl From<&MetricsQuery> for ObserveMetrics {
+    fn from(query: &MetricsQuery) -> Self {
+        let MetricsQuery { selector, since, until, step_ms: _, rate, aggregate, by } = query;
+        let seconds = |time: Millis| format!("{}.{:03}", time / 1000, time % 1000);
+        let aggregate = aggregate.map(|aggregate| match aggregate {
+            Aggregate::Sum => "sum",
+            Aggregate::Avg => "avg",
+            Aggregate::Max => "max",
+        });
+        Self {
+            r#match: selector.to_string(),
+            since: Some(seconds(*since)),
+            until: Some(seconds(*until)),
+            step: Some(format!("{}ms", query.step())),
+            rate: *rate,
+            aggregate: aggregate.map(str::to_owned),
+            by: non_empty(&by.join(",")),
+            node: None,
+        }
+    }
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
