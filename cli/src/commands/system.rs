@@ -3,7 +3,6 @@
 pub(super) mod compact;
 pub(super) mod df;
 pub(super) mod events;
-mod generate_compose;
 pub(super) mod info;
 pub(super) mod service;
 
@@ -133,7 +132,7 @@ pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, E
     let engine = open(global)?;
     let find = |name: &String| engine.find(name).map(|container| *container.record).map_err(explain);
     let (document, left) =
-        generate_compose::document(&args.containers.iter().map(find).collect::<Result<Vec<_>, _>>()?);
+        project::generate::document(&args.containers.iter().map(find).collect::<Result<Vec<_>, _>>()?);
     crate::commands::container::warn(&left);
     print!("{}", yaml::to_string(&document)?);
     Ok(ExitCode::SUCCESS)

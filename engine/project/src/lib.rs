@@ -12,6 +12,7 @@ pub mod down;
 mod error;
 pub mod foreground;
 mod frontend;
+pub mod generate;
 pub mod images;
 pub mod lifecycle;
 mod lock;

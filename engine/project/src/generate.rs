@@ -11,7 +11,7 @@ use std::time::Duration;
 use text::quantity::{parse_bytes, show_cpus, show_duration};
 
 /// Returns the compose document, and a warning for each container with settings that were omitted.
-pub(super) fn document(records: &[Record]) -> (Value, Vec<String>) {
+pub fn document(records: &[Record]) -> (Value, Vec<String>) {
     let (mut services, mut volumes, mut left) = (Map::new(), Map::new(), Vec::new());
     for record in records {
         for mount in record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.anonymous) {
