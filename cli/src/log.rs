@@ -15,7 +15,6 @@ use serde_json::{Map, Value};
 use std::fmt::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Subscriber};
@@ -225,8 +224,7 @@ impl LogEntry {
 
 impl Format {
     fn line(self, entry: &LogEntry) -> String {
-        let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let time = text::time::rfc3339(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+        let time = text::time::rfc3339(kernel::time::now());
         // Truncate to millisecond precision.
         let time = format!("{}Z", &time[..23]);
         match self {

@@ -80,3 +80,11 @@ pub(crate) fn print_stderr(text: fmt::Arguments<'_>) {
 pub(crate) fn labels(labels: &BTreeMap<String, String>) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
+
+/// Asks a question on the terminal and returns true if the answer is yes.
+pub(crate) fn confirm(question: &str) -> io::Result<bool> {
+    print_stderr(format_args!("{question} [y/N] "));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+}

@@ -5,10 +5,11 @@
 use clap::ValueEnum;
 use image::progress::{Content, Event, Progress};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kernel::sync::locked;
 use oci::Digest;
 use std::collections::HashMap;
 use std::io::{IsTerminal as _, Write as _};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// Minimum interval between JSON progress updates for one blob.
@@ -65,9 +66,9 @@ impl Progress for Reporter {
     fn event(&self, event: Event<'_>) {
         match self {
             Self::Quiet => {}
-            Self::Bars(bars) => bars.lock().unwrap_or_else(PoisonError::into_inner).event(&event),
-            Self::Plain(sizes) => plain(&mut sizes.lock().unwrap_or_else(PoisonError::into_inner), &event),
-            Self::Json(last) => json(&mut last.lock().unwrap_or_else(PoisonError::into_inner), &event),
+            Self::Bars(bars) => locked(bars).event(&event),
+            Self::Plain(sizes) => plain(&mut locked(sizes), &event),
+            Self::Json(last) => json(&mut locked(last), &event),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::connection::{get, head, put};
 use crate::context::Context;
-use crate::error::{ApiError, describe};
+use crate::error::ApiError;
 use crate::request::Request;
 use crate::response::Response;
 use crate::version::Version;
@@ -14,6 +14,7 @@ use nix::sys::stat::SFlag;
 use serde_json::json;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use text::error::chain;
 
 pub(crate) fn routes() -> Router {
     Router::new()
@@ -88,7 +89,7 @@ fn path(request: &Request) -> Result<&str, ApiError> {
 fn stat(context: &Context, request: &Request, path: &str) -> Result<PathStat, ApiError> {
     context.engine.stat_path(request.name(), Path::new(path))?.map_err(|error| match error.kind() {
         ErrorKind::NotFound => missing(request, path),
-        _ => ApiError::bad_request(format!("lstat {path}: {}", describe(&error))),
+        _ => ApiError::bad_request(format!("lstat {path}: {}", chain(&error))),
     })
 }
 

@@ -7,6 +7,7 @@ use hyper::StatusCode;
 use image::StoreError;
 use oci::Reference;
 use oci::reference::ReferenceError;
+use text::error::chain;
 
 /// A failed request. The client receives `{"message": ...}` with the status code.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +47,7 @@ impl ApiError {
 
     /// Builds a 500 error from `error` and its causes.
     pub(crate) fn internal(error: &dyn std::error::Error) -> Self {
-        Self::new(StatusCode::INTERNAL_SERVER_ERROR, describe(error))
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, chain(error))
     }
 
     /// Returns the body of the response.
@@ -60,17 +61,6 @@ impl ApiError {
             format!("driver failed programming external connectivity: {cause}"),
         )
     }
-}
-
-/// Joins an error and its causes with colons. Causes that the text already includes are skipped.
-pub(crate) fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    for cause in std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string) {
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text
 }
 
 impl From<std::io::Error> for ApiError {
@@ -101,7 +91,7 @@ impl From<EngineError> for ApiError {
             EngineError::Network(network::Error::PortBusy { port }) => {
                 Self::port_failure(format_args!("failed to bind host port {port}: address already in use"))
             }
-            EngineError::Image { missing: true, .. } => Self::not_found(describe(&error)),
+            EngineError::Image { missing: true, .. } => Self::not_found(chain(&error)),
             EngineError::Ambiguous { .. }
             | EngineError::Invalid(_)
             | EngineError::NoSource { .. }
@@ -109,7 +99,7 @@ impl From<EngineError> for ApiError {
             | EngineError::Conversion(_)
             | EngineError::Account(_)
             | EngineError::Cdi(_)
-            | EngineError::Log(_) => Self::bad_request(describe(&error)),
+            | EngineError::Log(_) => Self::bad_request(chain(&error)),
             EngineError::Network(error) => error.into(),
             EngineError::Volume(error) => error.into(),
             _ => Self::internal(&error),
@@ -119,7 +109,7 @@ impl From<EngineError> for ApiError {
 
 impl From<FilterError> for ApiError {
     fn from(error: FilterError) -> Self {
-        Self::bad_request(describe(&error))
+        Self::bad_request(chain(&error))
     }
 }
 
@@ -129,7 +119,7 @@ impl From<ReferenceError> for ApiError {
             ReferenceError::UpperCase { ref repository, .. } => {
                 format!("repository name ({repository}) must be lowercase")
             }
-            _ => describe(&error),
+            _ => chain(&error),
         };
         Self::bad_request(format!("invalid reference format: {reason}"))
     }
@@ -144,8 +134,8 @@ impl From<StoreError> for ApiError {
                 Self::not_found(format!("No such image: {}", reference.map_or(name, |name| name.familiar())))
             }
             StoreError::Reference(error) => error.into(),
-            StoreError::NoPlatform { .. } => Self::not_found(describe(&error)),
-            StoreError::Ambiguous { .. } | StoreError::Archive { .. } => Self::bad_request(describe(&error)),
+            StoreError::NoPlatform { .. } => Self::not_found(chain(&error)),
+            StoreError::Ambiguous { .. } | StoreError::Archive { .. } => Self::bad_request(chain(&error)),
             _ => Self::internal(&error),
         }
     }
@@ -156,7 +146,7 @@ impl From<ImageError> for ApiError {
         match error {
             ImageError::Store(error) => error.into(),
             ImageError::Filter(error) => error.into(),
-            ImageError::SeveralNames { .. } | ImageError::InUse { .. } => Self::conflict(describe(&error)),
+            ImageError::SeveralNames { .. } | ImageError::InUse { .. } => Self::conflict(chain(&error)),
         }
     }
 }
@@ -165,10 +155,10 @@ impl From<network::Error> for ApiError {
     fn from(error: network::Error) -> Self {
         use network::Error;
         match error {
-            Error::NotFound { .. } => Self::not_found(describe(&error)),
-            Error::Exists { .. } => Self::conflict(describe(&error)),
-            Error::InUse { .. } | Error::Predefined { .. } => Self::forbidden(describe(&error)),
-            Error::Ambiguous { .. } | Error::Invalid { .. } => Self::bad_request(describe(&error)),
+            Error::NotFound { .. } => Self::not_found(chain(&error)),
+            Error::Exists { .. } => Self::conflict(chain(&error)),
+            Error::InUse { .. } | Error::Predefined { .. } => Self::forbidden(chain(&error)),
+            Error::Ambiguous { .. } | Error::Invalid { .. } => Self::bad_request(chain(&error)),
             _ => Self::internal(&error),
         }
     }
@@ -179,8 +169,8 @@ impl From<volume::Error> for ApiError {
         use volume::Error;
         match error {
             Error::NotFound { name } => Self::not_found(format!("get {name}: no such volume")),
-            Error::InUse { .. } | Error::Differs { .. } => Self::conflict(describe(&error)),
-            Error::Invalid { .. } => Self::bad_request(describe(&error)),
+            Error::InUse { .. } | Error::Differs { .. } => Self::conflict(chain(&error)),
+            Error::Invalid { .. } => Self::bad_request(chain(&error)),
             _ => Self::internal(&error),
         }
     }

@@ -4,6 +4,7 @@
 //! A thread reads that instance and signals the eventfd of each handler that watches the directory.
 
 use crate::request::Hangup;
+use kernel::sync::locked;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use std::collections::HashMap;
@@ -11,7 +12,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// The longest pause of a handler that must also notice changes that write no file, such as the
@@ -30,7 +31,7 @@ struct Shared {
 }
 
 fn shared() -> MutexGuard<'static, Option<Shared>> {
-    SHARED.lock().unwrap_or_else(PoisonError::into_inner)
+    locked(&SHARED)
 }
 
 /// One handler's watch on a directory.

@@ -76,18 +76,14 @@ pub(crate) struct Evict {
 /// Prompts for confirmation unless `yes` is set. Fails if the user declines or stdin is not a
 /// terminal.
 pub(crate) fn confirmed(question: &str, yes: bool) -> Result<(), Error> {
-    use std::io::{BufRead, IsTerminal, Write};
+    use std::io::IsTerminal;
     if yes {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
         return Err(Error::new("not confirmed: stdin is not a terminal").hint("use --yes"));
     }
-    eprint!("{question} [y/N] ");
-    std::io::stderr().flush()?;
-    let mut line = String::new();
-    std::io::stdin().lock().read_line(&mut line)?;
-    if matches!(line.trim(), "y" | "Y" | "yes") { Ok(()) } else { Err(Error::new("nothing was done")) }
+    if crate::output::confirm(question)? { Ok(()) } else { Err(Error::new("nothing was done")) }
 }
 
 pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Error> {

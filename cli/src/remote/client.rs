@@ -5,6 +5,7 @@ use crate::error::Error;
 use client::remote::protocol::{self, BODY_BYTES_MAX, GREETING, Kind, PING_AFTER, Request, STDIN_WINDOW, Terminal};
 use client::remote::{RelayError, relay};
 use engine::host::terminal::{self, Raw};
+use kernel::sync::locked;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::termios::{self, OutputFlags, SetArg};
 use std::fs::File;
@@ -15,7 +16,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, SyncSender};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 
 /// The signals that a terminal sends to `ssh` as well. `ssh` starts with them blocked, so that
@@ -64,7 +65,7 @@ struct Shared {
 
 impl Shared {
     fn send(&self, kind: Kind, body: &[u8]) -> io::Result<()> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = locked(&self.writing);
         protocol::write(&mut &self.socket, kind, body)
     }
 

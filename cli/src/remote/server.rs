@@ -10,6 +10,7 @@ use client::remote::protocol::{
     self, BODY_BYTES_MAX, GREETING, Kind, PING_AFTER, Request, SETTINGS, STDIN_WINDOW, Terminal,
 };
 use engine::Roots;
+use kernel::sync::locked;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::sys::termios::{self, OutputFlags, SetArg};
@@ -23,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The hidden command that runs [`start`].
@@ -48,13 +49,13 @@ struct Shared {
 impl Shared {
     /// Sends a frame. A failure means that the client is gone, so it ends the command.
     fn send(&self, kind: Kind, body: &[u8]) {
-        if protocol::write(&mut *self.out.lock().unwrap_or_else(PoisonError::into_inner), kind, body).is_err() {
+        if protocol::write(&mut *locked(&self.out), kind, body).is_err() {
             self.signal(Signal::SIGKILL);
         }
     }
 
     fn signal(&self, signal: Signal) {
-        if let Some(process) = *self.process.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(process) = *locked(&self.process) {
             // The process group does not exist until `start` has created it.
             killpg(process, signal).or_else(|_| kill(process, signal)).ok();
         }
@@ -113,7 +114,7 @@ fn run(request: &Request, shared: &Arc<Shared>, input: File, connected: SyncSend
     let terminal = open_terminal(request.terminal)?;
     let mut child = spawn(request, folder.path(), terminal.as_ref())?;
     let process = Pid::from_raw(child.id().cast_signed());
-    *shared.process.lock().unwrap_or_else(PoisonError::into_inner) = Some(process);
+    *locked(&shared.process) = Some(process);
     let relayed = (|| {
         let master = || terminal.as_ref().map(File::try_clone).transpose();
         let stdin = child.stdin.take().map_or_else(master, |pipe| Ok(Some(OwnedFd::from(pipe).into())))?;
@@ -137,7 +138,7 @@ fn run(request: &Request, shared: &Arc<Shared>, input: File, connected: SyncSend
     if relayed.is_err() {
         shared.signal(Signal::SIGKILL);
     }
-    *shared.process.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *locked(&shared.process) = None;
     let status = child.wait()?;
     stored::remove_unused(&Roots::from_option(request.root.as_deref())?);
     // A staged copy may contain read-only directories, which `tempfile` cannot empty.

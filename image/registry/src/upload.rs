@@ -37,7 +37,7 @@ const ABANDONED_WHEN_FULL_AFTER: Duration = Duration::from_secs(3600);
 const SWEEP_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
 /// Maximum number of a client's uploads to examine when looking for one without data that can be
 /// removed to admit a new upload.
-const EVICTION_LOOKS_MAX: usize = 64;
+const EVICTION_CANDIDATES_MAX: usize = 64;
 /// An upload of at least this size has its disk space allocated in steps of this size. The file
 /// system then need not account for each block as it is written, which saves a third of a write's
 /// CPU time on ext4. A client can hold at most twice the space that it has filled.
@@ -111,7 +111,7 @@ impl State {
             .map(|(id, kept)| (kept.since, id.clone()))
             .collect();
         own.sort_unstable();
-        for (_, id) in own.into_iter().take(EVICTION_LOOKS_MAX) {
+        for (_, id) in own.into_iter().take(EVICTION_CANDIDATES_MAX) {
             let length = storage.uploads().join(&id).join("data").metadata().map(|metadata| metadata.len());
             // Treat an upload without a data file as empty.
             if length.map_or(true, |length| length == 0) && self.remove(storage, &id) {
@@ -177,8 +177,8 @@ impl Uploads {
         let has_capacity = if own >= self.kept_per_client_max {
             state.evict(storage, client)
         } else if state.kept.len() >= self.kept_max {
-            let most = state.busiest();
-            state.evict(storage, &most)
+            let busiest = state.busiest();
+            state.evict(storage, &busiest)
         } else {
             true
         };

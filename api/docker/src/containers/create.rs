@@ -11,7 +11,7 @@ pub(crate) use body::{health_check, ulimit};
 pub(crate) use mounts::long_form;
 
 use crate::context::Context;
-use crate::error::{ApiError, describe};
+use crate::error::ApiError;
 use crate::overlays;
 use crate::request::Request;
 use crate::response::Response;
@@ -20,6 +20,7 @@ use container::{Mount, MountKind};
 use engine::{Engine, EngineError};
 use hyper::StatusCode;
 use serde_json::json;
+use text::error::chain;
 
 pub(super) fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let (engine, body) = (&context.engine, request.json()?);
@@ -94,10 +95,10 @@ fn refusal(error: EngineError, image: &str) -> ApiError {
             ApiError::not_found(format!("No such image: {image}{}", if has_version { "" } else { ":latest" }))
         }
         EngineError::Image { .. } if image.parse::<oci::Reference>().is_err() => {
-            ApiError::bad_request(format!("invalid reference format: {}", describe(&error)))
+            ApiError::bad_request(format!("invalid reference format: {}", chain(&error)))
         }
         EngineError::NoSource { .. } => {
-            ApiError::bad_request(format!("invalid mount config for type \"bind\": {}", describe(&error)))
+            ApiError::bad_request(format!("invalid mount config for type \"bind\": {}", chain(&error)))
         }
         other => match ApiError::from(other) {
             ApiError { status: StatusCode::NOT_FOUND, message } => ApiError::bad_request(message),

@@ -3,7 +3,7 @@
 use super::{check, resources};
 use crate::context::Context;
 use crate::document::container::types::{HostConfig, Resources};
-use crate::error::{ApiError, describe};
+use crate::error::ApiError;
 use crate::json::decode;
 use crate::request::Request;
 use crate::response::Response;
@@ -170,7 +170,7 @@ pub(super) fn prune(context: &Context, request: &mut Request) -> Result<Response
     }
     let Pruned { removed, bytes, failures } = context.engine.prune(&filters)?;
     for failure in failures {
-        tracing::warn!("failed to prune a container: {}", describe(&failure));
+        tracing::warn!("failed to prune a container: {}", text::error::chain(&failure));
     }
     Ok(Response::json(&json!({"ContainersDeleted": (!removed.is_empty()).then_some(removed), "SpaceReclaimed": bytes})))
 }

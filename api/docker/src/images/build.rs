@@ -6,7 +6,7 @@ mod query;
 
 use super::{progress, registry};
 use crate::context::Context;
-use crate::error::{ApiError, describe};
+use crate::error::ApiError;
 use crate::request::{Hangup, Request};
 use crate::response::{JSON, Output, Response};
 use builder::host::Built;
@@ -20,6 +20,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
+use text::error::chain;
 
 /// Maximum number of messages that wait for the client. A full queue makes the build wait.
 const MESSAGES_MAX: usize = 256;
@@ -39,7 +40,7 @@ pub(super) fn build(context: &Context, request: &mut Request) -> Result<Response
         _ => Ok(()),
     };
     discard_body(request);
-    received.map_err(|error| ApiError::bad_request(describe(&error)))?;
+    received.map_err(|error| ApiError::bad_request(chain(&error)))?;
     let (is_quiet, hangup) = (request.flag("q"), request.hangup());
     Ok(Response::stream(JSON, move |output| {
         let last = match run(&builder, &wanted, is_quiet, &hangup, output)? {
@@ -110,7 +111,7 @@ fn failure(error: &BuildError) -> Value {
     // The client sends the logins, so one stored on the server would not help.
     let hint =
         error.hint().map(|hint| format!(" ({})", hint.replace("shoal login", "docker login"))).unwrap_or_default();
-    let text = describe(error) + &hint;
+    let text = chain(error) + &hint;
     let mut message = json!({"errorDetail": {"message": text}, "error": text});
     if let BuildError::Step { source, .. } = error
         && let BuildError::Exit { code } = **source

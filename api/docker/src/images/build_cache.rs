@@ -1,12 +1,13 @@
 //! The build cache: its part of `GET /system/df`, and `POST /build/prune`.
 
 use crate::context::Context;
-use crate::error::{ApiError, describe};
+use crate::error::ApiError;
 use crate::request::Request;
 use crate::response::Response;
 use builder::host::cache::{self, Item, Kind, Prune};
 use serde_json::{Value, json};
 use std::time::{SystemTime, UNIX_EPOCH};
+use text::error::chain;
 
 /// Returns docker's documents of the cache's items, and their total size in bytes.
 pub(crate) fn usage(context: &Context) -> Result<(Value, u64), ApiError> {
@@ -30,7 +31,7 @@ pub(super) fn prune(context: &Context, request: &mut Request) -> Result<Response
     let keep_bytes = size("keep-storage")?.max(size("reserved-space")?).max(size("max-used-space")?);
     let mut options = Prune { all: request.flag("all"), keep_bytes, ..Prune::default() };
     for filter in request.filters()? {
-        options.add_filter(&filter).map_err(|error| ApiError::bad_request(describe(&error)))?;
+        options.add_filter(&filter).map_err(|error| ApiError::bad_request(chain(&error)))?;
     }
     let removed = cache::prune(&context.engine, &options).map_err(|error| ApiError::internal(&error))?;
     let ids: Vec<_> = removed.iter().map(|item| &item.id).collect();

@@ -7,12 +7,13 @@ use crate::error::ApiError;
 use crate::request::Hangup;
 use crate::response::{JSON, Response};
 use image::progress::{Content, Event, Progress};
+use kernel::sync::locked;
 use oci::Digest;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::sync::Mutex;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use text::quantity::show_size;
 use tokio::sync::oneshot;
@@ -117,19 +118,19 @@ impl Reporter {
     /// Begins an image. `heading` is sent with the first event, so that an error before that event
     /// can still decide the status code.
     pub(super) fn begin(&self, heading: Option<Value>) {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = State { heading, ..State::default() };
+        *locked(&self.state) = State { heading, ..State::default() };
     }
 
     /// Reports `status` for each layer of the current image that was transferred.
     pub(super) fn finish_layers(&self, status: &str) {
-        let layers = std::mem::take(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner).transferred);
+        let layers = std::mem::take(&mut locked(&self.state).transferred);
         layers.iter().for_each(|digest| self.send(layer_status(digest, status)));
     }
 }
 
 impl Progress for Reporter {
     fn event(&self, event: Event<'_>) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = locked(&self.state);
         for message in state.heading.take().into_iter().chain(state.message(self.stages, &event)) {
             self.sender.try_send(Ok(message)).ok();
         }

@@ -3,13 +3,14 @@
 use super::progress::{self, Reporter, Stages};
 use super::{names, registry};
 use crate::context::Context;
-use crate::error::{ApiError, describe};
+use crate::error::ApiError;
 use crate::request::Request;
 use crate::response::Response;
 use engine::host::images::Images;
 use image::pull::{PullError, PullOptions, pull_ready};
 use oci::Reference;
 use serde_json::json;
+use text::error::chain;
 
 const STAGES: Stages =
     Stages { queued: "Pulling fs layer", exists: "Already exists", moving: "Downloading", done: "Download complete" };
@@ -72,7 +73,7 @@ fn pull_error(reference: &Reference, error: &PullError) -> ApiError {
         PullError::Platform { platform, .. } => {
             ApiError::not_found(format!("no matching manifest for {platform} in the manifest list entries"))
         }
-        PullError::Policy { .. } => ApiError::forbidden(describe(error)),
+        PullError::Policy { .. } => ApiError::forbidden(chain(error)),
         PullError::Store { .. } | PullError::Image { .. } => ApiError::internal(error),
     }
 }

@@ -4,7 +4,7 @@
 //! socket could pull and push as the host's user.
 
 use crate::context::Context;
-use crate::error::{ApiError, describe as describe_error};
+use crate::error::ApiError;
 use crate::json;
 use crate::request::Request;
 use crate::response::Response;
@@ -124,7 +124,7 @@ pub(super) fn describe(_: &Context, request: &mut Request) -> Result<Response, A
     match described {
         Ok(document) => Ok(Response::json(&document)),
         Err(error @ remote::Error::Unauthorized { .. }) => {
-            Err(ApiError::new(StatusCode::UNAUTHORIZED, describe_error(&error)))
+            Err(ApiError::new(StatusCode::UNAUTHORIZED, text::error::chain(&error)))
         }
         Err(error) => Err(read_error(&reference, &error)),
     }

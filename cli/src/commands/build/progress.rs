@@ -10,11 +10,12 @@ mod terminal;
 use builder::excerpt::{printable, warning};
 use builder::host::environment::variable;
 use builder::progress::{Event, Outcome, Progress, TaskId};
+use kernel::sync::locked;
 use rustix::fs::FileType;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use task::{Style, Task};
 
@@ -107,7 +108,7 @@ impl Display {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 }
 

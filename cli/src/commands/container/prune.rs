@@ -4,7 +4,7 @@ use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use engine::{Engine, Roots};
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use text::quantity::show_total;
@@ -84,9 +84,5 @@ pub(crate) fn confirmed(what: &str) -> Result<bool, Error> {
     if !std::io::stdin().is_terminal() {
         return Err(Error::new("not confirmed: stdin is not a terminal").hint("use -f"));
     }
-    eprint!("WARNING! {what}\nAre you sure you want to continue? [y/N] ");
-    std::io::stderr().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Ok(crate::output::confirm(&format!("WARNING! {what}\nAre you sure you want to continue?"))?)
 }

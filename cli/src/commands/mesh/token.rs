@@ -10,7 +10,6 @@ use client::view::{ApiTokenAsk, TokenAsk};
 use client::{Client, request};
 use p2p::membership::Role;
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
 use text::quantity::parse_duration_ms;
 
 /// Create a token and print it; it cannot be shown again
@@ -74,8 +73,7 @@ pub(crate) struct Revoke {
 const ID_LEAST: usize = 4;
 
 pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    kernel::time::now() / 1_000_000
 }
 
 /// Formats the USES column: `1/3` (used/allowed), `any` if unlimited, or `-` for API tokens.

@@ -7,7 +7,7 @@ use clap::Args;
 use engine::Engine;
 use engine::filter::PruneFilter;
 use engine::host::objects::prune_filter;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::process::ExitCode;
 
 /// Remove all networks that no container uses
@@ -31,11 +31,7 @@ pub(crate) fn agreed(what: &str, force: bool) -> Result<bool, Error> {
     if !std::io::stdin().is_terminal() {
         return Err(Error::new("not confirmed: stdin is not a terminal").hint("use --force").code(2));
     }
-    eprint!("WARNING! This will remove {what}.\nAre you sure you want to continue? [y/N] ");
-    std::io::stderr().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Ok(crate::output::confirm(&format!("WARNING! This will remove {what}.\nAre you sure you want to continue?"))?)
 }
 
 /// Removes unused networks and prints their names.

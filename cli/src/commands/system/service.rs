@@ -2,13 +2,13 @@
 
 use crate::commands::Global;
 use crate::commands::container::open;
+use crate::commands::image::serve::stopped;
 use crate::error::Error;
 use docker::{Server, Socket, SocketError, socket_path};
 use engine::Roots;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Serve docker's HTTP API on a unix socket, for tools that were written for docker
 #[derive(Debug, clap::Args)]
@@ -47,7 +47,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let socket = activated.map_or_else(|| Socket::bind(&path, args.group.as_deref()), Ok).map_err(explain)?;
     eprintln!("Serving the Docker API. Clients use DOCKER_HOST=unix://{}", socket.path().display());
     let idle = args.idle.filter(|ms| *ms > 0).map(Duration::from_millis);
-    Server::new(engine, socket).run(idle, terminated())?;
+    Server::new(engine, socket).run(idle, stopped())?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -84,16 +84,4 @@ fn explain(error: SocketError, flag: &str) -> Error {
         SocketError::Address { .. } | SocketError::Io { .. } | SocketError::Activation => None,
     };
     Error::from(error).maybe_hint(hint)
-}
-
-/// Completes when the process receives SIGTERM or SIGINT.
-async fn terminated() {
-    let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
 }

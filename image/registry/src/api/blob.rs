@@ -45,8 +45,8 @@ impl Registry {
             return Ok(answer);
         }
         let current = text(headers, &http::header::IF_RANGE).is_none_or(|tag| tag == etag);
-        let asked = text(headers, &RANGE).filter(|_| current);
-        let (first, length) = match route::range(asked, size) {
+        let range = text(headers, &RANGE).filter(|_| current);
+        let (first, length) = match route::range(range, size) {
             Range::Whole => (0, size),
             Range::Part(first, last) => {
                 *answer.status_mut() = StatusCode::PARTIAL_CONTENT;

@@ -2,11 +2,12 @@
 
 use builder::host::Built;
 use builder::progress::{Event, Outcome, Progress, TaskId};
+use kernel::sync::locked;
 use oci::Reference;
 use serde_json::{Value, json};
 use std::collections::HashMap;
+use std::sync::Mutex;
 use std::sync::mpsc::SyncSender;
-use std::sync::{Mutex, PoisonError};
 
 /// Sends the messages of one build into a queue. `None` marks the end.
 pub(super) struct Messages {
@@ -27,7 +28,7 @@ impl Messages {
     }
 
     fn message(&self, event: Event<'_>) -> Option<Value> {
-        let mut steps = self.steps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut steps = locked(&self.steps);
         let text = match event {
             Event::Started { task, name, .. } => {
                 let (label, instruction) = name.strip_prefix('[')?.split_once("] ")?;

@@ -1,6 +1,6 @@
 //! Translates the query parameters of `POST /build`.
 
-use crate::error::{ApiError, describe};
+use crate::error::ApiError;
 use crate::request::Request;
 use builder::BuildError;
 use builder::address::GitAddress;
@@ -8,6 +8,7 @@ use builder::request::{DockerfileSource, Source};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
+use text::error::chain;
 
 /// The parameters that shoal cannot honour, each with the values that ask for nothing. Clients send
 /// most of them with every request.
@@ -72,7 +73,7 @@ pub(super) fn parse(request: &Request) -> Result<builder::Request, ApiError> {
     if let Some(cache) = caches.iter().find(|cache| cache.contains('=')) {
         return Err(ApiError::bad_request(format!("invalid cachefrom: {cache:?} is not the name of an image")));
     }
-    add_texts(&mut wanted, request, &caches).map_err(|error| ApiError::bad_request(describe(&error)))?;
+    add_texts(&mut wanted, request, &caches).map_err(|error| ApiError::bad_request(chain(&error)))?;
     Ok(wanted)
 }
 

@@ -10,7 +10,7 @@ use client::request;
 use client::view::MirrorView;
 use scheduler::mirror::Policy;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use text::quantity::{parse_duration_ms, show_ago};
 
 /// Default interval at which a mirror polls its source repository for new images, in milliseconds.
@@ -142,7 +142,9 @@ fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
         .map(|view| {
             let (last, tags) = match &view.state {
                 Some(state) if state.ended_ms > 0 || state.running => (
-                    show_ago(Duration::from_millis(now_ms().saturating_sub(state.ended_ms.max(state.began_ms)))),
+                    show_ago(Duration::from_millis(
+                        (kernel::time::now() / 1_000_000).saturating_sub(state.ended_ms.max(state.began_ms)),
+                    )),
                     format!("{}/{}", state.report.tags - state.report.failed, state.report.tags),
                 ),
                 _ => ("never".to_owned(), "-".to_owned()),
@@ -182,9 +184,4 @@ fn error(view: &MirrorView) -> String {
     let Some(state) = &view.state else { return String::new() };
     let reason = if state.error.is_empty() { state.report.reasons.first() } else { Some(&state.error) };
     text::words::shorten(reason.map_or("", String::as_str), CHARS_MAX)
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
