@@ -162,7 +162,7 @@ mod tests {
 
     fn lost(id: &str, row: &ServiceRow) -> LostVersion {
         let row = Some(Box::new(row.clone()));
-        LostVersion { id: id.to_owned(), service: "web".to_owned(), row, writer: "n".to_owned(), at_ms: 5 }
+        LostVersion { id: id.to_owned(), service: "web".to_owned(), row, writer: "n".into(), at_ms: 5 }
     }
 
     #[test]

@@ -75,7 +75,7 @@ pub(crate) mod tests {
         InstanceRow {
             v: 1,
             id: id.to_owned(),
-            node: node.to_owned(),
+            node: node.into(),
             service: "web".to_owned(),
             service_id: "sid".to_owned(),
             slot: Slot::Number(0),

@@ -159,12 +159,12 @@ mod tests {
         ];
         let volumes: Vec<String> = kept(&spec, "sid", &Slot::Number(1)).into_iter().map(|kept| kept.volume).collect();
         assert_eq!(volumes, ["data", "assets", "log-db-2", "/srv/data"]);
-        assert!(kept(&spec, "sid", &Slot::Node("n".to_owned())).is_empty());
+        assert!(kept(&spec, "sid", &Slot::Node("n".into())).is_empty());
     }
 
     #[test]
     fn the_first_node_becomes_the_home_and_no_other_takes_it() {
-        let (a, b) = ("a".to_owned(), "b".to_owned());
+        let (a, b) = (NodeId::from("a"), NodeId::from("b"));
         let Claim::Write(row) = claim(None, "data", 0, &a, 5) else { panic!("an unclaimed volume can be claimed") };
         assert_eq!(claim(Some(*row.clone()), "data", 0, &a, 6), Claim::Held);
         assert_eq!(claim(Some(*row.clone()), "data", 0, &b, 6), Claim::Refused);
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn a_removed_volume_has_no_home() {
-        let (a, b) = ("a".to_owned(), "b".to_owned());
+        let (a, b) = (NodeId::from("a"), NodeId::from("b"));
         let Claim::Write(row) = claim(None, "data", 0, &a, 5) else { panic!("an unclaimed volume can be claimed") };
         assert_eq!(without(&row, &a), None);
         assert_eq!(without(&row, &b).as_ref(), Some(&*row));

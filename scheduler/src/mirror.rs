@@ -324,7 +324,7 @@ mod tests {
 
     fn nodes() -> Vec<Node> {
         let node = |id: &str, site: &str| {
-            let mut node = Node { id: id.to_owned(), ..Node::default() };
+            let mut node = Node { id: id.into(), ..Node::default() };
             node.facts.site = site.to_owned();
             node
         };
@@ -350,8 +350,8 @@ mod tests {
         assert!(second.len() == 1 && second != first, "a node that failed comes last");
         states.insert(first[0].clone(), seen(1, true, ""));
         assert_eq!(who(&states), first, "the running node polls again");
-        states.insert("c".to_owned(), seen(1, true, ""));
-        states.insert("b".to_owned(), seen(1, true, ""));
+        states.insert("c".into(), seen(1, true, ""));
+        states.insert("b".into(), seen(1, true, ""));
         assert_eq!(who(&states), Vec::<NodeId>::new());
         assert!(policy().reads("shop/web") && !policy().reads("shop/we"));
     }
@@ -406,7 +406,7 @@ mod tests {
         let mut far = policy();
         far.site = Some("y".to_owned());
         let nodes = nodes();
-        let may = |me: &str| turn(&far, &me.to_owned(), nodes.iter(), &BTreeMap::new(), 1).is_some();
+        let may = |me: &str| turn(&far, &me.into(), nodes.iter(), &BTreeMap::new(), 1).is_some();
         assert_eq!(["a", "b", "c"].map(may), [false, false, true]);
     }
 

@@ -393,7 +393,7 @@ mod tests {
     fn nodes(count: usize) -> Vec<Node> {
         (0..count)
             .map(|n| Node {
-                id: format!("id{n}"),
+                id: format!("id{n}").into(),
                 facts: NodeFacts {
                     v: 1,
                     name: format!("n{n}"),
@@ -450,11 +450,11 @@ mod tests {
         let service = ServiceSpec::new("web", "a").accept().unwrap();
         let (used, avoid) = (BTreeMap::new(), BTreeSet::new());
         let all = |failing: &[&str]| {
-            let failing = failing.iter().map(|id| (*id).to_owned()).collect();
+            let failing = failing.iter().map(|id| (*id).into()).collect();
             let mut placer = Placer::new(&service, "sid", nodes.iter(), &used, &avoid).without(failing);
             (0..4).map(|_| placer.place().unwrap()).collect::<BTreeSet<_>>()
         };
-        assert_eq!(all(&["id0", "id1"]), BTreeSet::from(["id2".to_owned()]));
+        assert_eq!(all(&["id0", "id1"]), BTreeSet::from(["id2".into()]));
         assert_eq!(all(&["id0", "id1", "id2"]).len(), 3, "when all fail none is passed over");
     }
 
@@ -466,7 +466,7 @@ mod tests {
         let mut spec = ServiceSpec::new("web", "a");
         spec.template.container.networks = vec!["back".into(), NetworkRef::Host];
         let (placed, _) = place_all(spec, &nodes, 2);
-        assert_eq!(placed.into_iter().collect::<BTreeSet<_>>(), BTreeSet::from(["id1".to_owned(), "id2".to_owned()]));
+        assert_eq!(placed.into_iter().collect::<BTreeSet<_>>(), BTreeSet::from(["id1".into(), "id2".into()]));
     }
 
     #[test]

@@ -36,7 +36,7 @@ impl Values<'_> {
             Placeholder::ServiceId => row.service_id.clone(),
             Placeholder::ServiceName => row.service.clone(),
             Placeholder::ServiceLabel(key) => self.spec.labels.get(key).cloned().unwrap_or_default(),
-            Placeholder::NodeId => row.node.clone(),
+            Placeholder::NodeId => row.node.to_string(),
             Placeholder::NodeHostname => self.node.name.clone(),
             Placeholder::NodeOs => self.node.os.clone(),
             Placeholder::NodeArchitecture => self.node.arch.clone(),

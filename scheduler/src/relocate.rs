@@ -120,7 +120,7 @@ mod tests {
     fn node(id: &str, memory: u64) -> Node {
         let capacity = Amount { cpu_nanos: 4_000_000_000, memory_bytes: memory, pids: 0 };
         let facts = NodeFacts { v: 1, name: id.to_owned(), capacity, ..NodeFacts::default() };
-        Node { id: id.to_owned(), facts, ..Node::default() }
+        Node { id: id.into(), facts, ..Node::default() }
     }
 
     #[test]

@@ -34,16 +34,16 @@ mod tests {
 
     #[test]
     fn every_node_has_a_distinct_rank() {
-        let nodes: Vec<NodeId> = (0..7).map(|n| format!("node{n}")).collect();
+        let nodes: Vec<NodeId> = (0..7).map(|n| format!("node{n}").into()).collect();
         let mut places: Vec<usize> = nodes.iter().map(|me| rank("web", me, nodes.iter()).unwrap()).collect();
         places.sort_unstable();
         assert_eq!(places, (0..7).collect::<Vec<_>>());
-        assert_eq!(rank("web", &"stranger".to_owned(), nodes.iter()), None);
+        assert_eq!(rank("web", &"stranger".into(), nodes.iter()), None);
     }
 
     #[test]
     fn stewards_of_many_services_are_spread() {
-        let nodes: Vec<NodeId> = (0..5).map(|n| format!("node{n}")).collect();
+        let nodes: Vec<NodeId> = (0..5).map(|n| format!("node{n}").into()).collect();
         let mut first = [0usize; 5];
         for service in 0..1000 {
             let name = format!("s{service}");

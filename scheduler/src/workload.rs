@@ -87,7 +87,7 @@ impl InstanceConfig {
         }
         labels.insert(LABEL_INSTANCE.to_owned(), instance.id.clone());
         labels.insert(LABEL_SERVICE.to_owned(), instance.service.clone());
-        labels.insert(LABEL_NODE.to_owned(), instance.node.clone());
+        labels.insert(LABEL_NODE.to_owned(), instance.node.to_string());
         let ports: Vec<String> =
             service.spec.ports.iter().map(|port| format!("{}/{}", port.target, port.protocol.name())).collect();
         if !ports.is_empty() {

@@ -219,7 +219,7 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
             }
         }
         if !rm.dry_run {
-            client.call(&request::Evict { node: view.id.clone() })?;
+            client.call(&request::Evict { node: view.id.to_string() })?;
         }
         Ok(view.name)
     })
@@ -293,7 +293,7 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
             let memory =
                 format!("{}/{}", show_memory(view.reserved.memory_bytes), show_memory(view.capacity.memory_bytes));
             Entry {
-                id: view.id.clone(),
+                id: view.id.to_string(),
                 name: view.name.clone(),
                 cells: vec![
                     format!("{}{}", view.id, if view.is_self { " *" } else { "" }),

@@ -1,6 +1,6 @@
 //! A row of the table `instance`: one run of one replica on one node.
 
-use crate::node::NodeId;
+use crate::node_id::NodeId;
 use crate::spec::{Mode, Port, ServiceSpec};
 use crate::time::Ms;
 use container::{Amount, HealthStatus};
@@ -65,7 +65,7 @@ impl FromStr for Slot {
     type Err = SlotError;
     fn from_str(text: &str) -> Result<Self, SlotError> {
         match text.strip_prefix('@') {
-            Some(node) if !node.is_empty() => Ok(Self::Node(node.to_owned())),
+            Some(node) if !node.is_empty() => Ok(Self::Node(node.into())),
             _ => text.parse().map(Self::Number).map_err(|_| SlotError { text: text.to_owned() }),
         }
     }
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn slots_round_trip_through_text() {
-        for slot in [Slot::Number(0), Slot::Number(41), Slot::Node("12D3".to_owned())] {
+        for slot in [Slot::Number(0), Slot::Number(41), Slot::Node("12D3".into())] {
             assert_eq!(slot.to_string().parse::<Slot>().unwrap(), slot);
         }
         assert!("x".parse::<Slot>().is_err());

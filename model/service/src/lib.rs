@@ -6,6 +6,7 @@
 mod disk;
 mod instance;
 mod node;
+mod node_id;
 mod placement;
 pub mod random;
 mod request;
@@ -19,9 +20,10 @@ mod volume;
 pub use disk::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
 pub use instance::{FailureKind, InstanceRow, OomKills, Phase, Slot, SlotError, Standby};
 pub use node::{
-    Absence, AbsenceKind, Availability, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, OverlayFacts, Path,
-    PathTrouble, ProxyFacts, VolumeFacts, image_key, short_digest,
+    Absence, AbsenceKind, Availability, Node, NodeFacts, NodeLiveness, NodePolicy, OverlayFacts, Path, PathTrouble,
+    ProxyFacts, VolumeFacts, image_key, short_digest,
 };
+pub use node_id::NodeId;
 pub use request::{Answer, Release, Reserve};
 pub use rollout::{RolloutFailure, RolloutRow, RolloutState};
 pub use row::{Edit, ServiceRow, history};

@@ -1,14 +1,12 @@
 //! The rows of the tables `node-facts` and `node-policy`, and the scheduler's view of a node.
 
 use crate::disk::{DiskFault, TableRepair};
+use crate::node_id::NodeId;
 use crate::time::Ms;
 use container::{Amount, DeviceCatalog};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A node's id: the text form of its peer id.
-pub type NodeId = String;
 
 /// The reachability of another node over the overlay network, as measured by pings from this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

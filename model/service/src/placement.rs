@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     fn node() -> Node {
-        let mut node = Node { id: "id1".to_owned(), ..Node::default() };
+        let mut node = Node { id: "id1".into(), ..Node::default() };
         node.facts.name = "alpha".to_owned();
         node.facts.site = "dc1".to_owned();
         node.facts.arch = "amd64".to_owned();

@@ -1,6 +1,6 @@
 //! The row that records which node stores a replica's volume.
 
-use crate::node::NodeId;
+use crate::node_id::NodeId;
 use crate::time::Ms;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -61,5 +61,9 @@ impl Members for Node {
 fn member(node: NodeView) -> Member {
     let platforms = node.labels.get(PLATFORMS_LABEL).cloned().unwrap_or_else(|| format!("linux/{}", node.arch));
     let offered = platforms.split([',', ' ']).filter(|_| node.availability == Availability::Active);
-    Member { platforms: offered.filter_map(|text| text.parse().ok()).collect(), id: node.id, name: node.name }
+    Member {
+        platforms: offered.filter_map(|text| text.parse().ok()).collect(),
+        id: node.id.to_string(),
+        name: node.name,
+    }
 }

@@ -92,7 +92,7 @@ impl Context {
     async fn round(&self, onsets: &mut Onsets, routes: &mut routes::Monitor) -> Option<()> {
         let status = self.mesh.status().await.ok()?;
         let members = self.mesh.members().await.ok()?;
-        let me = status.id.to_string();
+        let me = NodeId::new(status.id);
         let folder = self.folder.clone();
         let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
         symptoms.extend(self.network.borrow().iter().cloned());
@@ -104,7 +104,7 @@ impl Context {
 
         let findings = onsets.update(symptoms, self.clock.now());
         let published = findings.iter().filter(|finding| finding.symptom.is_published()).cloned().collect();
-        let epochs = members.iter().map(|member| (member.id.to_string(), member.epoch)).collect();
+        let epochs = members.iter().map(|member| (NodeId::new(member.id), member.epoch)).collect();
         self.handle.event(Event::Observation(Observation { findings, epochs })).await;
         self.publish(&Report { v: 1, epoch: status.epoch, findings: published }).await
     }
@@ -150,7 +150,7 @@ fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
         .iter()
         .filter(|member| member.liveness == Liveness::Alive)
         .filter(|member| member.clock_offset_ms.is_some_and(|offset| offset.unsigned_abs() > CLOCK_SKEW_MS_MAX))
-        .map(|member| Symptom::ClockSkew { peer: member.id.to_string() });
+        .map(|member| Symptom::ClockSkew { peer: NodeId::new(member.id) });
     let expelled = status.expelled.as_deref().map(|reason| Symptom::Expelled { reason: brief(reason) });
     let unreadable = (!status.quarantined.is_empty()).then_some(Symptom::RowsUnreadable);
     alarms.chain(clocks).chain(expelled).chain(unreadable).collect()
@@ -204,7 +204,7 @@ mod tests {
             let policy =
                 json!({"v": 1, "id": "p", "name": "m", "from": "a/b", "to": "c/d", "every_ms": 1000, "site": site});
             let state = json!({"v": 1, "policy_id": "p", "name": "m", "running": false, "began_ms": 0, "error": error});
-            let states = [("n".to_owned(), from_value(state).unwrap())];
+            let states = [("n".into(), from_value(state).unwrap())];
             failing_mirror(&from_value(policy).unwrap(), &states, &BTreeSet::from(["a"]))
         };
         let failing = |error: &str| Some(Symptom::Mirror { name: "m".to_owned(), error: error.to_owned() });

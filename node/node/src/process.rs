@@ -169,7 +169,7 @@ impl Process {
         // Ignore the error that occurs if the mesh layer has already stopped, as it has after
         // `mesh leave`.
         let _ = mesh.stop().await;
-        let me = mesh.id().to_string();
+        let me = NodeId::new(mesh.id());
         if end != Some(End::Left) {
             let _ = tokio::task::spawn_blocking(move || port.rest()).await;
             return;

@@ -38,7 +38,7 @@ impl Startup {
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
         let tasks = Supervisor::default();
         let handle = Handle { inputs, tasks: tasks.spawner() };
-        let me = mesh.id().to_string();
+        let me = NodeId::new(mesh.id());
         let network_changed = Arc::default();
         (Self { options, mesh, me, clock, engine, handle, network_changed, tasks, deferred: Vec::new() }, receiver)
     }

@@ -277,7 +277,7 @@ async fn send(
 ) -> Result<(), VolumeError> {
     let (sent, sender) = (copy.clone(), Arc::clone(&port));
     let work = move |stream| sender.send_volume(&sent.volume, &sent.new, &sent.id, stream, &progress);
-    if copy.to == mesh.id().to_string() {
+    if copy.to == NodeId::new(mesh.id()) {
         let (near, far) = tokio::io::duplex(BETWEEN_BYTES);
         let (taken, sent) =
             tokio::join!(take(Arc::clone(&port), Arc::new(Semaphore::new(1)), far), with_thread(near, work));
@@ -396,7 +396,7 @@ impl Volumes {
                 // or is about to receive it. A new move to this node may have begun since the
                 // discard request was sent.
                 let rows = self.mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
-                if homes::is_named(rows, &volume, &self.mesh.id().to_string()) {
+                if homes::is_named(rows, &volume, &NodeId::new(self.mesh.id())) {
                     return Err(VolumeError::Needed { volume });
                 }
                 serde_json::to_vec(&blocking(move || port.discard_arrival(&volume, Some(&copy))).await?)
@@ -413,7 +413,7 @@ impl Volumes {
     }
 
     async fn ask<T: DeserializeOwned>(&self, node: &NodeId, ask: Ask) -> Result<T, VolumeError> {
-        if *node == self.mesh.id().to_string() {
+        if *node == NodeId::new(self.mesh.id()) {
             let answer = self.do_here(ask).await?.and_then(|answer| serde_json::from_slice(&answer));
             return Ok(answer.map_err(HostError::of)?);
         }
@@ -423,7 +423,7 @@ impl Volumes {
 
     /// Connects an API client's stream to the node that has the volume.
     pub(crate) async fn pass(&self, mut client: impl Stream + 'static, node: &NodeId) {
-        if *node == self.mesh.id().to_string() {
+        if *node == NodeId::new(self.mesh.id()) {
             return take(Arc::clone(&self.port), Arc::new(Semaphore::new(1)), client).await;
         }
         let opened = match node.parse::<p2p::NodeId>() {
@@ -492,7 +492,7 @@ impl Volumes {
         let members = self.mesh.members().await?.into_iter();
         let lives = |liveness: Liveness| matches!(liveness, Liveness::Alive | Liveness::Suspect);
         let has = members.filter(|member| member.role >= Role::Member && (member.is_self || lives(member.liveness)));
-        Ok(has.map(|member| member.id.to_string()).collect())
+        Ok(has.map(|member| NodeId::new(member.id)).collect())
     }
 }
 

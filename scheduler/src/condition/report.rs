@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_silent_path_is_reported_only_if_it_stays_silent() {
-        let silent = || vec![Symptom::Path { peer: "n2".to_owned(), path: Path::Silent }];
+        let silent = || vec![Symptom::Path { peer: "n2".into(), path: Path::Silent }];
         let mut onsets = Onsets::default();
         assert_eq!(onsets.update(silent(), 0), []);
         assert_eq!(onsets.update(Vec::new(), 2_000), []);

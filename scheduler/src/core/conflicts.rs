@@ -33,7 +33,7 @@ impl Core {
         }
         let name = version.service.clone();
         let (writer, what) =
-            (self.writer_name(&version.writer), if version.row.is_some() { "a version" } else { "the removal" });
+            (self.name_of(&version.writer), if version.row.is_some() { "a version" } else { "the removal" });
         let id = version.id.clone();
         let counts = self.services.get(&name).is_none_or(|known| version.counts(&known.row));
         self.conflicts.lost.insert(id.clone(), version);
@@ -112,9 +112,5 @@ impl Core {
         self.note("conflict", &name, text);
         self.actions.push_back(Action::Settle(Box::new(known.row.clone()), Box::new(settlement)));
         Some(again)
-    }
-
-    fn writer_name(&self, node: &str) -> String {
-        self.nodes.get(node).map_or_else(|| node.to_owned(), |node| node.name().to_owned())
     }
 }

@@ -180,8 +180,8 @@ impl Core {
 
     /// Returns a node's name, or its id if the node is unknown.
     #[must_use]
-    pub fn name_of(&self, node: &NodeId) -> String {
-        self.nodes.get(node).map_or_else(|| node.clone(), |node| node.name().to_owned())
+    pub fn name_of(&self, node: &str) -> String {
+        self.nodes.get(node).map_or_else(|| node.to_owned(), |node| node.name().to_owned())
     }
 
     /// Returns the nodes on which a replica may run, given where its volumes are stored.

@@ -43,7 +43,7 @@ struct Sim {
 }
 
 fn id(n: usize) -> NodeId {
-    format!("node{n}")
+    format!("node{n}").into()
 }
 
 fn index(id: &str) -> usize {
@@ -1001,7 +1001,7 @@ fn instance_rows_from_read_only_nodes_are_ignored() {
     let mut sim = Sim::new(3, 8);
     sim.put_service(spec("a:1", 3), 1, None);
     sim.run(10_000);
-    let reader = || "reader".to_owned();
+    let reader = || NodeId::from("reader");
     sim.broadcast(|_| Event::Readers(BTreeSet::from([reader()])));
     sim.broadcast(|_| Event::Member { node: reader(), liveness: NodeLiveness::Alive });
     let true_row = sim.cores[0].as_ref().unwrap().instances().next().unwrap().clone();
@@ -1030,11 +1030,11 @@ fn instance_rows_from_read_only_nodes_are_ignored() {
 fn policy_of_an_unknown_node_applies_when_it_joins() {
     let mut core = Core::new(Config { me: id(0), seed: 1 }, 0);
     let policy = NodePolicy { v: 1, availability: Availability::Drain, ..NodePolicy::default() };
-    core.handle(1, Event::Policy("gone".to_owned(), Some(policy)));
+    core.handle(1, Event::Policy("gone".into(), Some(policy)));
     assert_eq!(core.nodes().count(), 0, "a policy row alone must not add a node");
-    core.handle(2, Event::Member { node: "gone".to_owned(), liveness: NodeLiveness::Alive });
+    core.handle(2, Event::Member { node: "gone".into(), liveness: NodeLiveness::Alive });
     assert_eq!(core.nodes().next().unwrap().policy.availability, Availability::Drain);
-    core.handle(3, Event::MemberGone("gone".to_owned()));
+    core.handle(3, Event::MemberGone("gone".into()));
     assert_eq!(core.nodes().count(), 0);
 }
 

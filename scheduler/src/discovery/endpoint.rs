@@ -112,7 +112,7 @@ mod tests {
     fn table(service: &str, backends: &[&[&str]]) -> RouteTable {
         let backend = |addresses: &&[&str]| Backend {
             instance: String::new(),
-            node: String::new(),
+            node: "a".into(),
             site: String::new(),
             addresses: addresses.iter().map(|text| text.parse().expect("an address")).collect(),
         };

@@ -164,7 +164,7 @@ mod tests {
         let address = IpAddr::from([10, 0, 0, 1]);
         let backend = |service: &str| Backend {
             instance: service.to_owned(),
-            node: String::new(),
+            node: "a".into(),
             site: String::new(),
             addresses: vec![address],
         };

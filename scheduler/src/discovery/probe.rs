@@ -333,7 +333,7 @@ mod tests {
     }
 
     fn targets(watch: Watch) -> BTreeMap<NodeId, Target> {
-        BTreeMap::from([("b".to_owned(), target(watch))])
+        BTreeMap::from([("b".into(), target(watch))])
     }
 
     /// Removes and returns the simulated ping replies that have arrived by `now`.
@@ -390,7 +390,7 @@ mod tests {
         assert!(prober.poll(0).is_empty());
         let address = Ipv4Addr::LOCALHOST;
         let target = Target { device: address, container: None, underlay: address, watch: Watch::Routed };
-        prober.update(&BTreeMap::from([("peer".to_owned(), target)]));
+        prober.update(&BTreeMap::from([("peer".into(), target)]));
         assert_eq!(prober.poll_timeout(), 0);
     }
 
@@ -483,7 +483,7 @@ mod tests {
         let targets: BTreeMap<NodeId, Target> = (0..49)
             .map(|n| {
                 let target = Target { device: address(n, 0), container: None, ..target(Watch::Seldom) };
-                (n.to_string(), target)
+                (NodeId::new(n), target)
             })
             .collect();
         prober.update(&targets);

@@ -177,10 +177,10 @@ pub(crate) mod tests {
 
     #[test]
     fn only_working_instances_on_living_nodes_get_traffic() {
-        let alive = Node { id: "a".to_owned(), ..Node::default() };
-        let suspect = Node { id: "b".to_owned(), liveness: NodeLiveness::Suspect, ..Node::default() };
-        let back = Node { id: "c".to_owned(), has_stale_instances: true, ..Node::default() };
-        let nodes = BTreeMap::from([("a".to_owned(), &alive), ("b".to_owned(), &suspect), ("c".to_owned(), &back)]);
+        let alive = Node { id: "a".into(), ..Node::default() };
+        let suspect = Node { id: "b".into(), liveness: NodeLiveness::Suspect, ..Node::default() };
+        let back = Node { id: "c".into(), has_stale_instances: true, ..Node::default() };
+        let nodes = BTreeMap::from([("a".into(), &alive), ("b".into(), &suspect), ("c".into(), &back)]);
         let rows = [
             row("5", "c", Phase::Running),
             row("1", "a", Phase::Running),
@@ -196,11 +196,10 @@ pub(crate) mod tests {
 
     #[test]
     fn connections_are_kept_until_the_instance_ends_or_its_node_is_lost() {
-        let node = |id: &str, liveness| Node { id: id.to_owned(), liveness, ..Node::default() };
+        let node = |id: &str, liveness| Node { id: id.into(), liveness, ..Node::default() };
         let (alive, down) = (node("a", NodeLiveness::Alive), node("b", NodeLiveness::Down));
         let without_process = Node { path: Path::Good, ..node("c", NodeLiveness::Down) };
-        let nodes =
-            BTreeMap::from([("a".to_owned(), &alive), ("b".to_owned(), &down), ("c".to_owned(), &without_process)]);
+        let nodes = BTreeMap::from([("a".into(), &alive), ("b".into(), &down), ("c".into(), &without_process)]);
         let at = |last: u8, node: &str, phase| InstanceRow {
             addresses: vec![IpAddr::from([10, 208, 0, last])],
             ..row(&last.to_string(), node, phase)
@@ -218,15 +217,15 @@ pub(crate) mod tests {
 
     #[test]
     fn suspected_nodes_serve_while_nobody_else_does() {
-        let suspect = Node { id: "b".to_owned(), liveness: NodeLiveness::Suspect, ..Node::default() };
-        let nodes = BTreeMap::from([("b".to_owned(), &suspect)]);
+        let suspect = Node { id: "b".into(), liveness: NodeLiveness::Suspect, ..Node::default() };
+        let nodes = BTreeMap::from([("b".into(), &suspect)]);
         let table = build([service("web", "sid", 0)].iter(), [row("2", "b", Phase::Running)].iter(), &nodes);
         assert_eq!(table.ingress[&HostPort::any(8080, Protocol::Tcp)].backends.len(), 1);
     }
 
     #[test]
     fn nodes_behind_a_broken_path_get_traffic_only_while_there_are_no_others() {
-        let node = |id: &str, path| Node { id: id.to_owned(), path, ..Node::default() };
+        let node = |id: &str, path| Node { id: id.into(), path, ..Node::default() };
         let all = [node("a", Path::Good), node("b", Path::SmallOnly), node("c", Path::Silent)];
         let nodes: BTreeMap<NodeId, &Node> = all.iter().map(|node| (node.id.clone(), node)).collect();
         let rows = [row("1", "a", Phase::Running), row("2", "b", Phase::Running), row("3", "c", Phase::Running)];

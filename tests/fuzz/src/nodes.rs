@@ -17,7 +17,7 @@ const MEMORY: u64 = 1 << 30;
 /// Returns a scheduler that has finished its startup and accepts requests from peers to run an
 /// instance.
 fn core() -> Core {
-    let me = NodeId(1).to_string();
+    let me = service::NodeId::new(NodeId(1));
     let mut core = Core::new(Config { me: me.clone(), seed: 1 }, 1_000);
     let facts = NodeFacts {
         v: 1,

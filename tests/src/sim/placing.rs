@@ -22,7 +22,7 @@ const SECONDS: u64 = 40;
 
 fn nodes(count: usize) -> Vec<Node> {
     let node = |n: usize| Node {
-        id: format!("{n:016x}"),
+        id: format!("{n:016x}").into(),
         facts: NodeFacts {
             v: 1,
             name: format!("n{n}"),

@@ -69,7 +69,7 @@ struct Worker {
     claiming: BTreeSet<String>,
     /// The last seen restart counter (epoch) of each member. An increase means that the member has
     /// restarted.
-    known: BTreeMap<String, u64>,
+    known: BTreeMap<service::NodeId, u64>,
     members_at: u64,
     /// `true` once the node has published its `NodeFacts` since its last start.
     told: bool,
@@ -241,7 +241,7 @@ impl Services {
     /// Starts a machine's scheduler and feeds it the stored rows, then the list of containers.
     fn begin(&mut self, at: usize) {
         let now = self.world.now_ms();
-        let me = self.world.machines[at].id.to_string();
+        let me = service::NodeId::new(self.world.machines[at].id);
         let worker = &mut self.workers[at];
         worker.core = Some(Core::new(Config { me, seed: self.seed ^ (worker.start << 8) ^ at as u64 }, now));
         (worker.known, worker.members_at) = (BTreeMap::new(), now + MEMBERS_MS);
@@ -274,7 +274,7 @@ impl Services {
 
     fn member(&mut self, at: usize, id: NodeId, liveness: p2p::membership::Liveness) {
         let Some(node) = &self.world.machines[at].node else { return };
-        let (epoch, name) = (node.epoch_of_member(id), id.to_string());
+        let (epoch, name) = (node.epoch_of_member(id), service::NodeId::new(id));
         if self.workers[at].known.insert(name.clone(), epoch).is_some_and(|before| before < epoch) {
             self.tell(at, Event::Restarted(name.clone()));
         }
@@ -424,7 +424,7 @@ impl Services {
     /// yet. A real node does this before it starts a container. Returns the table keys of all the
     /// instance's volumes, or `None` if another machine holds one of them.
     fn claim(&mut self, at: usize, row: &InstanceRow, service: &Service) -> Option<Vec<String>> {
-        let (me, now) = (self.world.machines[at].id.to_string(), self.world.now_ms());
+        let (me, now) = (service::NodeId::new(self.world.machines[at].id), self.world.now_ms());
         let mut volumes = Vec::new();
         for kept in home::kept(&service.spec, &row.service_id, &row.slot) {
             let Slot::Number(slot) = row.slot else { continue };
@@ -498,7 +498,7 @@ impl Services {
     fn look_at_capacity(&mut self) {
         for (at, worker) in self.workers.iter().enumerate() {
             let Some(core) = &worker.core else { continue };
-            let me = self.world.machines[at].id.to_string();
+            let me = service::NodeId::new(self.world.machines[at].id);
             let own = core.instances().filter(|row| row.node == me && !row.phase.ended());
             let memory: u64 = own.map(|row| row.reserved.memory_bytes).sum();
             if memory > MEMORY && self.broken.is_none() {

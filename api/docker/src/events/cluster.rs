@@ -97,7 +97,7 @@ fn service(view: ServiceView) -> (String, Object) {
 fn node(view: NodeView) -> (String, Object) {
     let properties = [("availability", view.availability.word().to_lowercase()), ("state", state(&view).to_string())];
     let version = crate::document::node::version(&view);
-    (view.id, Object { name: view.name, version, properties: properties.into() })
+    (view.id.to_string(), Object { name: view.name, version, properties: properties.into() })
 }
 
 fn file(view: FileView) -> (String, Object) {

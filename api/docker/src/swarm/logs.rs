@@ -86,7 +86,7 @@ impl Printer {
         if self.details && batch.lines.iter().any(|line| !self.nodes.contains_key(instance_id(&line.task))) {
             let instances = Instances { service: Some(self.service_id.clone()), node: None };
             let views = client.call(&instances).unwrap_or_default();
-            self.nodes = views.into_iter().map(|view| (view.instance.id, view.instance.node)).collect();
+            self.nodes = views.into_iter().map(|view| (view.instance.id, view.instance.node.to_string())).collect();
         }
         for line in batch.lines.iter().filter(|line| self.wants(line)) {
             let stream = if line.is_stderr { Stream::Stderr } else { Stream::Stdout };

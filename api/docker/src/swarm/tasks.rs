@@ -79,7 +79,7 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
     let filters = Filters::of(request, &known)?;
     filters.check("desired-state", STATES)?;
     let nodes = filters.values("node").iter().map(|name| find_node(&client, name).map(|view| view.id));
-    let nodes: Vec<String> = nodes.collect::<Result<_, _>>()?;
+    let nodes: Vec<_> = nodes.collect::<Result<_, _>>()?;
     let snapshot = Snapshot::fetch(&client, filters.values("service"))?;
     let no_labels = BTreeMap::new();
     let matches = |task: &Task| {

@@ -14,7 +14,7 @@ pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error>
     // never published its description, and such a member cannot have run any services.
     let Ok(view) = client.call(&request::NodeGet { node: node.to_owned() }) else { return Ok(Vec::new()) };
     let mut names: BTreeSet<String> = view.volumes.into_keys().collect();
-    if let Ok(listed) = client.call(&request::VolumeList { node: Some(view.id.clone()) }) {
+    if let Ok(listed) = client.call(&request::VolumeList { node: Some(view.id.to_string()) }) {
         let needed =
             listed.volumes.into_iter().filter(|known| !known.volume.service.is_empty() && known.unneeded.is_none());
         names.extend(needed.map(|known| known.volume.name));

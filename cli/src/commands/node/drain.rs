@@ -180,7 +180,7 @@ fn outage(step: &Move, verb: &str) -> Option<String> {
 /// Warns of the drain's effects and starts it, once the targets of volumes have their images.
 fn start(client: &Client, node: &NodeView, patch: &NodePatch, progress: &mut Progress) -> Result<Vec<Move>, Error> {
     let wait_ms = (patch.volumes == Some(VolumesAtDrain::Move)).then_some(0);
-    let request = request::NodePatch { node: node.id.clone(), wait_ms, body: patch.clone() };
+    let request = request::NodePatch { node: node.id.to_string(), wait_ms, body: patch.clone() };
     let mut warned = BTreeSet::new();
     loop {
         let moves = predict(client, &node.id, patch.volumes)?;
@@ -231,7 +231,7 @@ fn follow_volumes(client: &Client, node: &NodeView, progress: &mut Progress) -> 
         if moving.is_empty() {
             return moved_services(node, &here, &started);
         }
-        let copies = impatient.call(&request::VolumeCopies { node: node.id.clone() }).ok();
+        let copies = impatient.call(&request::VolumeCopies { node: node.id.to_string() }).ok();
         let done = copies.iter().flatten().fold(0, |sum: u64, copy| sum.saturating_add(copy.done));
         if std::mem::replace(&mut copied, done) < done && progress.limit.is_none() {
             progress.since = Instant::now();

@@ -37,7 +37,7 @@ pub struct MirrorView {
 #[schemars(extend("x-public" = true))]
 pub struct NodeView {
     /// The node's id.
-    pub id: String,
+    pub id: service::NodeId,
     /// The node's name.
     pub name: String,
     /// The site that the node belongs to.

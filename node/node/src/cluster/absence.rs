@@ -48,7 +48,7 @@ pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: A
     // as failed and replace its replicas.
     let _ = tokio::time::timeout(CONFIRMED_WITHIN, change).await;
     if kind == AbsenceKind::Reboot {
-        let _ = tokio::time::timeout(EMPTY_WITHIN, empty(handle, mesh.id().to_string())).await;
+        let _ = tokio::time::timeout(EMPTY_WITHIN, empty(handle, NodeId::new(mesh.id()))).await;
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) 
         }
     }
     let [availability, labels] = said;
-    (node.to_owned(), joined(availability, labels))
+    (node.into(), joined(availability, labels))
 }
 
 fn parse(row: &Row) -> Result<NodePolicy, (Key, String)> {

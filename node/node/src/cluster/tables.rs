@@ -57,7 +57,7 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
         tokio::select! {
             change = members.recv() => match change {
                 Some(change) => {
-                    let node = change.id.to_string();
+                    let node = NodeId::new(change.id);
                     if !known.contains_key(&node) {
                         // This member is new to us, and the change notification does not include
                         // its role. Re-read the member list first, so that the scheduler never
@@ -145,10 +145,10 @@ async fn is_expelled(mesh: &Mesh) -> bool {
 async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId, u64>) {
     let Ok(members) = mesh.members().await else { return };
     let mut present = BTreeMap::new();
-    let readers = members.iter().filter(|member| member.role == Role::Reader).map(|member| member.id.to_string());
+    let readers = members.iter().filter(|member| member.role == Role::Reader).map(|member| NodeId::new(member.id));
     handle.event(Event::Readers(readers.collect())).await;
     for member in members {
-        let node = member.id.to_string();
+        let node = NodeId::new(member.id);
         present.insert(node.clone(), member.epoch);
         if known.get(&node).is_some_and(|before| *before < member.epoch) {
             handle.event(Event::Restarted(node.clone())).await;
@@ -268,12 +268,12 @@ pub enum EventError {
 /// # Errors
 /// [`EventError`] if the row is invalid and should be quarantined.
 pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
-    let owner = || row.key.owner().map(|id| id.to_string()).unwrap_or_default();
+    let owner = || row.key.owner().map(NodeId::new).unwrap_or_default();
     Ok(Some(match table {
         Table::NODE_FACTS => Event::Facts(owner(), row.body.parse::<NodeFacts>()?),
         Table::NODE_REPORT => Event::Report(owner(), Some(row.body.parse()?)),
         Table::NODE_POLICY => match policy::subject(&row.key.id) {
-            (node, false) => Event::Policy(node.to_owned(), Some(row.body.parse::<NodePolicy>()?)),
+            (node, false) => Event::Policy(node.into(), Some(row.body.parse::<NodePolicy>()?)),
             // This row holds only a node's labels. Return no event, because the scheduler's event
             // for a node's settings must also include its availability, which is stored in a
             // separate row.
@@ -321,7 +321,7 @@ fn lost_version(row: &Row) -> Result<Option<LostVersion>, EventError> {
         id: row.key.id.clone(),
         service: lost.key.id,
         row: service,
-        writer: writer.to_string(),
+        writer: NodeId::new(writer),
         at_ms: *time_ms,
     }))
 }
@@ -332,14 +332,14 @@ pub fn gone(table: Table, key: &Key) -> Option<Event> {
     match table {
         Table::NODE_POLICY => {
             let (node, labels) = policy::subject(&key.id);
-            (!labels).then(|| Event::Policy(node.to_owned(), None))
+            (!labels).then(|| Event::Policy(node.into(), None))
         }
-        Table::NODE_REPORT => Some(Event::Report(key.owner()?.to_string(), None)),
+        Table::NODE_REPORT => Some(Event::Report(NodeId::new(key.owner()?), None)),
         Table::SERVICE => Some(Event::ServiceGone(key.id.clone())),
         Table::CONFLICT => Some(Event::ConflictGone(key.id.clone())),
         Table::ROLLOUT => Some(Event::RolloutGone(key.id.clone())),
         Table::VOLUME_HOME => Some(Event::HomeGone(key.id.clone())),
-        Table::INSTANCE => Some(Event::InstanceGone { node: key.owner()?.to_string(), id: key.rest().to_owned() }),
+        Table::INSTANCE => Some(Event::InstanceGone { node: NodeId::new(key.owner()?), id: key.rest().to_owned() }),
         _ => None,
     }
 }

@@ -183,7 +183,7 @@ pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
 pub(crate) async fn read_states(mesh: &Mesh) -> Option<Vec<(NodeId, State)>> {
     let rows = mesh.rows_with(Table::MIRROR_STATE, "", true).await.ok()?;
     let live = rows.into_iter().filter(|row| !row.deleted);
-    Some(live.filter_map(|row| Some((row.key.owner()?.to_string(), row.body.parse::<State>().ok()?))).collect())
+    Some(live.filter_map(|row| Some((NodeId::new(row.key.owner()?), row.body.parse::<State>().ok()?))).collect())
 }
 
 /// Updates `seen` with the current mirror status records. New and changed records get the local
@@ -356,7 +356,7 @@ mod tests {
             ..p2p::mesh::Config::default()
         };
         let mesh = Mesh::start(config).await.unwrap();
-        let (clock, me) = (Clock::start(), mesh.id().to_string());
+        let (clock, me) = (Clock::start(), NodeId::new(mesh.id()));
         let mut core = Core::new(Config { me: me.clone(), seed: 1 }, clock.now());
         let alive = Event::Member { node: me.clone(), liveness: NodeLiveness::Alive };
         let facts = Event::Facts(me.clone(), NodeFacts { v: 1, ..NodeFacts::default() });
@@ -388,11 +388,11 @@ mod tests {
     #[test]
     fn state_rows_are_timestamped_when_they_change() {
         let state = |ended_ms| State { policy_id: "p".to_owned(), ended_ms, ..State::default() };
-        let (mut seen, key) = (BTreeMap::new(), ("a".to_owned(), "p".to_owned()));
-        note_changes(&mut seen, vec![("a".to_owned(), state(1))], 10);
-        note_changes(&mut seen, vec![("a".to_owned(), state(1))], 20);
+        let (mut seen, key) = (BTreeMap::new(), (NodeId::from("a"), "p".to_owned()));
+        note_changes(&mut seen, vec![("a".into(), state(1))], 10);
+        note_changes(&mut seen, vec![("a".into(), state(1))], 20);
         assert_eq!(seen[&key].at, 10);
-        note_changes(&mut seen, vec![("a".to_owned(), state(2))], 30);
+        note_changes(&mut seen, vec![("a".into(), state(2))], 30);
         assert_eq!(seen[&key].at, 30);
         note_changes(&mut seen, vec![], 40);
         assert!(seen.is_empty());

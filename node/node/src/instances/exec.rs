@@ -105,7 +105,7 @@ pub(crate) async fn pass(
     service: &Service,
     node: &NodeId,
 ) {
-    if *node == mesh.id().to_string() {
+    if *node == NodeId::new(mesh.id()) {
         return carry(client, service).await;
     }
     let opened = match node.parse::<p2p::NodeId>() {

@@ -4,6 +4,7 @@ use super::worker::Worker;
 use crate::journal::{self, Subject};
 use crate::{Handle, blocking};
 use scheduler::core::Core;
+use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tracing::{debug, info};
@@ -18,7 +19,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(120);
 
 /// Fetches the images that only one other node has, one at a time, until the node stops.
-pub(crate) async fn copy(handle: Handle, worker: Worker, me: String) {
+pub(crate) async fn copy(handle: Handle, worker: Worker, me: NodeId) {
     let mut waiting_since: BTreeMap<String, Instant> = BTreeMap::new();
     while let Some(ranks) = handle.query(|core, _| core.images_to_copy()).await {
         let now = Instant::now();

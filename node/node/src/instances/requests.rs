@@ -192,7 +192,7 @@ pub(crate) async fn tell_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
 /// Asks a node, possibly this one, which of `ports` are already in use by processes on its host.
 /// Returns an empty list if the request fails.
 pub(crate) async fn ask_held(mesh: &Mesh, worker: &Worker, to: &NodeId, ports: &[HostPort]) -> Vec<Held> {
-    if *to == mesh.id().to_string() {
+    if *to == NodeId::new(mesh.id()) {
         return held_here(worker, ports.to_vec()).await;
     }
     let (addressed, ports): (Vec<HostPort>, Vec<HostPort>) = ports.iter().partition(|port| port.address.is_some());

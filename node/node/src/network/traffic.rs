@@ -224,7 +224,7 @@ fn dotted(text: &str) -> Option<Ipv4Addr> {
 pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>, me: &NodeId, facts: &mut NodeFacts) {
     let mut taken = BTreeSet::new();
     for row in mesh.rows_with(Table::NODE_FACTS, "", true).await.unwrap_or_default() {
-        let owner = row.key.owner().map(|id| id.to_string());
+        let owner = row.key.owner().map(NodeId::new);
         if owner.as_ref() != Some(me)
             && let Ok(other) = row.body.parse::<NodeFacts>()
         {
@@ -643,7 +643,7 @@ mod tests {
             let (subnet, underlay) = (subnet.parse().unwrap(), underlay.parse().unwrap());
             assert!(!is_sound(&OverlayFacts { subnet, underlay, since_ms: 0 }), "{subnet} {underlay}");
         }
-        let (a, b) = ("a".to_owned(), "b".to_owned());
+        let (a, b) = (NodeId::from("a"), NodeId::from("b"));
         let (early, late) = (claim(1), claim(2));
         assert_eq!(holders([(&a, &late), (&b, &early)].into_iter()).values().next().unwrap().0, "b");
         assert_eq!(holders([(&b, &early), (&a, &early)].into_iter()).values().next().unwrap().0, "a");

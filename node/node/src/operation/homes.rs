@@ -233,7 +233,7 @@ impl Operation for request::HomeForget {
         let node = match nodes::find(context, node).await {
             // Accept a well-formed node id even if the lookup fails, because an evicted node is no
             // longer listed.
-            Err(_) if node.parse::<p2p::NodeId>().is_ok() => node.clone(),
+            Err(_) if node.parse::<p2p::NodeId>().is_ok() => NodeId::new(node),
             found => found?.id,
         };
         let (count, durability) = removed(context, call, &volume, &node).await?;

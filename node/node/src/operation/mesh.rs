@@ -13,7 +13,7 @@ use p2p::table::{Key, Row, Table};
 use scheduler::condition::Condition;
 use scheduler::core::{Core, Event};
 use serde_json::Value;
-use service::{Absence, Path};
+use service::{Absence, NodeId, Path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl Operation for request::Conditions {
 impl Operation for request::Members {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<MemberView>, Problem> {
         let mut means = capacity::of_all(&context.mesh).await?;
-        let query = |core: &Core, _| -> BTreeMap<String, (Option<Absence>, Path)> {
+        let query = |core: &Core, _| -> BTreeMap<NodeId, (Option<Absence>, Path)> {
             core.nodes().map(|node| (node.id.clone(), (node.absence(), node.path))).collect()
         };
         let known = context.query(query).await?;
@@ -69,7 +69,7 @@ impl Operation for request::Members {
         let views: Vec<MemberView> = members
             .map(|member| {
                 let id = member.id.to_string();
-                let (absence, path) = known.get(&id).copied().unwrap_or_default();
+                let (absence, path) = known.get(id.as_str()).copied().unwrap_or_default();
                 MemberView { absence, means: means.remove(&id), path, member }
             })
             .collect();
@@ -132,7 +132,7 @@ async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Result<Done, P
     // Wait for this node's containers to stop before leaving, because other nodes start
     // replacements once it has left. Give up at the deadline, so that a stuck container cannot keep
     // the node from leaving.
-    let me = subject.clone();
+    let me = NodeId::new(&subject);
     let deadline = tokio::time::Instant::now() + RETIRE_WITHIN;
     while tokio::time::Instant::now() < deadline {
         let node = me.clone();

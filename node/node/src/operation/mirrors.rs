@@ -70,7 +70,7 @@ impl Operation for request::Pushed {
         let query = |core: &Core, _| -> Vec<NodeId> {
             core.nodes().filter(|node| node.liveness == NodeLiveness::Alive).map(|node| node.id.clone()).collect()
         };
-        let me = context.mesh.id().to_string();
+        let me = NodeId::new(context.mesh.id());
         for node in context.query(query).await?.into_iter().filter(|node| *node != me) {
             let (mesh, repository) = (context.mesh.clone(), repository.clone());
             let tell = async move { requests::tell_pushed(&mesh, &node, &repository).await };
@@ -107,7 +107,7 @@ async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
                 // Report the mirror as running only if its node is alive. A node that died during a
                 // run never cleared the flag.
                 state.running &= lives(node);
-                (Some(nodes.get(node).map_or_else(|| node.clone(), |(name, _)| name.clone())), Some(state))
+                (Some(nodes.get(node).map_or_else(|| node.to_string(), |(name, _)| name.clone())), Some(state))
             }
             None => (None, None),
         };

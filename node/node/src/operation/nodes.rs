@@ -10,7 +10,7 @@ use container::Amount;
 use p2p::table::{Body as RowBody, Key, Row};
 use scheduler::core::Core;
 use scheduler::core::moves::Move;
-use service::{Availability, Node, NodePolicy};
+use service::{Availability, Node, NodeId, NodePolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -145,7 +145,7 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<NodeView, Pr
     if found.len() > 1
         && let Some(id) = naming::keeper(&context.mesh.members().await?, wanted)
     {
-        found.retain(|view| view.name != wanted || view.id == id);
+        found.retain(|view| view.name != wanted || view.id == id.as_str());
     }
     match found.as_slice() {
         [one] => Ok((*one).clone()),
@@ -156,9 +156,9 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<NodeView, Pr
 
 async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
     let members = context.mesh.members().await?;
-    let addresses: BTreeMap<String, Vec<String>> =
-        members.into_iter().map(|member| (member.id.to_string(), member.addresses)).collect();
-    let me = context.mesh.id().to_string();
+    let addresses: BTreeMap<NodeId, Vec<String>> =
+        members.into_iter().map(|member| (NodeId::new(member.id), member.addresses)).collect();
+    let me = NodeId::new(context.mesh.id());
     let mut means = capacity::of_all(&context.mesh).await?;
     let query = move |core: &Core, now| {
         let all = core.conditions(now);
@@ -168,7 +168,12 @@ async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
                 let addresses = addresses.get(&node.id).cloned().unwrap_or_default();
                 let volumes = kept.remove(&node.id).unwrap_or_default();
                 let conditions = Some(all.of_node(node.name()));
-                NodeView { means: means.remove(&node.id), volumes, conditions, ..view(core, node, &me, addresses) }
+                NodeView {
+                    means: means.remove(node.id.as_str()),
+                    volumes,
+                    conditions,
+                    ..view(core, node, &me, addresses)
+                }
             })
             .collect()
     };

@@ -111,6 +111,7 @@ impl Operation for request::ProxyLog {
         let tail = self.tail.unwrap_or(TAIL_DEFAULT);
         let positions = self.after.as_deref().unwrap_or_default();
         let each = async |(id, node): (NodeId, String)| {
+            let id = id.to_string();
             let mut positions = positions.split(',').filter_map(|pair| pair.split_once('='));
             let after = positions.find(|(own, _)| *own == id).map(|(_, position)| position.to_owned());
             match peers::ask(&context.mesh, &context.edge, &id, Ask::Log { tail, after: after.clone() }).await {

@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use p2p::membership::{Liveness, Member, Role as MeshRole};
 use p2p::mesh::{Actor, Refusal, sockets};
 use serde::{Deserialize, Serialize};
+use service::NodeId;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -65,7 +66,7 @@ impl Operation for request::StandbyCreate {
         }
         let node = nodes::find(context, &self.node).await?;
         let members = context.mesh.members().await?;
-        let peer = members.iter().find(|member| !member.is_self && member.id.to_string() == node.id);
+        let peer = members.iter().find(|member| !member.is_self && NodeId::new(member.id) == node.id);
         let peer = peer.ok_or_else(|| Problem::not_found(format!("{} is not another member", node.name)))?;
         let connected = context.mesh.remotes().await?.remove(&peer.id);
         let addresses =

@@ -297,7 +297,7 @@ async fn labels_and_availability_use_separate_rows() {
     // Start with a node record in the format of older versions, with availability and labels stored
     // together.
     let old = serde_json::json!({"v": 1, "availability": "pause", "labels": {"rack": "1", "disk": "ssd"}});
-    bench.context.mesh.put(Key::global(Table::NODE_POLICY, &id), RowBody::json(&old).unwrap()).await.unwrap();
+    bench.context.mesh.put(Key::global(Table::NODE_POLICY, id.as_str()), RowBody::json(&old).unwrap()).await.unwrap();
     let patch = async |request: serde_json::Value| {
         bench.call(patch(request)).await.unwrap();
     };

@@ -26,7 +26,7 @@ impl Operation for request::VolumeList {
         };
         let users = users(context).await?;
         let homes = homes(context).await?;
-        let name = |node: &NodeId| names.get(node).unwrap_or(node).clone();
+        let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
         let mut view = VolumesView::default();
         for (node, answer) in context.volumes.list(selected).await {
             match answer {
@@ -37,7 +37,7 @@ impl Operation for request::VolumeList {
                         node_name: name(&node),
                         slots: homes.iter().filter(is_home).map(|row| row.slot).collect(),
                         unneeded: unneeded(&volume, &users, &names),
-                        node: node.clone(),
+                        node: node.to_string(),
                         volume,
                     }
                 })),
@@ -80,7 +80,7 @@ fn unneeded(volume: &VolumeSeen, users: &[User], names: &BTreeMap<NodeId, String
         return None;
     }
     if let Some(to) = &volume.moved_to {
-        return Some(format!("left behind when its data moved to {}", names.get(to).unwrap_or(to)));
+        return Some(format!("left behind when its data moved to {}", names.get(to.as_str()).unwrap_or(to)));
     }
     let needs = |(service, sources): &User| {
         let named = |source: &String| may_name(source, &volume.name);

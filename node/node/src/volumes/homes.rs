@@ -21,7 +21,7 @@ pub(crate) async fn claim(
     slot: u32,
     now: Ms,
 ) -> Result<bool, VolumeError> {
-    let (key, me) = (Key::global(Table::VOLUME_HOME, VolumeHome::key(volume, slot)), mesh.id().to_string());
+    let (key, me) = (Key::global(Table::VOLUME_HOME, VolumeHome::key(volume, slot)), NodeId::new(mesh.id()));
     let stands = mesh.get(key.clone()).await?;
     let failed = |source| VolumeError::Home { volume: volume.to_owned(), source };
     let read = |row: Option<Row>| row.and_then(|row| row.body.parse::<VolumeHome>().ok());
@@ -116,5 +116,5 @@ pub(crate) async fn gone_to(
         return Ok(None);
     };
     let members = mesh.members().await?;
-    Ok(members.iter().find(|member| member.name == name).map(|member| member.id.to_string()))
+    Ok(members.iter().find(|member| member.name == name).map(|member| NodeId::new(member.id)))
 }

@@ -212,7 +212,7 @@ async fn step(context: &Context, departure: &Departure<'_>) -> Result<bool, Volu
         }
     }
     let members = mesh.members().await?;
-    let target = members.iter().find(|member| member.id.to_string() == *to);
+    let target = members.iter().find(|member| NodeId::new(member.id) == *to);
     let target = target.filter(|member| matches!(member.liveness, Liveness::Alive | Liveness::Suspect));
     let target = target.ok_or(VolumeError::TargetDown)?;
     let waits_for = match copies.is_read(volume).await {
@@ -249,7 +249,7 @@ async fn is_draining(context: &Context) -> bool {
 
 async fn name_of(context: &Context, node: &NodeId) -> String {
     let id = node.clone();
-    context.handle.query(move |core, _| core.name_of(&id)).await.unwrap_or_else(|| node.clone())
+    context.handle.query(move |core, _| core.name_of(&id)).await.unwrap_or_else(|| node.to_string())
 }
 
 /// Ends this node's drain and records the cause, so that the replicas start here again.
@@ -379,7 +379,7 @@ mod tests {
             row("data", 2, "n3", Some("n2")),
             row("logs", 0, "me", None),
         ];
-        let moving = leaving(rows, &"me".to_owned());
+        let moving = leaving(rows, &"me".into());
         assert_eq!(moving.keys().collect::<Vec<_>>(), ["data"]);
         let (to, homes) = &moving["data"];
         assert_eq!((to.as_str(), homes.len()), ("n2", 2));
@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn volume_has_moved_when_its_rows_name_only_other_nodes() {
-        let moved = |rows: &[Row]| has_moved(rows.to_vec(), "data", &"me".to_owned());
+        let moved = |rows: &[Row]| has_moved(rows.to_vec(), "data", &"me".into());
         let there = row("data", 0, "n2", None);
         assert!(moved(std::slice::from_ref(&there)));
         assert!(!moved(&[there, row("data", 1, "me", None)]), "another slot has its data here");

@@ -56,12 +56,12 @@ fn late_facts_do_not_restore_a_removed_node() {
     sim.run(1_000);
     let late = NodeFacts { v: 1, ..NodeFacts::default() };
     sim.broadcast(|_| Event::Facts(id(2), late.clone()));
-    sim.broadcast(|_| Event::Facts("never named".to_owned(), late.clone()));
+    sim.broadcast(|_| Event::Facts("never named".into(), late.clone()));
     sim.run(LISTEN_FIRST_MS + 1_000);
     assert_eq!(sim.cores[0].as_ref().unwrap().nodes().count(), 2);
     // Let the previously unknown node join the mesh. The scheduler must use the description
     // (`NodeFacts`) that the node sent before it was a member.
-    sim.broadcast(|_| Event::Member { node: "never named".to_owned(), liveness: NodeLiveness::Alive });
+    sim.broadcast(|_| Event::Member { node: "never named".into(), liveness: NodeLiveness::Alive });
     sim.run(1_000);
     assert!(sim.cores[0].as_ref().unwrap().nodes().any(|node| node.id == "never named" && node.facts.v == 1));
 }

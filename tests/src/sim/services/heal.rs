@@ -24,7 +24,8 @@ impl Services {
             let routes = table::build(core.services().map(|(row, _)| row), core.instances(), &nodes);
             let backends = routes.services.get(name).map(Vec::as_slice).unwrap_or_default();
             for backend in backends {
-                let host = self.world.machines.iter().position(|machine| machine.id.to_string() == backend.node);
+                let host =
+                    self.world.machines.iter().position(|machine| service::NodeId::new(machine.id) == backend.node);
                 let container = host.and_then(|host| self.workers[host].containers.get(&backend.instance));
                 if !container.is_some_and(|container| container.running) {
                     return Err(format!("S11: n{at} routes {name} to {host:?}, where it does not run"));

@@ -46,7 +46,7 @@ impl State {
         });
         let nodes = core.nodes().filter(|node| node.liveness != NodeLiveness::Left);
         Self {
-            nodes: nodes.map(|node| (node.id.clone(), node_state(node))).collect(),
+            nodes: nodes.map(|node| (node.id.to_string(), node_state(node))).collect(),
             tasks: core.instances().map(|row| (row.id.clone(), task(row))).collect(),
             services: services.map(|deployment| (deployment.id.clone(), deployment)).collect(),
         }
@@ -85,7 +85,7 @@ fn update<T>(entries: &mut BTreeMap<String, T>, changed: Changed<T>) {
 
 fn node_state(node: &Node) -> NodeState {
     NodeState {
-        id: node.id.clone(),
+        id: node.id.to_string(),
         name: node.name().to_owned(),
         site: node.facts.site.clone(),
         liveness: node.liveness,
@@ -98,7 +98,7 @@ fn task(row: &InstanceRow) -> Task {
         id: row.id.clone(),
         name: row.slot.task_name(&row.service),
         service: row.service.clone(),
-        node_id: row.node.clone(),
+        node_id: row.node.to_string(),
         phase: row.phase,
         health: row.health,
         revision: row.revision.clone(),

@@ -11,7 +11,7 @@ use scheduler::core::Core;
 use scheduler::discovery::endpoint;
 use scheduler::place::lacks_network;
 use service::random::{Rng, mix};
-use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeLiveness, Port, PortMode, ServiceSpec};
+use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeId, NodeLiveness, Port, PortMode, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -124,7 +124,7 @@ pub(super) async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[
     if ports.is_empty() {
         return Ok(Vec::new());
     }
-    let query = |core: &Core, _| -> Vec<(String, String)> {
+    let query = |core: &Core, _| -> Vec<(NodeId, String)> {
         let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
         alive.map(|node| (node.id.clone(), node.name().to_owned())).collect()
     };

@@ -9,7 +9,7 @@ use client::{Problem, request};
 use container::HostPort;
 use scheduler::core::Core;
 use scheduler::workload::{LogPart, LogQuery};
-use service::{InstanceRow, Ms, NodeLiveness, Phase};
+use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ impl Operation for request::ServiceLogs {
             core.instances_of(&id).map(|row| instance_view(core, row, now)).collect()
         };
         let views = context.query(query).await?;
-        let me = context.mesh.id().to_string();
+        let me = NodeId::new(context.mesh.id());
         // An instance without a container has no log yet.
         let wrote = |view: &InstanceView| view.instance.phase > Phase::Starting || view.instance.container.is_some();
         let pending = views.into_iter().filter(wrote).map(|view| {
@@ -137,7 +137,7 @@ fn instance_view(core: &Core, row: &InstanceRow, now: Ms) -> InstanceView {
     InstanceView {
         instance: row.clone(),
         name: row.slot.task_name(&row.service),
-        node_name: node.map_or_else(|| row.node.clone(), |node| node.name().to_owned()),
+        node_name: node.map_or_else(|| row.node.to_string(), |node| node.name().to_owned()),
         node_liveness: liveness,
         path: node.map(|node| node.path).unwrap_or_default(),
         node_away,

@@ -9,7 +9,7 @@ use crate::Handle;
 use crate::journal::{self, Subject};
 use client::view::Origin;
 use p2p::membership::{Liveness, Role};
-use service::Ms;
+use service::{Ms, NodeId};
 use std::time::Duration;
 use text::quantity::show_age;
 use tokio::task::AbortHandle;
@@ -85,8 +85,8 @@ impl Task {
         members.retain(|it| it.role >= Role::Member && matches!(it.liveness, Liveness::Alive | Liveness::Suspect));
         let local = self.certificates.lock();
         Ok(Facts {
-            me: shared.store.mesh.id().to_string(),
-            members: members.iter().map(|member| member.id.to_string()).collect(),
+            me: NodeId::new(shared.store.mesh.id()),
+            members: members.iter().map(|member| NodeId::new(member.id)).collect(),
             wanted: local.wanted.clone(),
             held: local.stored.values().map(|loaded| loaded.held.clone()).collect(),
             orders: local.orders.clone(),

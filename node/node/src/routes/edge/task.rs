@@ -20,7 +20,7 @@ use p2p::table::Table;
 use routes::Snapshot;
 use routes::control::{Request, Status};
 use routes::snapshot::{EntryPoint, Pool};
-use service::ProxyFacts;
+use service::{NodeId, ProxyFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -81,7 +81,7 @@ pub(crate) async fn follow(context: Context) {
 
 struct Task {
     context: Context,
-    me: String,
+    me: NodeId,
     process: Process,
     stored: Stored,
     /// The local containers, or `None` until the engine has listed them once.
@@ -106,7 +106,7 @@ impl Task {
     fn new(context: Context) -> Self {
         let written = context.edge.folder().and_then(proxy::read_snapshot).map(Arc::new);
         Self {
-            me: context.mesh.id().to_string(),
+            me: NodeId::new(context.mesh.id()),
             process: Process::new(context.edge.folder().map(Path::to_owned).unwrap_or_default()),
             stored: Stored::default(),
             containers: None,
