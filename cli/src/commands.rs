@@ -7,6 +7,7 @@
 pub(crate) mod about;
 pub(crate) mod build;
 pub(crate) mod compose;
+pub(crate) mod compose_files;
 pub(crate) mod connection;
 pub(crate) mod container;
 pub(crate) mod context;

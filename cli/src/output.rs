@@ -1,5 +1,6 @@
 //! Output as tables, JSON or Go templates. Results go to stdout and diagnostics to stderr.
 
+use crate::error::Error;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
@@ -24,8 +25,11 @@ macro_rules! eprintln {
     ($($text:tt)*) => { $crate::output::print_stderr(format_args!("{}\n", format_args!($($text)*))) };
 }
 
+pub(crate) mod conditions;
 pub(crate) mod file;
 pub(crate) mod format;
+pub(crate) mod listing;
+pub(crate) mod prompt;
 pub(crate) mod table;
 
 pub(crate) use format::{Column, Format};
@@ -81,10 +85,31 @@ pub(crate) fn labels(labels: &BTreeMap<String, String>) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
-/// Asks a question on the terminal and returns true if the answer is yes.
-pub(crate) fn confirm(question: &str) -> io::Result<bool> {
-    print_stderr(format_args!("{question} [y/N] "));
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+/// Calls `act` for each name and prints its result. Continues after errors; returns the last error
+/// and prints the earlier ones.
+pub(crate) fn each(names: &[String], mut act: impl FnMut(&str) -> Result<String, Error>) -> Result<ExitCode, Error> {
+    let mut failed: Option<Error> = None;
+    for name in names {
+        match act(name) {
+            Ok(text) => println!("{text}"),
+            Err(error) => {
+                if let Some(before) = failed.replace(error) {
+                    before.report();
+                }
+            }
+        }
+    }
+    failed.map_or(Ok(ExitCode::SUCCESS), Err)
+}
+
+/// Prints warnings on stderr.
+pub(crate) fn warn(warnings: &[String]) {
+    for warning in warnings {
+        eprintln!("WARNING: {warning}");
+    }
+}
+
+/// Returns the current time in ms since 1970.
+pub(crate) fn now_ms() -> u64 {
+    kernel::time::now() / 1_000_000
 }

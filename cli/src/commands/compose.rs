@@ -5,7 +5,6 @@ pub(crate) mod config;
 pub(super) mod console;
 pub(super) mod down;
 pub(super) mod exec;
-pub(crate) mod files;
 pub(super) mod images;
 pub(super) mod lifecycle;
 pub(super) mod logs;
@@ -24,7 +23,7 @@ use std::io::IsTerminal;
 #[group(id = "compose")]
 pub(crate) struct Flags {
     #[command(flatten)]
-    project: files::ProjectFlags,
+    project: crate::commands::compose_files::ProjectFlags,
     /// Print the steps of a command without performing them
     #[arg(long, global = true)]
     dry_run: bool,

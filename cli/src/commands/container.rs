@@ -23,6 +23,7 @@ pub(super) mod update;
 
 use crate::commands::Global;
 use crate::error::Error;
+use crate::output::warn;
 use engine::{Engine, EngineError, Roots};
 use std::process::ExitCode;
 
@@ -104,11 +105,4 @@ pub(crate) fn each_at_once(
         }
     });
     Ok(ExitCode::from(u8::from(failed)))
-}
-
-/// Prints warnings on stderr.
-pub(crate) fn warn(warnings: &[String]) {
-    for warning in warnings {
-        eprintln!("WARNING: {warning}");
-    }
 }

@@ -51,3 +51,12 @@ fn explain(error: ImageError) -> Error {
     };
     Error::from(error).maybe_hint(hint).code(code)
 }
+
+/// Enforces the build cache's limit after images were removed. A failure does not undo the removal.
+pub(crate) fn limit_build_cache(global: &Global) {
+    // Where the engine cannot be opened, no build has run.
+    let engine = crate::commands::connection::roots(global).and_then(|roots| Ok(engine::Engine::open(&roots)?));
+    if let Ok(Err(error)) = engine.map(|engine| builder::host::cache::enforce_limit(&engine)) {
+        crate::output::warn(&[error.with_causes()]);
+    }
+}

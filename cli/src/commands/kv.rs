@@ -2,9 +2,9 @@
 
 use crate::commands::Global;
 use crate::commands::connection::{self, HostFlag};
-use crate::commands::mesh::show::{Entry, Output};
-use crate::commands::service::each;
 use crate::error::Error;
+use crate::output::each;
+use crate::output::listing::{Entry, Output};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use client::request;

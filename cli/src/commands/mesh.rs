@@ -1,14 +1,12 @@
-//! The `mesh` and `kv` commands: membership, tokens, status, backups and the key-value store.
+//! The `mesh` commands: membership, tokens, status and backups.
 
 mod acme_flags;
 pub(super) mod audit;
 pub(super) mod backup;
-pub(crate) mod conditions;
 pub(super) mod doctor;
 pub(crate) mod lost;
 pub(super) mod recovery;
 mod saved_settings;
-pub(crate) mod show;
 pub(super) mod status;
 pub(crate) mod token;
 pub(super) mod up;
@@ -16,6 +14,7 @@ pub(super) mod up;
 use crate::commands::Global;
 use crate::commands::connection::{HostFlag, roots};
 use crate::error::Error;
+use crate::output::prompt::confirmed;
 use crate::remote::caller;
 use clap::Args;
 use client::{Client, request};
@@ -71,19 +70,6 @@ pub(crate) struct Evict {
     evict_others: bool,
     #[command(flatten)]
     confirm: Confirm,
-}
-
-/// Prompts for confirmation unless `yes` is set. Fails if the user declines or stdin is not a
-/// terminal.
-pub(crate) fn confirmed(question: &str, yes: bool) -> Result<(), Error> {
-    use std::io::IsTerminal;
-    if yes {
-        return Ok(());
-    }
-    if !std::io::stdin().is_terminal() {
-        return Err(Error::new("not confirmed: stdin is not a terminal").hint("use --yes"));
-    }
-    if crate::output::confirm(question)? { Ok(()) } else { Err(Error::new("nothing was done")) }
 }
 
 pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Error> {

@@ -1,4 +1,4 @@
-//! The docker-compatible `network` and `volume` commands.
+//! The docker-compatible `network` commands.
 
 pub(super) mod connect;
 pub(super) mod create;
@@ -7,11 +7,12 @@ pub(super) mod ls;
 pub(super) mod prune;
 
 use crate::commands::Global;
+use crate::commands::container::open;
 use crate::error::Error;
 use clap::Args;
+use engine::Engine;
 use engine::filter::FilterError;
 use engine::host::objects::prune_filter;
-use engine::{Engine, Roots};
 use std::process::ExitCode;
 
 /// Remove networks
@@ -28,10 +29,6 @@ pub(crate) struct Rm {
 /// Restore the bridges, firewall rules and published ports of running containers
 #[derive(Debug, Args)]
 pub(crate) struct Reload {}
-
-pub(super) fn open(global: &Global) -> Result<Engine, Error> {
-    Ok(Engine::open(&Roots::from_option(global.root.as_deref())?)?)
-}
 
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     let engine = open(global)?;
@@ -98,9 +95,4 @@ pub(super) fn print_documents(documents: &[serde_json::Value], format: Option<&s
 /// Removes unused networks for `system prune`.
 pub(crate) fn prune_networks(engine: &Engine, filters: &[String]) -> Result<(), Error> {
     prune::remove_unused(engine, &prune_filter(filters).map_err(invalid_filter)?)
-}
-
-/// Removes unused anonymous volumes for `system prune --volumes` and returns the bytes freed.
-pub(crate) fn prune_volumes(engine: &Engine, filters: &[String]) -> Result<u64, Error> {
-    crate::commands::volume::remove_unused(engine, false, &prune_filter(filters).map_err(invalid_filter)?)
 }

@@ -4,11 +4,12 @@ pub(crate) mod drain;
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
-use crate::commands::mesh::show::{Entry, Inspection, Output, absent};
-use crate::commands::mesh::{conditions, confirmed, lost};
-use crate::commands::service::each;
+use crate::commands::mesh::lost;
 use crate::commands::service::list::{Filters, print_instances};
 use crate::error::Error;
+use crate::output::listing::{Entry, Inspection, Output, absent, status};
+use crate::output::prompt::confirmed;
+use crate::output::{conditions, each};
 use clap::{Args, ValueEnum};
 use client::request;
 use client::view::{HostCapacity, InstanceView, NodePatch, NodeView};
@@ -253,16 +254,6 @@ fn pretty(view: &NodeView) {
     println!("Version:      {}", view.version);
     for (key, value) in &view.labels {
         println!("Label:        {key}={value}");
-    }
-}
-
-/// Returns the docker-style status name for a node's liveness.
-pub(super) fn status(liveness: NodeLiveness) -> &'static str {
-    match liveness {
-        NodeLiveness::Alive => "Ready",
-        NodeLiveness::Suspect => "Suspect",
-        NodeLiveness::Down => "Down",
-        NodeLiveness::Left => "Left",
     }
 }
 

@@ -1,16 +1,15 @@
 //! `shoal secret` and `shoal config`. Both have the same subcommands, so each function takes the
 //! [`FileKind`].
 
-pub(super) mod references;
 mod show;
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
 use crate::commands::container::flags::pair;
-use crate::commands::mesh::show::{Inspection, Output};
-use crate::commands::service::each;
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::error::Error;
+use crate::output::each;
+use crate::output::listing::{Inspection, Output};
 use crate::remote::caller;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;

@@ -6,11 +6,12 @@ pub(crate) mod file;
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
-use crate::commands::mesh::show::{Entry, Output};
 use crate::commands::service::list::{print_services, ps_of, warn_of_missing_sources};
+use crate::commands::service::logs;
 use crate::commands::service::wait::{Wait, wait_for};
-use crate::commands::service::{each, logs};
 use crate::error::Error;
+use crate::output::each;
+use crate::output::listing::{Entry, Output};
 use clap::{Args, ValueEnum};
 use client::view::{self, ServiceView, StackAction, StackChange, StackDefinition, StackStep};
 use client::{Client, request};

@@ -7,9 +7,9 @@ pub(super) mod info;
 pub(super) mod service;
 
 use crate::commands::Global;
-use crate::commands::container::prune::{self, confirmed};
-use crate::commands::container::{explain, open};
+use crate::commands::container::{explain, open, prune};
 use crate::error::Error;
+use crate::output::prompt::warned;
 use engine::boot::{container_unit, node_unit};
 use std::process::ExitCode;
 use text::quantity::show_total;
@@ -90,13 +90,13 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
     for filter in &args.filter {
         what.push_str(&format!("\n  Items to be pruned will be filtered with: {filter}\n"));
     }
-    if !args.force && !confirmed(&what)? {
+    if !args.force && !warned(&what)? {
         return Ok(ExitCode::FAILURE);
     }
     let mut pruned = prune::prune(engine, &args.filter)?;
     crate::commands::network::prune_networks(engine, &args.filter)?;
     if args.volumes {
-        pruned.bytes += crate::commands::network::prune_volumes(engine, &args.filter)?;
+        pruned.bytes += crate::commands::volume::prune_volumes(engine, &args.filter)?;
     }
     if args.history {
         pruned.bytes += observe::Host::open_existing(engine.roots()).prune_history()?;
@@ -104,7 +104,7 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
     pruned.bytes += crate::commands::image::prune_for_system(global, args.all, &args.filter)?;
     pruned.bytes += crate::commands::build::cache::prune_for_system(engine, args.all, &args.filter)?;
     // A filter may have kept the entries of an image that was removed.
-    crate::commands::build::cache::enforce_limit(global);
+    crate::commands::image::limit_build_cache(global);
     println!("Total reclaimed space: {}", show_total(pruned.bytes));
     Ok(pruned.code)
 }
@@ -133,7 +133,7 @@ pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, E
     let find = |name: &String| engine.find(name).map(|container| *container.record).map_err(explain);
     let (document, left) =
         project::generate::document(&args.containers.iter().map(find).collect::<Result<Vec<_>, _>>()?);
-    crate::commands::container::warn(&left);
+    crate::output::warn(&left);
     print!("{}", yaml::to_string(&document)?);
     Ok(ExitCode::SUCCESS)
 }
@@ -143,7 +143,7 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
     let (containers, damaged) = engine.all().map_err(explain)?;
     damaged.iter().for_each(|container| eprintln!("WARNING: container {container}"));
     let errors = engine::boot::resume(&engine, &containers, &|container, warnings| {
-        crate::commands::container::warn(warnings);
+        crate::output::warn(warnings);
         println!("{}", container.name());
     });
     let code = ExitCode::from(u8::from(!errors.is_empty()));

@@ -4,9 +4,10 @@ pub(crate) mod mesh;
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
-use crate::commands::network::prune::agreed;
-use crate::commands::network::{each, invalid_filter, open, pair, print_documents};
+use crate::commands::container::open;
+use crate::commands::network::{each, invalid_filter, pair, print_documents};
 use crate::error::Error;
+use crate::output::prompt::agreed;
 use crate::output::{Column, Format, labels};
 use clap::Args;
 use docker::document;
@@ -240,4 +241,9 @@ pub(super) fn remove_unused(engine: &Engine, all: bool, filters: &PruneFilter) -
         println!("Deleted Volumes:\n{}\n", names.join("\n"));
     }
     Ok(bytes)
+}
+
+/// Removes unused anonymous volumes for `system prune --volumes` and returns the bytes freed.
+pub(crate) fn prune_volumes(engine: &Engine, filters: &[String]) -> Result<u64, Error> {
+    remove_unused(engine, false, &prune_filter(filters).map_err(invalid_filter)?)
 }

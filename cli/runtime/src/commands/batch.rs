@@ -4,12 +4,10 @@
 //! container that fails is cleaned up and does not affect the others. The exit code is 1 if any
 //! failed.
 
-use std::io::Read;
-
+use super::create::{Flags, detached, prepare};
+use super::{Context, Failure};
 use serde::Serialize;
-
-use super::create::{Flags, prepare};
-use super::{Context, Failure, run};
+use std::io::Read;
 
 /// The JSON output line for one container.
 #[derive(Debug, Serialize)]
@@ -76,5 +74,5 @@ fn words(given: Vec<String>) -> Result<Vec<String>, Failure> {
 fn one(context: &Context<'_>, flags: &Flags, word: &str) -> Result<i32, Failure> {
     let request = flags.batch_request(context, word)?;
     let prepared = prepare(context, &request)?;
-    run::detached(context, &request, &prepared)
+    detached(context, &request, &prepared)
 }

@@ -1,17 +1,14 @@
 //! The `create` and `start` commands.
 
-use std::mem::ManuallyDrop;
-use std::path::PathBuf;
-
+use super::{Context, Failure, need_id, only_id};
 use lexopt::{Arg, Parser, ValueExt};
+use runtime::error::words;
 use runtime::host::launch::{self, Prepared, Request};
 use runtime::host::procfs::real_path;
-use runtime::host::start as release;
+use runtime::host::{delete, notify, start as release};
 use runtime::plan::Options;
-
-use runtime::error::words;
-
-use super::{Context, Failure, need_id, only_id};
+use std::mem::ManuallyDrop;
+use std::path::PathBuf;
 
 /// Flags of `create` and `run`.
 #[derive(Debug, Default)]
@@ -144,4 +141,31 @@ pub(crate) fn start(context: &Context<'_>, parser: Parser) -> Result<u8, Failure
         context.log.warn(&error.to_string());
     }
     Ok(0)
+}
+
+/// Creates and starts a detached container. Returns the pid of its init process.
+pub(crate) fn detached(context: &Context<'_>, request: &Request, prepared: &Prepared) -> Result<i32, Failure> {
+    let launched = launch::launch(request, prepared, None, false)?;
+    launched.warnings.iter().for_each(|warning| context.log.warn(warning));
+    let started = notify::Relay::listen(&launched.directory, &launched.record, launched.spawned.pid.unsigned_abs())
+        .and_then(|relay| Ok((relay, launched.start()?)));
+    let relay = match started {
+        Ok((relay, odd)) => {
+            odd.iter().for_each(|error| context.log.warn(&error.to_string()));
+            relay
+        }
+        Err(error) => {
+            // Starting failed, so destroy the container, unless it is already gone. Its state
+            // directory was unlocked while the OCI hooks ran, so another command may have deleted
+            // it in the meantime.
+            if launched.directory.lock_again().unwrap_or(false) {
+                let _ = delete::destroy(launched.directory, &launched.record);
+            }
+            return Err(error.into());
+        }
+    };
+    if let Err(error) = release::until_ready(relay.as_ref(), &launched.directory, &launched.record) {
+        context.log.warn(&error.to_string());
+    }
+    Ok(launched.record.pid)
 }

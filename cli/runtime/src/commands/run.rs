@@ -1,14 +1,11 @@
 //! The `run` command: creates and starts a container and, unless detached, waits for it to exit.
 
-use std::mem::ManuallyDrop;
-
+use super::create::{Flags, detached, prepare, print_plan};
+use super::{Context, Failure};
 use lexopt::Parser;
 use runtime::host::foreground::{self, Signals};
-use runtime::host::launch::{Prepared, Request};
-use runtime::host::{delete, launch, notify, start};
-
-use super::create::{Flags, prepare, print_plan};
-use super::{Context, Failure};
+use runtime::host::{delete, launch, notify};
+use std::mem::ManuallyDrop;
 
 /// Runs a container. In the foreground, returns the exit code of its init process.
 #[inline(never)]
@@ -68,31 +65,4 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
         context.log.warn(&error.to_string());
     }
     Ok(u8::try_from(code).unwrap_or(1))
-}
-
-/// Creates and starts a detached container. Returns the pid of its init process.
-pub(crate) fn detached(context: &Context<'_>, request: &Request, prepared: &Prepared) -> Result<i32, Failure> {
-    let launched = launch::launch(request, prepared, None, false)?;
-    launched.warnings.iter().for_each(|warning| context.log.warn(warning));
-    let started = notify::Relay::listen(&launched.directory, &launched.record, launched.spawned.pid.unsigned_abs())
-        .and_then(|relay| Ok((relay, launched.start()?)));
-    let relay = match started {
-        Ok((relay, odd)) => {
-            odd.iter().for_each(|error| context.log.warn(&error.to_string()));
-            relay
-        }
-        Err(error) => {
-            // Starting failed, so destroy the container, unless it is already gone. Its state
-            // directory was unlocked while the OCI hooks ran, so another command may have deleted
-            // it in the meantime.
-            if launched.directory.lock_again().unwrap_or(false) {
-                let _ = delete::destroy(launched.directory, &launched.record);
-            }
-            return Err(error.into());
-        }
-    };
-    if let Err(error) = start::until_ready(relay.as_ref(), &launched.directory, &launched.record) {
-        context.log.warn(&error.to_string());
-    }
-    Ok(launched.record.pid)
 }

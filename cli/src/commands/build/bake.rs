@@ -5,7 +5,7 @@ use super::flags::CommonFlags;
 use super::progress::{self, Mode};
 use super::session;
 use crate::commands::Global;
-use crate::commands::compose::files::{ProjectFlags, finish, reader};
+use crate::commands::compose_files::{ProjectFlags, finish, reader};
 use crate::error::Error;
 use crate::output::table::aligned;
 use builder::bake::{self, Grants, Override};

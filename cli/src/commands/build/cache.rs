@@ -2,9 +2,9 @@
 
 use super::session::BuilderFlag;
 use crate::commands::Global;
-use crate::commands::container::prune::confirmed;
-use crate::commands::container::{open, warn};
+use crate::commands::container::open;
 use crate::error::Error;
+use crate::output::prompt::warned;
 use crate::output::{Column, Format};
 use builder::excerpt::printable;
 use builder::host::cache::{self, Item, Kind, Prune};
@@ -92,7 +92,7 @@ pub(crate) fn du(global: &Global, args: &DuArgs) -> Result<ExitCode, Error> {
 pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error> {
     let mut options = Prune { all: args.all, keep_bytes: args.max_used_space, ..filters(&args.selection.filter)? };
     let what = if args.all { "all build cache" } else { "the build cache that no image uses" };
-    if !args.force && !confirmed(&format!("This will remove {what}."))? {
+    if !args.force && !warned(&format!("This will remove {what}."))? {
         return Ok(ExitCode::FAILURE);
     }
     let engine = open(global)?;
@@ -124,14 +124,6 @@ pub(crate) fn prune_for_system(engine: &Engine, all: bool, given: &[String]) -> 
         println!();
     }
     Ok(removed.iter().map(Item::reclaimable).sum())
-}
-
-/// Enforces the cache's limit after images were removed. A failure does not undo the removal.
-pub(crate) fn enforce_limit(global: &Global) {
-    // Where the engine cannot be opened, no build has run.
-    if let Ok(Err(error)) = open(global).map(|engine| cache::enforce_limit(&engine)) {
-        warn(&[error.with_causes()]);
-    }
 }
 
 /// Lists the cache, most recently used first.

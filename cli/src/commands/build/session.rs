@@ -3,9 +3,9 @@
 use super::interrupt::Watcher;
 use super::progress::{Display, Mode, Reporter};
 use crate::commands::Global;
-use crate::commands::container::warn;
 use crate::commands::image::registry_args::{RegistryArgs, policy};
 use crate::error::{Error, INTERRUPTED};
+use crate::output::warn;
 use crate::remote::caller;
 use builder::host::Built;
 use builder::host::batch::{Batch, Job};

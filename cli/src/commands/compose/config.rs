@@ -1,9 +1,9 @@
 //! `shoal compose config`: prints a project in canonical form, or lists its parts.
 
-use super::{console, files};
-use crate::commands::Global;
+use super::console;
 use crate::commands::image::open_store;
 use crate::commands::image::registry_args::{self, block_on};
+use crate::commands::{Global, compose_files};
 use crate::error::Error;
 use crate::output::file::{FOR_ALL, write_file};
 use crate::output::table::aligned;
@@ -103,7 +103,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 }
 
 fn merged(global: &Global, args: &Args, options: &Options) -> Result<String, Error> {
-    let mut project = files::load_with(options, |project, _| project)?;
+    let mut project = compose_files::load_with(options, |project, _| project)?;
     project.select(&args.names, true)?;
     if !global.compose.project.all_resources {
         project.remove_unused_resources();
@@ -153,8 +153,8 @@ fn list(args: &Args, project: &Project) -> Option<Vec<String>> {
 /// Prints the files, or the variables in them, without expanding any variable.
 fn as_written(args: &Args, options: &Options) -> Result<String, Error> {
     let mut report = Report::default();
-    let documents = compose::documents(options, &files::reader(), &mut report);
-    let documents = files::finish(&report, documents)?;
+    let documents = compose::documents(options, &compose_files::reader(), &mut report);
+    let documents = compose_files::finish(&report, documents)?;
     if args.variables {
         return variables(args.format, documents);
     }

@@ -1,13 +1,13 @@
 //! Connects the `project` crate to the terminal and to the files of the user.
 
-use super::{Style, files};
-use crate::commands::Global;
+use super::Style;
 use crate::commands::build::progress::Mode;
 use crate::commands::build::session;
 use crate::commands::container::flags;
-use crate::commands::container::prune::confirmed;
 use crate::commands::image::registry_args::default_pull_options;
+use crate::commands::{Global, compose_files};
 use crate::error::Error;
+use crate::output::prompt::warned;
 use crate::remote::{caller, stored};
 use builder::host::batch::Job;
 use container::ContainerConfig;
@@ -59,7 +59,7 @@ impl Frontend for Console {
     }
 
     fn confirm(&self, change: &str) -> Result<bool, project::Error> {
-        Ok(io::stdin().is_terminal() && confirmed(change)?)
+        Ok(io::stdin().is_terminal() && warned(change)?)
     }
 
     fn is_remote(&self) -> bool {
@@ -71,7 +71,7 @@ impl Frontend for Console {
     }
 
     fn load(&self, options: &compose::Options) -> Result<compose::Project, project::Error> {
-        Ok(files::load_with(options, |project, _| project)?)
+        Ok(compose_files::load_with(options, |project, _| project)?)
     }
 
     fn mountable(&self, path: &Path) -> io::Result<PathBuf> {

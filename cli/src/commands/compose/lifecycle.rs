@@ -3,8 +3,8 @@
 use super::console;
 use crate::commands::Global;
 use crate::commands::container::explain;
-use crate::commands::container::prune::confirmed;
 use crate::error::Error;
+use crate::output::prompt::warned;
 use project::{Member, down, lifecycle, order};
 use std::process::ExitCode;
 
@@ -131,7 +131,7 @@ pub(crate) fn rm(global: &Global, args: &Rm) -> Result<ExitCode, Error> {
     let question = format!("Going to remove {}", members.iter().map(Member::name).collect::<Vec<_>>().join(", "));
     if args.force {
         println!("{question}");
-    } else if !confirmed(&question)? {
+    } else if !warned(&question)? {
         return Ok(ExitCode::SUCCESS);
     }
     lifecycle::remove(&session, &members, args.volumes)?;

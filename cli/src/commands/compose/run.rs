@@ -1,13 +1,14 @@
 //! `compose run`: a one-off container of a service.
 
+use super::console;
 use super::exec::{Terminal, detach_keys};
 use super::images::Pull;
-use super::{console, files};
-use crate::commands::Global;
 use crate::commands::container::attach::finish;
+use crate::commands::container::flags;
 use crate::commands::container::run::{detached, failed, unless_interrupted};
-use crate::commands::container::{flags, warn};
+use crate::commands::{Global, compose_files};
 use crate::error::Error;
+use crate::output::warn;
 use crate::remote::caller;
 use compose::labels;
 use container::{ContainerConfig, MountKind, RestartPolicy};
@@ -171,9 +172,9 @@ impl Overrides {
         for file in env_from_file {
             let mut report = compose::Report::default();
             let variables = project.variables_of(&file.to_string_lossy(), &flags::read(file)?, &mut report);
-            config
-                .env
-                .extend(files::finish(&report, Some(variables))?.iter().map(|(name, value)| format!("{name}={value}")));
+            config.env.extend(
+                compose_files::finish(&report, Some(variables))?.iter().map(|(name, value)| format!("{name}={value}")),
+            );
         }
         config.env.extend(env.iter().map(|entry| session.with_value(entry.clone())));
         for (key, value) in label.iter().map(|text| text.split_once('=').unwrap_or((text, ""))) {

@@ -1,8 +1,9 @@
 //! `shoal attach` and `shoal start`.
 
-use super::{each, explain, open, warn};
+use super::{each, explain, open};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::output::warn;
 use engine::{AttachEnd, AttachOptions, Engine, Launch};
 use std::process::ExitCode;
 

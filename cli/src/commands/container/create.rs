@@ -2,9 +2,10 @@
 //! writing the ID file.
 
 use super::flags::Flags;
-use super::{explain, open, warn};
+use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::output::warn;
 use crate::remote::caller;
 use container::ContainerConfig;
 use engine::{Created, Engine, EngineError};

@@ -1,8 +1,9 @@
 //! The `stop`, `restart`, `kill`, `pause`, `unpause`, `rm` and `wait` commands.
 
-use super::{each, each_at_once, explain, open, warn};
+use super::{each, each_at_once, explain, open};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::output::warn;
 use engine::EngineError;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};

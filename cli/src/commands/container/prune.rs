@@ -3,8 +3,8 @@
 use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::output::prompt::warned;
 use engine::{Engine, Roots};
-use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use text::quantity::show_total;
@@ -35,7 +35,7 @@ pub(crate) struct ScrapeArgs {
 }
 
 pub(crate) fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error> {
-    if !args.force && !confirmed("This will remove all stopped containers.")? {
+    if !args.force && !warned("This will remove all stopped containers.")? {
         return Ok(ExitCode::FAILURE);
     }
     let pruned = prune(&open(global)?, &args.filter)?;
@@ -77,12 +77,4 @@ pub(crate) fn prune(engine: &Engine, filters: &[String]) -> Result<Pruned, Error
         println!("Deleted Containers:\n{}\n", removed.join("\n"));
     }
     Ok(Pruned { bytes, code })
-}
-
-/// Prompts for confirmation. Fails if stdin is not a terminal.
-pub(crate) fn confirmed(what: &str) -> Result<bool, Error> {
-    if !std::io::stdin().is_terminal() {
-        return Err(Error::new("not confirmed: stdin is not a terminal").hint("use -f"));
-    }
-    Ok(crate::output::confirm(&format!("WARNING! {what}\nAre you sure you want to continue?"))?)
 }

@@ -3,9 +3,10 @@
 use super::attach::finish;
 use super::create::{CreateOptions, create};
 use super::flags::Flags;
-use super::{explain, open, warn};
+use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::output::warn;
 use engine::{AttachOptions, Engine, EngineError, Launch};
 use kernel::process::DeferredSignals;
 use std::os::unix::process::CommandExt;

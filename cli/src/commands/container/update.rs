@@ -92,7 +92,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     let engine = open(global)?;
     each(&args.containers, |name| {
-        super::warn(&engine.update(name, &change, args.restart)?);
+        crate::output::warn(&engine.update(name, &change, args.restart)?);
         Ok(Some(name.to_owned()))
     })
 }

@@ -1,8 +1,8 @@
 //! Maintenance of the image store: `shoal image prune`, `gc` and `verify`.
 
 use crate::commands::Global;
-use crate::commands::container::prune::confirmed;
 use crate::error::Error;
+use crate::output::prompt::warned;
 use engine::host::images::{ImageFilter, Images, Removed};
 use std::process::ExitCode;
 use text::quantity::show_total;
@@ -25,11 +25,11 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
     let images = super::open(global)?;
     let filters = ImageFilter::parse(&images.store, &args.filter).map_err(super::explain)?;
     let what = if args.all { "all images without a container" } else { "all images without a name" };
-    if !args.force && !confirmed(&format!("This will remove {what}."))? {
+    if !args.force && !warned(&format!("This will remove {what}."))? {
         return Ok(ExitCode::SUCCESS);
     }
     let freed = remove_unused(&images, args.all, &filters)?;
-    crate::commands::build::cache::enforce_limit(global);
+    super::limit_build_cache(global);
     println!("Total reclaimed space: {}", show_total(freed));
     Ok(ExitCode::SUCCESS)
 }
@@ -74,7 +74,7 @@ pub(crate) fn gc(global: &Global, args: &GcArgs) -> Result<ExitCode, Error> {
     let report =
         image::gc::run(&store, image::gc::Options { partial: args.partial, retained: true, dry_run: args.dry_run })?;
     if !args.dry_run {
-        crate::commands::build::cache::enforce_limit(global);
+        super::limit_build_cache(global);
     }
     for digest in &report.blobs {
         println!("blob {digest}");

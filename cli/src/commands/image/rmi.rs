@@ -29,7 +29,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     if !args.no_prune {
         image::gc::run(&images.store, image::gc::Options::default())?;
-        crate::commands::build::cache::enforce_limit(global);
+        super::limit_build_cache(global);
     }
     Ok(code)
 }

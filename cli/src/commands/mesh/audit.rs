@@ -2,10 +2,10 @@
 //!
 //! Each node keeps its last 1000 entries. Entries of evicted nodes are retained.
 
-use super::show::{Entry, Output};
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
 use crate::error::Error;
+use crate::output::listing::{Entry, Output};
 use clap::Args;
 use client::request;
 use serde_json::Value;

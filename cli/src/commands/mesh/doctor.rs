@@ -1,10 +1,10 @@
 //! `shoal mesh doctor`: checks this host, and prints the health conditions of the whole mesh.
 
-use super::conditions;
-use super::show::{Form, print_document};
 use crate::commands::Global;
 use crate::commands::connection::{HostFlag, roots};
 use crate::error::Error;
+use crate::output::conditions;
+use crate::output::listing::{Form, print_document};
 use clap::Args;
 use client::doctor::{Check, diagnose};
 use std::process::ExitCode;

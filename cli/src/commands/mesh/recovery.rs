@@ -1,8 +1,9 @@
 //! `shoal mesh evict --compromised` and `shoal mesh rotate-keys`.
 
-use super::{Confirm, Evict, confirmed, lost};
+use super::{Confirm, Evict, lost};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::output::prompt::confirmed;
 use client::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 use client::{Client, request};
 use std::process::ExitCode;

@@ -1,9 +1,9 @@
 //! Commands that show the mesh's status, members, latencies, conflicts and events.
 
-use super::show::{Entry, Form, Output, absent, print_document, short};
 use crate::commands::Global;
 use crate::commands::connection::{self, HostFlag};
 use crate::error::Error;
+use crate::output::listing::{Entry, Form, Output, absent, print_document, short};
 use crate::output::template::Template;
 use clap::Args;
 use client::request;
@@ -100,7 +100,7 @@ fn write_status(mut out: impl Write, StatusView { status, brake_since_ms, api }:
         writeln!(out, "quarantined {key}: {reason}")?;
     }
     for alarm in &status.alarms {
-        let ago = show_ago(Duration::from_millis(super::token::now_ms().saturating_sub(alarm.at_ms)));
+        let ago = show_ago(Duration::from_millis(crate::output::now_ms().saturating_sub(alarm.at_ms)));
         writeln!(out, "alarm       {}, {}: {}", alarm.kind, ago.to_lowercase(), alarm.text)?;
     }
     if brake_since_ms.is_some() {

@@ -1,10 +1,10 @@
 //! `shoal mesh token`: manages join tokens and, with `--api`, access tokens for the TLS API.
 
-use super::show::{Entry, Output};
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
-use crate::commands::service::each;
 use crate::error::Error;
+use crate::output::listing::{Entry, Output};
+use crate::output::{each, now_ms};
 use clap::{Args, ValueEnum};
 use client::view::{ApiTokenAsk, TokenAsk};
 use client::{Client, request};
@@ -72,16 +72,12 @@ pub(crate) struct Revoke {
 /// Minimum length of a token ID prefix.
 const ID_LEAST: usize = 4;
 
-pub(crate) fn now_ms() -> u64 {
-    kernel::time::now() / 1_000_000
-}
-
 /// Formats the USES column: `1/3` (used/allowed), `any` if unlimited, or `-` for API tokens.
 fn uses(token: &serde_json::Value) -> String {
-    let Some(most) = token["uses"].as_u64() else { return "-".to_owned() };
-    match most {
+    let Some(limit) = token["uses"].as_u64() else { return "-".to_owned() };
+    match limit {
         0 => "any".to_owned(),
-        most => format!("{}/{most}", token["used"].as_u64().unwrap_or(0)),
+        limit => format!("{}/{limit}", token["used"].as_u64().unwrap_or(0)),
     }
 }
 

@@ -1,7 +1,8 @@
 //! `network connect` and `network disconnect`.
 
-use super::{open, warn};
+use super::warn;
 use crate::commands::Global;
+use crate::commands::container::open;
 use crate::error::Error;
 use clap::Args;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,7 +1,8 @@
 //! `network create`.
 
-use super::{open, pair};
+use super::pair;
 use crate::commands::Global;
+use crate::commands::container::open;
 use crate::error::Error;
 use clap::Args;
 use network::Driver;

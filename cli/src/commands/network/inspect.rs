@@ -20,7 +20,7 @@ pub(crate) struct Inspect {
 /// Prints the requested networks. If one is missing, still prints the others and returns a failure
 /// code.
 pub(crate) fn run(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
-    let engine = super::open(global)?;
+    let engine = crate::commands::container::open(global)?;
     let mut documents = Vec::new();
     let mut code = ExitCode::SUCCESS;
     for name in &args.networks {

@@ -43,7 +43,7 @@ const MORE: [Column; 4] = [
 /// Lists the networks.
 pub(crate) fn run(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
     let filter = ListFilter::networks(&args.filter).map_err(super::invalid_filter)?;
-    let rows = Entry::list(&super::open(global)?, &filter)?;
+    let rows = Entry::list(&crate::commands::container::open(global)?, &filter)?;
     let short = |id: &String| if args.no_trunc { id.clone() } else { id.chars().take(12).collect() };
     if args.quiet && args.format.is_none() {
         rows.iter().for_each(|row| println!("{}", short(&row.id)));

@@ -1,13 +1,14 @@
 //! `network prune`.
 
-use super::{invalid_filter, open};
+use super::invalid_filter;
 use crate::commands::Global;
+use crate::commands::container::open;
 use crate::error::Error;
+use crate::output::prompt::agreed;
 use clap::Args;
 use engine::Engine;
 use engine::filter::PruneFilter;
 use engine::host::objects::prune_filter;
-use std::io::IsTerminal;
 use std::process::ExitCode;
 
 /// Remove all networks that no container uses
@@ -20,18 +21,6 @@ pub(crate) struct Prune {
     /// until=TIME
     #[arg(long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
-}
-
-/// Prompts for confirmation unless `force` is set. Fails if the prompt is needed and stdin is not a
-/// terminal.
-pub(crate) fn agreed(what: &str, force: bool) -> Result<bool, Error> {
-    if force {
-        return Ok(true);
-    }
-    if !std::io::stdin().is_terminal() {
-        return Err(Error::new("not confirmed: stdin is not a terminal").hint("use --force").code(2));
-    }
-    Ok(crate::output::confirm(&format!("WARNING! This will remove {what}.\nAre you sure you want to continue?"))?)
 }
 
 /// Removes unused networks and prints their names.

@@ -2,9 +2,9 @@
 
 use super::{Names, would};
 use crate::commands::Global;
-use crate::commands::service::each;
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::error::Error;
+use crate::output::each;
 use clap::Args;
 use client::view::{CopyState, NodePatch, NodeView, VolumesAtDrain};
 use client::{Client, request};

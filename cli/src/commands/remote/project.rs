@@ -2,7 +2,7 @@
 //! loads the project again, from these files and variables alone.
 
 use super::parsed::Parsed;
-use crate::commands::compose::files::{self, ProjectFlags};
+use crate::commands::compose_files::{self, ProjectFlags};
 use crate::commands::container::copy::End;
 use crate::commands::stack::file::File as StackFlags;
 use crate::error::Error;
@@ -111,7 +111,7 @@ impl Loader<'_> {
             true => SentFile::read(Ok(io::stdin())),
             false => SentFile::read(std::fs::File::open(path)),
         };
-        files::read(self.files.borrow_mut().entry(path.to_owned()).or_insert_with(read).content()?.as_slice())
+        compose_files::read(self.files.borrow_mut().entry(path.to_owned()).or_insert_with(read).content()?.as_slice())
     }
 }
 

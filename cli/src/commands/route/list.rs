@@ -3,8 +3,8 @@
 use super::output::{Document, find, printable, section, warn};
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
-use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
+use crate::output::listing::{Entry, Output};
 use clap::Args;
 use client::view::{RouteDetails, RouteList};
 use client::{Client, request};

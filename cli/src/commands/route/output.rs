@@ -1,8 +1,8 @@
 //! The output flags and helpers that several route commands share.
 
-use crate::commands::mesh::show::{Form, print_document};
 use crate::error::Error;
 use crate::output::Template;
+use crate::output::listing::{Form, print_document};
 use clap::{Args, ValueEnum};
 use client::view::RouteDetails;
 use client::{Client, request};

@@ -1,11 +1,11 @@
 //! Formats secrets and configs for `ls` and `inspect`, as docker does.
 
 use super::BASE64;
-use crate::commands::mesh::show::{Entry, Output};
-use crate::commands::mesh::token::now_ms;
 use crate::commands::service::list::Filters;
 use crate::error::Error;
 use crate::output::format::{Format, LABEL};
+use crate::output::listing::{Entry, Output};
+use crate::output::now_ms;
 use base64::Engine as _;
 use client::view::FileView;
 use docker::document::model::time;

@@ -1,17 +1,17 @@
 //! `shoal service update|scale|restart|rm`.
 
-use super::container_flags::Removals;
-use super::each;
+use super::container_flags::{Removals, put};
+use super::file_flags::UpdateFiles;
 use super::history::roll_back;
 use super::list::warn;
-use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, put, words};
+use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, words};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
 use crate::commands::container::flags::pair;
-use crate::commands::mesh::show::{Form, print_document};
-use crate::commands::secret::references::UpdateFiles;
 use crate::error::Error;
+use crate::output::each;
+use crate::output::listing::{Form, print_document};
 use clap::Args;
 use client::request;
 use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};

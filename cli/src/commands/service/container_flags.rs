@@ -1,7 +1,6 @@
 //! Flags of `service create` and `service update` for name resolution, devices, privileges and
 //! namespaces. Flags that `docker service` lacks are spelled as in `docker run`.
 
-use super::options::{put, set};
 use crate::commands::container::flags::{given, read, reason_only, size};
 use crate::error::Error;
 use clap::Args;
@@ -248,4 +247,21 @@ fn is_named(entry: &str, names: &[String]) -> bool {
 /// Appends the entries that `list` does not have yet.
 pub(super) fn add<T: From<String> + Clone + PartialEq>(list: &mut Vec<T>, entries: &[impl ToString]) {
     entries.iter().for_each(|entry| put(list, entry.to_string().into(), Clone::clone));
+}
+
+/// Replaces the entry that has the same key, or appends `entry` if there is none. The order is
+/// preserved, because a reordered list counts as a change to the service and would restart every
+/// instance.
+pub(super) fn put<T, K: PartialEq>(list: &mut Vec<T>, entry: T, key: impl Fn(&T) -> K) {
+    match list.iter_mut().find(|old| key(old) == key(&entry)) {
+        Some(old) => *old = entry,
+        None => list.push(entry),
+    }
+}
+
+/// Overwrites `field` if a flag gave a value.
+pub(super) fn set<T>(field: &mut T, value: Option<T>) {
+    if let Some(value) = value {
+        *field = value;
+    }
 }

@@ -1,14 +1,14 @@
 //! `shoal service create`.
 
+use super::file_flags::CreateFiles;
 use super::list::warn;
 use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, read_env_file};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
 use crate::commands::container::flags::pair;
-use crate::commands::mesh::show::{Form, print_document};
-use crate::commands::secret::references::CreateFiles;
 use crate::error::Error;
+use crate::output::listing::{Form, print_document};
 use clap::{Args, ValueEnum};
 use client::request;
 use service::{Mode, ServiceSpec};

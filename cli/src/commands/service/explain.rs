@@ -2,8 +2,8 @@
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
-use crate::commands::mesh::conditions;
 use crate::error::Error;
+use crate::output::conditions;
 use clap::Args;
 use client::convergence::progress;
 use client::request;

@@ -2,9 +2,9 @@
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
-use crate::commands::mesh::conditions;
-use crate::commands::mesh::show::{Entry, Inspection, Output, short};
 use crate::error::Error;
+use crate::output::conditions;
+use crate::output::listing::{Entry, Inspection, Output, short};
 use clap::Args;
 use client::convergence::{job_progress, state_word};
 use client::view::{InstanceView, ServiceView};

@@ -1,7 +1,7 @@
 //! Docker-compatible flags shared by `service create` and `service update`, and their conversion to
 //! a service spec.
 
-use super::container_flags::{ContainerFlags, add};
+use super::container_flags::{ContainerFlags, add, set};
 use crate::commands::container::flags::{Common, here, pair};
 use crate::error::Error;
 use crate::remote::caller;
@@ -297,23 +297,6 @@ impl RolloutFlags {
         });
         set(&mut config.failure_action, failure);
         set(&mut config.max_failure_ratio, self.ratio);
-    }
-}
-
-/// Replaces the entry that has the same key, or appends `entry` if there is none. The order is
-/// preserved, because a reordered list counts as a change to the service and would restart every
-/// instance.
-pub(super) fn put<T, K: PartialEq>(list: &mut Vec<T>, entry: T, key: impl Fn(&T) -> K) {
-    match list.iter_mut().find(|old| key(old) == key(&entry)) {
-        Some(old) => *old = entry,
-        None => list.push(entry),
-    }
-}
-
-/// Overwrites `field` if a flag gave a value.
-pub(super) fn set<T>(field: &mut T, value: Option<T>) {
-    if let Some(value) = value {
-        *field = value;
     }
 }
 

@@ -82,7 +82,7 @@ pub(crate) fn nodes(global: &Global, args: &Nodes) -> Result<ExitCode, Error> {
     views.sort_by(|one, other| one.name.cmp(&other.name));
     let subjects = views
         .into_iter()
-        .map(|view| subject((view.name, crate::commands::node::status(view.liveness).to_owned())))
+        .map(|view| subject((view.name, crate::output::listing::status(view.liveness).to_owned())))
         .collect();
     history.print(subjects, !args.nodes.is_empty(), &args.flags.document)
 }

@@ -1,6 +1,6 @@
 //! Reads a stack from compose files, with the values of its secrets and configs.
 
-use crate::commands::compose::files::{ProjectFlags, load_with};
+use crate::commands::compose_files::{ProjectFlags, load_with};
 use crate::commands::container::flags::read;
 use crate::commands::secret::check_size;
 use crate::error::Error;

@@ -3,10 +3,10 @@
 use super::{Adopt, Copy, Export, Import};
 use crate::commands::Global;
 use crate::commands::connection::local_client;
-use crate::commands::network::open;
-use crate::commands::network::prune::agreed;
+use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
+use crate::output::prompt::agreed;
 use crate::output::{Column, Format};
 use crate::progress;
 use crate::remote::caller;

@@ -3,8 +3,9 @@
 use super::bandwidth;
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
-use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
+use crate::output::listing::{Entry, Output};
+use crate::output::now_ms;
 use clap::{ArgAction, Args};
 use client::request;
 use client::view::MirrorView;

@@ -1,6 +1,6 @@
 //! Prints health conditions. Every status command uses these functions.
 
-use super::token::now_ms;
+use super::now_ms;
 use scheduler::condition::{Condition, Severity};
 use std::time::Duration;
 use text::quantity::show_duration;

@@ -1,7 +1,7 @@
 //! Output formatting for mesh commands: docker-style tables or `-o json|yaml|name`.
 
 use super::conditions;
-use super::token::now_ms;
+use super::now_ms;
 use crate::error::Error;
 use crate::output::format::Format;
 use crate::output::template::Template;
@@ -9,6 +9,7 @@ use clap::{Args, ValueEnum};
 use scheduler::condition::Condition;
 use serde::Serialize;
 use serde_json::Value;
+use service::NodeLiveness;
 use service::{Absence, AbsenceKind};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -213,6 +214,16 @@ pub(crate) fn absent(word: &str, absence: Option<Absence>) -> String {
 /// Truncates an ID to 12 characters, as docker does, unless `no_trunc` is set.
 pub(crate) fn short(id: &str, no_trunc: bool) -> String {
     if no_trunc { id.to_owned() } else { id.chars().take(12).collect() }
+}
+
+/// Returns the docker-style status name for a node's liveness.
+pub(crate) fn status(liveness: NodeLiveness) -> &'static str {
+    match liveness {
+        NodeLiveness::Alive => "Ready",
+        NodeLiveness::Suspect => "Suspect",
+        NodeLiveness::Down => "Down",
+        NodeLiveness::Left => "Left",
+    }
 }
 
 #[cfg(test)]
