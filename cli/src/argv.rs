@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn every_boolean_flag_accepts_a_value() {
-        fn look(definition: &Command, command: &Command, path: &[String]) {
+        fn visit(definition: &Command, command: &Command, path: &[String]) {
             for arg in command.get_arguments().filter(|arg| matches!(arg.get_action(), ArgAction::SetTrue)) {
                 let Some(long) = arg.get_long() else { continue };
                 for (value, kept) in [("true", 1), ("false", 0)] {
@@ -278,11 +278,11 @@ mod tests {
                 }
             }
             for below in command.get_subcommands() {
-                look(definition, below, &[path, &[below.get_name().to_owned()]].concat());
+                visit(definition, below, &[path, &[below.get_name().to_owned()]].concat());
             }
         }
         let definition = definition();
-        look(&definition, &definition, &[]);
+        visit(&definition, &definition, &[]);
     }
 
     #[test]

@@ -268,9 +268,9 @@ mod tests {
             ("version = 1\ninit = true\n", 12, "inside a command's table"),
         ];
         for (text, at, message) in cases {
-            let (found, said) = refused(text);
-            assert!(said.contains(message), "{text}: {said}");
-            assert_eq!(found, at, "{text}: {said}");
+            let (found, reported) = refused(text);
+            assert!(reported.contains(message), "{text}: {reported}");
+            assert_eq!(found, at, "{text}: {reported}");
         }
         assert_eq!(place("a\nbc\n", 3), (2, 2));
     }

@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn every_command_and_argument_has_a_help_text() {
-        fn look(command: &clap::Command, path: &str, bare: &mut Vec<String>) {
+        fn visit(command: &clap::Command, path: &str, bare: &mut Vec<String>) {
             for below in command.get_subcommands().filter(|below| !below.is_hide_set() && below.get_name() != "help") {
                 let path = format!("{path} {}", below.get_name());
                 if below.get_about().is_none() {
@@ -201,11 +201,11 @@ mod tests {
                 }
                 let args = below.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_help().is_none());
                 bare.extend(args.map(|arg| format!("{path} {}", arg.get_id())));
-                look(below, &path, bare);
+                visit(below, &path, bare);
             }
         }
         let mut bare = Vec::new();
-        look(&definition(), "shoal", &mut bare);
+        visit(&definition(), "shoal", &mut bare);
         assert!(bare.is_empty(), "without help text: {bare:#?}");
     }
 }

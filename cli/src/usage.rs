@@ -225,34 +225,34 @@ fn message(error: &clap::error::Error<Format>) -> String {
 mod tests {
     use crate::definition;
 
-    fn said(words: &[&str]) -> String {
-        told(definition().try_get_matches_from(words).expect_err("it cannot be read"), words)
+    fn error_text(words: &[&str]) -> String {
+        rendered(definition().try_get_matches_from(words).expect_err("it cannot be read"), words)
     }
 
-    fn told(error: clap::Error, words: &[impl AsRef<std::ffi::OsStr>]) -> String {
+    fn rendered(error: clap::Error, words: &[impl AsRef<std::ffi::OsStr>]) -> String {
         let words: Vec<std::ffi::OsString> = words.iter().skip(1).map(|word| word.as_ref().to_owned()).collect();
         super::explained(error, &words).render().to_string()
     }
 
     #[test]
     fn misspelled_commands_and_flags_get_suggestions() {
-        let verb = said(&["shoal", "imagse"]);
+        let verb = error_text(&["shoal", "imagse"]);
         assert!(verb.starts_with("shoal: unrecognized subcommand 'imagse'\n"), "{verb}");
         assert!(verb.contains("hint:") && verb.contains("'images'"), "{verb}");
-        let flag = said(&["shoal", "run", "--detatch", "image"]);
+        let flag = error_text(&["shoal", "run", "--detatch", "image"]);
         assert!(flag.contains("--detatch") && flag.contains("'--detach'"), "{flag}");
         assert!(flag.ends_with("  hint: shoal run --help\n"), "{flag}");
     }
 
     #[test]
     fn destructive_commands_and_flags_are_never_suggested() {
-        let verb = said(&["shoal", "node", "promote", "n1"]);
+        let verb = error_text(&["shoal", "node", "promote", "n1"]);
         assert!(verb.contains("every node is a manager") && !verb.contains("'rm'"), "{verb}");
-        let flag = said(&["shoal", "service", "update", "--env", "A=1", "web"]);
+        let flag = error_text(&["shoal", "service", "update", "--env", "A=1", "web"]);
         assert!(flag.contains("'--env-add'") && !flag.contains("--env-rm'"), "{flag}");
         // Walk the tree of commands, and misspell each subcommand and flag by appending a letter to
         // it.
-        fn look(command: &clap::Command, path: &[String]) {
+        fn visit(command: &clap::Command, path: &[String]) {
             for below in command.get_subcommands() {
                 let path = [path, &[below.get_name().to_owned()]].concat();
                 let mut wrong = path.clone();
@@ -261,36 +261,36 @@ mod tests {
                 let flags = longs.map(|long| [path.as_slice(), &[format!("--{long}x")]].concat());
                 for words in flags.chain([wrong]) {
                     let Err(error) = definition().try_get_matches_from(&words) else { continue };
-                    let told = told(error, &words);
-                    let hints = told.lines().filter(|line| line.contains("hint: ") && line.contains('\''));
+                    let rendered = rendered(error, &words);
+                    let hints = rendered.lines().filter(|line| line.contains("hint: ") && line.contains('\''));
                     let named: Vec<&str> = hints.flat_map(|line| line.split('\'').skip(1).step_by(2)).collect();
-                    assert!(!named.iter().any(|word| super::is_destructive(word)), "{words:?}: {told}");
+                    assert!(!named.iter().any(|word| super::is_destructive(word)), "{words:?}: {rendered}");
                 }
-                look(below, &path);
+                visit(below, &path);
             }
         }
         let node = definition();
         for group in ["node", "volume", "mesh"] {
             let group = node.find_subcommand(group).expect("a group");
-            look(group, &["shoal".to_owned(), group.get_name().to_owned()]);
+            visit(group, &["shoal".to_owned(), group.get_name().to_owned()]);
         }
     }
 
     #[test]
     fn missing_features_get_alternatives() {
         for (line, alternative) in super::MISSING_COMMANDS {
-            let text = said(&line.split(' ').collect::<Vec<_>>());
+            let text = error_text(&line.split(' ').collect::<Vec<_>>());
             assert!(text.contains(alternative) && !text.contains("did you mean"), "{text}");
         }
-        let text = said(&["shoal", "network", "create", "-d", "overlay", "back"]);
+        let text = error_text(&["shoal", "network", "create", "-d", "overlay", "back"]);
         assert!(text.contains("already share one network"), "{text}");
     }
 
     #[test]
     fn unsupported_docker_commands_and_flags_get_alternatives() {
-        let verb = said(&["shoal", "swarm", "init"]);
+        let verb = error_text(&["shoal", "swarm", "init"]);
         assert!(verb.contains("shoal mesh up") && !verb.contains("'start'"), "{verb}");
-        let flag = said(&["shoal", "run", "--pod", "all", "image"]);
+        let flag = error_text(&["shoal", "run", "--pod", "all", "image"]);
         assert!(flag.contains("--network") && !flag.contains("as a value"), "{flag}");
         for (verb, _) in super::UNSUPPORTED_COMMANDS {
             assert!(definition().try_get_matches_from(["shoal", verb]).is_err(), "{verb} is here");

@@ -293,15 +293,15 @@ impl Usage {
             return Ok(plain);
         }
         let name = self.name;
-        let said = match self.words.1 {
+        let problem = match self.words.1 {
             Arity::Exactly(number) if words != number => format!("requires exactly {number} argument(s)"),
             Arity::Between(least, _) | Arity::AtLeast(least) if words < least => {
                 format!("requires a minimum of {least} argument(s)")
             }
-            Arity::Between(_, most) if words > most => format!("requires a maximum of {most} argument(s)"),
+            Arity::Between(_, limit) if words > limit => format!("requires a maximum of {limit} argument(s)"),
             _ => return Ok(plain),
         };
-        Err(ParseStop::Said(format!("shoal-runtime: {name:?} {said}")))
+        Err(ParseStop::Said(format!("shoal-runtime: {name:?} {problem}")))
     }
 
     fn flag(
@@ -365,7 +365,7 @@ mod tests {
         Ok(plain.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" "))
     }
 
-    fn said(text: &str) -> Result<String, ParseStop> {
+    fn refusal(text: &str) -> Result<String, ParseStop> {
         Err(ParseStop::Said(text.to_owned()))
     }
 
@@ -379,7 +379,7 @@ mod tests {
         assert_eq!(check("exec", "--no-new-privs=false x true"), Ok("--no-new-privs=false x true".into()));
         let global = GLOBAL.check(["-root", "/x", "run", "-b", "y"].map(OsString::from).to_vec());
         assert_eq!(global, Ok(["--root=/x", "run", "-b", "y"].map(OsString::from).to_vec()));
-        assert_eq!(check("run", "--detach=maybe x"), said("invalid boolean value \"maybe\" for -detach"));
+        assert_eq!(check("run", "--detach=maybe x"), refusal("invalid boolean value \"maybe\" for -detach"));
     }
 
     #[test]
@@ -390,11 +390,11 @@ mod tests {
 
     #[test]
     fn invalid_arguments_produce_runcs_errors() {
-        assert_eq!(check("run", ""), said("shoal-runtime: \"run\" requires exactly 1 argument(s)"));
-        assert_eq!(check("exec", ""), said("shoal-runtime: \"exec\" requires a minimum of 1 argument(s)"));
-        assert_eq!(check("kill", "x 9 9"), said("shoal-runtime: \"kill\" requires a maximum of 2 argument(s)"));
-        assert_eq!(check("run", "--nothing x"), said("flag provided but not defined: -nothing"));
-        assert_eq!(check("run", "x -b"), said("flag needs an argument: -b"));
+        assert_eq!(check("run", ""), refusal("shoal-runtime: \"run\" requires exactly 1 argument(s)"));
+        assert_eq!(check("exec", ""), refusal("shoal-runtime: \"exec\" requires a minimum of 1 argument(s)"));
+        assert_eq!(check("kill", "x 9 9"), refusal("shoal-runtime: \"kill\" requires a maximum of 2 argument(s)"));
+        assert_eq!(check("run", "--nothing x"), refusal("flag provided but not defined: -nothing"));
+        assert_eq!(check("run", "x -b"), refusal("flag needs an argument: -b"));
         assert_eq!(check("run", "x -h"), Err(ParseStop::Help));
     }
 

@@ -63,11 +63,11 @@ pub(crate) fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
     }
 }
 
-/// Reads one of the user's files. Fails if it has more than `most` bytes.
-pub(crate) fn read(path: &Path, most: u64) -> Result<Vec<u8>, FileError> {
+/// Reads one of the user's files. Fails if it has more than `limit` bytes.
+pub(crate) fn read(path: &Path, limit: u64) -> Result<Vec<u8>, FileError> {
     let mut bytes = Vec::new();
     let file = open(path).map_err(FileError::io("open", path))?;
-    if file.take(most + 1).read_to_end(&mut bytes).map_err(FileError::io("read", path))? as u64 > most {
+    if file.take(limit + 1).read_to_end(&mut bytes).map_err(FileError::io("read", path))? as u64 > limit {
         return Err(FileError::io("read", path)(io::Error::other("file exceeds the size limit")));
     }
     Ok(bytes)

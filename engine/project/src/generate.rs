@@ -197,18 +197,18 @@ fn health(check: &HealthCheck) -> Value {
 
 fn deploy(resources: &Resources, restart_policy: &RestartPolicy) -> Value {
     let (limits, mut out) = (&resources.limits, Map::new());
-    let mut most = Map::new();
+    let mut maxima = Map::new();
     if let Some(nanos) = Some(limits.cpu_nanos).filter(|nanos| *nanos > 0) {
-        most.insert("cpus".into(), show_cpus(nanos).into());
+        maxima.insert("cpus".into(), show_cpus(nanos).into());
     }
     if let Some(bytes) = Some(limits.memory_bytes).filter(|bytes| *bytes > 0) {
-        most.insert("memory".into(), format!("{bytes}b").into());
+        maxima.insert("memory".into(), format!("{bytes}b").into());
     }
     if let Some(count) = Some(limits.pids).filter(|count| *count > 0) {
-        most.insert("pids".into(), count.into());
+        maxima.insert("pids".into(), count.into());
     }
-    if !most.is_empty() {
-        out.insert("resources".into(), json!({"limits": most}));
+    if !maxima.is_empty() {
+        out.insert("resources".into(), json!({"limits": maxima}));
     }
     let policy = match restart_policy {
         // Write "none" explicitly, because `stack deploy` restarts containers if no policy is
@@ -244,7 +244,7 @@ fn omitted_settings(config: &ContainerConfig) -> Vec<String> {
     rest.stop_grace_ms.take_if(|ms| *ms != FOREVER);
     let ports = std::mem::take(&mut rest.publish).into_iter().filter(|port| !is_everywhere(port));
     let unset = std::mem::take(&mut rest.env).into_iter().filter(|entry| !entry.contains('='));
-    let mut said: Vec<String> =
+    let mut omitted: Vec<String> =
         ports.map(|port| format!("-p {port}")).chain(unset.map(|name| format!("-e {name}"))).collect();
     for mut mount in std::mem::take(&mut rest.mounts) {
         let known = mount.clone();
@@ -257,14 +257,14 @@ fn omitted_settings(config: &ContainerConfig) -> Vec<String> {
             driver_options: Vec::new(),
             ..known
         };
-        said.extend(differing(&mount, &written).map(|name| format!("{name} of {}", mount.target)));
+        omitted.extend(differing(&mount, &written).map(|name| format!("{name} of {}", mount.target)));
     }
     (rest.init, rest.read_only, rest.detach, rest.interactive) = (false, false, false, false);
     rest.restart_policy = RestartPolicy::No;
     let limits = &mut rest.resources.limits;
     (limits.cpu_nanos, limits.memory_bytes, limits.pids) = (0, 0, 0);
-    said.extend(differing(&rest, &none));
-    said
+    omitted.extend(differing(&rest, &none));
+    omitted
 }
 
 /// Returns the names of the fields that differ between two values.

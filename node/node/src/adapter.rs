@@ -1,7 +1,7 @@
 //! Implements the node's container operations with the engine that `shoal run` uses.
 //!
 //! Service containers therefore appear in `shoal ps` and survive a crash of the node process.
-//! Images, volumes and networking are in sibling modules.
+//! Images, volumes and networking are in submodules.
 
 mod cleanups;
 mod contents;
@@ -52,7 +52,7 @@ pub struct Host {
     /// Looks up the variables that locate the registry settings.
     environment: fn(&str) -> Option<String>,
     network_state: Mutex<NetworkState>,
-    /// Names of the volumes that contained data when [`crate::host::traits::Engine::inventory`] was last called.
+    /// Names of the volumes that contained data when [`traits::Engine::inventory`] was last called.
     filled: Mutex<BTreeSet<String>>,
     contents: Mutex<Contents>,
     cleanups: Cleanups,

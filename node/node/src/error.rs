@@ -73,13 +73,13 @@ pub enum HolderError {
     #[error("all peers with the image have failed")]
     NoneLeft,
     /// A peer sent no data, or more than requested.
-    #[error("{peer} answered with {sent} bytes to a request for {asked}")]
+    #[error("{peer} answered with {sent} bytes to a request for {requested}")]
     Length {
         peer: p2p::NodeId,
         /// Bytes received.
         sent: usize,
         /// Bytes requested.
-        asked: u64,
+        requested: u64,
     },
     /// A peer was unreachable or refused the request.
     #[error(transparent)]

@@ -294,12 +294,12 @@ impl Fleet {
     ) -> Result<Answers<R::Answer>, FleetError> {
         let _permit = in_time(self.0.questions.acquire()).await?;
         let budget = link::Budget::default();
-        let mut asked = Vec::new();
+        let mut calls = Vec::new();
         for (node, request) in requests {
             let budget = &budget;
-            asked.push(async move { (self.ask_within(&node, &request, budget).await, node) });
+            calls.push(async move { (self.ask_within(&node, &request, budget).await, node) });
         }
-        let mut results: Vec<_> = futures::stream::iter(asked).buffer_unordered(NODES_AT_ONCE).collect().await;
+        let mut results: Vec<_> = futures::stream::iter(calls).buffer_unordered(NODES_AT_ONCE).collect().await;
         results.sort_by(|(_, one), (_, other)| one.name.cmp(&other.name));
         let mut all = Answers { answers: Vec::new(), failures: Vec::new() };
         for (result, node) in results {

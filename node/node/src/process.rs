@@ -283,12 +283,12 @@ pub(crate) mod tests {
             let row = process.context.mesh.get(key.clone()).await.unwrap().unwrap();
             row.body.parse::<NodeFacts>().unwrap().images.contains("0123")
         };
-        let told = async {
+        let published = async {
             while !tells().await {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), told).await.expect("the facts are refreshed");
+        tokio::time::timeout(Duration::from_secs(60), published).await.expect("the facts are refreshed");
         process.end(None).await;
     }
 

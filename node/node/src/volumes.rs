@@ -150,10 +150,10 @@ impl Copies {
         let (copies, id) = (Arc::clone(self), copy.id.clone());
         let (mesh, port) = (volumes.mesh.clone(), Arc::clone(&volumes.port));
         let task = volumes.tasks.spawn("volume copy", async move {
-            let told = Arc::clone(&copies);
+            let shared = Arc::clone(&copies);
             let id = copy.id.clone();
             let progress =
-                move |done, total| told.change(&id, begun, |state| (state.done, state.total) = (done, total));
+                move |done, total| shared.change(&id, begun, |state| (state.done, state.total) = (done, total));
             let problem = if copy.moves {
                 send(&mesh, port, &copy, progress).await.err()
             } else {
@@ -191,8 +191,8 @@ impl Copies {
     async fn begin_reading(&self, port: &Arc<dyn traits::Volumes>, volume: &str, new: &str) -> Result<(), VolumeError> {
         let mut readers = self.readers.lock().await;
         if !readers.contains_key(volume) {
-            let asked = Arc::clone(port);
-            if let Some(to) = blocking(move || asked.held_volumes()).await?.get(volume) {
+            let engine = Arc::clone(port);
+            if let Some(to) = blocking(move || engine.held_volumes()).await?.get(volume) {
                 return Err(VolumeError::Leaving { volume: volume.to_owned(), to: to.clone() });
             }
             if hold(port, volume, Some(&format!("{COPIED_TO}{new}"))).await? {
@@ -326,17 +326,17 @@ async fn with_thread<T: Send + 'static>(
 async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let permits = Arc::new(Semaphore::new(TALKS_MAX));
     let mut streams = volumes.mesh.accept(PROTOCOL).await?;
-    let (asked, places) = (volumes.clone(), Arc::clone(&permits));
+    let (served, places) = (volumes.clone(), Arc::clone(&permits));
     tasks.spawn("volume server", async move {
         while let Some((peer, stream)) = streams.recv().await {
-            if asked.mesh.role(peer).await.is_ok_and(|role| role >= Role::Member) {
-                asked.tasks.spawn("volume", take(Arc::clone(&asked.port), Arc::clone(&places), Peer(stream)));
+            if served.mesh.role(peer).await.is_ok_and(|role| role >= Role::Member) {
+                served.tasks.spawn("volume", take(Arc::clone(&served.port), Arc::clone(&places), Peer(stream)));
             }
         }
     });
-    let asked = volumes.clone();
+    let served = volumes.clone();
     let handler: Handler =
-        Arc::new(move |peer, bytes| Box::pin(answer(asked.clone(), Arc::clone(&permits), peer, bytes)));
+        Arc::new(move |peer, bytes| Box::pin(answer(served.clone(), Arc::clone(&permits), peer, bytes)));
     volumes.mesh.serve(CALLS, handler).await
 }
 
@@ -434,8 +434,8 @@ impl Volumes {
             Ok(mut stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut stream).await),
             Err(reason) => {
                 let failed = protocol::Control::Failed(format!("failed to reach the volume's node: {reason}"));
-                let tell = move |stream: UnixStream| protocol::Transfer::new(stream).say(&failed);
-                let _ = with_thread(client, tell).await;
+                let refuse = move |stream: UnixStream| protocol::Transfer::new(stream).say(&failed);
+                let _ = with_thread(client, refuse).await;
             }
         }
     }

@@ -721,9 +721,9 @@ mod tests {
         ] {
             let (flag, value) = line.split_once(' ').expect("two words");
             let words = ["shoal", "run", flag, value, "image"];
-            let told = definition.clone().try_get_matches_from(words).expect_err(line).to_string();
-            assert!(told.contains(&format!("'{flag} <")) && told.contains(&format!("'{value}'")), "{told}");
-            assert!(!told.contains(&format!("{value:?}")), "the value is printed twice: {told}");
+            let message = definition.clone().try_get_matches_from(words).expect_err(line).to_string();
+            assert!(message.contains(&format!("'{flag} <")) && message.contains(&format!("'{value}'")), "{message}");
+            assert!(!message.contains(&format!("{value:?}")), "the value is printed twice: {message}");
         }
     }
 

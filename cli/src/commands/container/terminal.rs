@@ -64,7 +64,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
 /// adopted both. Closing the terminal sends SIGHUP to the foreground job.
 fn end_children() {
     let began = Instant::now();
-    let mut told = Vec::new();
+    let mut signalled = Vec::new();
     while began.elapsed() < 2 * END_WITHIN {
         let children = living_children();
         if children.is_empty() {
@@ -73,11 +73,11 @@ fn end_children() {
         for child in &children {
             if began.elapsed() >= END_WITHIN {
                 let _ = kill(*child, Signal::SIGKILL);
-            } else if !told.contains(child) {
+            } else if !signalled.contains(child) {
                 let _ = kill(*child, Signal::SIGHUP);
             }
         }
-        told = children;
+        signalled = children;
         std::thread::sleep(LIST_EVERY);
     }
 }

@@ -458,11 +458,11 @@ fn ended(log: &Path, status: &str) -> Error {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     // The fatal error starts at the last line with the prefix `shoal: `.
     let error = text.match_indices("shoal: ").filter(|(at, _)| *at == 0 || text[..*at].ends_with('\n')).last();
-    let said = error.map_or(text.as_str(), |(at, start)| &text[at + start.len()..]).trim();
-    if said.is_empty() {
+    let message = error.map_or(text.as_str(), |(at, start)| &text[at + start.len()..]).trim();
+    if message.is_empty() {
         return Error::new(format!("the node exited: {status}"));
     }
-    Error::new(said)
+    Error::new(message)
 }
 
 /// Returns whether the node is healthy, or `None` if it does not answer.
@@ -496,11 +496,11 @@ mod tests {
 
     #[test]
     fn malformed_tokens_are_rejected_with_a_reason() {
-        let said = |token: &str| format!("{:?}", whole(token).expect_err("refused"));
-        assert!(said("abc").contains("begins with shoal1"));
-        assert!(said("nosuchhost:4700").contains("begins with shoal1"));
-        assert!(said("shoal10123456789abcdef@10.0.0.1:4700").contains("22 characters: its end is missing"));
-        assert!(said("shoal1…").contains("contains invalid characters"));
+        let message = |token: &str| format!("{:?}", whole(token).expect_err("refused"));
+        assert!(message("abc").contains("begins with shoal1"));
+        assert!(message("nosuchhost:4700").contains("begins with shoal1"));
+        assert!(message("shoal10123456789abcdef@10.0.0.1:4700").contains("22 characters: its end is missing"));
+        assert!(message("shoal1…").contains("contains invalid characters"));
     }
 
     #[test]

@@ -239,7 +239,7 @@ mod tests {
             "tls_cert",
             "tls_key",
         ];
-        fn look(command: &clap::Command, unknown: &mut Vec<String>) {
+        fn visit(command: &clap::Command, unknown: &mut Vec<String>) {
             for arg in command.get_arguments() {
                 let id = arg.get_id().as_str();
                 let is_path = arg.get_value_parser().type_id() == std::any::TypeId::of::<PathBuf>();
@@ -250,10 +250,10 @@ mod tests {
             command
                 .get_subcommands()
                 .filter(|below| below.get_name() != "context")
-                .for_each(|below| look(below, unknown));
+                .for_each(|below| visit(below, unknown));
         }
         let mut unknown = Vec::new();
-        look(&crate::definition(), &mut unknown);
+        visit(&crate::definition(), &mut unknown);
         assert!(unknown.is_empty(), "{unknown:?}");
     }
 }

@@ -195,7 +195,7 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
         replicated(spec, replicas)?;
     }
     match (update.max_concurrent, &mut spec.mode) {
-        (Some(most), Mode::ReplicatedJob { completions: _, max_concurrent }) => *max_concurrent = most,
+        (Some(limit), Mode::ReplicatedJob { completions: _, max_concurrent }) => *max_concurrent = limit,
         (Some(_), _) => return Err(Error::new("--max-concurrent can only be used with a replicated job").code(2)),
         (None, _) => {}
     }

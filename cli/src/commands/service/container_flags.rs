@@ -129,9 +129,9 @@ impl ContainerFlags {
 
     fn apply_host_access(&self, config: &mut ContainerConfig) -> Result<(), Error> {
         if !self.gpus.is_empty() {
-            let asked = self.gpus.iter().filter(|request| request.selection != DeviceSelection::Count(0));
+            let requested = self.gpus.iter().filter(|request| request.selection != DeviceSelection::Count(0));
             config.device_requests.retain(DeviceRequest::is_named);
-            config.device_requests.splice(0..0, asked.cloned());
+            config.device_requests.splice(0..0, requested.cloned());
         }
         for device in self.device.iter().cloned() {
             match device {

@@ -147,9 +147,9 @@ fn mode(create: &Create) -> Result<Mode, Error> {
     };
     match (name, create.replicas, create.max_concurrent) {
         // As in docker, `--max-concurrent` alone also sets the number of tasks.
-        (ModeName::ReplicatedJob, replicas, most) => Ok(Mode::ReplicatedJob {
-            completions: replicas.or_else(|| most.filter(|most| *most > 0)).unwrap_or(1),
-            max_concurrent: most.unwrap_or(0),
+        (ModeName::ReplicatedJob, replicas, limit) => Ok(Mode::ReplicatedJob {
+            completions: replicas.or_else(|| limit.filter(|limit| *limit > 0)).unwrap_or(1),
+            max_concurrent: limit.unwrap_or(0),
         }),
         (_, _, Some(_)) => refuse("--max-concurrent can only be used with --mode replicated-job"),
         (ModeName::Replicated, replicas, None) => Ok(Mode::Replicated { replicas: replicas.unwrap_or(1) }),

@@ -184,9 +184,9 @@ mod tests {
 
     #[test]
     fn print_returns_the_exit_code_or_fails_on_disconnect() {
-        let said: Vec<u8> = [Frame::Output(Vec::new()), Frame::End(7)].iter().flat_map(Frame::encode).collect();
-        assert_eq!(print(&mut &said[..]).unwrap(), 7);
-        assert!(format!("{:?}", print(&mut &said[..3]).unwrap_err()).contains("closed the connection"));
+        let frames: Vec<u8> = [Frame::Output(Vec::new()), Frame::End(7)].iter().flat_map(Frame::encode).collect();
+        assert_eq!(print(&mut &frames[..]).unwrap(), 7);
+        assert!(format!("{:?}", print(&mut &frames[..3]).unwrap_err()).contains("closed the connection"));
         let failed = Frame::Failed("it is gone".to_owned()).encode();
         assert!(format!("{:?}", print(&mut &failed[..]).unwrap_err()).contains("it is gone"));
     }

@@ -141,7 +141,7 @@ fn replicas(view: &ServiceView) -> String {
     let Some(job) = view.job else { return format!("{}/{}", view.running, view.wanted) };
     let mode = view.service.spec.mode;
     let at_a_time = match mode.max_concurrent().or_else(|| mode.replicas()) {
-        Some(most) => most.to_string(),
+        Some(limit) => limit.to_string(),
         None => job.total.saturating_sub(job.completed + job.failed).to_string(),
     };
     format!("{}/{at_a_time} ({})", view.running, job_progress(job))

@@ -331,8 +331,10 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
             // Read the node's reply even if sending the archive failed. If the node closed the
             // connection early, its reply says why.
             let done = talk.done();
-            done.or_else(|said| if said.kind() == io::ErrorKind::Other { Err(said) } else { sent.and(Err(said)) })
-                .map_err(|error| Error::new(format!("failed to import into volume {volume} of {node}: {error}")))?;
+            done.or_else(
+                |refusal| if refusal.kind() == io::ErrorKind::Other { Err(refusal) } else { sent.and(Err(refusal)) },
+            )
+            .map_err(|error| Error::new(format!("failed to import into volume {volume} of {node}: {error}")))?;
         }
     }
     // A host without a node, or with an older one, has no replicas to release.

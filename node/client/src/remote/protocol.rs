@@ -128,6 +128,7 @@ pub enum SentFile {
 }
 
 impl SentFile {
+    /// Reads a file for sending, or records why it cannot be read.
     pub fn read(source: io::Result<impl Read>) -> Self {
         let mut bytes = Vec::new();
         match source.and_then(|source| source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
@@ -137,6 +138,7 @@ impl SentFile {
         }
     }
 
+    /// Returns the bytes, or the error that the client got.
     pub fn content(&self) -> io::Result<Vec<u8>> {
         match self {
             Self::Base64(text) => BASE64.decode(text).map_err(io::Error::other),
@@ -177,11 +179,11 @@ pub fn read(input: &mut impl Read) -> io::Result<(Kind, Vec<u8>)> {
     read_at_most(input, BODY_BYTES_MAX)
 }
 
-fn read_at_most(input: &mut impl Read, most: usize) -> io::Result<(Kind, Vec<u8>)> {
+fn read_at_most(input: &mut impl Read, limit: usize) -> io::Result<(Kind, Vec<u8>)> {
     let mut head = [0; 5];
     input.read_exact(&mut head)?;
     let [kind, length @ ..] = head;
-    let length = usize::try_from(u32::from_be_bytes(length)).ok().filter(|length| *length <= most);
+    let length = usize::try_from(u32::from_be_bytes(length)).ok().filter(|length| *length <= limit);
     let (kind, length) = Kind::from_byte(kind).zip(length).ok_or_else(invalid)?;
     let mut body = vec![0; length];
     input.read_exact(&mut body)?;

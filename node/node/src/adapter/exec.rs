@@ -75,7 +75,7 @@ fn spawn(mut command: Command, ends: [Option<OwnedFd>; 3], ours: Option<File>) -
     let pid = Pid::from_raw(child.id().cast_signed())
         .ok_or_else(|| io::Error::other("the child process has an invalid pid"))?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;
-    let asked = AtomicBool::new(false);
+    let was_signalled = AtomicBool::new(false);
     Ok(Running {
         input,
         output,
@@ -85,7 +85,7 @@ fn spawn(mut command: Command, ends: [Option<OwnedFd>; 3], ours: Option<File>) -
             Err(_) => 255,
         }),
         kill: Box::new(move || {
-            let signal = if asked.swap(true, Ordering::Relaxed) { Signal::KILL } else { Signal::TERM };
+            let signal = if was_signalled.swap(true, Ordering::Relaxed) { Signal::KILL } else { Signal::TERM };
             let _ = kill_process_group(pid, signal);
         }),
         resize: Box::new(move |rows, columns| {

@@ -71,7 +71,7 @@ pub(super) fn with_data(engine: &Engine, before: &mut BTreeSet<String>) -> Resul
 }
 
 /// Removes or renames an unused volume that was copied from another node, see
-/// [`crate::host::traits::Volumes::discard_arrival`](crate::host::traits::Volumes::discard_arrival).
+/// [`traits::Volumes::discard_arrival`].
 fn discard_arrival(engine: &Engine, volume: &str, copy: Option<&str>) -> Result<(), EngineError> {
     let volumes = engine.volumes();
     match (arrival(&volumes, volume), copy) {
@@ -151,7 +151,7 @@ fn send(
         // Sending failed, possibly because the receiving node aborted the transfer. If that node
         // sent an error message first, report it instead of our own write error.
         Err(error) => {
-            Err(talk.word().err().filter(|said| said.kind() == io::ErrorKind::Other).map_or(error, Failure::from))
+            Err(talk.word().err().filter(|refusal| refusal.kind() == io::ErrorKind::Other).map_or(error, Failure::from))
         }
     }
 }

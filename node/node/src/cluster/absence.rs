@@ -27,8 +27,8 @@ const SYSTEMD_WITHIN: Duration = Duration::from_secs(2);
 pub(crate) async fn of_signal() -> AbsenceKind {
     let ask =
         || std::process::Command::new("systemctl").arg("is-system-running").stdin(std::process::Stdio::null()).output();
-    let asked = tokio::time::timeout(SYSTEMD_WITHIN, tokio::task::spawn_blocking(ask)).await;
-    match asked {
+    let answer = tokio::time::timeout(SYSTEMD_WITHIN, tokio::task::spawn_blocking(ask)).await;
+    match answer {
         Ok(Ok(Ok(output))) => of_state(&output.stdout),
         _ => AbsenceKind::Process,
     }
@@ -56,9 +56,9 @@ pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: A
 async fn empty(handle: &Handle, me: NodeId) {
     loop {
         let me = me.clone();
-        let look =
+        let query =
             move |core: &scheduler::core::Core, _| core.instances().any(|row| row.node == me && !row.phase.ended());
-        if handle.query(look).await != Some(true) {
+        if handle.query(query).await != Some(true) {
             return;
         }
         tokio::time::sleep(EMPTY_LOOK).await;

@@ -86,7 +86,7 @@ impl Sampler {
     }
 
     /// Takes one sample. Values that cannot be read are zero.
-    fn look(&mut self) -> HostCapacity {
+    fn sample(&mut self) -> HostCapacity {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let (memory_bytes, memory_free_bytes) = memory(&read("/proc/meminfo"));
         let disk = rustix::fs::statvfs(&self.folder).ok();
@@ -129,28 +129,28 @@ fn processor_time() -> Duration {
 /// Publishes this host's free resources while the node runs.
 pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
     let key = Key { scope: Scope::Site(site), ..Key::owned(Table::CAPACITY, mesh.id(), "") };
-    let mut look = Sampler::new(&folder);
-    let mut told: Option<(HostCapacity, Instant)> = None;
-    let mut said = String::new();
+    let mut sampler = Sampler::new(&folder);
+    let mut published: Option<(HostCapacity, Instant)> = None;
+    let mut last_error = String::new();
     loop {
         let looked = tokio::task::spawn_blocking(move || {
             let began = processor_time();
-            let means = look.look();
-            (look, means, processor_time().saturating_sub(began))
+            let means = sampler.sample();
+            (sampler, means, processor_time().saturating_sub(began))
         });
         let Ok((again, means, cost)) = looked.await else { return };
-        look = again;
-        if told.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
+        sampler = again;
+        if published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
             let body = Body::json(&means).expect("the value serializes to JSON");
             match mesh.put(key.clone(), body).await {
-                Ok(_) => told = Some((means, Instant::now())),
+                Ok(_) => published = Some((means, Instant::now())),
                 // Publishing this host's free resources can fail if the disk is full. It is tried
                 // again after the next measurement.
                 Err(error) => {
                     let text = format!("failed to publish this host's free resources: {error}");
-                    if text != said {
+                    if text != last_error {
                         journal::fault("means", Subject::Node(&mesh.id().to_string()), &text);
-                        said = text;
+                        last_error = text;
                     }
                 }
             }
@@ -188,12 +188,12 @@ mod tests {
 
     #[test]
     fn small_changes_are_ignored_and_volatile_ones_are_rate_limited() {
-        let told = means();
+        let published = means();
         let (soon, later) = (Duration::from_secs(2), SOFT_EVERY);
         let judge = |change: fn(&mut HostCapacity)| {
             let mut now = means();
             change(&mut now);
-            (should_publish(&now, &told, soon), should_publish(&now, &told, later))
+            (should_publish(&now, &published, soon), should_publish(&now, &published, later))
         };
         assert_eq!(judge(|_| ()), (false, false));
         assert_eq!(judge(|now| now.memory_free_bytes -= 5 * GB), (false, false));
@@ -218,19 +218,19 @@ mod tests {
 
     #[test]
     fn cpu_utilization_is_a_moving_average() {
-        let mut look = Sampler::new(Path::new("/"));
-        assert_eq!(look.busy((1_000, 10_000)), 100);
-        assert_eq!(look.busy((1_000, 10_000)), 100, "no time passed");
-        assert_eq!(look.busy((1_200, 10_200)), 160, "two busy seconds of thirty");
-        let mut often = look.busy;
+        let mut sampler = Sampler::new(Path::new("/"));
+        assert_eq!(sampler.busy((1_000, 10_000)), 100);
+        assert_eq!(sampler.busy((1_000, 10_000)), 100, "no time passed");
+        assert_eq!(sampler.busy((1_200, 10_200)), 160, "two busy seconds of thirty");
+        let mut often = sampler.busy;
         for second in 1..=30 {
-            often = look.busy((1_200, 10_200 + second * 100));
+            often = sampler.busy((1_200, 10_200 + second * 100));
         }
         assert_eq!(often, 57, "30 idle seconds, sampled every second");
-        look.busy = 160_000;
-        look.before = Some((0, 0));
-        assert_eq!(look.busy((0, 3_000)), 0, "30 idle seconds, sampled once");
-        let real = Sampler::new(Path::new("/")).look();
+        sampler.busy = 160_000;
+        sampler.before = Some((0, 0));
+        assert_eq!(sampler.busy((0, 3_000)), 0, "30 idle seconds, sampled once");
+        let real = Sampler::new(Path::new("/")).sample();
         assert!(real.memory_bytes > 0 && real.disk_bytes > 0 && real.cpus > 0, "{real:?}");
     }
 

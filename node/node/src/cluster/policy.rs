@@ -43,15 +43,15 @@ pub(crate) fn joined(availability: Option<NodePolicy>, labels: Option<NodePolicy
 /// `NODE` or `NODE/labels`. An entry that cannot be parsed is quarantined and treated as missing.
 pub(crate) async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) {
     let node = subject(id).0;
-    let mut said = [None, None];
-    for (key, said) in [availability_key(node), labels_key(node)].into_iter().zip(&mut said) {
+    let mut stored = [None, None];
+    for (key, stored) in [availability_key(node), labels_key(node)].into_iter().zip(&mut stored) {
         match mesh.get(key).await.ok().flatten().as_ref().map(parse) {
-            Some(Ok(policy)) => *said = Some(policy),
+            Some(Ok(policy)) => *stored = Some(policy),
             Some(Err((key, reason))) => drop(mesh.quarantine(key, reason).await),
             None => {}
         }
     }
-    let [availability, labels] = said;
+    let [availability, labels] = stored;
     (node.into(), joined(availability, labels))
 }
 

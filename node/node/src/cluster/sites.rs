@@ -38,20 +38,20 @@ fn reporter<'a>(members: &'a [Member], site: &str) -> Option<&'a Member> {
         .min_by_key(|member| member.id)
 }
 
-/// Returns the summary that this node should publish now, if any. `told` is the last one it
+/// Returns the summary that this node should publish now, if any. `published` is the last one it
 /// published.
 fn due(
     members: &[Member],
     site: &str,
     means: &BTreeMap<String, HostCapacity>,
-    told: Option<&Summary>,
+    published: Option<&Summary>,
 ) -> Option<Summary> {
     let sites: BTreeSet<&str> = members.iter().map(|member| member.site.as_str()).collect();
     let speaks = sites.len() > 1 && reporter(members, site).is_some_and(|member| member.is_self);
     let hosts = means.values().filter(|_| speaks);
     let now = Summary::of(site, hosts);
-    match told {
-        Some(told) => should_publish(&now, told).then_some(now),
+    match published {
+        Some(published) => should_publish(&now, published).then_some(now),
         None => (now.nodes > 0).then_some(now),
     }
 }
@@ -59,14 +59,14 @@ fn due(
 /// Publishes the site's summary whenever this node is responsible for it, until the node stops.
 pub(crate) async fn follow(mesh: Mesh, site: String) {
     let key = Key::owned(Table::SITE_SUMMARY, mesh.id(), "");
-    let mut told: Option<Summary> = None;
+    let mut published: Option<Summary> = None;
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let (Ok(members), Ok(means)) = (mesh.members().await, capacity::of_all(&mesh).await) else { return };
-        let Some(now) = due(&members, &site, &means, told.as_ref()) else { continue };
+        let Some(now) = due(&members, &site, &means, published.as_ref()) else { continue };
         let body = Body::json(&now).expect("the value serializes to JSON");
         match mesh.put(key.clone(), body).await {
-            Ok(_) => told = Some(now),
+            Ok(_) => published = Some(now),
             Err(error) => journal::fault(
                 "site",
                 Subject::Site(&site),
@@ -78,7 +78,7 @@ pub(crate) async fn follow(mesh: Mesh, site: String) {
 
 /// Builds one view per site, sorted by name. `own` is the locally computed summary of this node's
 /// site.
-fn views(members: &[Member], own: Summary, told: &[(p2p::NodeId, Summary)]) -> Vec<SiteView> {
+fn views(members: &[Member], own: Summary, published: &[(p2p::NodeId, Summary)]) -> Vec<SiteView> {
     let mut sites: BTreeMap<&str, SiteView> = BTreeMap::new();
     for member in members {
         let name = member.site.clone();
@@ -101,9 +101,9 @@ fn views(members: &[Member], own: Summary, told: &[(p2p::NodeId, Summary)]) -> V
         // Several nodes may have published a summary of this site over time. Prefer the one from
         // the node that is currently responsible.
         let reporter = reporter(members, name).map(|member| member.id);
-        let said = told.iter().filter(|(_, summary)| summary.site == *name && summary.nodes > 0);
-        let said = said.max_by_key(|(node, _)| Some(*node) == reporter).map(|(_, summary)| summary.clone());
-        site.summary = if site.is_own { Some(own.clone()).filter(|own| own.nodes > 0) } else { said };
+        let reported = published.iter().filter(|(_, summary)| summary.site == *name && summary.nodes > 0);
+        let reported = reported.max_by_key(|(node, _)| Some(*node) == reporter).map(|(_, summary)| summary.clone());
+        site.summary = if site.is_own { Some(own.clone()).filter(|own| own.nodes > 0) } else { reported };
     }
     sites.into_values().collect()
 }
@@ -114,9 +114,9 @@ pub(crate) async fn all(mesh: &Mesh) -> Result<Vec<SiteView>, p2p::mesh::Error> 
     let site = members.iter().find(|member| member.is_self).map(|me| me.site.clone()).unwrap_or_default();
     let own = Summary::of(&site, capacity::of_all(mesh).await?.values());
     let rows = mesh.rows(Table::SITE_SUMMARY).await?;
-    let told: Vec<(p2p::NodeId, Summary)> =
+    let published: Vec<(p2p::NodeId, Summary)> =
         rows.iter().filter_map(|row| Some((row.key.owner()?, row.body.parse().ok()?))).collect();
-    Ok(views(&members, own, &told))
+    Ok(views(&members, own, &published))
 }
 
 #[cfg(test)]
@@ -151,14 +151,14 @@ mod tests {
         let mut members = vec![member(1, "here", None), member(2, "here", None)];
         assert_eq!(due(&members, "here", &means, None), None, "there is no other site");
         members.push(member(3, "far", None));
-        let told = due(&members, "here", &means, None).unwrap();
-        assert_eq!((told.nodes, told.cpus, told.cpu_busy), (2, 4, 200));
-        assert_eq!((told.memory_free_bytes, told.memory_free_most_bytes), (10 * GB, 6 * GB));
-        assert_eq!(due(&members, "here", &means, Some(&told)), None, "nothing changed");
+        let published = due(&members, "here", &means, None).unwrap();
+        assert_eq!((published.nodes, published.cpus, published.cpu_busy), (2, 4, 200));
+        assert_eq!((published.memory_free_bytes, published.memory_free_most_bytes), (10 * GB, 6 * GB));
+        assert_eq!(due(&members, "here", &means, Some(&published)), None, "nothing changed");
         let fuller = BTreeMap::from([("a".to_owned(), host(4, 100)), ("b".to_owned(), host(4, 300))]);
-        assert!(due(&members, "here", &fuller, Some(&told)).is_some());
+        assert!(due(&members, "here", &fuller, Some(&published)).is_some());
         members.insert(0, member(0, "here", None));
-        let taken_back = due(&members, "here", &means, Some(&told)).unwrap();
+        let taken_back = due(&members, "here", &means, Some(&published)).unwrap();
         assert_eq!(taken_back.nodes, 0, "another member reports now");
         assert_eq!(due(&members, "here", &means, Some(&taken_back)), None);
     }
@@ -171,11 +171,14 @@ mod tests {
             member(5, "far", Some(7_000)),
             member(6, "far", Some(80_000)),
         ];
-        let said = |nodes| Summary { nodes, ..Summary::of("far", std::iter::empty()) };
-        let told = [(p2p::NodeId(4), said(3)), (p2p::NodeId(5), said(2)), (p2p::NodeId(6), said(0))];
-        let sites = views(&members, Summary::of("here", [host(1, 1)].iter()), &told);
+        let reported = |nodes| Summary { nodes, ..Summary::of("far", std::iter::empty()) };
+        let published = [(p2p::NodeId(4), reported(3)), (p2p::NodeId(5), reported(2)), (p2p::NodeId(6), reported(0))];
+        let sites = views(&members, Summary::of("here", [host(1, 1)].iter()), &published);
         let [far, here] = &sites[..] else { panic!("{sites:?}") };
-        assert_eq!((far.members, far.rtt_us, far.summary.as_ref().map(|told| told.nodes)), (3, Some(9_000), Some(3)));
+        assert_eq!(
+            (far.members, far.rtt_us, far.summary.as_ref().map(|published| published.nodes)),
+            (3, Some(9_000), Some(3))
+        );
         assert!(here.is_own && here.summary.as_ref().is_some_and(|own| own.nodes == 1));
     }
 }

@@ -64,11 +64,11 @@ fn merge(pages: Vec<(String, Option<String>)>, warnings: &[String]) -> String {
 /// Returns the metrics of the mesh as this node sees it, and those of its API and its HTTP proxy.
 pub(crate) async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetError> {
     let status = process.mesh.status().await?;
-    let look = |core: &Core, _| {
+    let query = |core: &Core, _| {
         let works = core.instances().filter(|row| row.works()).count();
         (core.services().count(), core.instances().count(), works, core.nodes().count())
     };
-    let (services, instances, working, nodes) = process.handle.query(look).await.ok_or(p2p::mesh::Error::Stopped)?;
+    let (services, instances, working, nodes) = process.handle.query(query).await.ok_or(p2p::mesh::Error::Stopped)?;
     let mut page = Exposition::default();
     for (name, help, value) in [
         ("members_alive", "Members that answer.", status.alive),

@@ -157,14 +157,14 @@ pub(crate) struct Follower {
 
 impl Follower {
     /// Searches the past, and returns the answer with a follower that continues after it.
-    pub(crate) async fn start(fleet: &Fleet, asked: Search, on: Option<&str>) -> Result<(Answer, Self), FleetError> {
+    pub(crate) async fn start(fleet: &Fleet, wanted: Search, on: Option<&str>) -> Result<(Answer, Self), FleetError> {
         let permit = fleet.follower_permit()?;
-        let asked = Search { follow: true, ..asked };
-        let since = asked.after.map_or_else(kernel::time::now, |id| id.time).max(asked.since.unwrap_or(0));
-        let mut answer = search(fleet, &asked, on).await?;
+        let wanted = Search { follow: true, ..wanted };
+        let since = wanted.after.map_or_else(kernel::time::now, |id| id.time).max(wanted.since.unwrap_or(0));
+        let mut answer = search(fleet, &wanted, on).await?;
         let (on, cursors) = (on.map(str::to_owned), std::mem::take(&mut answer.cursors));
         // The cursors now decide which lines are new, even if a clock is set back.
-        let search = Search { buckets: 0, count: false, limit: LIMIT_MAX, after: None, ..asked };
+        let search = Search { buckets: 0, count: false, limit: LIMIT_MAX, after: None, ..wanted };
         Ok((answer, Self { fleet: fleet.clone(), search, on, since, cursors, _permit: permit }))
     }
 

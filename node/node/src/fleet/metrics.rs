@@ -58,12 +58,12 @@ pub(crate) async fn query(fleet: &Fleet, query: &MetricsQuery, on: Option<&str>)
     let silent: Vec<&Node> = all.failures.iter().filter(is_silent).map(|(node, _)| node).collect();
     let mut living = if silent.is_empty() { Vec::new() } else { fleet.nodes(None).await? };
     living.retain(|node| !node.is_down() && silent.iter().all(|other| other.id != node.id));
-    let mut asked = Vec::new();
+    let mut calls = Vec::new();
     for node in silent.into_iter().take(SILENT_MAX) {
-        asked.push(summary(fleet, node, &living, request(node, true)));
+        calls.push(summary(fleet, node, &living, request(node, true)));
     }
     let mut parts = Vec::new();
-    for (node, keeper, part) in futures::future::join_all(asked).await.into_iter().flatten() {
+    for (node, keeper, part) in futures::future::join_all(calls).await.into_iter().flatten() {
         warnings.push(format!("the figures of {} come from the summary that {} keeps", node.name, keeper.name));
         parts.push(labelled(part, node));
     }

@@ -75,8 +75,8 @@ pub trait Containers: Send + Sync + 'static {
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError>;
     /// Removes a stopped container and its log. Also succeeds if the container does not exist.
     fn remove(&self, container: &str) -> Result<(), HostError>;
-    /// Lists the service containers whose [`LABEL_NODE`](scheduler::workload::LABEL_NODE) label equals
-    /// `node`, as (instance id, container id, state).
+    /// Lists the service containers whose [`LABEL_NODE`](scheduler::workload::LABEL_NODE) label
+    /// equals `node`, as (instance id, container id, state).
     fn list(&self, node: &str) -> Result<Vec<(String, String, Observed)>, HostError>;
     /// Returns a section of a container's log.
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError>;

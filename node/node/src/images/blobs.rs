@@ -62,11 +62,11 @@ pub enum Want {
 
 /// Registers the handler that serves this host's images to peers.
 pub(crate) async fn serve(mesh: &Mesh, images: Arc<dyn Images>) -> Result<(), Error> {
-    let asked = mesh.clone();
+    let served = mesh.clone();
     mesh.serve(
         PROTOCOL,
         Arc::new(move |peer, bytes| {
-            let (images, mesh) = (Arc::clone(&images), asked.clone());
+            let (images, mesh) = (Arc::clone(&images), served.clone());
             Box::pin(async move {
                 if mesh.role(peer).await? < Role::Member {
                     return Err(Refusal::new(format!("node {peer} may only read and cannot fetch images")));
@@ -118,8 +118,8 @@ impl Holders {
     /// Downloads up to [`PART_BYTES`] of a blob from the start of `range`. If a peer fails, removes
     /// it from the list and tries the next one.
     async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
-        let asked = (range.end - range.start).min(PART_BYTES);
-        let want = Want::Part { digest: digest.to_string(), offset: range.start, bytes: asked };
+        let requested = (range.end - range.start).min(PART_BYTES);
+        let want = Want::Part { digest: digest.to_string(), offset: range.start, bytes: requested };
         let want = serde_json::to_vec(&want).expect("the value serializes to JSON");
         let mut failed = HolderError::NoneLeft;
         for _ in 0..TRIES {
@@ -131,8 +131,8 @@ impl Holders {
             let answer = self.part(peer, others, want.clone()).await;
             let is_slow = matches!(answer, Err(Error::Call { .. })) && !self.is_down(peer).await;
             failed = match answer {
-                Ok(part) if !part.is_empty() && part.len() as u64 <= asked => return Ok(part),
-                Ok(part) => HolderError::Length { peer, sent: part.len(), asked },
+                Ok(part) if !part.is_empty() && part.len() as u64 <= requested => return Ok(part),
+                Ok(part) => HolderError::Length { peer, sent: part.len(), requested },
                 Err(error) => error.into(),
             };
             let mut peers = self.peers.lock().expect("the lock is not poisoned");
@@ -174,7 +174,7 @@ async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::Nod
     // Read-only nodes are not trusted as a source of images.
     let lives =
         |member: &Member| member.role >= Role::Member && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
-    let asked = members.into_iter().filter(|member| !member.is_self && lives(member)).map(|member| {
+    let queries = members.into_iter().filter(|member| !member.is_self && lives(member)).map(|member| {
         let call = mesh.call(member.id, PROTOCOL, ask.clone());
         async move {
             let answer = tokio::time::timeout(FIND_WITHIN, call).await.ok()?.ok()?;
@@ -183,7 +183,7 @@ async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::Nod
     });
     let mut found: BTreeMap<String, Vec<p2p::NodeId>> = BTreeMap::new();
     let mut silent = 0;
-    for answer in futures::future::join_all(asked).await {
+    for answer in futures::future::join_all(queries).await {
         match answer {
             Some((target, peer)) if !target.is_empty() => found.entry(target).or_default().push(peer),
             Some(_) => {}

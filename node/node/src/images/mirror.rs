@@ -42,7 +42,7 @@ impl Pushes {
     }
 
     /// Records a push to a repository and wakes the mirror tasks.
-    pub(crate) fn tell(&self, repository: &str) {
+    pub(crate) fn notify(&self, repository: &str) {
         let mut repositories = self.repositories.lock().expect("the lock is not poisoned");
         if repositories.len() < PUSHES_MAX {
             repositories.insert(repository.to_owned());
@@ -80,7 +80,7 @@ pub(crate) async fn follow(context: Context) {
     let mut pushed = context.pushes.count.subscribe();
     // The ids of mirror policies that should run early because an image was pushed to their source
     // repository.
-    let mut asked: BTreeSet<String> = BTreeSet::new();
+    let mut triggered: BTreeSet<String> = BTreeSet::new();
     loop {
         pushed.mark_unchanged();
         let repositories = context.pushes.take();
@@ -89,8 +89,8 @@ pub(crate) async fn follow(context: Context) {
         since.retain(|id, _| policies.iter().any(|policy| policy.id == *id));
         let Some(states) = read_states(&context.mesh).await else { return };
         let news = |policy: &&Policy| repositories.iter().any(|repository| policy.reads(repository));
-        asked.extend(policies.iter().filter(news).map(|policy| policy.id.clone()));
-        asked.retain(|id| policies.iter().any(|policy| policy.id == *id));
+        triggered.extend(policies.iter().filter(news).map(|policy| policy.id.clone()));
+        triggered.retain(|id| policies.iter().any(|policy| policy.id == *id));
         note_changes(&mut seen, states, now);
         end_unwanted(&policies, &running);
         forget(&context, &policies, &seen, &running).await;
@@ -101,21 +101,21 @@ pub(crate) async fn follow(context: Context) {
                 .filter(|((_, id), _)| *id == policy.id)
                 .map(|((node, _), seen)| (node.clone(), seen.clone()))
                 .collect();
-            let (me, of, told) = (context.me.clone(), policy.clone(), asked.contains(&policy.id));
+            let (me, of, is_triggered) = (context.me.clone(), policy.clone(), triggered.contains(&policy.id));
             let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
-            let look = move |core: &Core, _| {
+            let query = move |core: &Core, _| {
                 of_policy.retain(|node, _| !core.is_reader(node));
                 // Compute when this node should run the mirror job. It runs at once if an image was
                 // just pushed and this node is responsible for the job. Otherwise it follows the
                 // schedule. A node that has just started (`core.settled()` is false) runs nothing,
                 // because it does not know yet whether another node is running the job.
                 let places = |node: &&Node| !core.is_reader(&node.id);
-                if told && core.settled() && runs_on_push(&of, &me, core.nodes().filter(places), &of_policy) {
+                if is_triggered && core.settled() && runs_on_push(&of, &me, core.nodes().filter(places), &of_policy) {
                     return Some(0);
                 }
                 core.settled().then(|| turn(&of, &me, core.nodes().filter(places), &of_policy, known)).flatten()
             };
-            let Some(due) = context.handle.query(look).await else { return };
+            let Some(due) = context.handle.query(query).await else { return };
             let unwanted = Arc::new(AtomicBool::new(false));
             let free = {
                 let mut running = running.lock().expect("the lock is not poisoned");
@@ -128,8 +128,8 @@ pub(crate) async fn follow(context: Context) {
             // Forget the push notification if the mirror job starts now, or if another node is
             // responsible for it. Keep it if this node's previous run of the job is still in
             // progress, so that the job runs again afterwards.
-            if free || (told && due != Some(0)) {
-                asked.remove(&policy.id);
+            if free || (is_triggered && due != Some(0)) {
+                triggered.remove(&policy.id);
             }
             if free {
                 let (context, policy, running) = (context.clone(), policy.clone(), Arc::clone(&running));
@@ -144,8 +144,8 @@ pub(crate) async fn follow(context: Context) {
         // Stop polling and sleep until a mirror policy is added, but only if there is nothing to
         // do: no policies, no running jobs, and no status records of removed policies that this
         // node must delete.
-        let said = seen.keys().any(|(node, _)| *node == context.me);
-        if policies.is_empty() && !said && running.lock().expect("the lock is not poisoned").is_empty() {
+        let has_state = seen.keys().any(|(node, _)| *node == context.me);
+        if policies.is_empty() && !has_state && running.lock().expect("the lock is not poisoned").is_empty() {
             if changes.recv().await.is_none() {
                 return;
             }
@@ -261,7 +261,7 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     let done = tokio::select! {
         done = &mut work => done,
         () = tokio::time::sleep(TELL_AFTER) => {
-            tell(context, &state).await;
+            publish(context, &state).await;
             work.await
         }
     };
@@ -305,7 +305,7 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     // assume that this node has stopped running the mirror, and take over.
     let old = before.running || before.v == 0 || state.ended_ms.saturating_sub(before.ended_ms) >= REPORT_INTERVAL_MS;
     if news || old || state.ended_ms.saturating_sub(state.began_ms) >= 2_000 {
-        tell(context, &state).await;
+        publish(context, &state).await;
     }
     // Wait before marking the mirror job as finished. Its next run is scheduled from the last
     // published status. If this run published none, the job would otherwise be due again at once
@@ -317,7 +317,7 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     }
 }
 
-async fn tell(context: &Context, state: &State) {
+async fn publish(context: &Context, state: &State) {
     let key = Key::owned(Table::MIRROR_STATE, context.me.parse().expect("the mesh's own id"), &state.policy_id);
     let body = Body::json(state).expect("the value serializes to JSON");
     let mesh = context.mesh.clone();
@@ -364,11 +364,11 @@ mod tests {
             core.handle(clock.now(), event);
         }
         while core.poll_action().is_some() {}
-        let (inputs, mut asked) = tokio::sync::mpsc::channel(16);
+        let (inputs, mut receiver) = tokio::sync::mpsc::channel(16);
         tokio::spawn(async move {
-            while let Some(input) = asked.recv().await {
-                if let Input::Query(look) = input {
-                    look(&core, clock.now());
+            while let Some(input) = receiver.recv().await {
+                if let Input::Query(query) = input {
+                    query(&core, clock.now());
                 }
             }
         });

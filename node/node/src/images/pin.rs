@@ -77,8 +77,8 @@ async fn registry(images: &Arc<dyn Images>, reference: &Reference, image: &str) 
         return Err(TagError::NoRegistry);
     }
     let (images, image) = (Arc::clone(images), image.to_owned());
-    let asked = tokio::time::timeout(REGISTRY_WITHIN, blocking(move || images.resolve(&image))).await;
-    Ok(asked.map_err(|_| TagError::Late)??)
+    let answer = tokio::time::timeout(REGISTRY_WITHIN, blocking(move || images.resolve(&image))).await;
+    Ok(answer.map_err(|_| TagError::Late)??)
 }
 
 /// Returns the image's digest from the local store, or else the digest that most peers have.

@@ -107,11 +107,11 @@ impl Checks {
     /// Runs the checks for as long as the node runs. Calls `changed` when [`Self::update`] may
     /// return other containers.
     pub(crate) async fn run(self, handle: Handle, me: NodeId, changed: impl Fn()) {
-        let (mut attempts, mut told) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut attempts, mut reported) = (FuturesUnordered::new(), BTreeSet::new());
         let mut compare_at = Instant::now();
         loop {
             if compare_at <= Instant::now() {
-                self.compare(&handle, &me, &mut told).await;
+                self.compare(&handle, &me, &mut reported).await;
                 compare_at = Instant::now() + COMPARE_EVERY;
             }
             let (due, next) = self.state().begin(Instant::now(), ATTEMPTS_MAX - attempts.len());
@@ -132,11 +132,11 @@ impl Checks {
     }
 
     /// Adapts the checks to the running instances, and tells the scheduler each result that an
-    /// instance's row lacks. `told` is the scheduler's set of checked services.
-    async fn compare(&self, handle: &Handle, me: &NodeId, told: &mut BTreeSet<String>) {
+    /// instance's row lacks. `reported` is the scheduler's set of checked services.
+    async fn compare(&self, handle: &Handle, me: &NodeId, reported: &mut BTreeSet<String>) {
         let me = me.clone();
         let Some(instances) = handle.query(move |core, _| running(core, &me)).await else { return };
-        let events = self.state().compare(instances, told);
+        let events = self.state().compare(instances, reported);
         for event in events {
             handle.event(event).await;
         }
@@ -149,12 +149,12 @@ impl Checks {
 
 impl State {
     /// Takes each running instance with the failure in its row, and returns the scheduler's events.
-    fn compare(&mut self, instances: Vec<(Subject, Option<String>)>, told: &mut BTreeSet<String>) -> Vec<Event> {
+    fn compare(&mut self, instances: Vec<(Subject, Option<String>)>, reported: &mut BTreeSet<String>) -> Vec<Event> {
         let Some(of_routes) = &self.of_routes else { return Vec::new() };
         let (mut events, mut before) = (Vec::new(), std::mem::take(&mut self.instances));
-        if !told.iter().eq(of_routes.keys()) {
-            *told = of_routes.keys().cloned().collect();
-            events.push(Event::CheckedServices(told.clone()));
+        if !reported.iter().eq(of_routes.keys()) {
+            *reported = of_routes.keys().cloned().collect();
+            events.push(Event::CheckedServices(reported.clone()));
         }
         for (subject, in_row) in instances {
             let runs = renew(before.remove(&subject.id), &subject, of_routes, in_row.as_deref());

@@ -124,16 +124,16 @@ pub(crate) async fn pass(
 /// Serves one exec session on this node.
 pub(crate) async fn carry(stream: impl AsyncRead + AsyncWrite + Send + 'static, service: &Service) {
     let (reader, writer) = tokio::io::split(stream);
-    let (said, outgoing) = mpsc::channel::<Frame>(FRAMES_MAX);
+    let (sender, outgoing) = mpsc::channel::<Frame>(FRAMES_MAX);
     let mut writing = JoinSet::new();
     writing.spawn(speak(writer, outgoing));
     let mut incoming = Incoming::new(reader);
     let ended = match begin(&mut incoming, service).await {
-        Ok(running) => run(running, incoming, &said).await,
+        Ok(running) => run(running, incoming, &sender).await,
         Err(error) => Frame::Failed(error.to_string()),
     };
-    let _ = said.send(ended).await;
-    drop(said);
+    let _ = sender.send(ended).await;
+    drop(sender);
     let _ = writing.join_next().await;
 }
 
@@ -167,23 +167,23 @@ enum ExecError {
 }
 
 async fn begin<T: AsyncRead>(incoming: &mut Incoming<T>, service: &Service) -> Result<Running, ExecError> {
-    let asked = tokio::time::timeout(ASK_WITHIN, incoming.next()).await;
-    let Ok(Some(Frame::Ask(ask))) = asked else { return Err(ExecError::NothingAsked) };
+    let first = tokio::time::timeout(ASK_WITHIN, incoming.next()).await;
+    let Ok(Some(Frame::Ask(ask))) = first else { return Err(ExecError::NothingAsked) };
     let start = Arc::clone(&service.start);
     blocking(move || start(&ask)).await
 }
 
 /// Relays input and output until the process exits, and returns the final frame. Kills the process
 /// if the client disconnects.
-async fn run<T: AsyncRead>(running: Running, mut incoming: Incoming<T>, said: &mpsc::Sender<Frame>) -> Frame {
+async fn run<T: AsyncRead>(running: Running, mut incoming: Incoming<T>, sender: &mpsc::Sender<Frame>) -> Frame {
     let Running { input, output, errors, wait, kill, resize } = running;
     let (over, is_over) = watch::channel(false);
     let mut outputs = JoinSet::new();
     if let Some(output) = output {
-        outputs.spawn(pass_on(output, Frame::Output, said.clone(), is_over.clone()));
+        outputs.spawn(pass_on(output, Frame::Output, sender.clone(), is_over.clone()));
     }
     if let Some(errors) = errors {
-        outputs.spawn(pass_on(errors, Frame::Errors, said.clone(), is_over.clone()));
+        outputs.spawn(pass_on(errors, Frame::Errors, sender.clone(), is_over.clone()));
     }
     let (typed, to_type) = mpsc::channel::<Vec<u8>>(FRAMES_MAX);
     let mut feeding = JoinSet::new();
@@ -204,7 +204,7 @@ async fn run<T: AsyncRead>(running: Running, mut incoming: Incoming<T>, said: &m
     };
     let code = tokio::select! {
         code = &mut ended => code,
-        () = async { tokio::select! { () = listen => {}, () = said.closed() => {} } } => {
+        () = async { tokio::select! { () = listen => {}, () = sender.closed() => {} } } => {
             kill();
             if let Ok(code) = tokio::time::timeout(END_WITHIN, &mut ended).await {
                 code
@@ -225,7 +225,7 @@ async fn run<T: AsyncRead>(running: Running, mut incoming: Incoming<T>, said: &m
 async fn pass_on(
     from: OwnedFd,
     frame: fn(Vec<u8>) -> Frame,
-    said: mpsc::Sender<Frame>,
+    sender: mpsc::Sender<Frame>,
     mut over: watch::Receiver<bool>,
 ) {
     let Ok(from) = watched(from) else { return };
@@ -245,7 +245,7 @@ async fn pass_on(
             match from.get_ref().read(&mut block) {
                 Ok(0) => return,
                 Ok(count) => {
-                    if said.send(frame(block[..count].to_vec())).await.is_err() {
+                    if sender.send(frame(block[..count].to_vec())).await.is_err() {
                         return;
                     }
                 }
@@ -309,7 +309,7 @@ mod tests {
     async fn a_process_that_reads_nothing_ends_when_its_caller_has_gone() {
         let (mut caller, node) = tokio::io::duplex(BLOCK_BYTES);
         let (reader, writer) = tokio::io::split(node);
-        let (said, outgoing) = mpsc::channel(FRAMES_MAX);
+        let (sender, outgoing) = mpsc::channel(FRAMES_MAX);
         let (input, _unread) = UnixStream::pair().unwrap();
         input.set_nonblocking(true).unwrap();
         let (killed, is_killed) = std::sync::mpsc::channel();
@@ -325,7 +325,7 @@ mod tests {
         };
         tokio::spawn(speak(writer, outgoing));
         let incoming = Incoming::new(reader);
-        let ended = tokio::spawn(async move { run(running, incoming, &said).await });
+        let ended = tokio::spawn(async move { run(running, incoming, &sender).await });
         // Send input until every buffer on the way to the process is full and a write blocks.
         let block = Frame::Input(vec![0; BLOCK_BYTES]).encode();
         while tokio::time::timeout(Duration::from_millis(200), caller.write_all(&block)).await.is_ok() {}

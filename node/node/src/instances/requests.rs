@@ -97,7 +97,7 @@ pub(crate) async fn serve(
                     Ask::Reserve(reserve) => serde_json::to_vec(&reserve_here(&handle, reserve).await),
                     Ask::Release(release) => serde_json::to_vec(&release_here(&handle, release).await),
                     Ask::Pushed { repository } => {
-                        pushes.tell(&repository);
+                        pushes.notify(&repository);
                         serde_json::to_vec(&())
                     }
                     Ask::Held { ports, addressed } => {
@@ -185,7 +185,7 @@ pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQ
 
 /// Notifies a node that an image was pushed to a registry. Errors are ignored, because the node's
 /// mirrors also check the registry periodically.
-pub(crate) async fn tell_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
+pub(crate) async fn notify_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
     let _ = call::<()>(mesh, to, &Ask::Pushed { repository: repository.to_owned() }).await;
 }
 

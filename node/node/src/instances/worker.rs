@@ -249,8 +249,8 @@ impl Worker {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = u64::try_from(now.as_millis()).unwrap_or(0);
         for kept in home::kept(&request.service.spec, service_id, slot) {
-            let (port, asked, mount) = (Arc::clone(&self.port), Arc::clone(request), kept.mount.clone());
-            if !blocking(move || port.keeps(&asked, &mount)).await? {
+            let (port, wanted, mount) = (Arc::clone(&self.port), Arc::clone(request), kept.mount.clone());
+            if !blocking(move || port.keeps(&wanted, &mount)).await? {
                 continue;
             }
             let port: Arc<dyn Volumes> = self.port();
@@ -368,8 +368,8 @@ impl Worker {
         // Fail early if the source directory of a bind mount is missing on this host. This must
         // happen before the replica's volumes are claimed below, because a claim would tie the
         // replica to this node, where it cannot run.
-        let (port, asked) = (Arc::clone(&self.port), Arc::clone(&request));
-        if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&asked)).await {
+        let (port, wanted) = (Arc::clone(&self.port), Arc::clone(&request));
+        if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&wanted)).await {
             self.send(id, Observed::NoSource { path }).await;
             return None;
         }

@@ -165,10 +165,10 @@ mod tests {
     #[test]
     fn stalled_writer_does_not_block_callers() {
         let (go, wait) = sync_channel::<()>(0);
-        let (tell, told) = sync_channel(LINES_MAX + 10);
+        let (sender, receiver) = sync_channel(LINES_MAX + 10);
         let spool = Spool::start("test", move |line, lost| {
             let _ = wait.recv();
-            let _ = tell.send((line.to_owned(), lost));
+            let _ = sender.send((line.to_owned(), lost));
         })
         .unwrap();
         for n in 0..LINES_MAX + 100 {
@@ -176,7 +176,7 @@ mod tests {
         }
         drop(go);
         spool.flush();
-        let written: Vec<(String, u64)> = told.try_iter().collect();
+        let written: Vec<(String, u64)> = receiver.try_iter().collect();
         assert!(written.len() >= LINES_MAX && written.len() <= LINES_MAX + 1);
         assert_eq!(written.iter().map(|(_, lost)| lost).sum::<u64>() + written.len() as u64, LINES_MAX as u64 + 100);
     }

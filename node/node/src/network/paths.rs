@@ -89,7 +89,7 @@ pub(crate) async fn follow(mut context: Context) {
     let mut prober = Prober::default();
     let mut echo: Option<Echo> = None;
     let mut open_at = 0;
-    let mut told: BTreeMap<NodeId, Path> = BTreeMap::new();
+    let mut reported: BTreeMap<NodeId, Path> = BTreeMap::new();
     let mut tell_all_at = 0;
     loop {
         let now = context.clock.now();
@@ -130,15 +130,15 @@ pub(crate) async fn follow(mut context: Context) {
         if tells_all {
             tell_all_at = now + TELL_EVERY_MS;
         }
-        told.retain(|node, _| targets.nodes.contains_key(node));
+        reported.retain(|node, _| targets.nodes.contains_key(node));
         for (node, path) in prober.paths() {
-            let before = told.get(node).copied();
+            let before = reported.get(node).copied();
             if tells_all || before != Some(path) {
                 context.handle.event(Event::Path(node.clone(), path)).await;
             }
             if before != Some(path) {
                 note(node, &targets.nodes[node], before, path);
-                told.insert(node.clone(), path);
+                reported.insert(node.clone(), path);
             }
         }
         let pause = prober.poll_timeout().saturating_sub(context.clock.now()).min(TELL_EVERY_MS);

@@ -2,8 +2,8 @@
 //! and DNS names.
 //!
 //! This module derives the desired configuration from the scheduler's state, and calls
-//! [`Network::route`](crate::host::traits::Network::route) when the configuration changes. The kernel keeps
-//! the configuration after the node process exits, so traffic keeps flowing.
+//! [`Network::route`](crate::host::traits::Network::route) when the configuration changes. The
+//! kernel keeps the configuration after the node process exits, so traffic keeps flowing.
 
 use super::paths::{self, Targets};
 use super::tunnels::{self, Tunnels, is_local, toward};
@@ -192,10 +192,11 @@ async fn underlay(mesh: &Mesh, options: &Options) -> Option<Ipv4Addr> {
     let good = |address: Ipv4Addr| {
         (!address.is_loopback() && !address.is_unspecified() && !is_in_range(address)).then_some(address)
     };
-    let told = options.mesh.advertise.iter().chain(&options.mesh.listen);
-    let told = told.filter_map(|text| dotted(text).or_else(|| text.rsplit_once(':')?.0.parse().ok())).find_map(good);
-    if told.is_some() {
-        return told;
+    let configured = options.mesh.advertise.iter().chain(&options.mesh.listen);
+    let configured =
+        configured.filter_map(|text| dotted(text).or_else(|| text.rsplit_once(':')?.0.parse().ok())).find_map(good);
+    if configured.is_some() {
+        return configured;
     }
     let members = mesh.members().await.ok()?;
     let of_peers = members.iter().filter(|member| !member.is_self).flat_map(|member| member.addresses.clone());
@@ -403,14 +404,14 @@ impl DataPath {
         }
         let (me, of, known) = (context.me.clone(), context.mesh.cluster().to_string(), self.tunnels.clone());
         let routes = context.edge.state();
-        let look = move |core: &Core, _| {
+        let query = move |core: &Core, _| {
             let routes = routes?;
             let mut traffic = core.settled().then(|| wanted(core, &me, &own, &of, &known))?;
             traffic.published.extend(routed(core, &routes.plan.open_endpoints, &me));
             let targets = paths::targets(core, own.subnet, &traffic.peers);
             Some((traffic, targets))
         };
-        let (mut next, targets) = context.handle.query(look).await?.unzip();
+        let (mut next, targets) = context.handle.query(query).await?.unzip();
         if let Some(next) = &mut next {
             let had = self.applied.as_ref().map(|applied| applied.ports.keys().copied().collect()).unwrap_or_default();
             self.publishers.clone_from(&next.holders);
@@ -538,14 +539,14 @@ async fn refresh(context: &mut Context, inventory: Option<Inventory>, underlay: 
 /// if it switched.
 async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bool {
     let me = context.me.clone();
-    let look = move |core: &Core, _| {
+    let query = move |core: &Core, _| {
         core.nodes()
             .filter(|node| node.id != me && !core.is_reader(&node.id))
             .filter_map(|node| Some((&node.id, node.facts.overlay.as_ref()?)))
             .filter(|(_, other)| is_in_range(other.subnet.addr()))
             .any(|(id, other)| other.subnet == own.subnet && (other.since_ms, id) < (own.since_ms, &me))
     };
-    if context.handle.query(look).await != Some(true) {
+    if context.handle.query(query).await != Some(true) {
         return false;
     }
     let port = Arc::clone(&context.port);
@@ -562,7 +563,7 @@ async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bo
 
 /// Publishes this node's description (`NodeFacts`) to the replicated table in a background task.
 fn publish_facts(context: &Context) {
-    let (mesh, me, told) = (context.mesh.clone(), context.me.clone(), context.facts.clone());
+    let (mesh, me, current) = (context.mesh.clone(), context.me.clone(), context.facts.clone());
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
             // Keep the fields that other tasks write, because our copies may be out of date.
@@ -574,7 +575,7 @@ fn publish_facts(context: &Context) {
                 proxy: facts.proxy.take(),
                 disk_fault: facts.disk_fault.take(),
                 table_repair: facts.table_repair.take(),
-                ..told
+                ..current
             };
         };
         if let Err(error) = facts::change_facts(&mesh, change).await {

@@ -48,12 +48,12 @@ pub(super) type Tunnels = BTreeMap<NodeId, Tunnel>;
 /// Returns the other nodes that have a subnet in the overlay.
 pub(super) fn seen(core: &Core, me: &NodeId) -> BTreeMap<NodeId, Seen> {
     let others = core.nodes().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
-    let told = others.filter_map(|node| {
+    let peers = others.filter_map(|node| {
         let (announced, is_alive) = (node.facts.overlay.as_ref()?.underlay, node.liveness == NodeLiveness::Alive);
         let addresses = node.facts.host_addresses.iter().filter_map(dotted).collect();
         Some((node.id.clone(), Seen { announced, addresses, is_alive, path: node.path }))
     });
-    told.collect()
+    peers.collect()
 }
 
 fn dotted(address: &IpAddr) -> Option<Ipv4Addr> {

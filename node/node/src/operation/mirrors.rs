@@ -66,14 +66,14 @@ impl Operation for request::Pushed {
             return Err(Problem::bad_request("missing query parameter `repository`"));
         }
         let repository = &self.repository;
-        context.pushes.tell(repository);
+        context.pushes.notify(repository);
         let query = |core: &Core, _| -> Vec<NodeId> {
             core.nodes().filter(|node| node.liveness == NodeLiveness::Alive).map(|node| node.id.clone()).collect()
         };
         let me = NodeId::new(context.mesh.id());
         for node in context.query(query).await?.into_iter().filter(|node| *node != me) {
             let (mesh, repository) = (context.mesh.clone(), repository.clone());
-            let tell = async move { requests::tell_pushed(&mesh, &node, &repository).await };
+            let tell = async move { requests::notify_pushed(&mesh, &node, &repository).await };
             context.handle.tasks.spawn("push notice", tell);
         }
         Ok(Done { subject: repository.clone(), durability: None, count: None })

@@ -125,7 +125,7 @@ impl Certificates {
         }
         let others = self.lock().stored.keys().filter(|(_, other)| *other != name).count();
         if others >= names::NAMES_MAX {
-            return Err(CertificateError::TooMany { most: names::NAMES_MAX });
+            return Err(CertificateError::TooMany { limit: names::NAMES_MAX });
         }
         self.0.store.put((Origin::Own, &name), chain, &key, actor).await?;
         self.load().await?;

@@ -34,8 +34,8 @@ pub enum SecretError {
     Damaged { kind: FileKind, name: String },
     #[error("this node is a reader, so it has no access to the values of secrets and configs; use another node")]
     Reader,
-    #[error("the mesh has reached the limit of {most} keys for secrets")]
-    TooManyKeys { most: usize },
+    #[error("the mesh has reached the limit of {limit} keys for secrets")]
+    TooManyKeys { limit: usize },
     #[error("failed to read {}: {cause}; move the file away to fetch the keys from other nodes", path.display())]
     ReadKeys { path: PathBuf, cause: std::io::Error },
     #[error("failed to write {}: {cause}", path.display())]

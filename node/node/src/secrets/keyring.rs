@@ -219,7 +219,7 @@ impl Keyring {
             keys.by_id.retain(|id, _| in_use.contains(id) || keys.own.as_ref().is_some_and(|own| own.id == *id));
         }
         if keys.by_id.len() > KEYS_MAX {
-            return Err(SecretError::TooManyKeys { most: KEYS_MAX });
+            return Err(SecretError::TooManyKeys { limit: KEYS_MAX });
         }
         let file = KeyFile { v: FORMAT, keys: keys.by_id.values().cloned().collect(), own: keys.own.clone() };
         let bytes = serde_json::to_vec(&file).expect("the value serializes to JSON");

@@ -71,8 +71,8 @@ async fn a_joining_member_gets_the_key_from_any_member_and_a_reader_does_not() {
     eventually(async || matches!(reader.value(&record).await, Err(SecretError::Reader))).await;
     // A malicious read-only node could skip its local permission check. Request the keys directly
     // from a peer, as such a node would. The peer must refuse.
-    let asked = reader.secrets.mesh.call(second.secrets.mesh.id(), "/shoal/secret-keys/1", b"[]".to_vec()).await;
-    assert!(asked.unwrap_err().to_string().contains("is a reader"));
+    let answer = reader.secrets.mesh.call(second.secrets.mesh.id(), "/shoal/secret-keys/1", b"[]".to_vec()).await;
+    assert!(answer.unwrap_err().to_string().contains("is a reader"));
     second.create("later", b"value").await;
     assert!(reader.secrets.keyring.all().is_empty());
 }

@@ -144,8 +144,8 @@ async fn connect_to_port(
 pub(super) async fn open(mesh: &Mesh, peer: p2p::NodeId) -> Result<Box<dyn Stream>, VolumeError> {
     if let Ok(transfer_port) = calls::call::<TransferPort>(mesh, peer, CALLS, &Ask::Listen).await {
         let members = mesh.members().await?;
-        let told = members.into_iter().find(|member| member.id == peer).map(|member| member.addresses);
-        let mut addresses = p2p::mesh::sockets(&told.unwrap_or_default()).await;
+        let announced = members.into_iter().find(|member| member.id == peer).map(|member| member.addresses);
+        let mut addresses = p2p::mesh::sockets(&announced.unwrap_or_default()).await;
         addresses.dedup_by_key(|address| address.ip());
         if let Ok(stream) = connect_to_port(&transfer_port, addresses.into_iter()).await {
             return Ok(stream);

@@ -322,8 +322,8 @@ fn arrived(home: &VolumeHome, to: Option<&NodeId>, now: u64) -> VolumeHome {
 /// failed.
 async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
     let Volumes { port, copies, .. } = &context.volumes;
-    let asked = Arc::clone(port);
-    let Ok(held) = blocking(move || asked.held_volumes()).await else { return false };
+    let engine = Arc::clone(port);
+    let Ok(held) = blocking(move || engine.held_volumes()).await else { return false };
     let held: Vec<_> = held.into_iter().filter(|(volume, _)| !moving.contains(volume)).collect();
     if held.is_empty() {
         return true;

@@ -355,8 +355,8 @@ mod tests {
                 let mut talk = Transfer::new(far);
                 let Ok(Control::From(from)) = talk.word() else { return (None, Vec::new()) };
                 let mut rest = Vec::new();
-                let told = talk.receive().rest_to(&mut rest).unwrap();
-                assert_eq!(told, sum(content));
+                let received = talk.receive().rest_to(&mut rest).unwrap();
+                assert_eq!(received, sum(content));
                 (Some(from), rest)
             });
             let mut talk = Transfer::new(near);
@@ -389,11 +389,11 @@ mod tests {
 
     #[test]
     fn content_with_a_wrong_digest_is_rejected() {
-        let mut said = Transfer::new(io::Cursor::new(Vec::new()));
-        said.frame(1, b"content").unwrap();
-        said.say(&Control::Busy).unwrap();
-        said.say(&Control::End(sum(b"other"))).unwrap();
-        let mut heard = Transfer::new(io::Cursor::new(said.stream.into_inner()));
+        let mut sender = Transfer::new(io::Cursor::new(Vec::new()));
+        sender.frame(1, b"content").unwrap();
+        sender.say(&Control::Busy).unwrap();
+        sender.say(&Control::End(sum(b"other"))).unwrap();
+        let mut heard = Transfer::new(io::Cursor::new(sender.stream.into_inner()));
         let mut text = Vec::new();
         let error = heard.receive().read_to_end(&mut text).unwrap_err();
         assert!(error.to_string().contains("not what was sent"));

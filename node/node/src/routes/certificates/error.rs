@@ -9,8 +9,8 @@ use thiserror::Error;
 pub(crate) enum CertificateError {
     #[error("the chain has no readable certificate; expected PEM, starting with -----BEGIN CERTIFICATE-----")]
     NoCertificate,
-    #[error("the chain or the key has more than {most} bytes")]
-    TooLarge { most: usize },
+    #[error("the chain or the key has more than {limit} bytes")]
+    TooLarge { limit: usize },
     #[error("found no private key; expected PEM (PKCS #8, PKCS #1 or SEC 1) without a passphrase")]
     NoKey,
     #[error("the private key does not belong to the first certificate of the chain")]
@@ -37,8 +37,8 @@ pub(crate) enum CertificateError {
     NotStored(String),
     #[error("failed to order a certificate for {name}: {reason}")]
     NotOrdered { name: String, reason: String },
-    #[error("the mesh has reached the limit of {most} certificates; remove some with `shoal route cert rm`")]
-    TooMany { most: usize },
+    #[error("the mesh has reached the limit of {limit} certificates; remove some with `shoal route cert rm`")]
+    TooMany { limit: usize },
     #[error("failed to generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
     #[error("the request to the ACME server failed: {}", text::error::chain(.0))]

@@ -76,7 +76,7 @@ impl Info {
 /// file, such as a private key, because chains are stored unencrypted.
 pub(super) fn check(chain: &str, key: &str, now: Ms) -> Result<(String, Info), CertificateError> {
     if chain.len().max(key.len()) > PEM_BYTES_MAX {
-        return Err(CertificateError::TooLarge { most: PEM_BYTES_MAX });
+        return Err(CertificateError::TooLarge { limit: PEM_BYTES_MAX });
     }
     let info = Info::parse(chain)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();

@@ -143,9 +143,9 @@ impl Task {
         let mut error = self.read_sources(invalidations).await?;
         let me = self.me.clone();
         let containers = self.containers.clone().unwrap_or_default();
-        let look = self.context.handle.query(move |core, _| core.settled().then(|| Cluster::of(core, &me)));
+        let query = self.context.handle.query(move |core, _| core.settled().then(|| Cluster::of(core, &me)));
         // Until the node has its tables and has heard its peers, the proxy keeps its last backends.
-        let Some(cluster) = look.await? else { return Some(()) };
+        let Some(cluster) = query.await? else { return Some(()) };
         let (names, all) = (Names::new(&cluster, &containers), self.entry_points());
         let plan = plan::derive(&self.stored.routes, &names, &all);
         let failing = self.context.checks.update(&plan.routes, &plan::checked_containers(&plan, &names));
@@ -271,11 +271,11 @@ impl Task {
         self.open = status.listeners.iter().filter(|each| each.error.is_none()).map(|each| each.port).collect();
         // A listener on one address, even loopback, keeps the proxy from binding all addresses.
         let any = Some(std::net::Ipv4Addr::UNSPECIFIED.into());
-        let asked: Vec<_> =
+        let to_check: Vec<_> =
             failed.clone().map(|(port, _)| HostPort { port, protocol: Protocol::Tcp, address: any }).collect();
         let known = std::mem::take(&mut self.held);
-        if !asked.is_empty() {
-            self.held = crate::spawn_blocking(move || listening::held(&asked, &known)).await.unwrap_or_default();
+        if !to_check.is_empty() {
+            self.held = crate::spawn_blocking(move || listening::held(&to_check, &known)).await.unwrap_or_default();
         }
         let own = format!("({})", status.pid);
         let reason = |(port, error): (u16, &String)| {
