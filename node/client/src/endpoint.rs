@@ -180,7 +180,7 @@ macro_rules! endpoints {
         /// Calls `function::<R>()` for each request type `R` of this group, and returns an array.
         #[macro_export]
         macro_rules! $list {
-            ($function:ident) => { [$($function::<$crate::request::$name>()),+] };
+            ($function:ident) => { [$($function::<::client::request::$name>()),+] };
         }
         $(
             endpoints!(@struct [$($doc)+] $name [$($body)?]

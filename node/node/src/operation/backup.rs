@@ -64,8 +64,9 @@ impl Operation for request::Restore {
         if let Some(keys) = secret_keys {
             context.worker.secrets().import_keys(keys, passphrase).await?;
         }
-        // A service that still exists gets its saved spec as an update. Writing the saved rows would
-        // erase its history and lower its generation, so that old failures count against the rollout.
+        // A service that still exists gets its saved spec as an update. Writing the saved rows
+        // would erase its history and lower its generation, so that old failures count against the
+        // rollout.
         let query = |core: &Core, _| -> BTreeSet<String> {
             core.services().filter(|(row, _)| !row.spec.mode.is_job()).map(|(row, _)| row.spec.name.clone()).collect()
         };

@@ -128,8 +128,8 @@ impl Context {
         if !is_command_name(name) {
             return Err(Problem::bad_request("`command` must be a command's name, such as `compose up`"));
         }
-        // The command acts with this node's role, so a token from a node with a lower role would gain
-        // permissions through it.
+        // The command acts with this node's role, so a token from a node with a lower role would
+        // gain permissions through it.
         if tokens::admits(self, &call.actor.who).await? < self.mesh.role(self.mesh.id()).await? {
             let detail = "the token was created on a node with a lower role than this one; create one on this node";
             return Err(Problem::forbidden(detail));

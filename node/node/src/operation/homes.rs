@@ -12,13 +12,8 @@ use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
-use service::{Node, NodeId, NodeLiveness, Service, ServiceChange, VolumeHome};
+use service::{NodeId, ServiceChange, VolumeHome};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
-
-/// The time that all nodes have to report their copies of a service's volumes.
-const COPIES_WITHIN: Duration = Duration::from_secs(3);
 
 fn key(row: &VolumeHome) -> Key {
     Key::global(Table::VOLUME_HOME, VolumeHome::key(&row.volume, row.slot))
@@ -162,67 +157,6 @@ impl Adoption {
         }
         Ok(lost)
     }
-}
-
-/// Fails if the new spec of a service has a new constraint that excludes a node with its data.
-pub(super) async fn check_constraints(context: &Context, service: &Service) -> Result<(), Problem> {
-    check_unused_copies(context, service.clone()).await?;
-    let service = service.clone();
-    let query = move |core: &Core, _| {
-        let (row, constraint) = core.excluded_home(&service)?;
-        let home = core.name_of(row.moving_to.as_ref().unwrap_or(&row.node));
-        Some(format!(
-            "the constraint {constraint} excludes node {home}, which has the volume {} of service {}; move the data first \
-             (`shoal node drain --move-volumes {home}`, or `shoal volume copy` and `shoal volume rm`). Nothing was changed",
-            row.volume, service.spec.name
-        ))
-    };
-    let refusal = context.query(query).await?;
-    refusal.map_or(Ok(()), |text| Err(Problem::refused(text)))
-}
-
-/// Fails if a volume that no service has used yet has data, but exists on none of the nodes that
-/// the constraints allow. The service would start with an empty volume.
-async fn check_unused_copies(context: &Context, service: Service) -> Result<(), Problem> {
-    let query = move |core: &Core, _| {
-        let volumes = core.constrained_volumes(&service);
-        let nodes = core.placeable().filter(|node| !volumes.is_empty() && !core.is_gone(&node.id)).cloned();
-        let (allowed, excluded): (Vec<Node>, Vec<Node>) =
-            nodes.partition(|node| service.constraints.iter().all(|constraint| constraint.holds(node)));
-        (volumes, allowed, excluded)
-    };
-    let (volumes, allowed, excluded) = context.query(query).await?;
-    let Some(target) = allowed.first().map(Node::name) else { return Ok(()) };
-    let deadline = Instant::now() + COPIES_WITHIN;
-    for volume in &volumes {
-        let requests = allowed.iter().chain(&excluded).map(|node| content(context, node, volume, deadline));
-        let contents = futures::future::join_all(requests).await;
-        let (inside, outside) = contents.split_at(allowed.len());
-        if inside.iter().all(|content| *content == Content::Absent)
-            && let Some(index) = outside.iter().position(|content| *content == Content::Filled)
-        {
-            let source = excluded[index].name();
-            let text = format!(
-                "the constraints exclude node {source}, which has the data of volume {volume}; copy it with \
-                 `shoal volume copy {source}:{volume} {target}:{volume}`, or run `shoal volume create {volume}` on \
-                 {target} to start empty. The service was not changed"
-            );
-            return Err(Problem::refused(text));
-        }
-    }
-    Ok(())
-}
-
-/// Asks a node for the state of a volume. The node's facts lag by seconds, so they count only if it
-/// does not answer.
-async fn content(context: &Context, node: &Node, volume: &str, deadline: Instant) -> Content {
-    if node.liveness == NodeLiveness::Alive
-        && Instant::now() < deadline
-        && let Ok(Ok(status)) = timeout_at(deadline, context.volumes.status(&node.id, volume, &node.id)).await
-    {
-        return status.content;
-    }
-    if node.facts.volumes.iter().any(|listed| listed.contains_key(volume)) { Content::Filled } else { Content::Absent }
 }
 
 /// Records in the replicated table that a volume no longer exists on the given node.

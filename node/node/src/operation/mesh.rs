@@ -41,8 +41,8 @@ impl Operation for request::Status {
 
 impl Operation for request::Health {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<HealthView, Problem> {
-        // The node is healthy if its two main tasks respond. Send an empty query to the scheduler task,
-        // then ask the mesh task for its status.
+        // The node is healthy if its two main tasks respond. Send an empty query to the scheduler
+        // task, then ask the mesh task for its status.
         context.query(|_, _| ()).await?;
         if let Some(why) = context.mesh.status().await?.expelled {
             return Err(Problem::new(ProblemKind::Unavailable, "no longer a member", why));
@@ -117,8 +117,9 @@ pub(super) async fn remove_member(
 
 impl Operation for request::Leave {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        // Leave the mesh in a separate task, so that a client disconnect cannot cancel the operation
-        // halfway. The node would otherwise have stopped accepting containers but still be a member.
+        // Leave the mesh in a separate task, so that a client disconnect cannot cancel the
+        // operation halfway. The node would otherwise have stopped accepting containers but still
+        // be a member.
         let (context, actor) = (Arc::clone(context), call.actor.clone());
         let tasks = context.handle.tasks.clone();
         let left = tasks.run("leave", async move { leave_now(&context, actor).await }).await;
@@ -190,8 +191,8 @@ impl Operation for request::TokenList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Value>, Problem> {
         let rows = context.mesh.rows(Table::TOKEN).await?;
         let revoked: BTreeSet<&str> = rows.iter().filter_map(|row| row.key.id.strip_suffix(REVOKED_SUFFIX)).collect();
-        // Read the stored tokens as untyped JSON, so that tokens in a newer version's format can still
-        // be listed and revoked.
+        // Read the stored tokens as untyped JSON, so that tokens in a newer version's format can
+        // still be listed and revoked.
         let shown = |row: &Row| {
             let mut value: serde_json::Value = row.body.parse().ok()?;
             let fields = value.as_object_mut()?;
@@ -235,8 +236,8 @@ impl Operation for request::ConflictResolve {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let id = self.id.as_str();
         // If the user wants to restore the losing version of a service, `take_lost` applies that
-        // version as a normal rolling update. The restored version is then the current one, so close
-        // the conflict with `KeepCurrent`.
+        // version as a normal rolling update. The restored version is then the current one, so
+        // close the conflict with `KeepCurrent`.
         let how = match self.take.unwrap_or(Resolve::KeepCurrent) {
             Resolve::TakeLost if services::take_lost(context, call, id).await?.is_some() => Resolve::KeepCurrent,
             how => how,

@@ -55,8 +55,8 @@ impl Operation for request::NodePatch {
         if request.volumes.is_some() && !drains {
             return Err(Problem::bad_request("volumes: only valid when availability is set to `drain`"));
         }
-        // Plan the volume moves before writing anything. If no node can take a volume, the request then
-        // fails without having changed the node.
+        // Plan the volume moves before writing anything. If no node can take a volume, the request
+        // then fails without having changed the node.
         let wait = self.wait_ms.map_or(Duration::MAX, Duration::from_millis).min(drain::PREPARE_WITHIN);
         let plan = match request.volumes {
             Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id, Some(Instant::now() + wait)).await?),

@@ -64,7 +64,7 @@ impl Operation for request::ServiceCreate {
         warnings.extend(held_ports(context, &spec, &[]).await?);
         warnings.extend(spec.order_warning());
         let service = spec.clone().accept_new().map_err(Problem::refused)?;
-        super::homes::check_constraints(context, &service).await?;
+        admission::check_constraints(context, &service).await?;
         let now = context.clock.unix_ms();
         let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
         let id = context.query(move |core: &Core, _| free_id(core, rng, now)).await?;
@@ -139,9 +139,9 @@ impl Operation for request::ServiceUpdate {
             let text = format!("the service is at generation {}, not {wanted}: somebody changed it", before.generation);
             return Err(Problem::conflict(text));
         }
-        // Reject fields that this version does not know, unless the stored spec has the same field with
-        // the same value. In that case a node with a newer shoal version wrote the field, and the
-        // client has only sent it back.
+        // Reject fields that this version does not know, unless the stored spec has the same field
+        // with the same value. In that case a node with a newer shoal version wrote the field, and
+        // the client has only sent it back.
         let unknown = |new: &BTreeMap<String, serde_json::Value>, old: &BTreeMap<String, serde_json::Value>| {
             new.iter().find(|(key, value)| old.get(*key) != Some(value)).map(|(key, _)| key.clone())
         };
@@ -210,7 +210,8 @@ impl Operation for request::ServiceRollback {
         if row.spec.ports != before.spec.ports {
             settle_ports(context, &mut row.spec).await?;
         }
-        // A port that a container has taken meanwhile must not block the way back to a healthy release.
+        // A port that a container has taken meanwhile must not block the way back to a healthy
+        // release.
         let held = held_ports(context, &row.spec, &before.spec.ports).await;
         let mut warnings = held.unwrap_or_else(|problem| vec![problem.detail]);
         warnings.extend(unproven);
@@ -261,7 +262,7 @@ async fn commit(
 ) -> Result<ServiceView, Problem> {
     let Change { before, row, service, dry_run } = change;
     warnings.extend(features::check_members(context, row, Some(before)).await?);
-    super::homes::check_constraints(context, service).await?;
+    admission::check_constraints(context, service).await?;
     warnings.extend(features::widened_ports(&before.spec.ports, &row.spec.ports));
     let next = service.clone();
     warnings.extend(context.handle.query(move |core: &Core, _| core.downtime_warning(&next, state)).await.flatten());
@@ -350,8 +351,8 @@ impl Operation for request::ServiceRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = match find(context, &self.name).await {
             Ok(view) => view.service.spec.name,
-            // The scheduler does not list a service whose record this version cannot parse. Look in the
-            // replicated table directly, so that such a service can still be removed.
+            // The scheduler does not list a service whose record this version cannot parse. Look in
+            // the replicated table directly, so that such a service can still be removed.
             Err(problem) => match context.mesh.get(Key::global(Table::SERVICE, &self.name)).await? {
                 Some(row) if !row.deleted => row.key.id,
                 _ => return Err(problem),

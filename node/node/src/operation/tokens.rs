@@ -155,8 +155,8 @@ impl Operation for request::ApiTokenCreate {
 impl Operation for request::ApiTokenList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Value>, Problem> {
         let rows = context.mesh.rows(Table::API_TOKEN).await?;
-        // Read the stored tokens as untyped JSON, so that tokens in a newer version's format can still
-        // be listed and revoked.
+        // Read the stored tokens as untyped JSON, so that tokens in a newer version's format can
+        // still be listed and revoked.
         let shown = rows.iter().filter_map(|row| {
             let mut value = without_secrets(row.body.parse().ok()?)?;
             value["id"] = row.key.id.clone().into();
