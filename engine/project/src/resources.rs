@@ -48,7 +48,9 @@ impl Needed {
     /// Fails if a network that is declared as external does not exist.
     pub(crate) fn check_external_networks(&self, session: &Session) -> Result<(), Error> {
         for name in self.networks.iter().filter(|network| network.settings.is_none()).map(|network| &network.name) {
-            if !matches!(name.as_str(), "host" | "none") && find_network(session, name)?.is_none() {
+            if !matches!(NetworkRef::from(name), NetworkRef::Host | NetworkRef::None)
+                && find_network(session, name)?.is_none()
+            {
                 return Err(missing_external("network", name));
             }
         }

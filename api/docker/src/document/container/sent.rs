@@ -6,6 +6,7 @@
 //! has no setting that `update`, `rename` or `connect` changes in docker.
 
 use super::types::{Config, HostConfig};
+use container::NetworkRef;
 use engine::container::record::Record;
 use engine::{Container, Engine, EngineError};
 use kernel::file::{self, Durable};
@@ -60,7 +61,7 @@ impl Sent {
         }
         // These values ask for a default or name a container. `inspect` shows what they became.
         host_config.retain(|field, value| match field.as_str() {
-            "NetworkMode" => !host.network_mode.starts_with("container:"),
+            "NetworkMode" => !matches!(NetworkRef::from(&host.network_mode), NetworkRef::Container(_)),
             "Runtime" => !host.runtime.is_empty(),
             "ConsoleSize" => host.console_size.len() == 2,
             "MaskedPaths" | "ReadonlyPaths" => !value.is_null(),
