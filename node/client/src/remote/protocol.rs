@@ -81,6 +81,7 @@ impl Kind {
 /// A command, with everything that it may know about the client.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[expect(missing_debug_implementations, reason = "it may contain secrets")]
 pub struct Request {
     /// The arguments, without the program name.
     pub arguments: Vec<String>,
@@ -121,6 +122,7 @@ impl Terminal {
 /// The result of reading a file on the client.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(missing_debug_implementations, reason = "it may contain secrets")]
 pub enum SentFile {
     Base64(String),
     /// The `errno` of a failed read.

@@ -221,9 +221,6 @@ pub struct VolumeView {
     pub unneeded: Option<String>,
 }
 
-/// The HTTP status of a drain that has not begun, because a target is still fetching an image.
-pub const STILL_PREPARING: u16 = crate::problem::ProblemKind::TooEarly as u16;
-
 /// The result of a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Restored {
