@@ -90,9 +90,9 @@ fn a_connection_is_upgraded_over_tls_too() {
         let response = serve::client::send(stream, request.map(Full::from)).await.unwrap();
         assert_eq!(response.status(), 101);
         let mut stream = hyper_util::rt::TokioIo::new(hyper::upgrade::on(response).await.unwrap());
-        stream.write_all(b"\0\0\0\0\x19{\"export\":{\"volume\":\"v\"}}").await.unwrap();
+        stream.write_u8(7).await.unwrap();
         stream.flush().await.unwrap();
-        let kind = tokio::time::timeout(Duration::from_secs(20), stream.read_u8()).await.expect("in time");
-        assert!(kind.is_ok(), "the node answers with a frame");
+        let echo = tokio::time::timeout(Duration::from_secs(20), stream.read_u8()).await.expect("in time");
+        assert_eq!(echo.unwrap(), 7);
     });
 }

@@ -1,9 +1,9 @@
 //! A fake container engine for tests.
 
-use super::traits::{
+use crate::error::{HostError, StartError};
+use crate::host::traits::{
     Containers, Engine, FileContent, Images, LocalContainer, Network, Proxy, ReadPart, Running, VolumeStatus, Volumes,
 };
-use crate::error::{HostError, StartError};
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
@@ -172,7 +172,10 @@ impl Volumes for Idle {
     fn send_volume(&self, _: &str, _: &str, _: &str, _: UnixStream, _: &dyn Fn(u64, u64)) -> Result<(), HostError> {
         cannot()
     }
-    fn serve_volume(&self, _: UnixStream) {}
+    /// Echoes the stream.
+    fn serve_volume(&self, stream: UnixStream) {
+        let _ = io::copy(&mut &stream, &mut &stream);
+    }
 }
 
 /// The fake engine has no overlay network.

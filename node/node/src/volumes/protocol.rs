@@ -12,8 +12,6 @@ use std::time::{Duration, Instant};
 
 /// Name of the protocol for streams between nodes.
 pub const PROTOCOL: &str = "/shoal/volume/1";
-/// Name of the protocol in the `Upgrade` header of a node's API.
-pub const UPGRADE: &str = "shoal-volume/1";
 /// Maximum length of one frame's content, in bytes.
 const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Interval between [`Control::Busy`] keep-alives during long disk operations.
