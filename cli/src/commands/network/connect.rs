@@ -63,7 +63,7 @@ pub(crate) fn connect(global: &Global, args: &Connect) -> Result<ExitCode, Error
         ip6: args.ip6,
         aliases: args.alias.clone(),
         links: args.link.clone(),
-        mac: args.mac_address.clone(),
+        mac: args.mac_address.clone().map(Into::into),
         link_local: args.link_local_ip.clone(),
         driver_options: args.driver_opt.iter().map(option).collect::<Result<_, _>>()?,
         gw_priority: args.gw_priority,
