@@ -8,7 +8,6 @@ use crate::output::listing::{Entry, Output};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use client::request;
-use std::hash::{Hash as _, Hasher as _};
 use std::io::{Read, Write};
 use std::process::ExitCode;
 

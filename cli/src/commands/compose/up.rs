@@ -242,7 +242,7 @@ fn warn_of_unserved_routes(global: &Global, session: &Session, members: &[Member
     let mut declared = labels().filter_map(|labels| Declared::from_labels(&labels).ok().flatten());
     let needs_node = declared.any(|declared| !declared.routes.is_empty())
         || labels().any(|labels| wants_routes(&labels)) && !has_traefik();
-    if needs_node && local_client(global).is_ok_and(|node| node.0.connect().is_err()) {
+    if needs_node && local_client(global).is_ok_and(|node| node.connect().is_err()) {
         let hint = "no node runs to serve the project's HTTP routes; start one with `shoal mesh up --detach`";
         warn(&[hint.to_owned()]);
     }

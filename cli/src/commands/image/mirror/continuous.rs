@@ -143,9 +143,7 @@ fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
         .map(|view| {
             let (last, tags) = match &view.state {
                 Some(state) if state.ended_ms > 0 || state.running => (
-                    show_ago(Duration::from_millis(
-                        (kernel::time::now() / 1_000_000).saturating_sub(state.ended_ms.max(state.began_ms)),
-                    )),
+                    show_ago(Duration::from_millis(now_ms().saturating_sub(state.ended_ms.max(state.began_ms)))),
                     format!("{}/{}", state.report.tags - state.report.failed, state.report.tags),
                 ),
                 _ => ("never".to_owned(), "-".to_owned()),
