@@ -372,7 +372,7 @@ impl Node {
         Self { id, name, peer: (!member.is_self).then_some(member) }
     }
 
-    pub fn standalone() -> Self {
+    fn standalone() -> Self {
         let name = crate::host::name();
         Self { id: name.clone(), name, peer: None }
     }
