@@ -52,7 +52,7 @@ fn moved_soft(now: &HostCapacity, last: &HostCapacity) -> bool {
 
 /// Returns true if `now` has changed enough to be published. `last` is the last published
 /// sample, and `ago` is the time since it was published.
-fn should_publish(now: &HostCapacity, last: &HostCapacity, ago: Duration) -> bool {
+pub fn should_publish(now: &HostCapacity, last: &HostCapacity, ago: Duration) -> bool {
     moved_hard(now, last) || (ago >= SOFT_EVERY && moved_soft(now, last))
 }
 

@@ -19,7 +19,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 /// Returns true if `now` has changed enough to be published again. `last` is the last
 /// published summary. The same thresholds apply as for a host.
-fn should_publish(now: &Summary, last: &Summary) -> bool {
+pub fn should_publish(now: &Summary, last: &Summary) -> bool {
     let size = |of: &Summary| (of.nodes, of.cpus, of.memory_bytes, of.disk_bytes);
     let moved = |now: u64, then: u64, all: u64| thousandths(now.abs_diff(then), all) > STEP;
     size(now) != size(last)
