@@ -85,7 +85,7 @@ fn lines(mut command: Command, suite: &Path, filter: Option<&str>, view: &str) -
     command.arg(suite).arg("--table").args(filter).env("SHOAL_BIN_DIR", shell::bin_dir());
     let mut child = command.stdout(Stdio::piped()).spawn().map_err(|error| format!("start the suite: {error}"))?;
     let mut lines = if filter.is_some() { known(view) } else { Lines::new() };
-    let mut said = false;
+    let mut has_cases = false;
     let output = BufReader::new(child.stdout.take().expect("stdout is piped"));
     for line in output.lines().map_while(std::result::Result::ok) {
         let Ok(line) = serde_json::from_str::<Value>(line.trim()) else { continue };
@@ -94,13 +94,13 @@ fn lines(mut command: Command, suite: &Path, filter: Option<&str>, view: &str) -
             eprintln!("{case:80} {}", words.join(" "));
             lines.insert(case.to_owned(), line);
             keep(view, &lines)?;
-            said = true;
+            has_cases = true;
         }
     }
     // Ignore the suite's exit status, because individual failures are expected and are reported in
     // the table.
     let _ = child.wait();
-    if said { Ok(()) } else { Err("the suite printed no case".into()) }
+    if has_cases { Ok(()) } else { Err("the suite printed no case".into()) }
 }
 
 fn version(program: &str) -> String {
@@ -210,11 +210,11 @@ fn reason(line: &Value, name: &str, why: &str) -> String {
         let newer = line["case"].as_str().is_some_and(|case| case.starts_with("runc_compat::"));
         return if newer { format!("{known} (the test follows runc 1.5.1)") } else { known.to_owned() };
     }
-    let said = why.lines().find_map(|line| line.strip_prefix("stderr: ")).or_else(|| why.lines().next());
-    let said = said.filter(|line| !line.trim().is_empty()).unwrap_or("no error message");
-    let said = said.replace('|', "/").replace(&format!("{}/", shell::top().display()), "");
+    let output = why.lines().find_map(|line| line.strip_prefix("stderr: ")).or_else(|| why.lines().next());
+    let output = output.filter(|line| !line.trim().is_empty()).unwrap_or("no error message");
+    let output = output.replace('|', "/").replace(&format!("{}/", shell::top().display()), "");
     // If the error is a log line of the form `time=… level=… msg=…`, keep only the message.
-    let message = said.split("msg=").nth(1).unwrap_or(&said);
+    let message = output.split("msg=").nth(1).unwrap_or(&output);
     let mut text: String = message.trim_matches('"').chars().take(160).collect();
     // Cut the message off at the first temporary path. Such paths differ on every run and would
     // change the generated table.
