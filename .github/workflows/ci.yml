@@ -38,7 +38,7 @@ jobs:
     name: ${{ matrix.job }}
     strategy:
       fail-fast: false
-      matrix: {job: [run, package, upgrade]}
+      matrix: {job: [run, package, upgrade, corpus]}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -46,9 +46,10 @@ jobs:
       # overlayfs cannot keep its upper layer on another overlayfs, so the tests get volumes.
       options: --privileged --init --cgroupns host --volume /tmp --volume /var/tmp
     steps:
-      - run: apt-get update && apt-get install -y git ca-certificates npm && git config --global safe.directory '*'
+      - run: apt-get update && apt-get install -y git ca-certificates bzip2 && git config --global safe.directory '*'
       - uses: actions/checkout@v4
         with: {fetch-depth: 0}
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/${{ matrix.job }}
       - uses: actions/upload-artifact@v4
         if: always()
@@ -56,6 +57,6 @@ jobs:
           name: ${{ matrix.job }}
           if-no-files-found: ignore
           path: |
-            target/test-results*
+            target/test-results
             dist/*.deb*
             dist/*.tar.gz*

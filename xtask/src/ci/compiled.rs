@@ -92,7 +92,7 @@ pub(super) fn cargo(verb: &str) -> Command {
 /// Compiles everything, and returns the test executables sorted by package and name.
 pub(super) fn all() -> Result<Vec<Suite>> {
     let mut command = cargo("build");
-    command.args(["--all-targets", "--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
+    command.args(["--bins", "--tests", "--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
     let line = shell::line(&command);
     eprintln!("+ {line}");
     let output = command.output().map_err(|error| format!("{line}: {error}"))?;
