@@ -116,3 +116,19 @@ fn check_tarball(out: &Path, root: &Path) {
     let again = install(&["--uninstall"]).expect_failure();
     assert!(again.stderr.contains("nothing is installed"), "{}", again.stderr);
 }
+
+/// glibc's name service loads the host's modules, which work only with the host's version of glibc.
+#[test]
+fn three_programs_are_static_and_do_not_use_the_name_service() {
+    for name in ["shoal", "shoal-runtime", "shoal-monitor"] {
+        let program = binaries::built(name);
+        let headers = Cmd::new("readelf").arg("--program-headers").arg(&program).ok();
+        assert!(!headers.contains("INTERP"), "{name} is dynamic; build it through .cargo/rustc-wrapper");
+        let symbols = Cmd::new("nm").args(["--no-sort", "--just-symbols"]).arg(&program).ok();
+        if symbols.is_empty() {
+            testkit::skip("symbols");
+        }
+        let lookup = symbols.lines().find(|symbol| *symbol == "getaddrinfo" || symbol.starts_with("__nss_lookup"));
+        assert_eq!(lookup, None, "{name} must use engine::host::nss, or leave the command to shoal-full");
+    }
+}
