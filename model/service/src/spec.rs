@@ -664,6 +664,17 @@ fn canonical(value: &serde_json::Value, out: &mut String) {
 mod tests {
     use super::*;
 
+    /// The expected revision comes from a build that kept these settings as plain text.
+    #[test]
+    fn unusual_spellings_keep_their_revision() {
+        let spec = serde_json::json!({"name": "web", "template": {
+            "image": "a", "networks": ["default"], "hosts": ["db=[FD00::1]"], "ulimits": ["core=unlimited"],
+            "security_opt": ["no-new-privileges:true"], "stop_signal": "int", "pid": "private", "userns": "host",
+        }});
+        let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        assert_eq!(spec.accept().unwrap().revision, "26ce954846edd152");
+    }
+
     #[test]
     fn a_plain_spec_is_accepted_and_scaling_keeps_its_revision() {
         let spec = ServiceSpec::new("web", "shop/web:1");
