@@ -17,7 +17,7 @@ const HEAD_BYTES: usize = 5;
 
 /// A request to run a process in an instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ask {
+pub struct ExecRequest {
     /// The instance id.
     pub instance: String,
     /// Program and arguments.
@@ -49,7 +49,7 @@ pub struct Ask {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     /// The request. Always the first frame.
-    Ask(Ask),
+    Request(ExecRequest),
     /// Data for the process's stdin. An empty body means end of input.
     Input(Vec<u8>),
     /// The terminal was resized to these rows and columns.
@@ -69,7 +69,7 @@ impl Frame {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
-            Self::Ask(request) => (0, serde_json::to_vec(request).expect("the value serializes to JSON")),
+            Self::Request(request) => (0, serde_json::to_vec(request).expect("the value serializes to JSON")),
             Self::Input(bytes) => (1, bytes.clone()),
             Self::Size(rows, columns) => (2, [rows.to_be_bytes(), columns.to_be_bytes()].concat()),
             Self::Output(bytes) => (3, bytes.clone()),
@@ -84,7 +84,7 @@ impl Frame {
     fn decode(kind: u8, body: &[u8]) -> Result<Self, FrameError> {
         let bad = || FrameError::Unknown { kind, bytes: body.len() };
         Ok(match kind {
-            0 => Self::Ask(serde_json::from_slice(body).map_err(|source| FrameError::Ask { source })?),
+            0 => Self::Request(serde_json::from_slice(body).map_err(|source| FrameError::Request { source })?),
             1 => Self::Input(body.to_vec()),
             2 => {
                 let [a, b, c, d] = body.try_into().map_err(|_| bad())?;
@@ -114,7 +114,7 @@ pub enum FrameError {
     },
     /// The request frame could not be parsed.
     #[error("invalid exec request: {source}")]
-    Ask { source: serde_json::Error },
+    Request { source: serde_json::Error },
 }
 
 /// An incremental frame decoder.
@@ -150,9 +150,10 @@ mod tests {
 
     #[test]
     fn frames_round_trip_with_any_chunk_size() {
-        let request = Ask { instance: "i".to_owned(), args: vec!["sh".to_owned()], tty: true, ..Ask::default() };
+        let request =
+            ExecRequest { instance: "i".to_owned(), args: vec!["sh".to_owned()], tty: true, ..ExecRequest::default() };
         let sent = [
-            Frame::Ask(request),
+            Frame::Request(request),
             Frame::Input(b"ls\n".to_vec()),
             Frame::Input(Vec::new()),
             Frame::Size(24, 80),

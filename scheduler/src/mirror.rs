@@ -22,7 +22,7 @@ pub const REPORT_INTERVAL_MS: u64 = 15_000;
 /// Delay between the turns of successive fallback nodes for a mirror policy. If the preferred node
 /// does not run the policy, the next one takes over after this time.
 ///
-/// It must exceed the reporting interval [`REPORT_INTERVAL_MS`]. Otherwise a healthy node would appear stalled
+/// It must exceed [`REPORT_INTERVAL_MS`]. Otherwise a healthy node would appear stalled
 /// between two of its reports.
 const TURN_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// Minimum retry delay after a failed run.

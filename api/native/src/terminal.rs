@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use node::instances::exec::Incoming;
 use node::operation::Connection;
 use p2p::supervisor::Spawner;
-use scheduler::exec::{Ask, Frame};
+use scheduler::exec::{ExecRequest, Frame};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream};
@@ -73,7 +73,7 @@ impl Handshake {
 
     /// Accepts the WebSocket and starts `process`. The terminal closes with the caller's token, and
     /// with the [`Validity`] of the request.
-    pub(crate) fn accept(self, tasks: &Spawner, connection: Connection, process: Ask) -> Response<Body> {
+    pub(crate) fn accept(self, tasks: &Spawner, connection: Connection, process: ExecRequest) -> Response<Body> {
         let Self { upgrade, validity, response } = self;
         let Connection { stream, server, revoked } = connection;
         let ended = async move {
@@ -96,7 +96,7 @@ impl Handshake {
 async fn relay(
     browser: impl AsyncRead + AsyncWrite + Unpin,
     process: DuplexStream,
-    ask: Ask,
+    ask: ExecRequest,
     ended: impl Future<Output = ()>,
 ) {
     let limit = Some(MESSAGE_BYTES_MAX);
@@ -139,7 +139,7 @@ async fn send_output(mut frames: Incoming<DuplexStream>, screen: &mut (impl Sink
             Some(Frame::End(code)) if code == 0 || reason.is_empty() => return Some(Outcome::Exit { code }),
             Some(Frame::End(_)) => return Some(Outcome::error(&String::from_utf8_lossy(&reason))),
             Some(Frame::Failed(reason)) => return Some(Outcome::error(&reason)),
-            Some(Frame::Ask(_) | Frame::Input(_) | Frame::Size(..)) | None => {
+            Some(Frame::Request(_) | Frame::Input(_) | Frame::Size(..)) | None => {
                 return Some(Outcome::error("the container's node refused the terminal or no longer answers"));
             }
         };
@@ -151,9 +151,9 @@ async fn send_output(mut frames: Incoming<DuplexStream>, screen: &mut (impl Sink
 async fn send_input(
     keyboard: &mut (impl Stream<Item = tungstenite::Result<Message>> + Unpin),
     mut process: impl AsyncWrite + Unpin,
-    ask: Ask,
+    ask: ExecRequest,
 ) -> Option<Outcome> {
-    let mut frames = vec![Frame::Ask(ask)];
+    let mut frames = vec![Frame::Request(ask)];
     loop {
         for frame in frames {
             // After a failed write, `send_output` reads the reason and ends the terminal.

@@ -27,7 +27,7 @@ use files::Files;
 use image::pull::PullOptions;
 use image::remote::Settings;
 use network::NetworkState;
-use scheduler::exec::Ask;
+use scheduler::exec::ExecRequest;
 use scheduler::workload::{
     InstanceConfig, Inventory, LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, LABEL_SERVICE, LogPart, LogQuery, Observed,
     RunDetails,
@@ -320,11 +320,11 @@ impl Containers for Host {
         })
     }
 
-    fn exec(&self, container: &str, ask: &Ask) -> Result<Running, HostError> {
+    fn exec(&self, container: &str, ask: &ExecRequest) -> Result<Running, HostError> {
         exec::begin(&self.roots, container, ask).map_err(HostError::of)
     }
 
-    fn terminal(&self, ask: &Ask) -> Result<Running, HostError> {
+    fn terminal(&self, ask: &ExecRequest) -> Result<Running, HostError> {
         exec::terminal(&self.roots, ask).map_err(HostError::of)
     }
 }

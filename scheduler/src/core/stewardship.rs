@@ -498,9 +498,8 @@ impl Core {
             }
             for (slot, attempt) in due.into_iter().take(capacity) {
                 let affinity = self.affinity(known, &slot);
-                // `is_unrestricted` is true if no volume or slot ties this replica to particular nodes. If
-                // such an unrestricted replica fits on no node, the remaining replicas will not fit
-                // either, so the loop can stop early.
+                // If a replica that no volume or slot ties to particular nodes fits nowhere, the
+                // remaining replicas will not fit either, so the loop can stop early.
                 let is_unrestricted =
                     matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
                 let node = match (affinity, &slot) {

@@ -107,8 +107,8 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
         }
         "truncate" => {
             need(2)?;
-            let most = usize::try_from(arguments[1].as_u64().unwrap_or(0)).unwrap_or(0);
-            text(0).chars().take(most).collect::<String>().into()
+            let limit = usize::try_from(arguments[1].as_u64().unwrap_or(0)).unwrap_or(0);
+            text(0).chars().take(limit).collect::<String>().into()
         }
         "html" => text(0)
             .replace('&', "&amp;")

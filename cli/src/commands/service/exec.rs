@@ -8,7 +8,7 @@ use clap::Args;
 use client::view::InstanceView;
 use client::{Client, request};
 use engine::host::terminal::{self, Raw};
-use scheduler::exec::{Ask, Frame, Frames};
+use scheduler::exec::{ExecRequest, Frame, Frames};
 use service::Phase;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -60,7 +60,7 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
     let client = exec.at.client(global)?;
     let instance = find(&client, &exec.target)?;
     let (tty, interactive) = (exec.tty, exec.interactive);
-    let ask = Ask {
+    let ask = ExecRequest {
         instance: instance.instance.id.clone(),
         args: exec.command,
         // A bare NAME takes its value from our environment and is skipped if unset.
@@ -74,7 +74,7 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
     };
     let (mut from, to) = client.upgrade(&request::Exec { id: instance.instance.id })?;
     let to = Arc::new(Mutex::new(to));
-    send(&to, &Frame::Ask(ask))?;
+    send(&to, &Frame::Request(ask))?;
     let raw = if tty && interactive { Raw::enter()? } else { None };
     if interactive {
         let to = Arc::clone(&to);

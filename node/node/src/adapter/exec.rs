@@ -7,7 +7,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::pty::{grantpt, posix_openpt, ptsname_r, unlockpt};
 use nix::sys::termios::{SetArg, cfmakeraw, tcgetattr, tcsetattr};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
-use scheduler::exec::Ask;
+use scheduler::exec::ExecRequest;
 use std::fs::File;
 use std::io;
 use std::net::Shutdown;
@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const SELF: &str = "/proc/self/exe";
 
 /// Spawns `shoal exec` for a container.
-pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Running> {
+pub(super) fn begin(roots: &Roots, container: &str, ask: &ExecRequest) -> io::Result<Running> {
     let mut command = command(roots, container, ask);
     let terminal = ask.tty.then(|| open_pty(ask.size)).transpose()?;
     let (input, output, errors) = match &terminal {
@@ -48,7 +48,7 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Run
 
 /// Spawns `shoal container terminal` for the container that `ask.instance` names. Its stderr is a
 /// socket, and it ends the process in the container when that socket closes.
-pub(crate) fn terminal(roots: &Roots, ask: &Ask) -> io::Result<Running> {
+pub(crate) fn terminal(roots: &Roots, ask: &ExecRequest) -> io::Result<Running> {
     let mut command = shoal(roots);
     command.args(["container", "terminal"]).arg(format!("--user={}", ask.user));
     command.arg("--").arg(&ask.instance).args(&ask.args);
@@ -116,7 +116,7 @@ fn shoal(roots: &Roots) -> Command {
     command
 }
 
-fn command(roots: &Roots, container: &str, ask: &Ask) -> Command {
+fn command(roots: &Roots, container: &str, ask: &ExecRequest) -> Command {
     let mut command = shoal(roots);
     command.arg("exec");
     for (flag, wanted) in [("-i", ask.interactive), ("-t", ask.tty), ("--privileged", ask.privileged)] {

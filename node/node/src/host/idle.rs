@@ -7,7 +7,7 @@ use crate::host::traits::{
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
-use scheduler::exec::Ask;
+use scheduler::exec::ExecRequest;
 use scheduler::mirror::{Policy, Report};
 use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
 use service::VolumeFacts;
@@ -119,11 +119,11 @@ impl Containers for Idle {
     fn logs(&self, _: &str, _: &LogQuery) -> Result<LogPart, HostError> {
         Ok(LogPart::default())
     }
-    fn terminal(&self, _: &Ask) -> Result<Running, HostError> {
+    fn terminal(&self, _: &ExecRequest) -> Result<Running, HostError> {
         cannot()
     }
 
-    fn exec(&self, _: &str, _: &Ask) -> Result<Running, HostError> {
+    fn exec(&self, _: &str, _: &ExecRequest) -> Result<Running, HostError> {
         cannot()
     }
 }

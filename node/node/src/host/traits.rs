@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
 use routes::upstream::Endpoint;
-use scheduler::exec::Ask;
+use scheduler::exec::ExecRequest;
 use scheduler::mirror::{Policy, Report};
 use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
 use serde::{Deserialize, Serialize};
@@ -81,10 +81,10 @@ pub trait Containers: Send + Sync + 'static {
     /// Returns a section of a container's log.
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError>;
     /// Starts an additional process in a running container.
-    fn exec(&self, container: &str, ask: &Ask) -> Result<Running, HostError>;
+    fn exec(&self, container: &str, ask: &ExecRequest) -> Result<Running, HostError>;
     /// Starts a process on a terminal in the container that `ask.instance` names. The process also
     /// ends if this process dies. Its `errors` hold only the reason for a failed start.
-    fn terminal(&self, ask: &Ask) -> Result<Running, HostError>;
+    fn terminal(&self, ask: &ExecRequest) -> Result<Running, HostError>;
 }
 
 /// Operations on this host's volumes.

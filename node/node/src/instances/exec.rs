@@ -12,7 +12,7 @@ use crate::streams::{Peer, watched};
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::supervisor::Supervisor;
-use scheduler::exec::{Ask, Frame, Frames, PROTOCOL};
+use scheduler::exec::{ExecRequest, Frame, Frames, PROTOCOL};
 use service::NodeId;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -42,7 +42,7 @@ const END_WITHIN: Duration = Duration::from_secs(2);
 const TERMINAL_PROTOCOL: &str = "/shoal/terminal/1";
 
 /// Starts the process that a client asks for. It may block.
-type Start = dyn Fn(&Ask) -> Result<Running, ExecError> + Send + Sync;
+type Start = dyn Fn(&ExecRequest) -> Result<Running, ExecError> + Send + Sync;
 
 /// A way to start processes on this host, with the protocol by which other nodes ask for it.
 #[derive(Clone)]
@@ -55,7 +55,7 @@ impl Service {
     /// Runs commands in the instances of services.
     pub(crate) fn instances(worker: &Worker) -> Self {
         let worker = worker.clone();
-        let start = move |ask: &Ask| -> Result<Running, ExecError> {
+        let start = move |ask: &ExecRequest| -> Result<Running, ExecError> {
             let container = worker.container(&ask.instance).ok_or(ExecError::NoContainer)?;
             Ok(worker.port().exec(&container, ask)?)
         };
@@ -69,8 +69,10 @@ impl Service {
     }
 
     /// Opens terminals with `start`.
-    pub(crate) fn with_terminals(start: impl Fn(&Ask) -> Result<Running, HostError> + Send + Sync + 'static) -> Self {
-        Self { protocol: TERMINAL_PROTOCOL, start: Arc::new(move |ask: &Ask| Ok(start(ask)?)) }
+    pub(crate) fn with_terminals(
+        start: impl Fn(&ExecRequest) -> Result<Running, HostError> + Send + Sync + 'static,
+    ) -> Self {
+        Self { protocol: TERMINAL_PROTOCOL, start: Arc::new(move |ask: &ExecRequest| Ok(start(ask)?)) }
     }
 }
 
@@ -168,7 +170,7 @@ enum ExecError {
 
 async fn begin<T: AsyncRead>(incoming: &mut Incoming<T>, service: &Service) -> Result<Running, ExecError> {
     let first = tokio::time::timeout(ASK_WITHIN, incoming.next()).await;
-    let Ok(Some(Frame::Ask(ask))) = first else { return Err(ExecError::NothingAsked) };
+    let Ok(Some(Frame::Request(ask))) = first else { return Err(ExecError::NothingAsked) };
     let start = Arc::clone(&service.start);
     blocking(move || start(&ask)).await
 }

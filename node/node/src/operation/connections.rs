@@ -10,7 +10,7 @@ use crate::journal::{self, Subject};
 use client::{Problem, ProblemKind, request};
 use futures::future::BoxFuture;
 use scheduler::core::Core;
-use scheduler::exec::Ask;
+use scheduler::exec::ExecRequest;
 use service::NodeId;
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ impl Context {
         self: &Arc<Self>,
         principal: &Principal,
         request: request::Terminal,
-    ) -> Result<(Connection, Ask), Problem> {
+    ) -> Result<(Connection, ExecRequest), Problem> {
         let call = principal.authorize(&request)?;
         let (process, action) = terminal_process(&request)?;
         let node = nodes::find(self, given(&request.node).unwrap_or("self")).await?;
@@ -156,7 +156,7 @@ impl Fleet {
         principal: &Principal,
         request: request::Terminal,
         roots: engine::Roots,
-    ) -> Result<(Connection, Ask), Problem> {
+    ) -> Result<(Connection, ExecRequest), Problem> {
         let call = principal.authorize(&request)?;
         let (process, action) = terminal_process(&request)?;
         // Refuses the name of any other node.
@@ -170,21 +170,21 @@ impl Fleet {
 }
 
 /// Validates a request for a terminal. Returns its process and the text for the audit log.
-fn terminal_process(request: &request::Terminal) -> Result<(Ask, String), Problem> {
+fn terminal_process(request: &request::Terminal) -> Result<(ExecRequest, String), Problem> {
     let container = word("the container", &request.id)?;
     let command = given(&request.command).map(|text| word("command", text)).transpose()?;
     let user = given(&request.user).map(|text| word("user", text)).transpose()?;
     let mut action = format!("open a terminal in container {container}");
     action.extend(command.iter().map(|command| format!(" with {command}")));
     action.extend(user.iter().map(|user| format!(" as {user}")));
-    let process = Ask {
+    let process = ExecRequest {
         instance: container,
         args: command.map_or_else(|| ["sh", "-c", SHELL].map(str::to_owned).into(), |command| vec![command]),
         user: user.unwrap_or_default(),
         size: Some((request.rows.unwrap_or(24), request.columns.unwrap_or(80))),
         tty: true,
         interactive: true,
-        ..Ask::default()
+        ..ExecRequest::default()
     };
     Ok((process, action))
 }
