@@ -142,7 +142,7 @@ impl Bridges {
 }
 
 /// Maximum number of automatically detected addresses that a node advertises.
-const TOLD_MAX: usize = 8;
+const ADVERTISED_MAX: usize = 8;
 
 /// Returns the addresses at which peers should dial this node, best first.
 ///
@@ -150,16 +150,16 @@ const TOLD_MAX: usize = 8;
 /// addresses. Otherwise the result is taken from `listening`, in this order: ordinary addresses,
 /// relay addresses, addresses on bridge interfaces, loopback addresses.
 #[must_use]
-pub fn told(advertise: &[String], listening: &BTreeSet<Multiaddr>, bridges: &Bridges) -> Vec<String> {
+pub fn advertised(advertise: &[String], listening: &BTreeSet<Multiaddr>, bridges: &Bridges) -> Vec<String> {
     let (relayed, mut found): (Vec<&Multiaddr>, Vec<&Multiaddr>) = listening.iter().partition(|at| is_circuit(at));
     if !advertise.is_empty() {
         let own = advertise.iter().map(|text| parse(text).map_or_else(|_| text.clone(), |address| address.to_string()));
         return own.chain(relayed.into_iter().map(ToString::to_string)).collect();
     }
     found.sort_by_key(|address| (is_local(address), bridges.has(address)));
-    let plain = found.partition_point(|address| !is_local(address) && !bridges.has(address)).min(TOLD_MAX / 2);
+    let plain = found.partition_point(|address| !is_local(address) && !bridges.has(address)).min(ADVERTISED_MAX / 2);
     found.splice(plain..plain, relayed);
-    found.into_iter().take(TOLD_MAX).map(ToString::to_string).collect()
+    found.into_iter().take(ADVERTISED_MAX).map(ToString::to_string).collect()
 }
 
 #[cfg(test)]
@@ -183,14 +183,14 @@ mod tests {
     fn loopback_is_advertised_last_and_configured_addresses_replace_detected_ones() {
         let listening = ["/ip4/127.0.0.1/tcp/1", "/ip4/192.0.2.1/tcp/1"].iter().map(|a| a.parse().unwrap()).collect();
         let none = Bridges::default();
-        assert_eq!(told(&[], &listening, &none), ["/ip4/192.0.2.1/tcp/1", "/ip4/127.0.0.1/tcp/1"]);
-        assert_eq!(told(&["192.0.2.9:1".into()], &listening, &none), ["/ip4/192.0.2.9/tcp/1"]);
+        assert_eq!(advertised(&[], &listening, &none), ["/ip4/192.0.2.1/tcp/1", "/ip4/127.0.0.1/tcp/1"]);
+        assert_eq!(advertised(&["192.0.2.9:1".into()], &listening, &none), ["/ip4/192.0.2.9/tcp/1"]);
         let peer = libp2p::PeerId::random();
         let relay = format!("/ip4/203.0.113.1/tcp/1/p2p/{peer}/p2p-circuit");
         let mut behind = listening;
         behind.insert(relay.parse().unwrap());
-        assert_eq!(told(&[], &behind, &none), ["/ip4/192.0.2.1/tcp/1", &relay, "/ip4/127.0.0.1/tcp/1"]);
-        assert_eq!(told(&["me:1".into()], &behind, &none), ["/dns/me/tcp/1", &relay]);
+        assert_eq!(advertised(&[], &behind, &none), ["/ip4/192.0.2.1/tcp/1", &relay, "/ip4/127.0.0.1/tcp/1"]);
+        assert_eq!(advertised(&["me:1".into()], &behind, &none), ["/dns/me/tcp/1", &relay]);
     }
 
     #[test]
@@ -203,6 +203,6 @@ mod tests {
         let bridges = Bridges::read(routes, |link| link != "eth0");
         let all = ["/ip4/10.92.0.1/tcp/1", "/ip4/172.17.0.1/tcp/1", "/ip4/192.168.1.5/tcp/1", "/ip4/127.0.0.1/tcp/1"];
         let listening: BTreeSet<Multiaddr> = all.iter().map(|address| address.parse().unwrap()).collect();
-        assert_eq!(told(&[], &listening, &bridges), [all[2], all[0], all[1], all[3]]);
+        assert_eq!(advertised(&[], &listening, &bridges), [all[2], all[0], all[1], all[3]]);
     }
 }

@@ -300,19 +300,19 @@ impl Node {
     fn check_isolation(&mut self, now: Now) {
         let others = self.view.peers().len().saturating_sub(1);
         if others == 0 || self.links.values().any(|link| link.admitted) {
-            if let Some((_, said)) = self.alone.take() {
+            if let Some((_, has_warned)) = self.alone.take() {
                 // This node has just reconnected after being cut off from all peers. Dials that
                 // failed in that time do not show a problem with any particular peer, so reset the
                 // timers that measure how long each peer has been unreachable.
                 self.tries.values_mut().for_each(|tried| tried.begin_anew(now.ms));
-                if said {
+                if has_warned {
                     self.alarms.retain(|alarm| alarm.kind != "alone");
                 }
             }
             return;
         }
-        let (since, said) = *self.alone.get_or_insert((now.ms, false));
-        if !said && now.ms >= since + ALONE_MS {
+        let (since, has_warned) = *self.alone.get_or_insert((now.ms, false));
+        if !has_warned && now.ms >= since + ALONE_MS {
             self.alone = Some((since, true));
             let why = if self.met_ms >= since {
                 "is linked with this node, though some answer and close the connection at once: its key is in use on another machine too, or it was evicted; `shoal mesh status` on one of them shows which"
@@ -497,8 +497,8 @@ impl Node {
             // entry. Dropping the oldest alarm of any kind would let an attacker push out important
             // alarms by triggering many harmless ones, such as rejected connections.
             let alike = |alarm: &Alarm| self.alarms.iter().filter(|other| other.kind == alarm.kind).count();
-            let most = self.alarms.iter().map(alike).max();
-            let oldest = self.alarms.iter().position(|alarm| Some(alike(alarm)) == most);
+            let highest = self.alarms.iter().map(alike).max();
+            let oldest = self.alarms.iter().position(|alarm| Some(alike(alarm)) == highest);
             if let Some(at) = oldest {
                 self.alarms.remove(at);
             }

@@ -78,7 +78,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Updates the progress from a store notification.
-    pub(crate) fn told(progress: &latest::Sender<Self>, it: StoreEvent) {
+    pub(crate) fn record(progress: &latest::Sender<Self>, it: StoreEvent) {
         progress.send_modify(|progress| match it {
             StoreEvent::Batch(upto) => progress.durable = progress.durable.max(upto),
             StoreEvent::Epoch(epoch) => progress.epoch = progress.epoch.max(epoch),
@@ -211,7 +211,7 @@ impl Task {
                     self.try_bootstrap();
                     self.check_storage();
                     self.forget_absent();
-                    self.watchers.tell_lagged();
+                    self.watchers.notify_lagged();
                 }
                 Ok(()) = inbox.progress.changed() => {
                     let progress = inbox.progress.borrow_and_update().clone();
@@ -312,8 +312,8 @@ impl Task {
         self.answer_flushes();
         let linked: BTreeMap<NodeId, Role> = self.node.linked().map(|node| (node, self.node.role(node))).collect();
         let certified = self.node.replica().rows().sum(Class::of(Table::CERTIFICATE, false));
-        let told = self.admitted.read().expect("the lock is not poisoned").linked == linked;
-        if !told || certified != self.certified {
+        let is_current = self.admitted.read().expect("the lock is not poisoned").linked == linked;
+        if !is_current || certified != self.certified {
             let mut standing = self.admitted.write().expect("the lock is not poisoned");
             standing.linked = linked;
             standing.certified = self.node.certified().collect();
@@ -357,7 +357,7 @@ impl Task {
             return;
         }
         self.bootstrap_at = now + BOOTSTRAP_EVERY;
-        self.look_for_relays();
+        self.discover_relays();
         for circuit in self.circuits.waiting() {
             // Ignore a failure to listen through the relay, because this function runs periodically
             // and tries again.
@@ -380,14 +380,15 @@ impl Task {
 
     /// Selects members to act as relays for this node if it cannot reach some live member directly.
     /// Releases the relays when they are no longer needed.
-    fn look_for_relays(&mut self) {
+    fn discover_relays(&mut self) {
         let (node, peers) = (&self.node, &self.peers);
         for listener in self.circuits.need(node.is_unreached(self.clock.now()), Instant::now()) {
             self.swarm.remove_listener(listener);
         }
         let may = |peer: NodeId| node.is_linked(peer) && node.role(peer) >= Role::Member;
-        self.circuits
-            .look(node.id(), &self.listening, Instant::now(), |peer| peers.get(&peer).copied().filter(|_| may(peer)));
+        self.circuits.discover(node.id(), &self.listening, Instant::now(), |peer| {
+            peers.get(&peer).copied().filter(|_| may(peer))
+        });
     }
 
     /// Evicts members that have been down for longer than `forget_after`.
@@ -479,7 +480,7 @@ impl Task {
             SwarmEvent::OutgoingConnectionError { peer_id, error, .. } => self.dial_failed(peer_id, &error),
             SwarmEvent::NewListenAddr { address, .. } => {
                 info!(%address, "listening");
-                self.tell_relayed(&address);
+                self.announce_to_relayed(&address);
                 self.listening.insert(address);
                 self.readdress();
             }
@@ -532,14 +533,14 @@ impl Task {
 
     /// Registers `address` with libp2p as an external address of this node, unless it is local or
     /// relayed. When this node acts as a relay, it sends these addresses to its clients.
-    pub(crate) fn tell_relayed(&mut self, address: &Multiaddr) {
+    pub(crate) fn announce_to_relayed(&mut self, address: &Multiaddr) {
         if !address::is_circuit(address) && !address::is_local(address) {
             self.swarm.add_external_address(address.clone());
         }
     }
 
     fn readdress(&mut self) {
-        let addresses = address::told(&self.advertise, &self.listening, &address::Bridges::here());
+        let addresses = address::advertised(&self.advertise, &self.listening, &address::Bridges::here());
         let now = self.clock.now();
         self.node.handle(now, Input::Addresses(addresses));
     }

@@ -247,7 +247,7 @@ impl Admission {
     /// See [`WireError`].
     pub fn decode(frame: &[u8]) -> Result<Self, WireError> {
         if frame.len() > ADMIT_MAX {
-            return Err(WireError::Oversize { length: frame.len() as u64, most: ADMIT_MAX });
+            return Err(WireError::Oversize { length: frame.len() as u64, limit: ADMIT_MAX });
         }
         // Older builds send an `Ask` message without its last field, `name`. Append a zero byte, so
         // that such a message decodes with an empty name. After a complete message, the extra byte
@@ -260,8 +260,8 @@ impl Admission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The frame exceeds its size limit, usually [`FRAME_MAX`].
-    #[error("a frame of {length} bytes, at most {most} are allowed")]
-    Oversize { length: u64, most: usize },
+    #[error("a frame of {length} bytes, at most {limit} are allowed")]
+    Oversize { length: u64, limit: usize },
     /// The body is invalid for this message kind.
     #[error("a malformed message of kind {0}")]
     Malformed(u8),
@@ -329,7 +329,7 @@ impl Message {
     /// See [`WireError`].
     pub fn decode(frame: &[u8]) -> Result<Self, WireError> {
         if frame.len() > FRAME_MAX {
-            return Err(WireError::Oversize { length: frame.len() as u64, most: FRAME_MAX });
+            return Err(WireError::Oversize { length: frame.len() as u64, limit: FRAME_MAX });
         }
         let (&kind, body) = frame.split_first().ok_or(WireError::Empty)?;
         fn read<'a, T: Deserialize<'a>>(kind: u8, body: &'a [u8]) -> Result<T, WireError> {
@@ -416,15 +416,15 @@ pub fn frame(content: &[u8]) -> Vec<u8> {
 /// are needed.
 ///
 /// # Errors
-/// Returns [`WireError::Oversize`] if the length exceeds `most`.
-pub fn frame_length(bytes: &[u8], most: usize) -> Result<Option<(usize, usize)>, WireError> {
+/// Returns [`WireError::Oversize`] if the length exceeds `limit`.
+pub fn frame_length(bytes: &[u8], limit: usize) -> Result<Option<(usize, usize)>, WireError> {
     let mut reader = Reader::new(bytes);
     match reader.varint() {
-        Ok(length) if length <= most as u64 => {
+        Ok(length) if length <= limit as u64 => {
             Ok(Some((usize::try_from(length).expect("bounded by a usize"), bytes.len() - reader.left())))
         }
-        Ok(length) => Err(WireError::Oversize { length, most }),
-        Err(_) if bytes.len() >= 10 => Err(WireError::Oversize { length: u64::MAX, most }),
+        Ok(length) => Err(WireError::Oversize { length, limit }),
+        Err(_) if bytes.len() >= 10 => Err(WireError::Oversize { length: u64::MAX, limit }),
         Err(_) => Ok(None),
     }
 }

@@ -223,23 +223,23 @@ fn commit(db: &Database, jobs: &[Job]) -> Result<(), StoreError> {
     write.commit().map_err(any)
 }
 
-fn run(db: &Database, inbox: &Receiver<Job>, tell: &dyn Fn(StoreEvent)) {
+fn run(db: &Database, inbox: &Receiver<Job>, on_event: &dyn Fn(StoreEvent)) {
     while let Ok(first) = inbox.recv() {
         let jobs: Vec<Job> = std::iter::once(first).chain(inbox.try_iter()).take(BATCHES_MAX).collect();
         let is_empty = jobs.iter().all(|job| matches!(job, Job::Batch(_, rows) if rows.is_empty()));
         if !is_empty && let Err(error) = commit(db, &jobs) {
-            tell(StoreEvent::Failed(error));
+            on_event(StoreEvent::Failed(error));
             return;
         }
         let mut last = None;
         for job in jobs {
             match job {
                 Job::Batch(number, _) => last = Some(number),
-                Job::Epoch(epoch) => tell(StoreEvent::Epoch(epoch)),
+                Job::Epoch(epoch) => on_event(StoreEvent::Epoch(epoch)),
                 Job::Damage(_) => {}
             }
         }
-        last.into_iter().for_each(|number| tell(StoreEvent::Batch(number)));
+        last.into_iter().for_each(|number| on_event(StoreEvent::Batch(number)));
     }
 }
 
@@ -247,14 +247,14 @@ impl Store {
     /// Opens the database at `path` and loads its contents. A damaged or missing file is replaced
     /// with one that holds the intact rows, and [`Found::damage`] says so.
     ///
-    /// The callback `tell` receives progress notifications on the store thread. It must not wait
+    /// The callback `on_event` receives progress notifications on the store thread. It must not wait
     /// for the task that submits batches, because that could deadlock.
     ///
     /// # Errors
     /// See [`StoreError`].
-    pub fn open(path: &Path, tell: impl Fn(StoreEvent) + Send + 'static) -> Result<(Self, Found), StoreError> {
+    pub fn open(path: &Path, on_event: impl Fn(StoreEvent) + Send + 'static) -> Result<(Self, Found), StoreError> {
         let (db, found) = recovery::open(path)?;
-        Self::with(db, found, tell)
+        Self::with(db, found, on_event)
     }
 
     /// Creates the empty database of a new member, unless the file exists.
@@ -271,17 +271,17 @@ impl Store {
     /// See [`StoreError`].
     pub fn open_backend(
         backend: impl StorageBackend,
-        tell: impl Fn(StoreEvent) + Send + 'static,
+        on_event: impl Fn(StoreEvent) + Send + 'static,
     ) -> Result<(Self, Found), StoreError> {
         let mut db = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(any)?;
         let found = load(&mut db)?;
-        Self::with(db, found, tell)
+        Self::with(db, found, on_event)
     }
 
     fn with(
         db: Database,
         found: Found,
-        tell: impl Fn(StoreEvent) + Send + 'static,
+        on_event: impl Fn(StoreEvent) + Send + 'static,
     ) -> Result<(Self, Found), StoreError> {
         let (jobs, inbox) = sync_channel(BATCHES_MAX);
         let thread = std::thread::Builder::new()
@@ -289,8 +289,8 @@ impl Store {
             .spawn(move || {
                 // Catch a panic and report it as a store failure. Otherwise callers would wait
                 // forever for their pending writes.
-                if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&db, &inbox, &tell))) {
-                    tell(StoreEvent::Failed(StoreError::Panicked(message(&*panic).to_owned())));
+                if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&db, &inbox, &on_event))) {
+                    on_event(StoreEvent::Failed(StoreError::Panicked(message(&*panic).to_owned())));
                 }
             })
             .map_err(|error| StoreError::Redb(redb::Error::Io(error)))?;

@@ -173,7 +173,7 @@ struct Watched {
     beat_ms: u64,
     refused: bool,
     /// The status of the monitored peer that this node last published to the cluster.
-    said: Verdict,
+    reported: Verdict,
     /// The status of the monitored peer according to the latest local check. It may not be
     /// published yet.
     found: Verdict,
@@ -188,14 +188,14 @@ struct Watched {
 
 impl Watched {
     fn new(heard_ms: u64, beat_ms: u64) -> Self {
-        let (said, found) = (Verdict::Fine, Verdict::Fine);
-        Self { heard_ms, beat_ms, refused: false, said, found, refuted: false, renewed: false, repeat: (0, 0) }
+        let (reported, found) = (Verdict::Fine, Verdict::Fine);
+        Self { heard_ms, beat_ms, refused: false, reported, found, refuted: false, renewed: false, repeat: (0, 0) }
     }
 
     /// Records that a message arrived from the monitored peer, and resets its timeouts and failure
-    /// state. The last published status (`said`) is kept.
+    /// state. The last published status (`reported`) is kept.
     fn hears(&mut self, now_ms: u64) {
-        *self = Self { said: self.said, ..Self::new(now_ms, self.beat_ms) };
+        *self = Self { reported: self.reported, ..Self::new(now_ms, self.beat_ms) };
     }
 
     /// Returns three timeouts, in milliseconds since the peer's last message: when to request a
@@ -424,10 +424,10 @@ impl View {
             self.accused.insert(node);
         }
         watched.hears(now_ms);
-        if watched.said == Verdict::Fine {
+        if watched.reported == Verdict::Fine {
             return None;
         }
-        watched.said = Verdict::Fine;
+        watched.reported = Verdict::Fine;
         Some((node, Verdict::Fine, self.peers.get(&node)?.incarnation))
     }
 
@@ -496,12 +496,12 @@ impl View {
             // Publish a report if the peer's status is worse than the last one that we published.
             // During a mass failure (`is_crowded`), reduce traffic by not publishing the
             // intermediate status `Suspect`.
-            if verdict > watched.said
+            if verdict > watched.reported
                 && !(is_crowded && verdict == Verdict::Suspect)
                 && let Some(peer) = self.peers.get(node)
                 && (now_ms >= watched.repeat.0 || peer.accusers().any(|(who, _)| who != self.me))
             {
-                watched.said = verdict;
+                watched.reported = verdict;
                 judgement.write.push((*node, verdict, peer.incarnation));
             }
             // Schedule the next check for the moment at which this peer would become `Suspect` or
@@ -516,8 +516,8 @@ impl View {
     /// Records that the peer `node` has denied our failure report by announcing that it is alive.
     /// If the peer still sends us no heartbeats, we can then report it again.
     fn mark_refuted(&mut self, node: NodeId) {
-        if let Some(watched) = self.watched.get_mut(&node).filter(|watched| watched.said > Verdict::Fine) {
-            (watched.said, watched.refuted) = (Verdict::Fine, true);
+        if let Some(watched) = self.watched.get_mut(&node).filter(|watched| watched.reported > Verdict::Fine) {
+            (watched.reported, watched.refuted) = (Verdict::Fine, true);
         }
     }
 
@@ -702,17 +702,17 @@ mod tests {
         ] {
             let mut view = view(nodes);
             assert_eq!(view.beat_ms(), if nodes == 5 { 1_000 } else { 500 });
-            let (mut said, mut now) = (Vec::new(), 0);
+            let (mut reported, mut now) = (Vec::new(), 0);
             while now < 6_000 {
                 now = view.due_ms().unwrap();
                 let written = view.tick(now).write.into_iter().filter(|(node, ..)| *node == NodeId(1));
-                said.extend(written.map(|(_, verdict, _)| (now, verdict)));
+                reported.extend(written.map(|(_, verdict, _)| (now, verdict)));
             }
-            assert_eq!(said, verdicts, "{nodes} nodes");
+            assert_eq!(reported, verdicts, "{nodes} nodes");
         }
         let (mut view, now) = (view(2), 9_000);
         view.tick(TICK_MS);
-        view.watched.get_mut(&NodeId(1)).unwrap().said = Verdict::Missing;
+        view.watched.get_mut(&NodeId(1)).unwrap().reported = Verdict::Missing;
         assert_eq!(view.heard(NodeId(1), now), Some((NodeId(1), Verdict::Fine, (1, 1))));
         assert_eq!(view.heard(NodeId(1), now), None);
     }
@@ -793,7 +793,7 @@ mod tests {
     fn refuted_verdicts_are_repeated_with_backoff() {
         let mut view = view(3);
         let (subject, third) = (NodeId(1), NodeId(2));
-        let (mut now, mut said, mut seq) = (0, Vec::new(), 1);
+        let (mut now, mut reported, mut seq) = (0, Vec::new(), 1);
         while now < 600_000 {
             now = view.due_ms().unwrap();
             view.heard(third, now);
@@ -804,17 +804,17 @@ mod tests {
                 // self-description, which proves that it is alive.
                 seq += 1;
                 view.set_facts(subject, facts("a"), Role::Member, (1, seq), now);
-                said.push(now);
+                reported.push(now);
             }
             view.reconsider(now);
-            let expected = if said.is_empty() { Liveness::Alive } else { Liveness::Suspect };
+            let expected = if reported.is_empty() { Liveness::Alive } else { Liveness::Suspect };
             assert_eq!(
                 view.liveness(subject),
                 Some(expected),
                 "at {now}: must stay suspect locally after a refutation"
             );
         }
-        assert!((5..=14).contains(&said.len()), "{said:?}");
+        assert!((5..=14).contains(&reported.len()), "{said:?}");
         // Once a second node also reports the peer as missing, the local node repeats its own
         // report without waiting for the backoff.
         view.set_watch(third, subject, Verdict::Missing, (1, seq), now);

@@ -1,7 +1,7 @@
 //! Handles replication messages from authenticated peers: broadcasts of table rows, anti-entropy
 //! syncs and write acknowledgements. Every received row passes through [`Node::absorb`].
 
-use super::links::{ASKED_MAX, EARLY_MAX, MARKS_MAX, Part};
+use super::links::{AWAITED_ACKS_MAX, EARLY_MAX, MARKS_MAX, Part};
 use super::rules::{Fit, signed_version};
 use super::{AUDIT_MAX, BATCH_MS, COMPARE_MS, COMPARES, Node, Now, OWED_MAX, Output, RIPPLE_MS};
 use crate::id::NodeId;
@@ -75,7 +75,8 @@ impl Node {
                 // The peer has stored the rows of one `Push` message. Count a confirmation for the
                 // writes in that message only. Earlier messages may have been dropped, so their
                 // writes remain unconfirmed.
-                let writes = self.links.get_mut(&peer).and_then(|link| link.asked.remove(&ack)).unwrap_or_default();
+                let writes =
+                    self.links.get_mut(&peer).and_then(|link| link.awaited_acks.remove(&ack)).unwrap_or_default();
                 for write in writes {
                     if let Some(pending) = self.writes.get_mut(&write) {
                         pending.confirmed += usize::from(pending.awaited.remove(&peer));
@@ -302,11 +303,11 @@ impl Node {
         parts.retain(|(child, _)| self.may_hold(*child, packed));
         // Number of peers asked to acknowledge the write. Only two acknowledgements are needed, but
         // some peers may be slow or down.
-        const ASKED: usize = 4;
+        const ACKS_WANTED: usize = 4;
         for (at, (child, until)) in parts.iter().enumerate() {
-            self.queue_push(now, *child, *until, packed.to_vec(), if at < ASKED { ack } else { 0 });
+            self.queue_push(now, *child, *until, packed.to_vec(), if at < ACKS_WANTED { ack } else { 0 });
         }
-        parts.into_iter().take(ASKED).map(|(child, _)| child).collect()
+        parts.into_iter().take(ACKS_WANTED).map(|(child, _)| child).collect()
     }
 
     fn queue_push(&mut self, now: Now, child: NodeId, until: NodeId, packed: Vec<u8>, ack: u64) {
@@ -340,10 +341,10 @@ impl Node {
             if !writes.is_empty() {
                 self.next_ack += 1;
                 ack = self.next_ack;
-                if link.asked.len() >= ASKED_MAX {
-                    link.asked.pop_first();
+                if link.awaited_acks.len() >= AWAITED_ACKS_MAX {
+                    link.awaited_acks.pop_first();
                 }
-                link.asked.insert(ack, writes);
+                link.awaited_acks.insert(ack, writes);
             }
             self.out.push_back(Output::Send(peer, Message::Push { until, ack, rows }));
         }

@@ -59,7 +59,7 @@ pub const GREETED_MAX: u8 = 3;
 
 /// Maximum number of unacknowledged `Push` messages tracked per connection. Above this limit the
 /// oldest is forgotten, so the writes in it may be reported as stored only locally.
-pub const ASKED_MAX: usize = 4_096;
+pub const AWAITED_ACKS_MAX: usize = 4_096;
 
 /// The contents of one outgoing `Push` message: the encoded table rows, and the ids of the local
 /// writes that wait for the peer to acknowledge the message.
@@ -94,7 +94,7 @@ pub struct Link {
     pub(super) push_bytes: usize,
     /// Maps the acknowledgement number of each unacknowledged `Push` message to the ids of the
     /// local writes that it carries.
-    pub(super) asked: BTreeMap<u64, Vec<u64>>,
+    pub(super) awaited_acks: BTreeMap<u64, Vec<u64>>,
     pub(super) flush_at: Option<u64>,
     /// The value of the local change counter when this peer was last in sync with this node. After
     /// a reconnect, the rows changed since then are sent to the peer and this field is cleared.
@@ -153,7 +153,7 @@ impl Node {
             // handshake message first, because the peer ignores messages from nodes that have not
             // authenticated.
             self.say_hello(peer);
-            self.tell_evicted(now, peer);
+            self.notify_evicted(now, peer);
             return;
         }
         if let Some((_, why)) = self.barred.get(&peer).filter(|(until, _)| now.ms < *until) {
@@ -179,7 +179,7 @@ impl Node {
 
     /// Sends an evicted peer the signed record of its eviction, and schedules the connection to be
     /// closed shortly afterwards.
-    pub(super) fn tell_evicted(&mut self, now: Now, peer: NodeId) {
+    pub(super) fn notify_evicted(&mut self, now: Now, peer: NodeId) {
         let key = Key::global(Table::REVOKED, peer.to_string());
         if let Some(packed) = self.replica.rows().packed(rows::position(&key)).map(<[u8]>::to_vec) {
             self.out.push_back(Output::Send(peer, Message::Rows(vec![packed])));

@@ -181,8 +181,8 @@ impl Node {
                 if let Ok(certificate) = Certificate::from_bytes(&row.body.0) {
                     let node = certificate.node();
                     self.roles.insert(node, certificate.role);
-                    let beyond = self.replica.mark_reader(node, certificate.role == Role::Reader);
-                    self.forgotten(beyond);
+                    let forbidden = self.replica.mark_reader(node, certificate.role == Role::Reader);
+                    self.forgotten(forbidden);
                     self.view.set_role(node, certificate.role);
                     self.certified.push(node);
                 }
@@ -200,8 +200,8 @@ impl Node {
                     // untrusted.
                     return;
                 }
-                let said = if row.deleted { Some((Verdict::Fine, (0, 0))) } else { read_watch(&row.body.0) };
-                let (Ok(subject), Some((verdict, of))) = (row.key.rest().parse(), said) else {
+                let report = if row.deleted { Some((Verdict::Fine, (0, 0))) } else { read_watch(&row.body.0) };
+                let (Ok(subject), Some((verdict, of))) = (row.key.rest().parse(), report) else {
                     // Report the malformed row to the operator, unless it has already been deleted.
                     if !row.deleted {
                         self.quarantine(now, row.key.clone(), "a verdict that cannot be read".into());
@@ -319,7 +319,7 @@ impl Node {
             self.turned(now, turned);
         }
         if self.links.remove(&subject).is_some() {
-            self.tell_evicted(now, subject);
+            self.notify_evicted(now, subject);
         }
     }
 }

@@ -448,7 +448,7 @@ fn a_stale_link_is_probed_when_its_peer_restarts() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let mut row = lab.of(2).get(&Key::owned(Table::NODE, id(3), "")).unwrap();
     let mut facts = row.body.parse::<Facts>().unwrap();
-    for (instance, asked) in [(3, 0), (4, 1)] {
+    for (instance, expected) in [(3, 0), (4, 1)] {
         let Version::Owned { epoch, .. } = &mut row.version else { unreachable!() };
         (*epoch, facts.instance) = (*epoch + 1, instance);
         row.body = Body::json(&facts).unwrap();
@@ -456,7 +456,7 @@ fn a_stale_link_is_probed_when_its_peer_restarts() {
         lab.of(1).handle(now, Input::Message(id(2), Message::Rows(vec![codec::encode(&row)])));
         let outputs = std::iter::from_fn(|| lab.of(1).poll_output());
         let asks = outputs.filter(|output| matches!(output, Output::Send(to, Message::Ask) if *to == id(3)));
-        assert_eq!(asks.count(), asked, "instance {instance}");
+        assert_eq!(asks.count(), expected, "instance {instance}");
     }
 }
 
@@ -858,19 +858,19 @@ fn the_alone_alarm_lasts_until_a_link_is_back() {
     let now = lab.now;
     lab.of(1).handle(now, Input::Disconnected(id(2)));
     lab.of(2).handle(now, Input::Disconnected(id(1)));
-    let said = |lab: &mut Lab| lab.of(1).alarms().filter(|alarm| alarm.kind == "alone").count();
+    let alarms = |lab: &mut Lab| lab.of(1).alarms().filter(|alarm| alarm.kind == "alone").count();
     lab.pass(ALONE_MS - 1_000, |_, _, _| true);
-    assert_eq!(said(&mut lab), 0);
+    assert_eq!(alarms(&mut lab), 0);
     for _ in 0..4 {
         lab.pass(ALONE_MS, |_, _, _| true);
     }
-    assert_eq!(said(&mut lab), 1, "once");
+    assert_eq!(alarms(&mut lab), 1, "once");
     let now = lab.now;
     lab.of(1).handle(now, Input::Connected(id(2)));
     lab.of(2).handle(now, Input::Connected(id(1)));
     lab.pass(600, |_, _, _| true);
     lab.pass(600, |_, _, _| true);
-    assert_eq!(said(&mut lab), 0, "the alarm is cleared");
+    assert_eq!(alarms(&mut lab), 0, "the alarm is cleared");
 }
 
 #[test]

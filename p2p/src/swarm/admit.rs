@@ -164,9 +164,9 @@ impl Drop for Place {
 
 async fn admit(stream: &mut Stream, peer: PeerId, events: &mpsc::Sender<Event>, nonce: [u8; 16]) -> Result<(), String> {
     let (_, key) = node_of(&peer).ok_or("only Ed25519 keys can join")?;
-    let asked =
+    let request =
         tokio::time::timeout(ASK_TIME, hear(stream)).await.map_err(|_| "no admission request arrived in time")?;
-    let AdmissionMessage::Ask { cluster, token, nonce: theirs, name } = asked? else {
+    let AdmissionMessage::Ask { cluster, token, nonce: theirs, name } = request? else {
         return Err("an unexpected admission message".into());
     };
     let ask = Ask { cluster, token, key, name };

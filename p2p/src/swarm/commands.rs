@@ -268,7 +268,8 @@ impl Task {
         let expires_ms = options.ttl_ms.map_or(0, |ttl| now.unix_ms.saturating_add(ttl));
         // The token lists this node's addresses and those of other members, so that a new node can
         // still join while this node is down.
-        let mut addresses = super::address::told(&self.advertise, &self.listening, &super::address::Bridges::here());
+        let mut addresses =
+            super::address::advertised(&self.advertise, &self.listening, &super::address::Bridges::here());
         addresses.truncate(4);
         let admits = |member: &crate::membership::Member| {
             !member.is_self && member.liveness == Liveness::Alive && member.role >= options.role.max(Role::Member)

@@ -265,8 +265,8 @@ async fn read(
     }
 }
 
-/// Reads one frame of at most `most` bytes. Returns `None` if the stream closes, even mid-frame.
-pub(crate) async fn read_frame(stream: &mut Stream, most: usize) -> Result<Option<Vec<u8>>, String> {
+/// Reads one frame of at most `limit` bytes. Returns `None` if the stream closes, even mid-frame.
+pub(crate) async fn read_frame(stream: &mut Stream, limit: usize) -> Result<Option<Vec<u8>>, String> {
     let mut head = Vec::with_capacity(4);
     let length = loop {
         let mut byte = [0];
@@ -274,7 +274,7 @@ pub(crate) async fn read_frame(stream: &mut Stream, most: usize) -> Result<Optio
             Ok(0) | Err(_) => return Ok(None),
             Ok(_) => head.push(byte[0]),
         }
-        if let Some((length, _)) = wire::frame_length(&head, most).map_err(|error| error.to_string())? {
+        if let Some((length, _)) = wire::frame_length(&head, limit).map_err(|error| error.to_string())? {
             break length;
         }
     };

@@ -53,7 +53,7 @@ pub(crate) struct Circuits {
 
 impl Circuits {
     /// Creates the set from the configured relay addresses.
-    pub(crate) fn told(addresses: Vec<Multiaddr>) -> Self {
+    pub(crate) fn configured(addresses: Vec<Multiaddr>) -> Self {
         let all = addresses.into_iter().map(|address| Circuit { address, listener: None, found: None }).collect();
         Self { all, ..Self::default() }
     }
@@ -146,7 +146,7 @@ impl Circuits {
 
     /// Selects one more member as a relay, if one is needed. The callback `relay` returns a
     /// member's libp2p peer id, or `None` if that member may not act as a relay.
-    pub(crate) fn look(
+    pub(crate) fn discover(
         &mut self,
         me: NodeId,
         own: &BTreeSet<Multiaddr>,
@@ -220,7 +220,7 @@ mod tests {
         let mut tried = BTreeSet::new();
         for _ in 0..6 {
             let _ = circuits.need(true, now);
-            circuits.look(NodeId(1), &BTreeSet::new(), now, |_| Some(peer));
+            circuits.discover(NodeId(1), &BTreeSet::new(), now, |_| Some(peer));
             tried.extend(circuits.all.iter().filter_map(|circuit| circuit.found).map(|(node, _)| node));
             now += TRIED;
         }
@@ -232,10 +232,10 @@ mod tests {
     fn automatic_relays_are_dropped_when_no_longer_needed() {
         let (peer, began) = (PeerId::random(), Instant::now());
         let relayed = format!("/ip4/203.0.113.1/tcp/4700/p2p/{peer}/p2p-circuit/p2p/{peer}");
-        let mut circuits = Circuits::told(vec!["/ip4/198.51.100.9/tcp/1/p2p-circuit".parse().unwrap()]);
+        let mut circuits = Circuits::configured(vec!["/ip4/198.51.100.9/tcp/1/p2p-circuit".parse().unwrap()]);
         circuits.connected(NodeId(3), &dialled("/ip4/203.0.113.1/tcp/4700"));
         let _ = circuits.need(true, began);
-        circuits.look(NodeId(1), &BTreeSet::new(), began, |_| Some(peer));
+        circuits.discover(NodeId(1), &BTreeSet::new(), began, |_| Some(peer));
         let found = ListenerId::next();
         circuits.all[1].listener = Some(found);
         circuits.connected(NodeId(4), &dialled(&relayed));
@@ -252,25 +252,25 @@ mod tests {
     fn an_unreachable_member_triggers_relay_selection_preferring_other_subnets() {
         let peer = PeerId::random();
         let own: BTreeSet<Multiaddr> = ["/ip4/192.168.2.2/tcp/4700".parse().unwrap()].into();
-        let mut circuits = Circuits::told(vec!["/ip4/198.51.100.9/tcp/1/p2p-circuit".parse().unwrap()]);
+        let mut circuits = Circuits::configured(vec!["/ip4/198.51.100.9/tcp/1/p2p-circuit".parse().unwrap()]);
         circuits.connected(NodeId(2), &dialled("/ip4/192.168.2.3/tcp/4700"));
         circuits.connected(NodeId(3), &dialled("/ip4/203.0.113.1/tcp/4700"));
         circuits.connected(NodeId(4), &dialled(&format!("/ip4/203.0.113.1/tcp/4700/p2p/{peer}/p2p-circuit")));
         circuits.connected(NodeId(4), &dialled("/ip4/203.0.113.4/tcp/4700"));
         circuits.connected(NodeId(5), &dialled("/ip4/203.0.113.5/tcp/4700"));
-        let mut look = |unreached| {
+        let mut discover = |unreached| {
             assert_eq!(circuits.need(unreached, Instant::now()), []);
-            circuits.look(NodeId(1), &own, Instant::now(), |node| (node != NodeId(5)).then_some(peer));
+            circuits.discover(NodeId(1), &own, Instant::now(), |node| (node != NodeId(5)).then_some(peer));
             circuits.all.iter().filter_map(|circuit| circuit.found).map(|(node, _)| node).collect::<Vec<_>>()
         };
-        assert_eq!(look(false), [], "nobody needs one");
-        assert_eq!(look(true), [NodeId(3)]);
+        assert_eq!(discover(false), [], "nobody needs one");
+        assert_eq!(discover(true), [NodeId(3)]);
         assert_eq!(
-            look(false),
+            discover(false),
             [NodeId(3), NodeId(2)],
             "a member in the same subnet is a fallback; a hole-punched one is not eligible"
         );
-        assert_eq!(look(true).len(), FOUND_MAX);
+        assert_eq!(discover(true).len(), FOUND_MAX);
         assert_eq!(circuits.waiting().count(), 3);
         let lost = ListenerId::next();
         circuits.all[1].listener = Some(lost);

@@ -66,11 +66,11 @@ pub(super) fn launch(task: Task, inbox: Inbox, joined: bool) -> Mesh {
     let (id, cluster) = (task.node.id(), task.cluster.cluster);
     info!(node = %id, %cluster, joined, "member of the mesh");
     let (commands, command_inbox) = mpsc::channel(COMMANDS_MAX);
-    let (told, ended) = latest::channel(None);
+    let (ended_tx, ended) = latest::channel(None);
     let running = tokio::spawn(task.run(command_inbox, inbox));
     tokio::spawn(async move {
         let done = running.await.unwrap_or_else(|error| Err(Exit::of("mesh", Err(error))));
-        let _ = told.send(Some(done));
+        let _ = ended_tx.send(Some(done));
     });
     Mesh { commands, id, cluster, joined, ended }
 }
@@ -137,7 +137,7 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
             "this node was evicted from the cluster; to come back as a new member, run `shoal mesh leave` and then join again",
         ));
     }
-    task.circuits = relays::Circuits::told(circuits);
+    task.circuits = relays::Circuits::configured(circuits);
     Ok((task, inbox, joined))
 }
 
@@ -443,7 +443,7 @@ async fn task(
         let (path, progress) = (path.clone(), progress.clone());
         let last_epoch = cluster.epoch;
         move || {
-            let (store, mut found) = Store::open(&path, move |it| Progress::told(&progress, it))?;
+            let (store, mut found) = Store::open(&path, move |it| Progress::record(&progress, it))?;
             found.epoch = found.epoch.max(last_epoch);
             store.keep_epoch(found.epoch + 1)?;
             Ok::<_, StoreError>((store, found))
@@ -487,7 +487,7 @@ async fn task(
         is_incomplete: false,
         site,
         key: hex::encode(public),
-        addresses: address::told(&config.advertise, &listening, &address::Bridges::here()),
+        addresses: address::advertised(&config.advertise, &listening, &address::Bridges::here()),
         labels: config.labels,
         instance: rand::random(),
         version: config.version,
@@ -513,8 +513,8 @@ async fn task(
     let (mut limiters, mut acceptors) = (Vec::new(), Supervisor::default());
     for lane in wire::LANES {
         let messages = if lane == wire::Lane::Member { &beats } else { &messages };
-        let told = (messages.clone(), events.clone());
-        limiters.push(lanes::listen(&mut control, lane, admitted.clone(), told, &mut acceptors).map_err(wrong)?);
+        let senders = (messages.clone(), events.clone());
+        limiters.push(lanes::listen(&mut control, lane, admitted.clone(), senders, &mut acceptors).map_err(wrong)?);
     }
     admit::listen(&mut control, events.clone(), rand::random, &mut acceptors).map_err(wrong)?;
     // Build the mesh task. Peers that connected before the task existed, for example while this
@@ -555,9 +555,9 @@ async fn task(
         swarm,
     };
     task.remember();
-    let told = task.advertise.iter().filter_map(|text| address::parse(text).ok());
-    for address in task.listening.iter().cloned().chain(told).collect::<Vec<_>>() {
-        task.tell_relayed(&address);
+    let advertised = task.advertise.iter().filter_map(|text| address::parse(text).ok());
+    for address in task.listening.iter().cloned().chain(advertised).collect::<Vec<_>>() {
+        task.announce_to_relayed(&address);
     }
     let connected: Vec<_> = task.swarm.connected_peers().copied().collect();
     for peer in connected {

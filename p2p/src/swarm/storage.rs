@@ -247,7 +247,8 @@ impl Task {
         let events = self.events.clone();
         let progress = self.progress.clone();
         tokio::task::spawn_blocking(move || {
-            let opened = Store::open(&path, move |it| Progress::told(&progress, it)).map_err(|error| error.to_string());
+            let opened =
+                Store::open(&path, move |it| Progress::record(&progress, it)).map_err(|error| error.to_string());
             // Sending fails only if the mesh task has already exited.
             let _ = events.blocking_send(Event::StoreOpened(opened));
         });

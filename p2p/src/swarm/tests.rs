@@ -151,14 +151,14 @@ async fn a_dead_node_is_noticed_and_its_return_too() {
         })
         .await;
     }
-    let mut told = Vec::new();
+    let mut changes = Vec::new();
     while let Ok(change) = changes.try_recv() {
         // Ignore other nodes, which may briefly become suspect on a busy machine.
         if change.id == id {
-            told.push(change.liveness);
+            changes.push(change.liveness);
         }
     }
-    assert_eq!(told.last(), Some(&Liveness::Down), "{told:?}");
+    assert_eq!(changes.last(), Some(&Liveness::Down), "{told:?}");
     let c = Mesh::start(config(dir.path(), "c", Intent::Resume)).await.unwrap();
     for node in [&a, &b, &c] {
         until("alive again", || async { node.members().await.unwrap().iter().all(|m| m.liveness == Liveness::Alive) })
@@ -355,13 +355,13 @@ async fn tokens_of_evicted_nodes_fail_and_members_cannot_admit_operators() {
         let refused = Mesh::start(config(dir.path(), "d", Intent::Join(token.to_owned()))).await;
         refused.err().map(|error| error.to_string()).unwrap_or_default()
     };
-    let said = join(&of_b).await;
-    assert!(said.contains("was evicted since"), "{said}");
+    let reply = join(&of_b).await;
+    assert!(reply.contains("was evicted since"), "{reply}");
     a.stop().await.unwrap();
     drop(a);
     let member = c.status().await.unwrap().listening.remove(0);
-    let said = join(&format!("{of_a}@{member}")).await;
-    assert!(said.contains("retry when an operator node is reachable"), "{said}");
+    let reply = join(&format!("{of_a}@{member}")).await;
+    assert!(reply.contains("retry when an operator node is reachable"), "{reply}");
 }
 
 #[tokio::test]
@@ -442,9 +442,9 @@ async fn a_stranger_gets_only_one_admission_slot() {
     let mut ends = futures::stream::FuturesUnordered::new();
     for (number, mut stream) in streams.into_iter().enumerate() {
         ends.push(async move {
-            let mut said = Vec::new();
-            let _ = stream.read_to_end(&mut said).await;
-            (number, said.is_empty())
+            let mut reply = Vec::new();
+            let _ = stream.read_to_end(&mut reply).await;
+            (number, reply.is_empty())
         });
     }
     let mut order = Vec::new();

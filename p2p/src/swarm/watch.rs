@@ -48,15 +48,15 @@ impl Watchers {
 
     pub(crate) fn changed(&mut self, row: Row) {
         let table = row.key.table;
-        self.tell(table, &Change::Row(row));
+        self.notify(table, &Change::Row(row));
     }
 
     pub(crate) fn gone(&mut self, key: Key) {
         let table = key.table;
-        self.tell(table, &Change::Gone(key));
+        self.notify(table, &Change::Gone(key));
     }
 
-    fn tell(&mut self, table: Table, change: &Change) {
+    fn notify(&mut self, table: Table, change: &Change) {
         let Some(watchers) = self.tables.get_mut(&table) else { return };
         let mut lag = false;
         watchers.retain_mut(|watcher| {
@@ -81,7 +81,7 @@ impl Watchers {
     }
 
     /// Sends `Lagged` to each watcher that missed changes and has free capacity again.
-    pub(crate) fn tell_lagged(&mut self) {
+    pub(crate) fn notify_lagged(&mut self) {
         if !self.lag {
             return;
         }
@@ -148,12 +148,12 @@ mod tests {
         for n in 0..WATCH_LAG_MAX + 5 {
             watchers.gone(Key::global(Table::KV, n.to_string()));
         }
-        watchers.tell_lagged();
+        watchers.notify_lagged();
         for _ in 0..10 {
             assert!(matches!(watcher.try_recv(), Ok(Change::Gone(_))));
         }
-        watchers.tell_lagged();
-        watchers.tell_lagged();
+        watchers.notify_lagged();
+        watchers.notify_lagged();
         let mut rest = Vec::new();
         while let Ok(change) = watcher.try_recv() {
             rest.push(change);

@@ -33,14 +33,14 @@ pub enum RowError {
     #[error("failed to decode a row: format byte {0:#04x} is not known; upgrade this node")]
     Format(u8),
     /// A field exceeds its size limit.
-    #[error("failed to decode a row: {what} has {length} bytes, at most {most} are allowed")]
+    #[error("failed to decode a row: {what} has {length} bytes, at most {limit} are allowed")]
     Oversize {
         /// The name of the field.
         what: &'static str,
         /// The declared length.
         length: u64,
         /// The maximum length.
-        most: usize,
+        limit: usize,
     },
     /// A field is invalid, such as non-UTF-8 text, an empty id or an out-of-range number.
     #[error("failed to decode a row: {0} is malformed")]
@@ -126,15 +126,15 @@ impl<'a> Reader<'a> {
         Ok(u64::from_be_bytes(self.take(8)?.try_into().expect("eight bytes were taken")))
     }
 
-    /// Reads a length-prefixed byte string of at most `most` bytes.
+    /// Reads a length-prefixed byte string of at most `limit` bytes.
     ///
     /// # Errors
     /// Returns [`RowError::Oversize`] or [`RowError::Truncated`].
-    pub fn sized(&mut self, what: &'static str, most: usize) -> Result<&'a [u8], RowError> {
+    pub fn sized(&mut self, what: &'static str, limit: usize) -> Result<&'a [u8], RowError> {
         let length = self.varint()?;
         match usize::try_from(length) {
-            Ok(length) if length <= most => self.take(length),
-            _ => Err(RowError::Oversize { what, length, most }),
+            Ok(length) if length <= limit => self.take(length),
+            _ => Err(RowError::Oversize { what, length, limit }),
         }
     }
 }
@@ -259,7 +259,7 @@ fn read_head<'a>(reader: &mut Reader<'a>) -> Result<Head<'a>, RowError> {
         }
         let count = reader.varint()?;
         if count > ANCESTORS_MAX as u64 {
-            return Err(RowError::Oversize { what: "ancestors", length: count, most: ANCESTORS_MAX });
+            return Err(RowError::Oversize { what: "ancestors", length: count, limit: ANCESTORS_MAX });
         }
         let ancestors = reader.take(usize::try_from(count).expect("at most sixteen") * 8)?;
         VersionHead::Shared(generation, time, NodeId(writer), id, ancestors)

@@ -32,14 +32,14 @@ pub enum Refusal {
     #[error("write {key}: node {writer} may not write")]
     Writer { key: String, writer: NodeId },
     /// The key, site or body has an invalid length.
-    #[error("write {key}: {what} has {length} bytes, at most {most} are allowed")]
+    #[error("write {key}: {what} has {length} bytes, at most {limit} are allowed")]
     Oversize {
         key: String,
         /// The name of the field.
         what: &'static str,
         length: usize,
         /// The maximum length.
-        most: usize,
+        limit: usize,
     },
     /// The table cannot be written yet, because some cluster member runs a version that does not
     /// support it.
@@ -208,7 +208,7 @@ impl Replica {
     }
 
     fn check_local(&self, key: &Key, body: Option<&Body>, level: u16) -> Result<(), Refusal> {
-        let over = |what, length, most| Refusal::Oversize { key: key.to_string(), what, length, most };
+        let over = |what, length, limit| Refusal::Oversize { key: key.to_string(), what, length, limit };
         if key.id.is_empty() || key.id.len() > KEY_ID_MAX {
             return Err(over("key", key.id.len(), KEY_ID_MAX));
         }
@@ -283,12 +283,12 @@ impl Replica {
         // could, for example, announce a service instance and receive that service's traffic.
         // Signed rows are exempt from this rule, because the node must be able to leave the cluster
         // by publishing a signed revocation.
-        let beyond =
+        let is_forbidden =
             self.readers.contains(&writer) && !head.table.is_signed() && !(owned && head.table.is_of_readers());
         // Reject a row that is owned by an evicted node. Keep that node's audit log rows, because
         // operators may still need them. Shared rows have no owner, so they stay valid even if an
         // evicted node wrote them.
-        if (owned && head.table != Table::AUDIT && self.evicted.contains(&writer)) || beyond {
+        if (owned && head.table != Table::AUDIT && self.evicted.contains(&writer)) || is_forbidden {
             return Err(Refusal::Writer { key: key(), writer });
         }
         Ok(())

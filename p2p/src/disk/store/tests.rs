@@ -18,9 +18,9 @@ struct TearingDisk {
 
 /// Store callback for tests: sends the number of each synced batch to a channel, and panics if the
 /// store fails.
-fn tell(told: &mpsc::Sender<u64>, it: StoreEvent) {
+fn forward(sender: &mpsc::Sender<u64>, it: StoreEvent) {
     match it {
-        StoreEvent::Batch(upto) => told.send(upto).unwrap(),
+        StoreEvent::Batch(upto) => sender.send(upto).unwrap(),
         StoreEvent::Epoch(_) => {}
         StoreEvent::Failed(error) => panic!("{error}"),
     }
@@ -89,13 +89,13 @@ impl StorageBackend for TearingDisk {
 fn durable_batches_survive_a_power_failure_at_any_write() {
     for seed in 0..40 {
         let disk = TearingDisk::default();
-        let (told, durable) = mpsc::channel();
-        let (store, found) = Store::open_backend(disk.clone(), move |it| tell(&told, it)).unwrap();
+        let (sender, durable) = mpsc::channel();
+        let (store, found) = Store::open_backend(disk.clone(), move |it| forward(&sender, it)).unwrap();
         assert_eq!((found.epoch, found.rows.len()), (0, 0));
         store.keep_epoch(seed + 1).unwrap();
         store.put(0, vec![]).unwrap();
         assert_eq!(durable.recv().unwrap(), 0, "batch 0 and the earlier epoch are durable");
-        let mut said = 0;
+        let mut durable_upto = 0;
         let last = 3 + seed % 7;
         for number in 1..=last {
             store
@@ -105,8 +105,8 @@ fn durable_batches_survive_a_power_failure_at_any_write() {
                 )
                 .unwrap();
             if number % 2 == 0 {
-                while said < number {
-                    said = durable.recv().unwrap();
+                while durable_upto < number {
+                    durable_upto = durable.recv().unwrap();
                 }
             }
         }
@@ -117,7 +117,7 @@ fn durable_batches_survive_a_power_failure_at_any_write() {
         }
         let (_, found) = Store::open_backend(after, |_| ()).unwrap();
         assert_eq!(found.epoch, seed + 1);
-        for number in 1..=said {
+        for number in 1..=durable_upto {
             assert!(
                 found.rows.iter().filter(|row| row.len() == 300).count() >= usize::try_from(number).unwrap(),
                 "seed {seed}"
@@ -131,8 +131,8 @@ fn durable_batches_survive_a_power_failure_at_any_write() {
 fn writes_and_deletions_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("t.redb");
-    let (told, durable) = mpsc::channel();
-    let (store, _) = Store::open(&path, move |it| tell(&told, it)).unwrap();
+    let (sender, durable) = mpsc::channel();
+    let (store, _) = Store::open(&path, move |it| forward(&sender, it)).unwrap();
     store.put(1, vec![(1, Some(vec![1])), (2, Some(vec![2]))]).unwrap();
     store.put(2, vec![(1, None)]).unwrap();
     while durable.recv().unwrap() < 2 {}
@@ -144,8 +144,8 @@ fn writes_and_deletions_survive_reopening() {
 #[test]
 fn a_full_disk_is_reported_and_durable_rows_survive() {
     let disk = TearingDisk::default();
-    let (told, heard) = mpsc::channel();
-    let (store, _) = Store::open_backend(disk.clone(), move |it| told.send(it).unwrap()).unwrap();
+    let (sender, heard) = mpsc::channel();
+    let (store, _) = Store::open_backend(disk.clone(), move |it| sender.send(it).unwrap()).unwrap();
     store.put(1, vec![(1, Some(vec![1; 300]))]).unwrap();
     assert!(matches!(heard.recv().unwrap(), StoreEvent::Batch(1)));
     disk.full.store(true, std::sync::atomic::Ordering::Relaxed);
@@ -153,8 +153,8 @@ fn a_full_disk_is_reported_and_durable_rows_survive() {
     assert!(matches!(heard.recv().unwrap(), StoreEvent::Failed(_)), "the failed batch must not be reported durable");
     drop(store);
     disk.full.store(false, std::sync::atomic::Ordering::Relaxed);
-    let (told, heard) = mpsc::channel();
-    let (store, found) = Store::open_backend(disk, move |it| told.send(it).unwrap()).unwrap();
+    let (sender, heard) = mpsc::channel();
+    let (store, found) = Store::open_backend(disk, move |it| sender.send(it).unwrap()).unwrap();
     assert!(found.positions.contains(&1));
     store.put(3, vec![(2, Some(vec![2; 300]))]).unwrap();
     assert!(matches!(heard.recv().unwrap(), StoreEvent::Batch(3)));
