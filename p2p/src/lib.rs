@@ -21,4 +21,4 @@ pub mod table;
 pub mod wire;
 
 pub use id::{ClusterId, NodeId};
-pub use mesh::Mesh;
+pub use swarm::handle::Mesh;

@@ -9,6 +9,7 @@ pub(crate) mod backup;
 pub mod behaviour;
 pub mod calls;
 pub mod commands;
+pub(crate) mod handle;
 pub mod inbound;
 pub mod lanes;
 pub(crate) mod relays;
@@ -31,12 +32,13 @@ use libp2p::{Multiaddr, PeerId, Swarm, TransportError};
 use tokio::sync::{mpsc, oneshot, watch as latest};
 use tracing::{debug, error, info, warn};
 
+use self::commands::Command;
 use crate::address;
 use crate::disk::store::{Found, Store, StoreEvent};
 use crate::disk::{ClusterFile, Folder};
 use crate::id::NodeId;
 use crate::membership::Role;
-use crate::mesh::{Actor, Command, Durability, Error, Written};
+use crate::mesh::{Actor, Durability, Error, Written};
 use crate::node::{Input, Node, Now, Output};
 use crate::supervisor::{Exit, Supervisor};
 use crate::table::{Class, Row, Sum, Table};
@@ -239,7 +241,7 @@ impl Task {
                             return Ok(());
                         }
                     }
-                    TaskEvent::Command(command) => self.command(command),
+                    TaskEvent::Command(Command::Run(work)) => work(&mut self),
                     TaskEvent::Alone => {
                         self.close().await;
                         return Ok(());

@@ -10,10 +10,18 @@ use super::{Task, calls};
 use crate::admission::{Revocation, Token, TokenRow, token_key};
 use crate::id::NodeId;
 use crate::membership::{Liveness, Role};
-use crate::mesh::{
-    Actor, Command, Conflict, Durability, Error, Resolve, Serve, Status, StoreFault, StoreStatus, TokenOptions, Written,
-};
+use crate::mesh::{Actor, Conflict, Durability, Error, Resolve, Serve, Status, StoreFault, TokenOptions, Written};
 use crate::table::{Body, Key, Row, Table, codec};
+
+/// A request from a `Mesh` handle to the mesh task.
+pub(crate) enum Command {
+    Run(Box<dyn FnOnce(&mut Task) + Send>),
+    Leave(Actor, Reply<()>),
+    Stop(oneshot::Sender<()>),
+}
+
+/// The channel for the result of a request.
+pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
 fn refused(key: &Key, reason: impl std::fmt::Display) -> Error {
     // Avoid repeating the key if the reason already starts with it.
@@ -23,83 +31,9 @@ fn refused(key: &Key, reason: impl std::fmt::Display) -> Error {
 }
 
 impl Task {
-    pub(crate) fn command(&mut self, command: Command) {
-        match command {
-            Command::Put(key, body, actor, answer) => self.put(key, body, actor.as_ref(), answer),
-            Command::Audit(actor, what, answer) => {
-                self.audit(&actor, &what);
-                let _ = answer.send(());
-            }
-            Command::PutIf(key, body, actor, check, answer) => {
-                if check(&|key| self.node.get(key)) {
-                    self.put(key, Some(body), actor.as_ref(), answer);
-                } else {
-                    drop(answer.send(Err(Error::Changed { key: key.to_string() })));
-                }
-            }
-            Command::DatedIf(key, body, unix_ms, check, answer) => {
-                if check(&|key| self.node.get(key)) {
-                    let written = self.write_dated(&key, Some(body), unix_ms);
-                    self.written(written, answer);
-                } else {
-                    drop(answer.send(Err(Error::Changed { key: key.to_string() })));
-                }
-            }
-            Command::Settle(key, body, lost, check, answer) => {
-                if check(&|key| self.node.get(key)) {
-                    let written = self.writable(&key).and_then(|()| {
-                        let settled = self.node.settle_conflict(self.clock.now(), key.clone(), body, lost.as_deref());
-                        settled.map_err(|refusal| refused(&key, refusal))
-                    });
-                    self.written(written, answer);
-                } else {
-                    drop(answer.send(Err(Error::Changed { key: key.to_string() })));
-                }
-            }
-            Command::Get(key, answer) => drop(answer.send(self.node.get(&key))),
-            Command::Rows(table, prefix, include_down, answer) => {
-                drop(answer.send(self.node.rows(table, &prefix, include_down)));
-            }
-            Command::Watch(table, answer) => drop(answer.send(self.watchers.watch(table))),
-            Command::WatchMembers(answer) => drop(answer.send(self.watchers.watch_members())),
-            Command::Role(node, answer) => drop(answer.send(self.node.role(node))),
-            Command::Members(answer) => drop(answer.send(self.node.members())),
-            Command::Remotes(answer) => drop(answer.send(self.remotes())),
-            Command::Call(peer, protocol, bytes, answer) => self.call(peer, protocol, bytes, answer),
-            Command::Open(peer, protocol, answer) => self.open(peer, protocol, answer),
-            Command::Serve(protocol, serve, answer) => drop(answer.send(self.serve(protocol, serve))),
-            Command::TokenCreate(options, actor, answer) => drop(answer.send(self.token_create(&options, &actor))),
-            Command::TokenRevoke(id, actor, answer) => drop(answer.send(self.token_revoke(&id, &actor))),
-            Command::Evict(node, actor, answer) => drop(answer.send(self.evict(node, false, &actor))),
-            Command::Status(answer) => drop(answer.send(self.status())),
-            Command::StoreStatus(answer) => drop(answer.send(StoreStatus {
-                fault: self.storage.fault.clone(),
-                damage: self.storage.found_damage,
-                is_incomplete: self.node.damage().is_some(),
-            })),
-            Command::Flush(answer) => self.flush(answer),
-            Command::EndRepair => self.node.set_damage(self.clock.now(), None),
-            Command::Conflicts(answer) => drop(answer.send(self.conflicts())),
-            Command::ResolveConflict(id, how, actor, answer) => {
-                drop(answer.send(self.resolve_conflict(&id, how, &actor)));
-            }
-            Command::Quarantine(key, reason) => {
-                let now = self.clock.now();
-                self.node.quarantine(now, key, reason);
-            }
-            Command::Rename(name, why) => self.node.rename(self.clock.now(), &name, &why),
-            Command::Backup(answer) => drop(answer.send(self.backup())),
-            Command::Restore(rows, actor, answer) => self.restore(rows, actor, answer),
-            // These two arms are unreachable in practice. `Task::run` handles `Leave` and `Stop`
-            // itself, because both commands end its event loop.
-            Command::Leave(_, answer) => drop(answer.send(Err(Error::Stopped))),
-            Command::Stop(answer) => drop(answer.send(())),
-        }
-    }
-
     /// Returns the remote IP address of each connected member, taken from its newest direct
     /// connection.
-    fn remotes(&self) -> BTreeMap<NodeId, IpAddr> {
+    pub(super) fn remotes(&self) -> BTreeMap<NodeId, IpAddr> {
         let newest = |ends: &BTreeMap<_, Option<IpAddr>>| ends.values().rev().find_map(|end| *end);
         let linked = self.connections.iter().filter(|(node, _)| self.node.is_linked(**node));
         linked.filter_map(|(node, ends)| Some((*node, newest(ends)?))).collect()
@@ -111,7 +45,12 @@ impl Task {
 
     /// Writes a table row with the timestamp `unix_ms` instead of the current time. The timestamp
     /// is used to pick the winner among concurrent writes.
-    fn write_dated(&mut self, key: &Key, body: Option<Body>, unix_ms: u64) -> Result<(Row, Option<u64>), Error> {
+    pub(super) fn write_dated(
+        &mut self,
+        key: &Key,
+        body: Option<Body>,
+        unix_ms: u64,
+    ) -> Result<(Row, Option<u64>), Error> {
         self.writable(key)?;
         self.node.put_dated(self.clock.now(), unix_ms, key.clone(), body).map_err(|refusal| refused(key, refusal))
     }
@@ -139,13 +78,7 @@ impl Task {
         Ok(())
     }
 
-    fn put(
-        &mut self,
-        key: Key,
-        body: Option<Body>,
-        actor: Option<&Actor>,
-        answer: oneshot::Sender<Result<Written, Error>>,
-    ) {
+    pub(super) fn put(&mut self, key: Key, body: Option<Body>, actor: Option<&Actor>, answer: Reply<Written>) {
         let verb = if body.is_some() { "put" } else { "delete" };
         let written = self.write(&key, body);
         if self.written(written, answer)
@@ -155,13 +88,17 @@ impl Task {
         }
     }
 
+    pub(super) fn settle(&mut self, key: &Key, body: Body, lost: Option<&str>, answer: Reply<Written>) {
+        let written = self.writable(key).and_then(|()| {
+            let settled = self.node.settle_conflict(self.clock.now(), key.clone(), body, lost);
+            settled.map_err(|refusal| refused(key, refusal))
+        });
+        self.written(written, answer);
+    }
+
     /// Sends the result of a write to `answer`. If the write is waiting to become durable, the
     /// reply is deferred until then. Returns `false` if the write was rejected.
-    fn written(
-        &mut self,
-        written: Result<(Row, Option<u64>), Error>,
-        answer: oneshot::Sender<Result<Written, Error>>,
-    ) -> bool {
+    pub(super) fn written(&mut self, written: Result<(Row, Option<u64>), Error>, answer: Reply<Written>) -> bool {
         match written {
             Ok((row, Some(write))) => drop(self.writes.insert(write, (row, answer))),
             Ok((row, None)) => drop(answer.send(Ok(Written { row, durability: Durability::Local }))),
@@ -194,13 +131,7 @@ impl Task {
         Ok(peer)
     }
 
-    fn call(
-        &mut self,
-        peer: NodeId,
-        protocol: String,
-        bytes: Vec<u8>,
-        mut answer: oneshot::Sender<Result<Vec<u8>, Error>>,
-    ) {
+    pub(super) fn call(&mut self, peer: NodeId, protocol: String, bytes: Vec<u8>, mut answer: Reply<Vec<u8>>) {
         let failed = move |protocol: &str, reason: String| Error::Call { peer, protocol: protocol.to_owned(), reason };
         let named = StreamProtocol::try_from_owned(protocol.clone()).map_err(|error| error.to_string());
         match named.and_then(|named| self.reach(peer).map(|id| (named, id))) {
@@ -228,7 +159,7 @@ impl Task {
         }
     }
 
-    fn open(&mut self, peer: NodeId, protocol: String, answer: oneshot::Sender<Result<libp2p::Stream, Error>>) {
+    pub(super) fn open(&mut self, peer: NodeId, protocol: String, answer: Reply<libp2p::Stream>) {
         let failed = move |protocol: &str, reason: String| Error::Call { peer, protocol: protocol.to_owned(), reason };
         let named = StreamProtocol::try_from_owned(protocol.clone()).map_err(|error| error.to_string());
         match named.and_then(|named| self.reach(peer).map(|id| (named, id))) {
@@ -249,13 +180,13 @@ impl Task {
         }
     }
 
-    fn serve(&mut self, protocol: String, serve: Serve) -> Result<(), Error> {
+    pub(super) fn serve(&mut self, protocol: String, serve: Serve) -> Result<(), Error> {
         let named = StreamProtocol::try_from_owned(protocol).map_err(|error| Error::Start(error.to_string()))?;
         calls::serve(&self.swarm.behaviour().inbound, named, serve, self.admitted.clone(), &mut self.acceptors)
             .map_err(Error::Start)
     }
 
-    fn token_create(&mut self, options: &TokenOptions, actor: &Actor) -> Result<String, Error> {
+    pub(super) fn token_create(&mut self, options: &TokenOptions, actor: &Actor) -> Result<String, Error> {
         let failed = |reason: String| Error::Token { reason };
         let own = self.node.role(self.node.id());
         if own < Role::Member || options.role > own {
@@ -303,7 +234,7 @@ impl Task {
         Ok(token.to_text())
     }
 
-    fn token_revoke(&mut self, id: &str, actor: &Actor) -> Result<(), Error> {
+    pub(super) fn token_revoke(&mut self, id: &str, actor: &Actor) -> Result<(), Error> {
         let key = Key::global(Table::TOKEN, id);
         let unknown = || Error::Token { reason: format!("no token {id}; see `shoal mesh token ls`") };
         let row = self.node.get(&key).ok_or_else(unknown)?;
@@ -339,7 +270,7 @@ impl Task {
         Ok(())
     }
 
-    fn status(&self) -> Status {
+    pub(super) fn status(&self) -> Status {
         let members = self.node.members();
         let count = |liveness| members.iter().filter(|member| member.liveness == liveness).count();
         let rows = self.node.replica().rows();
@@ -378,7 +309,7 @@ impl Task {
         }
     }
 
-    fn conflicts(&self) -> Vec<Conflict> {
+    pub(super) fn conflicts(&self) -> Vec<Conflict> {
         self.node
             .rows(Table::CONFLICT, "", true)
             .into_iter()
@@ -390,7 +321,7 @@ impl Task {
             .collect()
     }
 
-    fn resolve_conflict(&mut self, id: &str, how: Resolve, actor: &Actor) -> Result<(), Error> {
+    pub(super) fn resolve_conflict(&mut self, id: &str, how: Resolve, actor: &Actor) -> Result<(), Error> {
         // Let the user abbreviate the conflict id: accept a prefix if it matches exactly one
         // conflict.
         let mut fits: Vec<Conflict> = self.conflicts();

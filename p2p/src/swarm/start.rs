@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch as latest};
 use tracing::info;
 
 use super::behaviour::{self, Behaviour};
+use super::handle::Mesh;
 use super::stream_limits::Admitted;
 use super::{Clock, Inbox, Progress, Task, absent, address, admit, lanes, node_of, relays, watch};
 use crate::admission::{Certificate, Token, is_of_one_member, verify_ed25519};
@@ -20,7 +21,7 @@ use crate::disk::{CLUSTER_FORMAT, ClusterFile, Folder};
 use crate::id::{ClusterId, NodeId};
 use crate::membership::Role;
 use crate::membership::view::Facts;
-use crate::mesh::{COMMANDS_MAX, Config, Error, Intent, Mesh};
+use crate::mesh::{COMMANDS_MAX, Config, Error, Intent};
 use crate::node::{Node, Setup};
 use crate::supervisor::{Exit, Supervisor};
 use crate::table::Sum;

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::handle::Mesh;
 use crate::membership::{Liveness, Role};
-use crate::mesh::{Actor, Change, Config, Durability, Error, Intent, Mesh, Refusal, Resolve, TokenOptions};
+use crate::mesh::{Actor, Change, Config, Durability, Error, Intent, Refusal, Resolve, TokenOptions};
 use crate::table::{Body, Key, Table};
 
 fn config(dir: &Path, name: &str, intent: Intent) -> Config {
