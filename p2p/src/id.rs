@@ -50,113 +50,68 @@ impl ClusterId {
     }
 }
 
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
-
-impl fmt::Debug for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Debug for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl FromStr for NodeId {
-    type Err = IdError;
-
-    fn from_str(text: &str) -> Result<Self, IdError> {
-        let bad = || IdError { what: "node id", text: text.chars().take(64).collect(), digits: 16 };
-        if text.len() != 16 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(bad());
+/// Implements the forms of an id: hex digits in text and JSON, and big-endian bytes in messages.
+macro_rules! hex_id {
+    ($id:ident, $integer:ident, $digits:literal, $what:literal, $description:literal) => {
+        impl fmt::Display for $id {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{:01$x}", self.0, $digits)
+            }
         }
-        u64::from_str_radix(text, 16).map(Self).map_err(|_| bad())
-    }
-}
 
-impl FromStr for ClusterId {
-    type Err = IdError;
-
-    fn from_str(text: &str) -> Result<Self, IdError> {
-        let bad = || IdError { what: "cluster id", text: text.chars().take(64).collect(), digits: 32 };
-        if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(bad());
+        impl fmt::Debug for $id {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Display::fmt(self, f)
+            }
         }
-        u128::from_str_radix(text, 16).map(Self).map_err(|_| bad())
-    }
-}
 
-impl JsonSchema for NodeId {
-    fn schema_name() -> Cow<'static, str> {
-        "NodeId".into()
-    }
+        impl FromStr for $id {
+            type Err = IdError;
 
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({"type": "string", "x-public": true, "pattern": "^[0-9a-f]{16}$", "description": "A node of the mesh"})
-    }
-}
-
-impl JsonSchema for ClusterId {
-    fn schema_name() -> Cow<'static, str> {
-        "ClusterId".into()
-    }
-
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({"type": "string", "x-public": true, "pattern": "^[0-9a-f]{32}$", "description": "A cluster"})
-    }
-}
-
-impl Serialize for NodeId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() {
-            serializer.collect_str(self)
-        } else {
-            self.0.to_be_bytes().serialize(serializer)
+            fn from_str(text: &str) -> Result<Self, IdError> {
+                let bad = || IdError { what: $what, text: text.chars().take(64).collect(), digits: $digits };
+                if text.len() != $digits || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
+                    return Err(bad());
+                }
+                $integer::from_str_radix(text, 16).map(Self).map_err(|_| bad())
+            }
         }
-    }
+
+        impl JsonSchema for $id {
+            fn schema_name() -> Cow<'static, str> {
+                stringify!($id).into()
+            }
+
+            fn json_schema(_: &mut SchemaGenerator) -> Schema {
+                let pattern = concat!("^[0-9a-f]{", $digits, "}$");
+                json_schema!({"type": "string", "x-public": true, "pattern": pattern, "description": $description})
+            }
+        }
+
+        impl Serialize for $id {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                if serializer.is_human_readable() {
+                    serializer.collect_str(self)
+                } else {
+                    self.0.to_be_bytes().serialize(serializer)
+                }
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $id {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                if deserializer.is_human_readable() {
+                    String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+                } else {
+                    <[u8; $digits / 2]>::deserialize(deserializer).map(|bytes| Self($integer::from_be_bytes(bytes)))
+                }
+            }
+        }
+    };
 }
 
-impl<'de> Deserialize<'de> for NodeId {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() {
-            String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-        } else {
-            <[u8; 8]>::deserialize(deserializer).map(|bytes| Self(u64::from_be_bytes(bytes)))
-        }
-    }
-}
-
-impl Serialize for ClusterId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() {
-            serializer.collect_str(self)
-        } else {
-            self.0.to_be_bytes().serialize(serializer)
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for ClusterId {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() {
-            String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-        } else {
-            <[u8; 16]>::deserialize(deserializer).map(|bytes| Self(u128::from_be_bytes(bytes)))
-        }
-    }
-}
+hex_id!(NodeId, u64, 16, "node id", "A node of the mesh");
+hex_id!(ClusterId, u128, 32, "cluster id", "A cluster");
 
 #[cfg(test)]
 mod tests {

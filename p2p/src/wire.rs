@@ -301,25 +301,21 @@ impl Message {
     /// Encodes the message's kind and body, without a length prefix.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let with = |out: Vec<u8>, value: Result<Vec<u8>, postcard::Error>| {
-            let mut out = out;
-            out.extend_from_slice(&value.expect("messages are plain data"));
-            out
-        };
+        fn with(out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+            postcard::to_extend(value, out).expect("messages are plain data")
+        }
         let out = vec![self.kind()];
         match self {
-            Self::Hello(hello) => with(out, postcard::to_allocvec(hello)),
-            Self::Beat(beat) => with(out, postcard::to_allocvec(beat)),
+            Self::Hello(hello) => with(out, hello),
+            Self::Beat(beat) => with(out, beat),
             Self::Ask | Self::Alive | Self::Unknown(_) => out,
-            Self::Push { until, ack, rows } => {
-                with_checksums(with(out, postcard::to_allocvec(&(until, ack, rows))), rows)
-            }
-            Self::Stored(ack) => with(out, postcard::to_allocvec(ack)),
-            Self::Root(global, site) => with(out, postcard::to_allocvec(&(global, site))),
-            Self::Sums(sums) => with(out, postcard::to_allocvec(sums)),
-            Self::Spans(spans) => with(out, postcard::to_allocvec(spans)),
-            Self::Rows(rows) => with_checksums(with(out, postcard::to_allocvec(rows)), rows),
-            Self::Want(wants) => with(out, postcard::to_allocvec(wants)),
+            Self::Push { until, ack, rows } => with_checksums(with(out, &(until, ack, rows)), rows),
+            Self::Stored(ack) => with(out, ack),
+            Self::Root(global, site) => with(out, &(global, site)),
+            Self::Sums(sums) => with(out, sums),
+            Self::Spans(spans) => with(out, spans),
+            Self::Rows(rows) => with_checksums(with(out, rows), rows),
+            Self::Want(wants) => with(out, wants),
         }
     }
 

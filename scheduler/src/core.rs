@@ -325,7 +325,7 @@ struct Watch {
 }
 
 /// The scheduler state machine of one node. See the module documentation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Core {
     me: NodeId,
     now: Ms,
@@ -384,41 +384,7 @@ impl Core {
     /// Creates a scheduler with empty state.
     #[must_use]
     pub fn new(config: Config, now: Ms) -> Self {
-        Self {
-            me: config.me,
-            now,
-            begun: now,
-            rng: Rng::new(config.seed),
-            nodes: BTreeMap::new(),
-            unnamed: nodes::Unnamed::default(),
-            services: BTreeMap::new(),
-            instances: BTreeMap::new(),
-            by_service: BTreeMap::new(),
-            rollouts: BTreeMap::new(),
-            homes: BTreeMap::new(),
-            own: BTreeMap::new(),
-            watches: BTreeMap::new(),
-            pending: BTreeMap::new(),
-            works_since: BTreeMap::new(),
-            checked: BTreeSet::new(),
-            ended_seen: BTreeMap::new(),
-            dirty: BTreeSet::new(),
-            own_dirty: false,
-            own_wake: None,
-            startup: startup::Startup::default(),
-            repair: repair::Repair::default(),
-            unreadable: BTreeSet::new(),
-            retired: false,
-            readers: BTreeSet::new(),
-            announced_while_down: BTreeSet::new(),
-            stale_until: BTreeMap::new(),
-            conflicts: conflicts::Conflicts::default(),
-            absences: absence::Absences::default(),
-            brake: brake::Brake::default(),
-            rebalance: rebalance::Rebalance::default(),
-            health: conditions::Health::default(),
-            actions: VecDeque::new(),
-        }
+        Self { me: config.me, now, begun: now, rng: Rng::new(config.seed), ..Self::default() }
     }
 
     /// Applies one event. Evaluation is deferred to [`Self::poll_action`], so a burst of events is

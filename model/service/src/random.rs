@@ -12,7 +12,7 @@ pub fn mix(first: &str, second: &str) -> u64 {
 
 /// A small seeded pseudo-random number generator (splitmix64), which makes every choice
 /// reproducible.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Rng(u64);
 
 impl Rng {

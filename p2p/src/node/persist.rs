@@ -155,7 +155,9 @@ impl Node {
 
     /// Returns `true` if `node` has all the tombstones of `day` that its role allows it to have.
     fn has_confirmed(&self, node: NodeId, day: u32, all: rows::Sum) -> bool {
-        let has = |sum| tombstone::may_drop(day, sum, std::iter::once(self.published.get(&node).map(Vec::as_slice)));
+        let has = |sum: crate::table::Sum| {
+            tombstone::may_drop(day, sum.print, std::iter::once(self.published.get(&node).map(Vec::as_slice)))
+        };
         let public = (self.roles.get(&node) == Some(&Role::Reader)).then(|| self.replica.rows().public_tombstones(day));
         has(all) || public.is_some_and(|public| public.count == 0 || has(public))
     }

@@ -173,23 +173,12 @@ pub(crate) fn serve(
 
 async fn answer(mut stream: Stream, node: NodeId, handler: Handler) -> Result<(), String> {
     let Some(request) = read_frame(&mut stream, CALL_MAX).await? else { return Ok(()) };
-    let mut out = Vec::new();
-    match handler(node, request).await {
-        Ok(bytes) if bytes.len() <= CALL_MAX => {
-            out.push(0);
-            out.extend_from_slice(&bytes);
-        }
-        Ok(bytes) => {
-            out.push(1);
-            out.extend_from_slice(
-                format!("the answer has {} bytes, at most {CALL_MAX} are allowed", bytes.len()).as_bytes(),
-            );
-        }
-        Err(refusal) => {
-            out.push(1);
-            out.extend_from_slice(refusal.reason.as_bytes());
-        }
-    }
+    let (status, content) = match handler(node, request).await {
+        Ok(bytes) if bytes.len() <= CALL_MAX => (0, bytes),
+        Ok(bytes) => (1, format!("the answer has {} bytes, at most {CALL_MAX} are allowed", bytes.len()).into_bytes()),
+        Err(refusal) => (1, refusal.reason.into_bytes()),
+    };
+    let out = [&[status][..], &content[..]].concat();
     stream.write_all(&wire::frame(&out)).await.map_err(|error| error.to_string())?;
     stream.close().await.map_err(|error| error.to_string())
 }

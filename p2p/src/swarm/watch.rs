@@ -17,6 +17,13 @@ struct Watcher {
     lagged: bool,
 }
 
+impl Watcher {
+    /// Sends [`Change::Lagged`] if changes were dropped and the queue has room again.
+    fn send_lag_notice(&mut self) {
+        self.lagged = self.lagged && self.sender.try_send(Change::Lagged).is_err();
+    }
+}
+
 /// The subscribers to table and membership changes. Also holds the alarms about database failures.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
@@ -58,26 +65,14 @@ impl Watchers {
 
     fn notify(&mut self, table: Table, change: &Change) {
         let Some(watchers) = self.tables.get_mut(&table) else { return };
-        let mut lag = false;
         watchers.retain_mut(|watcher| {
-            if watcher.lagged {
-                match watcher.sender.try_send(Change::Lagged) {
-                    Ok(()) => watcher.lagged = false,
-                    Err(mpsc::error::TrySendError::Full(_)) => return true,
-                    Err(mpsc::error::TrySendError::Closed(_)) => return false,
-                }
+            watcher.send_lag_notice();
+            if !watcher.lagged {
+                watcher.lagged = watcher.sender.try_send(change.clone()).is_err();
             }
-            match watcher.sender.try_send(change.clone()) {
-                Ok(()) => true,
-                Err(mpsc::error::TrySendError::Full(_)) => {
-                    watcher.lagged = true;
-                    lag = true;
-                    true
-                }
-                Err(mpsc::error::TrySendError::Closed(_)) => false,
-            }
+            self.lag |= watcher.lagged;
+            !watcher.sender.is_closed()
         });
-        self.lag |= lag;
     }
 
     /// Sends `Lagged` to each watcher that missed changes and has free capacity again.
@@ -88,15 +83,9 @@ impl Watchers {
         self.lag = false;
         for watchers in self.tables.values_mut() {
             watchers.retain_mut(|watcher| {
-                if !watcher.lagged {
-                    return true;
-                }
-                match watcher.sender.try_send(Change::Lagged) {
-                    Ok(()) => watcher.lagged = false,
-                    Err(mpsc::error::TrySendError::Full(_)) => self.lag = true,
-                    Err(mpsc::error::TrySendError::Closed(_)) => return false,
-                }
-                true
+                watcher.send_lag_notice();
+                self.lag |= watcher.lagged;
+                !watcher.sender.is_closed()
             });
         }
     }
@@ -121,9 +110,7 @@ impl Watchers {
         if self.alarms.len() >= ALARMS_MAX {
             self.alarms.pop_front();
         }
-        let since_epoch =
-            std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let at_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
+        let at_ms = super::Clock::new().now().unix_ms;
         self.alarms.push_back(Alarm { at_ms, kind: "store".into(), text: text.to_owned() });
     }
 }

@@ -6,7 +6,6 @@
 
 use super::codec::{Reader, put_varint};
 use super::row::Body;
-use super::rows::Sum;
 
 /// Milliseconds per day.
 pub const DAY_MS: u64 = 86_400_000;
@@ -71,10 +70,10 @@ pub fn is_closed(day: u32, unix_ms: u64) -> bool {
 }
 
 /// Returns `true` if the tombstones written on `day` can be garbage-collected. This requires that
-/// every other member has published a digest for that day equal to this node's digest, `mine`.
-pub fn may_drop<'a>(day: u32, mine: Sum, mut others: impl Iterator<Item = Option<&'a [ClosedDay]>>) -> bool {
+/// every other member has published a digest for that day equal to this node's digest, `print`.
+pub fn may_drop<'a>(day: u32, print: u64, mut others: impl Iterator<Item = Option<&'a [ClosedDay]>>) -> bool {
     others.all(|published| {
-        published.is_some_and(|days| days.iter().any(|closed| closed.day == day && closed.print == mine.print))
+        published.is_some_and(|days| days.iter().any(|closed| closed.day == day && closed.print == print))
     })
 }
 
@@ -84,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_day_is_dropped_only_when_everybody_publishes_the_same() {
-        let mine = Sum { count: 2, print: 77 };
+        let mine = 77;
         let same = [ClosedDay { day: 5, print: 77, dropped: false }];
         let gone = [ClosedDay { day: 5, print: 77, dropped: true }];
         let other = [ClosedDay { day: 5, print: 78, dropped: false }];

@@ -2,51 +2,7 @@
 //! `--privileged`.
 
 use super::ConversionError;
-
-/// All capabilities of Linux 6.18, ordered by capability number. See capabilities(7).
-pub const ALL: [&str; 41] = [
-    "CAP_CHOWN",
-    "CAP_DAC_OVERRIDE",
-    "CAP_DAC_READ_SEARCH",
-    "CAP_FOWNER",
-    "CAP_FSETID",
-    "CAP_KILL",
-    "CAP_SETGID",
-    "CAP_SETUID",
-    "CAP_SETPCAP",
-    "CAP_LINUX_IMMUTABLE",
-    "CAP_NET_BIND_SERVICE",
-    "CAP_NET_BROADCAST",
-    "CAP_NET_ADMIN",
-    "CAP_NET_RAW",
-    "CAP_IPC_LOCK",
-    "CAP_IPC_OWNER",
-    "CAP_SYS_MODULE",
-    "CAP_SYS_RAWIO",
-    "CAP_SYS_CHROOT",
-    "CAP_SYS_PTRACE",
-    "CAP_SYS_PACCT",
-    "CAP_SYS_ADMIN",
-    "CAP_SYS_BOOT",
-    "CAP_SYS_NICE",
-    "CAP_SYS_RESOURCE",
-    "CAP_SYS_TIME",
-    "CAP_SYS_TTY_CONFIG",
-    "CAP_MKNOD",
-    "CAP_LEASE",
-    "CAP_AUDIT_WRITE",
-    "CAP_AUDIT_CONTROL",
-    "CAP_SETFCAP",
-    "CAP_MAC_OVERRIDE",
-    "CAP_MAC_ADMIN",
-    "CAP_SYSLOG",
-    "CAP_WAKE_ALARM",
-    "CAP_BLOCK_SUSPEND",
-    "CAP_AUDIT_READ",
-    "CAP_PERFMON",
-    "CAP_BPF",
-    "CAP_CHECKPOINT_RESTORE",
-];
+use caps::Capability;
 
 /// Default capabilities of a container. Matches docker.
 pub const DEFAULT: [&str; 14] = [
@@ -71,26 +27,31 @@ pub const DEFAULT: [&str; 14] = [
 /// An explicitly named capability overrides `ALL`. For example, `--cap-drop ALL --cap-add CHOWN`
 /// leaves only `CAP_CHOWN`.
 pub fn effective(privileged: bool, add: &[String], drop: &[String]) -> Result<Vec<String>, ConversionError> {
-    let add = add.iter().map(|name| canonical(name)).collect::<Result<Vec<_>, _>>()?;
-    let drop = drop.iter().map(|name| canonical(name)).collect::<Result<Vec<_>, _>>()?;
-    let base: &[&str] = match () {
-        () if privileged || add.contains(&"ALL") => &ALL,
-        () if drop.contains(&"ALL") => &[],
-        () => &DEFAULT,
-    };
-    let has = |name: &&str| (base.contains(name) || add.contains(name)) && !drop.contains(name);
-    Ok(ALL.iter().filter(|name| has(name)).map(|name| (*name).to_owned()).collect())
+    let add = add.iter().map(|name| parse(name)).collect::<Result<Vec<_>, _>>()?;
+    let drop = drop.iter().map(|name| parse(name)).collect::<Result<Vec<_>, _>>()?;
+    let adds_all = privileged || add.contains(&None);
+    let keeps_default = !drop.contains(&None);
+    let mut kept: Vec<Capability> = caps::all().into_iter().collect();
+    kept.retain(|capability| {
+        let is_default = keeps_default && DEFAULT.contains(&capability.to_string().as_str());
+        (adds_all || is_default || add.contains(&Some(*capability))) && !drop.contains(&Some(*capability))
+    });
+    kept.sort_by_key(Capability::index);
+    Ok(kept.iter().map(ToString::to_string).collect())
 }
 
-/// Normalizes a capability name, for example `net_admin` to `CAP_NET_ADMIN` and `all` to `ALL`.
-fn canonical(name: &str) -> Result<&'static str, ConversionError> {
+/// Returns the kernel's number of a capability such as `CAP_KILL`.
+pub fn number(name: &str) -> Option<u8> {
+    name.parse::<Capability>().ok().map(|capability| capability.index())
+}
+
+/// Parses a name in any case, with or without `CAP_`. Returns `None` for `ALL`.
+fn parse(name: &str) -> Result<Option<Capability>, ConversionError> {
     let upper = name.to_ascii_uppercase();
-    let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);
-    if bare == "ALL" {
-        return Ok("ALL");
+    match upper.strip_prefix("CAP_").unwrap_or(&upper) {
+        "ALL" => Ok(None),
+        bare => {
+            format!("CAP_{bare}").parse().map(Some).map_err(|_| ConversionError::Capability { name: name.to_owned() })
+        }
     }
-    ALL.iter()
-        .find(|known| &known[4..] == bare)
-        .copied()
-        .ok_or_else(|| ConversionError::Capability { name: name.to_owned() })
 }

@@ -39,12 +39,12 @@ fn capabilities_follow_add_and_drop() {
     assert_eq!(set("net_admin", "all"), ["CAP_NET_ADMIN"]);
     assert!(!set("", "CAP_CHOWN").contains(&"CAP_CHOWN".to_owned()));
     let all_but_one = set("ALL", "SYS_ADMIN");
-    assert_eq!(all_but_one.len(), capability::ALL.len() - 1);
+    assert_eq!(all_but_one.len(), 40);
     assert!(capability::effective(false, &words("FLY"), &[]).is_err());
 }
 
 fn default_set() -> Vec<String> {
-    capability::ALL.iter().filter(|name| capability::DEFAULT.contains(name)).map(|name| (*name).to_owned()).collect()
+    capability::DEFAULT.iter().map(|name| (*name).to_owned()).collect()
 }
 
 #[test]

@@ -377,9 +377,7 @@ pub(super) fn within_bound(capabilities: &mut oci::spec::LinuxCapabilities) {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bound = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
     let Some(bound) = bound.and_then(|text| u64::from_str_radix(text.trim(), 16).ok()) else { return };
-    let held = |name: &String| {
-        capability::ALL.iter().position(|known| known == name).is_none_or(|number| bound & (1 << number) != 0)
-    };
+    let held = |name: &String| capability::number(name).is_none_or(|number| bound & (1 << number) != 0);
     for list in [
         &mut capabilities.bounding,
         &mut capabilities.effective,
