@@ -6,11 +6,13 @@ pub mod view;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use strum_macros::Display;
 
 use crate::id::NodeId;
 
 /// The liveness of a member, as seen by this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Display)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
     /// The member responds to the nodes that monitor it (its observers).
@@ -26,19 +28,11 @@ pub enum Liveness {
     Left,
 }
 
-impl std::fmt::Display for Liveness {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Alive => "alive",
-            Self::Suspect => "suspect",
-            Self::Down => "down",
-            Self::Left => "left",
-        })
-    }
-}
-
 /// A node's permissions, recorded in its certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema, Display,
+)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// May read the replicated table, but may not change cluster-wide data or admit nodes.
@@ -49,16 +43,6 @@ pub enum Role {
     Member,
     /// Has all permissions of `Member`, and may also admit new nodes with the operator role.
     Operator,
-}
-
-impl std::fmt::Display for Role {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Reader => "reader",
-            Self::Member => "member",
-            Self::Operator => "operator",
-        })
-    }
 }
 
 /// One member as this node sees it.

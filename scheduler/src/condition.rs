@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use service::Ms;
 use std::collections::BTreeSet;
 use std::fmt;
+use strum_macros::Display;
 
 /// Maximum length of a text in a condition. Texts quote peers and the output of containers.
 pub(crate) const TEXT_CHARS_MAX: usize = 1_000;
@@ -44,7 +45,8 @@ pub struct Key {
 }
 
 /// The urgency of a condition, in rising order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
     /// Everything is served as specified, and nobody has to act.
@@ -69,7 +71,8 @@ pub struct Subject {
 }
 
 /// The types of objects that have conditions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum SubjectType {
     Node,
@@ -84,7 +87,8 @@ pub enum SubjectType {
 }
 
 /// The kinds of problems. Of two equally severe conditions, the earlier kind is shown first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 #[schemars(rename = "ConditionKind")]
 pub enum Kind {
@@ -202,24 +206,6 @@ impl fmt::Display for Subject {
             SubjectType::Path => write!(f, "path to {}", self.name),
             of_type => write!(f, "{of_type} {}", self.name),
         }
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
-}
-
-impl fmt::Display for Severity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
-}
-
-impl fmt::Display for SubjectType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Health check configuration and health status of a container.
 
 use serde::{Deserialize, Serialize};
+use strum_macros::IntoStaticStr;
 
 /// A container's health check command and its schedule.
 ///
@@ -68,7 +69,8 @@ impl HealthCheck {
 }
 
 /// Result of the health check of a running container.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[schemars(rename = "Health")]
 #[serde(rename_all = "lowercase")]
 pub enum HealthStatus {
@@ -87,12 +89,7 @@ impl HealthStatus {
     /// Returns the status name as docker prints it.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::Starting => "starting",
-            Self::Healthy => "healthy",
-            Self::Unhealthy => "unhealthy",
-        }
+        self.into()
     }
 }
 

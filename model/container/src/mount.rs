@@ -5,10 +5,12 @@ use serde::{Deserialize, Serialize};
 use std::ops::Not;
 use std::path::Path;
 use std::str::FromStr;
+use strum_macros::IntoStaticStr;
 use text::quantity::parse_bytes;
 
 /// Kind of a mount's source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum MountKind {
     /// A named or anonymous volume.
@@ -24,11 +26,7 @@ impl MountKind {
     /// Returns `volume`, `bind` or `tmpfs`.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Volume => "volume",
-            Self::Bind => "bind",
-            Self::Tmpfs => "tmpfs",
-        }
+        self.into()
     }
 }
 

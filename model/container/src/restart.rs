@@ -3,9 +3,11 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use strum_macros::IntoStaticStr;
 
 /// The policy that decides when the engine restarts an exited container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
     /// Never restart.
@@ -45,12 +47,7 @@ impl FromStr for RestartPolicy {
 impl RestartPolicy {
     /// Returns docker's name for the policy, without the retry count.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::No => "no",
-            Self::OnFailure { .. } => "on-failure",
-            Self::Always => "always",
-            Self::UnlessStopped => "unless-stopped",
-        }
+        self.into()
     }
 }
 

@@ -5,9 +5,11 @@ use crate::upstream::Endpoint;
 use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use strum_macros::IntoStaticStr;
 
 /// One step of a route.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[schemars(extend("x-public" = true))]
 pub enum Middleware {
@@ -47,22 +49,7 @@ impl Middleware {
     /// Returns the name of the variant, as JSON spells it.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::BasicAuth { .. } => "basic_auth",
-            Self::ForwardAuth { .. } => "forward_auth",
-            Self::Headers { .. } => "headers",
-            Self::RedirectScheme { .. } => "redirect_scheme",
-            Self::RedirectRegex { .. } => "redirect_regex",
-            Self::StripPrefix { .. } => "strip_prefix",
-            Self::AddPrefix { .. } => "add_prefix",
-            Self::ReplacePathRegex { .. } => "replace_path_regex",
-            Self::IpAllowList { .. } => "ip_allow_list",
-            Self::IpDenyList { .. } => "ip_deny_list",
-            Self::RateLimit { .. } => "rate_limit",
-            Self::Buffering { .. } => "buffering",
-            Self::Compress { .. } => "compress",
-            Self::ErrorPage { .. } => "error_page",
-        }
+        self.into()
     }
 }
 

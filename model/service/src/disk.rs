@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use strum_macros::Display;
 
 /// The reason why a node cannot write to its disk. The node gets no new instances.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -16,7 +16,8 @@ pub struct DiskFault {
 }
 
 /// The kind of a [`DiskFault`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Display)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskFaultKind {
     /// The file system has almost no free blocks, or no free inodes.
@@ -27,17 +28,6 @@ pub enum DiskFaultKind {
     /// Writes fail for another reason.
     #[serde(other)]
     Failing,
-}
-
-impl fmt::Display for DiskFaultKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Full => "full",
-            Self::ReadOnly => "read-only",
-            Self::Stalled => "stalled",
-            Self::Failing => "failing",
-        })
-    }
 }
 
 /// Damage that a node found in its copy of the replicated table when it started.

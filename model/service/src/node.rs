@@ -7,6 +7,7 @@ use container::{Amount, DeviceCatalog};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use strum_macros::IntoStaticStr;
 
 /// The reachability of another node over the overlay network, as measured by pings from this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -74,7 +75,9 @@ pub struct NodePolicy {
 }
 
 /// A node's availability for services, ordered from least to most restrictive.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, IntoStaticStr,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
     /// The node accepts new instances.
@@ -90,11 +93,7 @@ impl Availability {
     /// Returns the capitalized name that docker prints.
     #[must_use]
     pub fn word(self) -> &'static str {
-        match self {
-            Self::Active => "Active",
-            Self::Pause => "Pause",
-            Self::Drain => "Drain",
-        }
+        self.into()
     }
 }
 

@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use strum_macros::IntoStaticStr;
 use thiserror::Error;
 
 /// Number of revisions that a service keeps besides the current one.
@@ -62,7 +63,8 @@ pub struct Revision {
 }
 
 /// The result of running a revision.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum RevisionOutcome {
     /// The rollout ended, and replicas were ready.
@@ -128,12 +130,7 @@ impl RevisionOutcome {
     /// Returns the display name.
     #[must_use]
     pub fn word(self) -> &'static str {
-        match self {
-            Self::Healthy => "healthy",
-            Self::Failed => "failed",
-            Self::Unfinished => "unfinished",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 

@@ -13,14 +13,16 @@
 use super::{Constraint, ServiceSpec};
 use container::{ContainerConfig, Limits, Mount, NamespaceMode};
 use std::collections::BTreeSet;
-use std::fmt;
+use strum::VariantArray as _;
+use strum_macros::{Display, IntoStaticStr, VariantArray};
 
 /// A group of service options that was added after release 0.2.0.
 ///
-/// To add one, extend this enum, [`Self::ALL`] and the two matches below. Never add options to a
+/// To add one, extend this enum and the match below. Never add options to a
 /// feature that is already released. Nodes of that release would announce the feature but ignore
 /// the new options.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Display, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Feature {
     /// A port that is published on one address of the hosts.
     PortAddress,
@@ -53,43 +55,10 @@ pub enum Feature {
 }
 
 impl Feature {
-    /// The features of this build.
-    pub const ALL: &[Self] = &[
-        Self::PortAddress,
-        Self::Aliases,
-        Self::MountOptions,
-        Self::ContainerOptions,
-        Self::ConstraintSpelling,
-        Self::Secrets,
-        Self::Jobs,
-        Self::DeviceRequests,
-        Self::ServiceRoutes,
-        Self::Standby,
-        Self::ImageHealthCheck,
-        Self::TemplatedFiles,
-        Self::GenericResources,
-        Self::KeepSlashes,
-    ];
-
     /// Returns the name under which the feature is stored and shown. It must never change.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::PortAddress => "port-address",
-            Self::Aliases => "aliases",
-            Self::MountOptions => "mount-options",
-            Self::ContainerOptions => "container-options",
-            Self::ConstraintSpelling => "constraint-spelling",
-            Self::Secrets => "secrets",
-            Self::Jobs => "jobs",
-            Self::DeviceRequests => "device-requests",
-            Self::ServiceRoutes => "service-routes",
-            Self::Standby => "standby",
-            Self::ImageHealthCheck => "image-health-check",
-            Self::GenericResources => "generic-resources",
-            Self::TemplatedFiles => "templated-files",
-            Self::KeepSlashes => "keep-slashes",
-        }
+        self.into()
     }
 
     fn is_used_by(self, spec: &ServiceSpec) -> bool {
@@ -118,13 +87,7 @@ impl Feature {
     /// Returns the names of all features of this build, which a node announces to its peers.
     #[must_use]
     pub fn names() -> BTreeSet<String> {
-        Self::ALL.iter().map(ToString::to_string).collect()
-    }
-}
-
-impl fmt::Display for Feature {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        Self::VARIANTS.iter().map(ToString::to_string).collect()
     }
 }
 
@@ -132,7 +95,7 @@ impl ServiceSpec {
     /// Returns the features that a node must know to run this service or to route its traffic.
     #[must_use]
     pub fn required_features(&self) -> BTreeSet<Feature> {
-        Feature::ALL.iter().copied().filter(|feature| feature.is_used_by(self)).collect()
+        Feature::VARIANTS.iter().copied().filter(|feature| feature.is_used_by(self)).collect()
     }
 }
 
@@ -181,6 +144,14 @@ mod tests {
         spec["template"]["image"] = json!("a");
         let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
         spec.accept_new().unwrap().features.into_iter().map(Feature::name).collect()
+    }
+
+    #[test]
+    fn the_names_that_older_nodes_know_do_not_change() {
+        let names = "aliases constraint-spelling container-options device-requests generic-resources \
+            image-health-check jobs keep-slashes mount-options port-address secrets service-routes standby \
+            templated-files";
+        assert!(names.split(' ').all(|name| Feature::names().contains(name)));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use container::Mount;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::fmt;
+use strum_macros::Display;
 use thiserror::Error;
 
 /// Maximum length of the name of a secret or config. Stacks add their name as a prefix.
@@ -16,7 +16,8 @@ const TARGET_BYTES_MAX: usize = 4_096;
 
 /// Distinguishes secrets from configs. The API returns the value of a config, but never of a
 /// secret.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum FileKind {
     Secret,
@@ -93,15 +94,6 @@ impl FileKind {
             return Ok(());
         }
         Err(FileError::Name { kind: self, name: name.to_owned() })
-    }
-}
-
-impl fmt::Display for FileKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Secret => "secret",
-            Self::Config => "config",
-        })
     }
 }
 
