@@ -4,7 +4,6 @@
 //! order. It never restarts a task; its owner is expected to exit with an error.
 
 use std::any::Any;
-use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -20,18 +19,13 @@ use tracing::error;
 const ABORT_WITHIN: Duration = Duration::from_secs(2);
 
 /// Describes the unexpected exit of a task that was meant to run until shutdown.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the {task} task exited: {reason}")]
 pub struct Exit {
     /// Name of the task.
     pub task: String,
     /// Reason, such as a panic's message.
     pub reason: String,
-}
-
-impl fmt::Display for Exit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the {} task exited: {}", self.task, self.reason)
-    }
 }
 
 impl Exit {

@@ -224,7 +224,7 @@ impl Task {
                     &mut self.swarm, &mut commands, &mut inbox.messages, &mut inbox.events, &mut self.acceptors, self.restores.due()
                 ) => match woken {
                     TaskEvent::Restore => self.restore_piece(),
-                    TaskEvent::Swarm(event) => self.swarm_event(event),
+                    TaskEvent::Swarm(event) => self.swarm_event(*event),
                     TaskEvent::Message(peer, message) => self.message(peer, message),
                     TaskEvent::Event(event) => self.event(event),
                     TaskEvent::Command(Command::Stop(done)) => {
@@ -516,15 +516,15 @@ impl Task {
     }
 
     fn behaviour_event(&mut self, event: BehaviourEvent) {
-        if let BehaviourEvent::Punched(done) = event {
-            self.holes[usize::from(!done)] += 1;
+        if let BehaviourEvent::Dcutr(attempt) = &event {
+            self.holes[usize::from(attempt.result.is_err())] += 1;
             return;
         }
         // Give libp2p the addresses that the peer reported through the identify protocol, because
         // NAT hole punching needs them. Ordinary dials do not use them: they take the peer's
         // addresses from the replicated `node` table.
         if let BehaviourEvent::Identify(event) = event
-            && let libp2p::identify::Event::Received { peer_id, info, .. } = *event
+            && let libp2p::identify::Event::Received { peer_id, info, .. } = event
             && node_of(&peer_id).is_some_and(|(node, _)| self.node.is_linked(node))
         {
             for address in info.listen_addrs.into_iter().take(8) {
@@ -557,7 +557,7 @@ pub(crate) fn nobody_listens(error: &DialError) -> bool {
 
 /// A normal-priority event for the mesh task.
 enum TaskEvent {
-    Swarm(SwarmEvent<BehaviourEvent>),
+    Swarm(Box<SwarmEvent<BehaviourEvent>>),
     Message(NodeId, Message),
     Event(Event),
     Command(Command),
@@ -579,7 +579,7 @@ async fn next(
     restore: impl Future<Output = ()>,
 ) -> TaskEvent {
     tokio::select! {
-        event = swarm.select_next_some() => TaskEvent::Swarm(event),
+        event = swarm.select_next_some() => TaskEvent::Swarm(Box::new(event)),
         Some((peer, message)) = messages.recv() => TaskEvent::Message(peer, message),
         Some(event) = events.recv() => TaskEvent::Event(event),
         exit = acceptors.exited() => TaskEvent::Exit(exit),

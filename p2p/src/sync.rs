@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::table::codec;
 use crate::table::rows::{Class, Position, Rows, Sum};
-use crate::wire::{BATCH_MAX, Claim, FRAME_MAX, Message, Span, WireSum};
+use crate::wire::{BATCH_MAX, Claim, FRAME_MAX, Message, Span};
 
 /// If two nodes disagree on a key range that has at most this many rows, they exchange the hash of
 /// each row instead of splitting the range further. At 12 bytes per row, the list is about as large
@@ -68,30 +68,24 @@ impl Extent {
     }
 }
 
-impl From<Sum> for WireSum {
-    fn from(sum: Sum) -> Self {
-        Self { count: sum.count, print: sum.print }
-    }
-}
-
 /// Returns the message that starts a table sync with a peer. It contains digests that summarise all
 /// of this node's replicated rows.
 #[must_use]
 pub fn root(rows: &Rows, extent: Extent) -> Message {
     let (global, site) = extent.sums(rows);
-    Message::Root(global.into(), site.into())
+    Message::Root(global, site)
 }
 
 /// Compares a peer's overall digests with ours. Returns `None` if they match, and otherwise a reply
 /// with one digest per table. Rows that are replicated only within a site are compared only if the
 /// peer is in the same site.
 #[must_use]
-pub fn on_root(rows: &Rows, global: WireSum, site: WireSum, extent: Extent) -> Option<Message> {
+pub fn on_root(rows: &Rows, global: Sum, site: Sum, extent: Extent) -> Option<Message> {
     let (my_global, my_site) = extent.sums(rows);
-    if global == my_global.into() && (!extent.same_site || site == my_site.into()) {
+    if global == my_global && (!extent.same_site || site == my_site) {
         return None;
     }
-    Some(Message::Sums(classes(rows, extent).map(|(class, sum)| (class.0, sum.into())).collect()))
+    Some(Message::Sums(classes(rows, extent).map(|(class, sum)| (class.0, sum)).collect()))
 }
 
 fn classes(rows: &Rows, extent: Extent) -> impl Iterator<Item = (Class, Sum)> + '_ {
@@ -101,11 +95,11 @@ fn classes(rows: &Rows, extent: Extent) -> impl Iterator<Item = (Class, Sum)> + 
 /// Compares a peer's per-table digests with ours. For each table that differs, the returned
 /// messages describe our rows in more detail.
 #[must_use]
-pub fn on_sums(rows: &Rows, theirs: &[(u16, WireSum)], extent: Extent) -> Vec<Message> {
-    let theirs: BTreeMap<u16, WireSum> = theirs.iter().take(CLASSES_MAX).copied().collect();
+pub fn on_sums(rows: &Rows, theirs: &[(u16, Sum)], extent: Extent) -> Vec<Message> {
+    let theirs: BTreeMap<u16, Sum> = theirs.iter().take(CLASSES_MAX).copied().collect();
     let mut claims = Vec::new();
-    let mut differ = |class: Class, mine: Sum, theirs: WireSum| {
-        if theirs != mine.into() {
+    let mut differ = |class: Class, mine: Sum, theirs: Sum| {
+        if theirs != mine {
             claim(rows, Span { class: class.0, bits: 0, prefix: 0 }, theirs.count, &mut claims);
         }
     };
@@ -166,10 +160,10 @@ fn claim(rows: &Rows, span: Span, their_count: u32, out: &mut Vec<(Span, Claim)>
     for part in 0..1u64 << split {
         let part = Span { class: span.class, bits, prefix: span.prefix | part << (64 - u32::from(bits)) };
         let Some((_, last)) = bounds(part) else { return };
-        let mut sum = WireSum::default();
+        let mut sum = Sum::default();
         while let Some((position, print)) = items.get(at).filter(|(position, _)| *position <= last) {
             let _ = position;
-            sum = WireSum { count: sum.count + 1, print: sum.print.wrapping_add(*print) };
+            sum.add(*print);
             at += 1;
         }
         out.push((part, Claim::Sum(sum)));
@@ -212,9 +206,9 @@ pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], extent: Extent) -> Vec<Me
         let Some((first, last)) = bounds(*span) else { continue };
         match claimed {
             Claim::Sum(sum) => {
-                let mut mine = WireSum::default();
+                let mut mine = Sum::default();
                 for (_, print) in rows.range(first, last) {
-                    mine = WireSum { count: mine.count + 1, print: mine.print.wrapping_add(print) };
+                    mine.add(print);
                 }
                 walked += mine.count as usize;
                 if mine != *sum {
@@ -386,8 +380,8 @@ mod tests {
         }
     }
 
-    fn sums_of(rows: &Rows) -> Vec<(u16, WireSum)> {
-        rows.sums().map(|(class, sum)| (class.0, sum.into())).collect()
+    fn sums_of(rows: &Rows) -> Vec<(u16, Sum)> {
+        rows.sums().map(|(class, sum)| (class.0, sum)).collect()
     }
 
     #[test]
@@ -395,13 +389,13 @@ mod tests {
         let a = filled(1, 20_000);
         let class = Class::of(Table::KV, false).0;
         let whole = Span { class, bits: 0, prefix: 0 };
-        let claims = vec![(whole, Claim::Sum(WireSum { count: 9, print: 9 })); 20_000];
+        let claims = vec![(whole, Claim::Sum(Sum { count: 9, print: 9 })); 20_000];
         let start = std::time::Instant::now();
         let answers = on_spans(a.rows(), &claims, Extent::ALL);
         assert!(answers.iter().map(Message::framed_len).sum::<usize>() < 4 * ANSWER_MAX);
         assert!(answers.iter().all(|message| message.framed_len() <= FRAME_MAX));
         assert!(start.elapsed().as_secs() < 20, "{:?}", start.elapsed());
-        let sums = vec![(900u16, WireSum { count: 1, print: 1 }); 60_000];
+        let sums = vec![(900u16, Sum { count: 1, print: 1 }); 60_000];
         assert!(on_sums(a.rows(), &sums, Extent::ALL).iter().map(Message::framed_len).sum::<usize>() < FRAME_MAX);
     }
 
@@ -410,12 +404,8 @@ mod tests {
         let a = filled(1, 10);
         let span = Span { class: 0xffff, bits: 255, prefix: u64::MAX };
         assert!(
-            on_spans(
-                a.rows(),
-                &[(span, Claim::Items(vec![(1, 1)])), (span, Claim::Sum(WireSum::default()))],
-                Extent::ALL
-            )
-            .is_empty()
+            on_spans(a.rows(), &[(span, Claim::Items(vec![(1, 1)])), (span, Claim::Sum(Sum::default()))], Extent::ALL)
+                .is_empty()
         );
         assert!(on_want(a.rows(), &[(0xffff, 1), (0, 0)], Extent::ALL).is_empty());
     }

@@ -10,6 +10,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::id::{ClusterId, NodeId};
+use crate::table::Sum;
 use crate::table::codec::{Reader, checksum, put_varint};
 use crate::table::row::BODY_MAX;
 
@@ -127,14 +128,6 @@ pub struct Beat {
     pub held_ms: u64,
 }
 
-/// The digest of a set of rows, as sent to peers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct WireSum {
-    pub count: u32,
-    /// The wrapping sum of the rows' 64-bit hashes.
-    pub print: u64,
-}
-
 /// A key range within one table: all keys whose hash starts with the top `bits` bits of `prefix`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
@@ -152,7 +145,7 @@ pub struct Span {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Claim {
     /// A digest of the rows.
-    Sum(WireSum),
+    Sum(Sum),
     /// One entry per row: (top 64 bits of the hash of its key, low 32 bits of the hash of the whole
     /// row).
     Items(Vec<(u64, u32)>),
@@ -183,10 +176,10 @@ pub enum Message {
     Stored(u64),
     /// Starts a table sync. Carries a digest of all the sender's cluster-wide rows and a digest of
     /// all its site-local rows.
-    Root(WireSum, WireSum),
+    Root(Sum, Sum),
     /// The sender's digest for each table and replication scope. Sent in reply to a `Root` message
     /// whose digests do not match.
-    Sums(Vec<(u16, WireSum)>),
+    Sums(Vec<(u16, Sum)>),
     /// Descriptions of the sender's rows in key ranges that may differ.
     Spans(Vec<(Span, Claim)>),
     /// Rows that the receiver lacks or has in a different version.
@@ -446,9 +439,9 @@ mod tests {
             Message::Alive,
             Message::Push { until: NodeId(9), ack: 10, rows: vec![vec![1; 40], vec![2; PACKED_MIN]] },
             Message::Stored(11),
-            Message::Root(WireSum { count: 1, print: u64::MAX }, WireSum::default()),
-            Message::Sums(vec![(18, WireSum::default())]),
-            Message::Spans(vec![(span, Claim::Sum(WireSum::default())), (span, Claim::Items(vec![(1, 2)]))]),
+            Message::Root(Sum { count: 1, print: u64::MAX }, Sum::default()),
+            Message::Sums(vec![(18, Sum::default())]),
+            Message::Spans(vec![(span, Claim::Sum(Sum::default())), (span, Claim::Items(vec![(1, 2)]))]),
             Message::Rows(vec![vec![0; 300]]),
             Message::Want(vec![(18, 5)]),
         ]
@@ -505,7 +498,7 @@ mod tests {
 
     #[test]
     fn an_idle_repair_round_stays_below_a_hundred_bytes() {
-        let sum = WireSum { count: 100_000, print: u64::MAX };
+        let sum = Sum { count: 100_000, print: u64::MAX };
         assert!(Message::Root(sum, sum).framed_len() <= 40);
     }
 

@@ -9,7 +9,7 @@ use crate::{
     UserNamespace,
 };
 use oci::null_is_default;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

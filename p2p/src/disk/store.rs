@@ -77,16 +77,6 @@ pub struct Store {
     thread: Option<JoinHandle<()>>,
 }
 
-impl std::fmt::Debug for Job {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Batch(number, rows) => write!(f, "Batch({number}, {} rows)", rows.len()),
-            Self::Epoch(epoch) => write!(f, "Epoch({epoch})"),
-            Self::Damage(_) => f.write_str("Damage"),
-        }
-    }
-}
-
 /// The contents of the database when it was opened.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Found {
@@ -247,7 +237,7 @@ impl Store {
     /// Opens the database at `path` and loads its contents. A damaged or missing file is replaced
     /// with one that holds the intact rows, and [`Found::damage`] says so.
     ///
-    /// The callback `on_event` receives progress notifications on the store thread. It must not wait
+    /// `on_event` receives progress notifications on the store thread. It must not wait
     /// for the task that submits batches, because that could deadlock.
     ///
     /// # Errors

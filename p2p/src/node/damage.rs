@@ -4,8 +4,7 @@ use super::{Node, Now};
 use crate::id::NodeId;
 use crate::membership::Role;
 use crate::table::schema::TABLES;
-use crate::table::{Class, Damage, Table};
-use crate::wire::WireSum;
+use crate::table::{Class, Damage, Sum, Table};
 
 impl Node {
     /// Returns the damage that has not been repaired yet.
@@ -24,12 +23,12 @@ impl Node {
 
     /// Ends the repair if a peer has the same shared rows, nodes and instances. The other tables
     /// change so often that they may never be equal in a large mesh.
-    pub(super) fn check_repair(&mut self, now: Now, peer: NodeId, sums: &[(u16, WireSum)]) {
+    pub(super) fn check_repair(&mut self, now: Now, peer: NodeId, sums: &[(u16, Sum)]) {
         let matters = |table: &Table| !table.is_owned() || matches!(*table, Table::NODE | Table::INSTANCE);
         let is_equal = |table: Table| {
             let class = Class::of(table, false);
             let theirs = sums.iter().find(|(other, _)| *other == class.0).map(|(_, sum)| *sum);
-            theirs.unwrap_or_default() == WireSum::from(self.replica.rows().sum(class))
+            theirs.unwrap_or_default() == self.replica.rows().sum(class)
         };
         if self.damage.is_some() && TABLES.iter().map(|schema| schema.table).filter(matters).all(is_equal) {
             self.end_repair(now, peer);

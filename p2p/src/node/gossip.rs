@@ -8,8 +8,8 @@ use crate::id::NodeId;
 use crate::membership::{Role, ring};
 use crate::sync::{self, Extent};
 use crate::table::rows::{Class, position};
-use crate::table::{Position, Refusal, Table, codec};
-use crate::wire::{BATCH_MAX, Message, WireSum};
+use crate::table::{Position, Refusal, Sum, Table, codec};
+use crate::wire::{BATCH_MAX, Message};
 
 /// After a node receives new rows in a table sync, it syncs with this many random peers to pass
 /// them on. This spreads the rows through the cluster without causing a message storm.
@@ -379,7 +379,7 @@ impl Node {
         }
     }
 
-    fn root_arrived(&mut self, now: Now, peer: NodeId, global: WireSum, site: WireSum, extent: Extent) {
+    fn root_arrived(&mut self, now: Now, peer: NodeId, global: Sum, site: Sum, extent: Extent) {
         let rows = self.replica.rows();
         let Some(sums) = sync::on_root(rows, global, site, extent) else {
             let changes = self.changes;
@@ -452,7 +452,7 @@ impl Node {
         let own: Vec<Vec<u8>> = hot
             .iter()
             .flat_map(|table| self.replica.rows().table(*table))
-            .filter(|(_, head)| matches!(head.version, codec::VersionHead::Owned(owner, ..) if owner == me))
+            .filter(|(_, head)| head.version.owner() == Some(me))
             .filter_map(|(at, _)| self.replica.rows().packed(at).map(<[u8]>::to_vec))
             .collect();
         for packed in own {

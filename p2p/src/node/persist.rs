@@ -62,15 +62,7 @@ impl Node {
         let gone: Vec<Position> = found.iter().copied().filter(|at| rows.packed(*at).is_none()).collect();
         let kept: Vec<(Position, Option<Vec<u8>>)> = rows
             .all()
-            .filter(|(_, packed)| {
-                codec::head(packed).is_ok_and(|head| {
-                    let owner = match head.version {
-                        codec::VersionHead::Owned(owner, ..) => Some(owner),
-                        codec::VersionHead::Shared(..) => None,
-                    };
-                    self.is_kept(head.table, owner)
-                })
-            })
+            .filter(|(_, packed)| codec::head(packed).is_ok_and(|head| self.is_kept(head.table, head.version.owner())))
             .map(|(at, packed)| (at, Some(packed.to_vec())))
             .collect();
         self.unsaved.extend(gone.into_iter().map(|at| (at, None)));
@@ -155,7 +147,7 @@ impl Node {
 
     /// Returns `true` if `node` has all the tombstones of `day` that its role allows it to have.
     fn has_confirmed(&self, node: NodeId, day: u32, all: rows::Sum) -> bool {
-        let has = |sum: crate::table::Sum| {
+        let has = |sum: rows::Sum| {
             tombstone::may_drop(day, sum.print, std::iter::once(self.published.get(&node).map(Vec::as_slice)))
         };
         let public = (self.roles.get(&node) == Some(&Role::Reader)).then(|| self.replica.rows().public_tombstones(day));

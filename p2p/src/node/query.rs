@@ -152,7 +152,7 @@ impl Node {
 
     pub(super) fn own_rows(&self, table: Table) -> Vec<Row> {
         let me = self.setup.id;
-        let mine = |head: &codec::Head<'_>| matches!(head.version, codec::VersionHead::Owned(owner, ..) if owner == me);
+        let mine = |head: &codec::Head<'_>| head.version.owner() == Some(me);
         self.replica.rows().table(table).filter(|(_, head)| mine(head)).map(|(_, head)| head.to_row()).collect()
     }
 

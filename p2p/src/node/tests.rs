@@ -969,7 +969,7 @@ fn table_comparisons_are_rate_limited_and_retried() {
     let mut lab = Lab::new(&[1, 2, 3, 4, 5, 6]);
     lab.pass(REPAIR_MS, |_, _, _| true);
     let now = lab.now;
-    let strange = crate::wire::WireSum { count: 9, print: 9 };
+    let strange = crate::table::Sum { count: 9, print: 9 };
     for n in 2..=6 {
         lab.of(1).handle(now, Input::Message(id(n), Message::Root(strange, strange)));
     }

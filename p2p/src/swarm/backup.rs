@@ -48,9 +48,7 @@ impl Task {
     pub(crate) fn backup(&self) -> Vec<Vec<u8>> {
         let belongs = |packed: &[u8]| {
             codec::head(packed).is_ok_and(|head| {
-                !head.deleted
-                    && matches!(head.version, codec::VersionHead::Shared(..))
-                    && !NOT_BACKED_UP.contains(&head.table)
+                !head.deleted && head.version.owner().is_none() && !NOT_BACKED_UP.contains(&head.table)
             })
         };
         let rows = self.node.replica().rows();

@@ -12,7 +12,6 @@ use super::unknown_peers::UnknownPeerLimits;
 
 /// The libp2p behaviours of a node.
 #[derive(libp2p::swarm::NetworkBehaviour)]
-#[behaviour(to_swarm = "BehaviourEvent")]
 pub struct Behaviour {
     /// Limits connections from non-members. This field must come first, so that it can deny a
     /// connection before the other behaviours see it.
@@ -24,53 +23,6 @@ pub struct Behaviour {
     relay_client: relay::client::Behaviour,
     relay: relay::Behaviour,
     dcutr: dcutr::Behaviour,
-}
-
-/// An event from a libp2p behaviour. Only identify and hole-punching events are used.
-#[derive(Debug)]
-pub enum BehaviourEvent {
-    /// An event from the identify protocol.
-    Identify(Box<identify::Event>),
-    /// A hole-punching attempt finished; `true` if it succeeded.
-    Punched(bool),
-    /// Any other event. These are ignored.
-    Other,
-}
-
-impl From<identify::Event> for BehaviourEvent {
-    fn from(event: identify::Event) -> Self {
-        Self::Identify(Box::new(event))
-    }
-}
-
-impl From<()> for BehaviourEvent {
-    fn from((): ()) -> Self {
-        Self::Other
-    }
-}
-
-impl From<std::convert::Infallible> for BehaviourEvent {
-    fn from(never: std::convert::Infallible) -> Self {
-        match never {}
-    }
-}
-
-impl From<relay::client::Event> for BehaviourEvent {
-    fn from(_: relay::client::Event) -> Self {
-        Self::Other
-    }
-}
-
-impl From<relay::Event> for BehaviourEvent {
-    fn from(_: relay::Event) -> Self {
-        Self::Other
-    }
-}
-
-impl From<dcutr::Event> for BehaviourEvent {
-    fn from(event: dcutr::Event) -> Self {
-        Self::Punched(event.result.is_ok())
-    }
 }
 
 impl std::fmt::Debug for Behaviour {

@@ -18,7 +18,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Sends [`Change::Lagged`] if changes were dropped and the queue has room again.
+    /// Sends [`Change::Lagged`] if changes were dropped and the queue is no longer full.
     fn send_lag_notice(&mut self) {
         self.lagged = self.lagged && self.sender.try_send(Change::Lagged).is_err();
     }

@@ -212,6 +212,11 @@ pub enum VersionHead<'a> {
 }
 
 impl VersionHead<'_> {
+    /// Returns the owner of the row, unless any member may write it.
+    pub fn owner(&self) -> Option<NodeId> {
+        if let Self::Owned(owner, ..) = self { Some(*owner) } else { None }
+    }
+
     /// Returns `true` if this version lists the write `id` among the earlier writes that it
     /// supersedes.
     #[must_use]

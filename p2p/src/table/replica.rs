@@ -57,7 +57,7 @@ pub enum Refusal {
 }
 
 /// One node's copy of the replicated table.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Replica {
     me: NodeId,
     site: String,
@@ -73,16 +73,7 @@ impl Replica {
     /// Creates an empty replica for node `me`.
     #[must_use]
     pub fn new(me: NodeId, site: String, epoch: u64) -> Self {
-        Self {
-            me,
-            site,
-            epoch,
-            seq: 0,
-            rows: Rows::default(),
-            evicted: BTreeSet::new(),
-            readers: BTreeSet::new(),
-            quarantine: BTreeMap::new(),
-        }
+        Self { me, site, epoch, ..Self::default() }
     }
 
     /// Returns the stored rows.
@@ -196,12 +187,12 @@ impl Replica {
         else {
             return Err(missing());
         };
-        let named = blake3::hash(&[&parent.to_be_bytes()[..], &stood_id.to_be_bytes(), b"settled"].concat());
+        let named = codec::checksum(&[&parent.to_be_bytes()[..], &stood_id.to_be_bytes(), b"settled"].concat());
         let version = Version::Shared {
             generation: generation.max(stood).saturating_add(1).min(codec::COUNT_MAX),
             time_ms: time_ms.max(stood_ms),
             writer,
-            id: u64::from_be_bytes(named.as_bytes()[..8].try_into().expect("eight of 32 bytes")),
+            id: named,
             ancestors: std::iter::once(parent).chain(ancestors).take(ANCESTORS_MAX).collect(),
         };
         self.write_as(key, body, version, level)
@@ -312,16 +303,10 @@ impl Replica {
         if !head.table.keeps_losers() {
             return;
         }
-        let named = blake3::hash(&[&id.to_be_bytes()[..], b"conflict"].concat());
+        let named = codec::checksum(&[&id.to_be_bytes()[..], b"conflict"].concat());
         let row = Row {
             key: Self::conflict_key(at, head.site, id),
-            version: Version::Shared {
-                generation: 1,
-                time_ms,
-                writer,
-                id: u64::from_be_bytes(named.as_bytes()[..8].try_into().expect("eight of 32 bytes")),
-                ancestors: Vec::new(),
-            },
+            version: Version::Shared { generation: 1, time_ms, writer, id: named, ancestors: Vec::new() },
             deleted: false,
             body: Body(loser.to_vec()),
         };
@@ -400,7 +385,7 @@ impl Replica {
             .all()
             .filter(|(_, packed)| {
                 let head = codec::head(packed).expect("stored rows were validated on insertion");
-                matches!(head.version, VersionHead::Owned(owner, ..) if owner == node) && doomed(head.table)
+                head.version.owner() == Some(node) && doomed(head.table)
             })
             .map(|(at, _)| at)
             .collect();

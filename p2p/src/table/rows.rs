@@ -63,7 +63,8 @@ impl Class {
 }
 
 /// The digest of a set of rows: their count and the sum of their 64-bit hashes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+/// Repair messages carry it, so its fields are part of the wire format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Sum {
     pub count: u32,
     /// The wrapping sum of the rows' 64-bit hashes.
@@ -71,7 +72,7 @@ pub struct Sum {
 }
 
 impl Sum {
-    fn add(&mut self, print: u64) {
+    pub(crate) fn add(&mut self, print: u64) {
         self.count += 1;
         self.print = self.print.wrapping_add(print);
     }
