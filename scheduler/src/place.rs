@@ -124,8 +124,7 @@ impl<'a> Placer<'a> {
         for node in nodes {
             let used = used.get(&node.id).unwrap_or(&nothing);
             placer.no_fit.total += 1;
-            let obstacle =
-                eligible(service, node).err().or_else(|| check_resources(service, service_id, node, used).err());
+            let obstacle = admit(service, service_id, node, used).err();
             let obstacle = obstacle.or_else(|| avoid.contains(&node.id).then_some(Obstacle::Refused));
             if let Some(obstacle) = obstacle {
                 placer.no_fit.count(obstacle);

@@ -182,25 +182,22 @@ pub struct Template {
 
 /// The policy for restarting instances that exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct RestartPolicy {
     /// The kinds of exit that cause a restart.
-    #[serde(default)]
     pub condition: RestartCondition,
     /// Milliseconds before the first restart. Each further failure doubles the delay, up to a
     /// minute.
-    #[serde(default = "one_second")]
     pub delay_ms: u64,
     /// Maximum number of consecutive restarts; 0 for no limit.
-    #[serde(default)]
     pub max_attempts: u32,
     /// Milliseconds that an instance must run to reset the failure count; 0 means ten seconds.
-    #[serde(default)]
     pub window_ms: u64,
 }
 
 impl Default for RestartPolicy {
     fn default() -> Self {
-        Self { condition: RestartCondition::Any, delay_ms: one_second(), max_attempts: 0, window_ms: 0 }
+        Self { condition: RestartCondition::Any, delay_ms: 1_000, max_attempts: 0, window_ms: 0 }
     }
 }
 
@@ -235,26 +232,21 @@ pub struct Placement {
 
 /// Settings for a rolling update or a rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct UpdateConfig {
     /// Number of replicas to update at a time. 0 updates all at once.
-    #[serde(default = "one")]
     pub parallelism: u32,
     /// Milliseconds between two batches.
-    #[serde(default)]
     pub delay_ms: u64,
     /// The order in which the old instance stops and the new one starts.
-    #[serde(default)]
     pub order: UpdateOrder,
     /// Milliseconds for which a new instance must stay healthy before its update counts as
     /// successful.
-    #[serde(default = "monitor_default")]
     pub monitor_ms: u64,
     /// The action to take when too many new instances fail.
-    #[serde(default)]
     pub failure_action: FailureAction,
     /// The fraction of replicas, from 0 to 1, that may fail during an update before
     /// `failure_action` is taken.
-    #[serde(default)]
     pub max_failure_ratio: f32,
 }
 
@@ -264,7 +256,7 @@ impl Default for UpdateConfig {
             parallelism: 1,
             delay_ms: 0,
             order: UpdateOrder::StopFirst,
-            monitor_ms: monitor_default(),
+            monitor_ms: 5_000,
             failure_action: FailureAction::Pause,
             max_failure_ratio: 0.0,
         }
@@ -353,34 +345,29 @@ impl ServiceSpec {
     /// Checks every field. Unknown fields are accepted here (a newer node may have written them);
     /// [`Self::accept_new`] refuses them.
     pub fn accept(self) -> Result<Service, ServiceError> {
-        let fail =
-            |field: &str, reason: String| ServiceError { service: self.name.clone(), field: field.into(), reason };
-        check_name(&self.name).map_err(|error| fail("name", error.to_string()))?;
-        self.template
-            .container
-            .image
-            .parse::<oci::Reference>()
-            .map_err(|error| fail("image", format!("{:?}: {error}", self.template.container.image)))?;
+        check_name(&self.name).map_err(|error| self.error("name", error))?;
+        let image = &self.template.container.image;
+        image.parse::<oci::Reference>().map_err(|error| self.error("image", format!("{image:?}: {error}")))?;
         if let Some(replicas) = self.replicas()
             && replicas > REPLICAS_MAX
         {
-            return Err(fail("replicas", format!("{replicas} is more than {REPLICAS_MAX}")));
+            return Err(self.error("replicas", format!("{replicas} is more than {REPLICAS_MAX}")));
         }
-        self.check_lists().map_err(|(field, reason)| fail(field, reason))?;
-        port::check(&self.ports, &self.template.container.networks).map_err(|reason| fail("ports", reason))?;
-        self.check_aliases().map_err(|error| fail("aliases", error.to_string()))?;
-        self.check_template().map_err(|(field, reason)| fail(field, reason))?;
-        self.check_routes().map_err(|(field, reason)| fail(field, reason))?;
+        self.check_lists().map_err(|(field, reason)| self.error(field, reason))?;
+        port::check(&self.ports, &self.template.container.networks).map_err(|reason| self.error("ports", reason))?;
+        self.check_aliases().map_err(|error| self.error("aliases", error))?;
+        self.check_template().map_err(|(field, reason)| self.error(field, reason))?;
+        self.check_routes().map_err(|(field, reason)| self.error(field, reason))?;
         for (field, config) in [("update", &self.update), ("rollback", &self.rollback)] {
             if !(0.0..=1.0).contains(&config.max_failure_ratio) {
                 let reason = format!("max_failure_ratio {} is not between 0 and 1", config.max_failure_ratio);
-                return Err(fail(field, reason));
+                return Err(self.error(field, reason));
             }
         }
         let constraints = parse_all::<Constraint>(&self.placement.constraints)
-            .map_err(|reason| fail("placement.constraints", reason))?;
+            .map_err(|reason| self.error("placement.constraints", reason))?;
         let preferences = parse_all::<Preference>(&self.placement.preferences)
-            .map_err(|reason| fail("placement.preferences", reason))?;
+            .map_err(|reason| self.error("placement.preferences", reason))?;
         let (revision, features) = (self.revision(), self.required_features());
         Ok(Service { spec: self, constraints, preferences, revision, features })
     }
@@ -390,19 +377,11 @@ impl ServiceSpec {
     pub fn accept_new(self) -> Result<Service, ServiceError> {
         let unknown = self.extra.keys().next().or_else(|| self.template.extra.keys().next());
         if let Some(field) = unknown {
-            return Err(ServiceError {
-                service: self.name.clone(),
-                field: field.clone(),
-                reason: "this version of shoal does not know the field".to_owned(),
-            });
+            return Err(self.error(field, "this version of shoal does not know the field"));
         }
         let refused = self.template.container.unsupported_in_services();
         if let Some(field) = refused.first() {
-            return Err(ServiceError {
-                service: self.name.clone(),
-                field: (*field).to_owned(),
-                reason: "not supported in services".to_owned(),
-            });
+            return Err(self.error(field, "not supported in services"));
         }
         self.check_placeholders()?;
         self.accept()
@@ -411,21 +390,13 @@ impl ServiceSpec {
     /// Applies the stricter naming rules for newly created services. They are not applied on
     /// updates, so that a service named under an older shoal release can still be changed.
     pub fn check_creation(&self) -> Result<(), ServiceError> {
-        check_new_name(&self.name).map_err(|error| ServiceError {
-            service: self.name.clone(),
-            field: "name".to_owned(),
-            reason: error.to_string(),
-        })
+        check_new_name(&self.name).map_err(|error| self.error("name", error))
     }
 
     /// Rejects unknown `{{…}}` template variables. Call this only for user input, because a spec
     /// replicated from a newer shoal release may use variables that this release does not know.
     pub fn check_placeholders(&self) -> Result<(), ServiceError> {
-        placeholder::check(&self.template).map_err(|(field, reason)| ServiceError {
-            service: self.name.clone(),
-            field: field.to_owned(),
-            reason,
-        })
+        placeholder::check(&self.template).map_err(|(field, reason)| self.error(field, reason))
     }
 
     /// Returns the number of replicas, or `None` for a global service.
@@ -498,6 +469,10 @@ impl ServiceSpec {
         let mut text = String::new();
         canonical(&value, &mut text);
         format!("{:016x}", crate::random::mix("revision", &text))
+    }
+
+    fn error(&self, field: &str, reason: impl ToString) -> ServiceError {
+        ServiceError { service: self.name.clone(), field: field.to_owned(), reason: reason.to_string() }
     }
 
     fn check_lists(&self) -> Result<(), (&'static str, String)> {
@@ -611,24 +586,12 @@ impl ServiceSpec {
     }
 }
 
-fn parse_all<T: std::str::FromStr>(texts: &[String]) -> Result<Vec<T>, String>
-where
-    T::Err: std::fmt::Display,
-{
-    texts.iter().map(|text| text.parse::<T>().map_err(|error| error.to_string())).collect()
+fn parse_all<T: std::str::FromStr>(texts: &[String]) -> Result<Vec<T>, T::Err> {
+    texts.iter().map(|text| text.parse()).collect()
 }
 
 fn lost_after_default() -> u64 {
     500
-}
-fn monitor_default() -> u64 {
-    5_000
-}
-fn one_second() -> u64 {
-    1_000
-}
-fn one() -> u32 {
-    1
 }
 
 /// Serializes a value in a form that is stable across shoal versions. Keys are sorted, and empty or

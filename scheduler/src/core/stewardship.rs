@@ -10,7 +10,7 @@ use super::homes::Affinity;
 use super::{AVOID_MS, Action, Core, Known, PENDING_MAX, Pending, RESERVE_MS_MAX};
 use crate::health::{Next, after_end};
 use crate::place::{
-    Placer, Used, check_resources, eligible,
+    Placer, Used, admit,
     filter::{NoFit, Obstacle},
 };
 use crate::reconcile::{NodeEffect, SlotView, slots, wanted};
@@ -609,9 +609,8 @@ impl Core {
         let Some(view) = self.nodes.get(node) else { return Some(Obstacle::Down) };
         let nothing = Used::default();
         let used = used.get(node).unwrap_or(&nothing);
-        eligible(&known.service, view)
+        admit(&known.service, &known.row.id, view, used)
             .err()
-            .or_else(|| check_resources(&known.service, &known.row.id, view, used).err())
             .or_else(|| avoid.contains(node).then_some(Obstacle::Refused))
     }
 
