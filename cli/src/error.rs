@@ -23,7 +23,7 @@ pub(crate) struct Error {
     place: Option<String>,
     /// Lines that are printed as they are, such as an excerpt of a file.
     details: Box<str>,
-    /// The process's exit code; see `docs/cli.md` "Exit codes".
+    /// The process's exit code; see `docs/reference/cli.md` "Exit codes".
     code: u8,
 }
 

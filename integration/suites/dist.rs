@@ -92,7 +92,7 @@ fn check_tarball(out: &Path, root: &Path) {
         "share/zsh/site-functions/_shoal",
         "share/fish/vendor_completions.d/shoal.fish",
         "share/doc/shoal/README.md",
-        "share/doc/shoal/docs/how-to/first-container.md",
+        "share/doc/shoal/docs/tutorials/first-container.md",
     ] {
         assert!(fs::metadata(prefix.join(file)).is_ok_and(|file| file.len() > 100), "{file}");
     }

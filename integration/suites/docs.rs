@@ -119,9 +119,9 @@ macro_rules! documents {
 
 documents! {
     the_readme: "README.md",
-    a_first_container: "docs/how-to/first-container.md",
+    a_first_container: "docs/tutorials/first-container.md",
     compose_on_one_host: "docs/how-to/compose-on-one-host.md",
-    a_first_cluster: "docs/how-to/first-cluster.md",
+    a_first_cluster: "docs/tutorials/first-cluster.md",
     a_node_drained: "docs/how-to/drain-a-node.md",
     two_sites_mirrored: "docs/how-to/mirror-two-sites.md",
     other_engines_runtime: "docs/how-to/runtime-of-other-engines.md",

@@ -1,7 +1,7 @@
 //! Health conditions: the one description of a problem that every status command shows.
 //!
 //! [`Core::conditions`](crate::core::Core::conditions) computes them from the replicated rows and
-//! from each node's [`report`]. `docs/health.md` lists the kinds for users.
+//! from each node's [`report`]. `docs/reference/health.md` lists the kinds for users.
 
 pub mod report;
 

@@ -1,5 +1,5 @@
 //! Enforces the project's conventions: crate dependencies, locations of unsafe code, file headers,
-//! formats and names. Labels such as I1 refer to the invariants in docs/architecture.md.
+//! formats and names. Labels such as I1 refer to the invariants in docs/internals/architecture.md.
 
 #[path = "tidy/cycles.rs"]
 mod cycles;
@@ -341,7 +341,7 @@ fn the_runtime_is_synchronous_and_single_threaded() {
 
 #[test]
 fn every_format_has_an_owner_file_that_exists() {
-    let text = fs::read_to_string(top().join("docs/formats.md")).expect("docs/formats.md");
+    let text = fs::read_to_string(top().join("docs/internals/formats.md")).expect("docs/internals/formats.md");
     let mut found = Vec::new();
     let mut rows = 0;
     for row in text.lines().filter(|line| line.starts_with('|')).skip(2) {
@@ -353,7 +353,7 @@ fn every_format_has_an_owner_file_that_exists() {
             found.push(row.to_owned());
         }
     }
-    assert!(rows > 3, "docs/formats.md lists {rows} formats");
+    assert!(rows > 3, "docs/internals/formats.md lists {rows} formats");
     none("I6: each row needs these columns: format, where, version, owner file, old reader / new data", &found);
 }
 

@@ -2,7 +2,7 @@
 //!
 //! [`Server`] reads requests from a unix socket and runs each handler on a thread of its own,
 //! because the engine blocks. Containers, images and services are stored elsewhere, so killing the
-//! process loses only its open connections. `docs/docker-api.md` lists the endpoints.
+//! process loses only its open connections. `docs/reference/docker-api.md` lists the endpoints.
 
 #![recursion_limit = "256"]
 

@@ -1,5 +1,6 @@
 //! Admits requests from browsers, for the TLS listener and for `shoal ui` alike: checks their
-//! origin, serves the page's files, and keeps their sessions. `docs/web.md` describes the protocol.
+//! origin, serves the page's files, and keeps their sessions. `docs/reference/web.md` describes the
+//! protocol.
 
 use crate::reply;
 use access::Role;

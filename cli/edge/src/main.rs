@@ -1,4 +1,5 @@
-//! `shoal-edge`, the HTTP proxy of a node. The node process starts it; see docs/routes.md.
+//! `shoal-edge`, the HTTP proxy of a node. The node process starts it; see
+//! docs/reference/routes.md.
 
 use lexopt::prelude::*;
 use std::io::Write;

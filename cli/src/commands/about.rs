@@ -189,12 +189,15 @@ mod tests {
 
     #[test]
     fn cli_reference_is_up_to_date() {
-        let page = include_str!("../../../docs/cli.md");
-        let (_, written) = page.split_once(GENERATED).expect("docs/cli.md should contain the marker");
-        assert!(written.trim() == reference(definition()).trim(), "docs/cli.md is stale: run `cargo xtask docs`");
+        let page = include_str!("../../../docs/reference/cli.md");
+        let (_, written) = page.split_once(GENERATED).expect("docs/reference/cli.md should contain the marker");
+        assert!(
+            written.trim() == reference(definition()).trim(),
+            "docs/reference/cli.md is stale: run `cargo xtask docs`"
+        );
     }
 
-    /// Marks the start of the generated part of docs/cli.md. `cargo xtask docs` uses the same
-    /// marker.
+    /// Marks the start of the generated part of docs/reference/cli.md. `cargo xtask docs` uses the
+    /// same marker.
     const GENERATED: &str = "<!-- below: made by `cargo xtask docs` -->";
 }

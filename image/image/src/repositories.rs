@@ -4,7 +4,7 @@
 //! pushed to one repository is not readable through another. Files are written atomically. Callers
 //! must validate repository names and tags.
 //!
-//! Layout below `registry/` (version 1, `docs/formats.md`):
+//! Layout below `registry/` (version 1, `docs/internals/formats.md`):
 //!
 //! ```text
 //! version                              "1"

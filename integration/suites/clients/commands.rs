@@ -101,7 +101,8 @@ fn the_dev_containers_cli_starts_a_workspace_and_runs_commands_in_it() {
     scenario.compare();
 }
 
-/// The snapshot comes from dockerd 28.5.2. `docs/container-environment.md` lists what differs.
+/// The snapshot comes from dockerd 28.5.2. `docs/reference/container-environment.md` lists what
+/// differs.
 #[test]
 fn containers_see_the_files_names_and_variables_that_dockerd_gives_them() {
     let mut scenario = Scenario::start("inside");

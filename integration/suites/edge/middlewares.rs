@@ -1,5 +1,5 @@
 //! Tests each middleware. The expected statuses and headers are those of Traefik 3.7, apart from
-//! the differences that docs/routes.md lists.
+//! the differences that docs/reference/routes.md lists.
 
 use crate::edge::rig::{
     CERTIFICATE, Certificate, HOST, Message, PATIENCE, Proxy, backend, echo, exchange, get, pool, route, snapshot,

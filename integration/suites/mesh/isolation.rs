@@ -1,6 +1,6 @@
-//! Tests the network isolation promised in `docs/guarantees.md`, using port scans and forged
-//! packets. Unrelated containers, host processes and outside machines must be able to reach only a
-//! service's published ports.
+//! Tests the network isolation promised in `docs/reference/guarantees.md`, using port scans and
+//! forged packets. Unrelated containers, host processes and outside machines must be able to reach
+//! only a service's published ports.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, ask, at};
 use integration::eventually;

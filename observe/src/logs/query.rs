@@ -1,4 +1,4 @@
-//! The query language of `docs/log-search.md`, and the test of one line against a query.
+//! The query language of `docs/reference/log-search.md`, and the test of one line against a query.
 
 mod parse;
 mod term;

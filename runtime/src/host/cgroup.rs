@@ -83,7 +83,7 @@ pub struct Cgroup {
     owner: Option<u32>,
 }
 
-/// The cgroup data stored in `state.json`. `docs/formats.md` lists the format version.
+/// The cgroup data stored in `state.json`. `docs/internals/formats.md` lists the format version.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct CgroupState {
     version: u32,

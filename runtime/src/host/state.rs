@@ -33,7 +33,7 @@ use super::sys::open::{openat2, unlock};
 use crate::error::{During, Error, Result};
 use kernel::file::absent;
 
-/// The version of [`Record`]; see docs/formats.md.
+/// The version of [`Record`]; see docs/internals/formats.md.
 pub const VERSION: u32 = 1;
 
 /// The name of the socket on which a created container waits for `start`.
