@@ -1,8 +1,8 @@
 //! The table of all commands.
 //!
-//! The parser, the dispatch, the top-level help and `docs/reference/cli.md` are generated from this
-//! table. To add a command, add a row here and a file under `commands/`. The rows of `containers!`
-//! are also linked into the small `shoal`; see [`IN_LAUNCHER`].
+//! The parser, the dispatch, the top-level help and the manual are generated from this table. To
+//! add a command, add a row here and a file under `commands/`. The rows of `containers!` are also
+//! linked into the small `shoal`; see [`IN_LAUNCHER`].
 
 pub(crate) mod about;
 pub(crate) mod build;

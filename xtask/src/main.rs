@@ -9,7 +9,6 @@ mod clients;
 mod corpus;
 mod counts;
 mod dist;
-mod docs;
 mod fuzz;
 mod measure;
 mod shell;
@@ -47,7 +46,6 @@ const HELP: &str = "cargo xtask COMMAND
   fuzz [NAME --seconds N --seed S]  mutate the seeds in tests/fuzz/corpus/NAME
   vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module)
   measure               sizes of files and functions, documentation, unsafe blocks
-  docs                  docs/reference/cli.md from the definitions of the commands
   ui                    renew the libraries of the web page in api/web/page/vendor
   dist [--fast]         build a tarball and a Debian package in dist/ (--fast: minimal compression)
   table runtime [CASE]  the runtime suite for runc, crun and ours on cgroup v1, hybrid and v2: target/runtime-table.md
@@ -78,7 +76,6 @@ fn main() -> ExitCode {
         Some("fuzz") => fuzz::run(rest),
         Some("sim") => shell::cargo(&["run", "--release", "--quiet", "-p", "tests", "--bin", "sim", "--"], rest),
         Some("vm") => vm::run(rest),
-        Some("docs") => docs::run(),
         Some("ui") => ui::run(),
         Some("dist") => dist::run(rest),
         Some("measure") => measure::run(),

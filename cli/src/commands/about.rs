@@ -188,16 +188,13 @@ mod tests {
     }
 
     #[test]
-    fn cli_reference_is_up_to_date() {
-        let page = include_str!("../../../docs/reference/cli.md");
-        let (_, written) = page.split_once(GENERATED).expect("docs/reference/cli.md should contain the marker");
-        assert!(
-            written.trim() == reference(definition()).trim(),
-            "docs/reference/cli.md is stale: run `cargo xtask docs`"
-        );
+    fn the_reference_and_the_index_name_every_command() {
+        let index = include_str!("../../../docs/reference/cli.md");
+        let reference = reference(definition());
+        for command in GROUPS.iter().flat_map(|group| group.commands.iter()).filter(|command| !command.hidden) {
+            let name = command.name;
+            assert!(reference.contains(&format!("shoal {name}")), "the reference lacks {name}");
+            assert!(index.contains(&format!("`{name}`")), "add {name} to docs/reference/cli.md");
+        }
     }
-
-    /// Marks the start of the generated part of docs/reference/cli.md. `cargo xtask docs` uses the
-    /// same marker.
-    const GENERATED: &str = "<!-- below: made by `cargo xtask docs` -->";
 }
