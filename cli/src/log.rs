@@ -6,6 +6,9 @@
 //!
 //! Events must record fields with [`std::fmt::Display`], never with `Debug`, which could expose
 //! every field of a struct. `tests/suites/tidy.rs` enforces this.
+//!
+//! The filter is `Targets`, because `EnvFilter` inspects every span. The formatter is our own,
+//! because `tracing_subscriber::fmt` nests the fields of spans in JSON.
 
 use crate::error::Error;
 use clap::{Args, ValueEnum};

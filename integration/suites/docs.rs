@@ -1,4 +1,4 @@
-//! Runs the `sh` code blocks of the README and the how-to guides.
+//! Runs the `sh` code blocks of the README, the tutorials and the how-to guides.
 //!
 //! The `sh` blocks of a document run in order in one shell. Other blocks are skipped. There are
 //! three hosts on one switch, 10.20.0.1 to 10.20.0.3. HTML comments control the run:
@@ -99,18 +99,19 @@ macro_rules! documents {
         $(#[test] fn $test() { read($path); })*
 
         #[test]
-        fn every_how_to_is_tested() {
-            let mut there: Vec<String> = std::fs::read_dir(top().join("docs/how-to"))
-                .expect("the how-tos are there")
-                .flatten()
-                .map(|entry| format!("docs/how-to/{}", entry.file_name().display()))
-                .collect();
+        fn every_guide_is_tested() {
+            let mut there = Vec::new();
+            for folder in ["docs/tutorials", "docs/how-to"] {
+                for entry in std::fs::read_dir(top().join(folder)).expect("the folder exists").flatten() {
+                    there.push(format!("{folder}/{}", entry.file_name().display()));
+                }
+            }
             there.retain(|name| name.ends_with(".md"));
             // Leave out the guides that have no `sh` code blocks, because they contain nothing to
             // test.
             there.retain(|name| std::fs::read_to_string(top().join(name)).expect("readable").contains("```sh\n"));
             there.sort();
-            let mut read: Vec<&str> = [$($path),*].into_iter().filter(|path| path.starts_with("docs/how-to/")).collect();
+            let mut read: Vec<&str> = [$($path),*].into_iter().filter(|path| path.starts_with("docs/")).collect();
             read.sort_unstable();
             assert_eq!(there, read);
         }

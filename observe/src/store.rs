@@ -3,6 +3,9 @@
 //! New samples are in rings, which monitors write, and in head files, which scrapers and the node
 //! write. Compaction turns both into blocks, merges and downsamples the blocks, and deletes the
 //! oldest. Queries read all three kinds of file without a lock.
+//!
+//! Each step writes its output before it deletes its input. A crash therefore leaves only copies,
+//! which readers drop, and the store needs no write-ahead log.
 
 mod block;
 mod codec;

@@ -1,4 +1,6 @@
 //! The lock that keeps two commands from changing one project at the same time.
+//!
+//! It is not held while waiting for dependencies, so that `down` can end an `up` that hangs.
 
 use crate::error::Error;
 use std::fs::{self, File};

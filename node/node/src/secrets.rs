@@ -1,6 +1,6 @@
 //! Stores secrets and configs in the replicated table, encrypted and in versions.
 //!
-//! Both kinds are stored alike. `docs/reference/guarantees.md` describes who can read them.
+//! Both kinds are stored alike. `docs/internals/threat-model.md` describes who can read them.
 
 mod cipher;
 mod error;

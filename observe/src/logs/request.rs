@@ -24,8 +24,7 @@ pub const TIMEOUT_MS_MAX: u64 = 60_000;
 #[serde(default)]
 #[schemars(rename = "LogSearch")]
 pub struct Search {
-    /// The query, in the language of `docs/reference/log-search.md`. An empty query matches every
-    /// line.
+    /// The query; see `docs/reference/log-search.md`. An empty query matches every line.
     pub query: String,
     /// The rule for upper and lower case.
     pub case: Case,

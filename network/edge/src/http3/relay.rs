@@ -4,6 +4,8 @@
 //! socket `quic-TAG` in the proxy's directory. A process that reads a packet with another tag
 //! passes it to that socket. A replaced process stops reading the UDP socket, and still writes to
 //! it.
+//!
+//! Steering with `SO_REUSEPORT` would save that copy, but needs the privilege to load eBPF.
 
 use bytes::{Buf, BufMut};
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
