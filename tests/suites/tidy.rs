@@ -9,6 +9,8 @@ mod errors;
 mod layers;
 #[path = "tidy/names.rs"]
 mod names;
+#[path = "tidy/references.rs"]
+mod references;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -524,24 +526,6 @@ fn tests_wait_with_deadlines_and_not_with_sleeps() {
         }
     }
     none("poll with integration::eventually", &found);
-}
-
-#[test]
-fn documents_link_to_what_exists() {
-    let mut found = Vec::new();
-    for (name, text) in documents() {
-        let page = top().join(name);
-        for (start, _) in text.match_indices("](") {
-            let link = text[start + 2..].split([')', '#']).next().unwrap_or_default();
-            if link.is_empty() || link.contains("://") || link.contains(' ') {
-                continue;
-            }
-            if !page.parent().expect("a page lies in a folder").join(link).exists() {
-                found.push(format!("{}: {link}", page.display()));
-            }
-        }
-    }
-    none("broken links in documents", &found);
 }
 
 #[test]
