@@ -49,6 +49,11 @@ impl Error {
         self
     }
 
+    /// Returns a conversion for the error of a file operation: "failed to `verb` `path`".
+    pub(crate) fn io(verb: &str, path: &std::path::Path) -> impl Fn(std::io::Error) -> Self + Copy {
+        move |error| Self::from(error).context(format!("failed to {verb} {}", path.display()))
+    }
+
     /// Adds a hint about what to do next.
     #[must_use]
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -122,7 +127,7 @@ pub(crate) fn plain(text: &str) -> String {
 
 /// Conversions from the errors of other crates.
 impl Error {
-    /// Converts any error. Errors of projects, builds and the node's client get their hints.
+    /// Converts any error. Errors of the engine, projects, builds and the node's client get their hints.
     pub(crate) fn of(error: &(dyn std::error::Error + 'static)) -> Self {
         if let Some(Wrapped(error)) = error.downcast_ref() {
             return error.clone();
@@ -132,6 +137,9 @@ impl Error {
         }
         if let Some(error) = error.downcast_ref() {
             return Self::of_client(error);
+        }
+        if let Some(error) = error.downcast_ref() {
+            return Self::of_engine(error);
         }
         error.downcast_ref().map_or_else(|| Self::of_chain(error), |error| Self::of_build(error, ""))
     }
@@ -166,7 +174,7 @@ impl Error {
     }
 
     /// Converts an engine error, adding a hint where one applies.
-    pub(crate) fn of_engine(error: &EngineError) -> Self {
+    fn of_engine(error: &EngineError) -> Self {
         let hint = match error {
             EngineError::NoSuchContainer { similar: Some(name), .. } => Some(format!("did you mean {name:?}?")),
             EngineError::NoSuchContainer { .. } => Some("`shoal ps -a` lists containers".to_owned()),

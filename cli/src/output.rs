@@ -1,6 +1,7 @@
 //! Output as tables, JSON or Go templates. Results go to stdout and diagnostics to stderr.
 
 use crate::error::Error;
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
@@ -87,11 +88,14 @@ pub(crate) fn labels(labels: &BTreeMap<String, String>) -> String {
 
 /// Calls `act` for each name and prints its result. Continues after errors; returns the last error
 /// and prints the earlier ones.
-pub(crate) fn each(names: &[String], mut act: impl FnMut(&str) -> Result<String, Error>) -> Result<ExitCode, Error> {
+pub(crate) fn each<T: Into<Option<String>>>(
+    names: &[String],
+    mut act: impl FnMut(&str) -> Result<T, Error>,
+) -> Result<ExitCode, Error> {
     let mut failed: Option<Error> = None;
     for name in names {
         match act(name) {
-            Ok(text) => println!("{text}"),
+            Ok(line) => line.into().iter().for_each(|line| println!("{line}")),
             Err(error) => {
                 if let Some(before) = failed.replace(error) {
                     before.report();
@@ -112,4 +116,27 @@ pub(crate) fn warn(warnings: &[String]) {
 /// Returns the current time in ms since 1970.
 pub(crate) fn now_ms() -> u64 {
     kernel::time::now() / 1_000_000
+}
+
+/// Prints the document of each name as docker's `inspect` does: as indented or compact JSON, or
+/// through a template. Reports the names that `find` fails on, and prints the others.
+pub(crate) fn inspect(
+    names: &[String],
+    format: Option<&str>,
+    find: &dyn Fn(&str) -> Result<Value, Error>,
+) -> Result<ExitCode, Error> {
+    let mut code = ExitCode::SUCCESS;
+    let documents: Vec<Value> =
+        names.iter().filter_map(|name| find(name).map_err(|error| code = error.report()).ok()).collect();
+    match format {
+        None | Some("") => println!("{:#}", Value::Array(documents)),
+        Some("json") => println!("{}", Value::Array(documents)),
+        Some(text) => {
+            let template = Template::parse(text)?;
+            for document in &documents {
+                println!("{}", template.render(document)?);
+            }
+        }
+    }
+    Ok(code)
 }

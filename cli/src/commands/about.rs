@@ -57,7 +57,8 @@ pub(crate) fn completion(_global: &Global, args: &CompletionArgs) -> Result<Exit
     // Generate into a buffer, because clap_complete panics when it writes to a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut definition(), "shoal", &mut script);
-    print(names::script(args.shell, &String::from_utf8_lossy(&script)).as_bytes())
+    print!("{}", names::script(args.shell, &String::from_utf8_lossy(&script)));
+    Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn complete(global: &Global, args: &CompleteArgs) -> Result<ExitCode, Error> {
@@ -67,25 +68,17 @@ pub(crate) fn complete(global: &Global, args: &CompleteArgs) -> Result<ExitCode,
 
 pub(crate) fn man(_global: &Global, args: &ManArgs) -> Result<ExitCode, Error> {
     if args.markdown {
-        return print(reference(definition()).as_bytes());
+        print!("{}", reference(definition()));
+        return Ok(ExitCode::SUCCESS);
     }
     let Some(folder) = &args.output else {
-        let mut page = Vec::new();
-        clap_mangen::Man::new(definition()).render(&mut page)?;
-        return print(&page);
+        crate::output::write(|out| clap_mangen::Man::new(definition()).render(out));
+        return Ok(ExitCode::SUCCESS);
     };
     std::fs::create_dir_all(folder)
         .and_then(|()| clap_mangen::generate_to(definition(), folder))
-        .map_err(|error| Error::from(error).context(format!("failed to write pages to {}", folder.display())))?;
+        .map_err(Error::io("write pages to", folder))?;
     Ok(ExitCode::SUCCESS)
-}
-
-fn print(bytes: &[u8]) -> Result<ExitCode, Error> {
-    use std::io::Write as _;
-    match std::io::stdout().lock().write_all(bytes) {
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error.into()),
-        _ => Ok(ExitCode::SUCCESS),
-    }
 }
 
 /// Runs `help COMMAND` as `COMMAND --help`, so both print the same text and the same errors.

@@ -30,7 +30,7 @@ use std::process::ExitCode;
 /// Opens the engine in the directories selected by `--root`.
 pub(crate) fn open(global: &Global) -> Result<Engine, Error> {
     let roots = Roots::from_option(global.root.as_deref())?;
-    Engine::open(&roots).map_err(explain)
+    Engine::open(&roots).map_err(Error::from)
 }
 
 /// Enters the rootless namespaces if the user is not root. Must be called before any thread is
@@ -40,17 +40,12 @@ pub(crate) fn enter_rootless(global: &Global) -> Result<(), Error> {
         return Ok(());
     }
     let roots = Roots::from_option(global.root.as_deref())?;
-    let monitor = Engine::open(&roots).and_then(|engine| engine.monitor()).map_err(explain)?;
+    let monitor = Engine::open(&roots).and_then(|engine| engine.monitor())?;
     let warnings = engine::host::rootless::enter(&roots, &monitor).map_err(|error| {
-        explain(error).hint("unprivileged user namespaces may be disabled: see kernel.unprivileged_userns_clone")
+        Error::from(error).hint("unprivileged user namespaces may be disabled: see kernel.unprivileged_userns_clone")
     })?;
     warn(&warnings);
     Ok(())
-}
-
-/// Converts an engine error to a CLI error, adding a hint where one applies.
-pub(crate) fn explain(error: EngineError) -> Error {
-    Error::of_engine(&error)
 }
 
 /// Calls `act` for each name and prints its result. Continues after errors, and returns exit code 1
@@ -72,7 +67,7 @@ fn print_result(result: Result<Option<String>, EngineError>) -> bool {
         Ok(Some(text)) => println!("{text}"),
         Ok(None) => {}
         Err(error) => {
-            explain(error).report();
+            Error::from(error).report();
             return false;
         }
     }

@@ -3,7 +3,7 @@
 use super::Global;
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
-use crate::output::{Column, Format};
+use crate::output::{Column, Format, each};
 use crate::remote::context::{Context, DEFAULT, Store};
 use crate::remote::endpoint;
 use crate::remote::selection::Selection;
@@ -19,12 +19,8 @@ const TOKEN_BYTES_MAX: u64 = 4 << 10;
 /// The description of the built-in context.
 const DEFAULT_DESCRIPTION: &str = "This host, or the host in SHOAL_HOST";
 
-const COLUMNS: [Column; 4] = [
-    Column { field: "Name", heading: "NAME" },
-    Column { field: "Description", heading: "DESCRIPTION" },
-    Column { field: "DockerEndpoint", heading: "DOCKER ENDPOINT" },
-    Column { field: "Error", heading: "ERROR" },
-];
+const COLUMNS: [Column; 4] =
+    [("Name", "NAME"), ("Description", "DESCRIPTION"), ("DockerEndpoint", "DOCKER ENDPOINT"), ("Error", "ERROR")];
 
 /// The settings of `create` and `update`.
 #[derive(Debug, Args)]
@@ -202,17 +198,7 @@ pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error
 
 pub(crate) fn rm(_global: &Global, args: &Rm) -> Result<ExitCode, Error> {
     let store = Store::of_user()?;
-    let mut failed = false;
-    for name in &args.names {
-        match remove(&store, name, args.force) {
-            Ok(()) => println!("{name}"),
-            Err(error) => {
-                error.report();
-                failed = true;
-            }
-        }
-    }
-    Ok(ExitCode::from(u8::from(failed)))
+    each(&args.names, |name| remove(&store, name, args.force).map(|()| name.to_owned()).map_err(|error| error.code(1)))
 }
 
 pub(crate) fn export(_global: &Global, args: &Export) -> Result<ExitCode, Error> {
@@ -331,9 +317,5 @@ fn document(store: &Store, name: &str) -> Result<Value, Error> {
 
 /// Opens a file, or stdin for `-`.
 fn open(path: &Path) -> Result<Box<dyn Read>, Error> {
-    if path == Path::new("-") {
-        return Ok(Box::new(io::stdin()));
-    }
-    let file = std::fs::File::open(path);
-    Ok(Box::new(file.map_err(|error| Error::from(error).context(format!("failed to open {}", path.display())))?))
+    Ok(crate::remote::caller::open_or_stdin(path).map_err(Error::io("open", path))?)
 }

@@ -95,15 +95,11 @@ pub(crate) fn put(global: &Global, put: Put) -> Result<ExitCode, Error> {
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
     let client = ls.at.client(global)?;
     let keys = client.call(&request::KvList { prefix: Some(ls.prefix.clone()), watch: false })?;
-    let entries: Vec<Entry> = keys
-        .iter()
-        .map(|view| Entry {
-            id: view.key.clone(),
-            name: view.key.clone(),
-            cells: vec![view.key.clone(), view.bytes.to_string(), view.generation.to_string(), view.writer.clone()],
-        })
-        .collect();
-    ls.output.print(&["KEY", "BYTES", "GENERATION", "WRITER"], &entries, &keys)?;
+    ls.output.print(&["KEY", "BYTES", "GENERATION", "WRITER"], &keys, |view| Entry {
+        id: view.key.clone(),
+        name: view.key.clone(),
+        cells: vec![view.key.clone(), view.bytes.to_string(), view.generation.to_string(), view.writer.clone()],
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -9,6 +9,7 @@ pub(super) mod prune;
 use crate::commands::Global;
 use crate::commands::container::open;
 use crate::error::Error;
+use crate::output::each;
 use clap::Args;
 use engine::Engine;
 use engine::filter::FilterError;
@@ -44,22 +45,6 @@ pub(crate) fn reload(global: &Global, _args: &Reload) -> Result<ExitCode, Error>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Calls `act` for each name and prints its result. Continues after errors and returns the exit
-/// code of the last one.
-pub(super) fn each(
-    names: &[String],
-    mut act: impl FnMut(&str) -> Result<Option<String>, Error>,
-) -> Result<ExitCode, Error> {
-    let mut code = ExitCode::SUCCESS;
-    for name in names {
-        match act(name) {
-            Ok(done) => done.iter().for_each(|line| println!("{line}")),
-            Err(error) => code = error.report(),
-        }
-    }
-    Ok(code)
-}
-
 fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("shoal: warning: {warning}");
@@ -75,21 +60,6 @@ pub(super) fn pair(text: &str) -> Result<(String, String), String> {
 /// Converts an invalid `--filter` option to a usage error.
 pub(super) fn invalid_filter(error: FilterError) -> Error {
     Error::from(error).code(2)
-}
-
-/// Prints `inspect` output as pretty JSON, as compact JSON, or through a template.
-pub(super) fn print_documents(documents: &[serde_json::Value], format: Option<&str>) -> Result<(), Error> {
-    match format {
-        None | Some("") => println!("{}", serde_json::to_string_pretty(documents)?),
-        Some("json") => println!("{}", serde_json::to_string(documents)?),
-        Some(text) => {
-            let template = crate::output::Template::parse(text)?;
-            for document in documents {
-                println!("{}", template.render(document)?);
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Removes unused networks for `system prune`.

@@ -277,31 +277,6 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
             },
         })
     });
-    let entries: Vec<Entry> = nodes
-        .iter()
-        .map(|view| {
-            let cpus = format!("{}/{}", show_cpus(view.reserved.cpu_nanos), show_cpus(view.capacity.cpu_nanos));
-            let memory =
-                format!("{}/{}", show_memory(view.reserved.memory_bytes), show_memory(view.capacity.memory_bytes));
-            Entry {
-                id: view.id.to_string(),
-                name: view.name.clone(),
-                cells: vec![
-                    format!("{}{}", view.id, if view.is_self { " *" } else { "" }),
-                    view.name.clone(),
-                    absent(status(view.liveness), view.absence),
-                    view.availability.word().to_owned(),
-                    view.site.clone(),
-                    view.instances.to_string(),
-                    cpus,
-                    memory,
-                    view.means.as_ref().map_or_else(|| "-".to_owned(), disk),
-                    view.version.clone(),
-                    conditions::cell(view.conditions.as_deref()),
-                ],
-            }
-        })
-        .collect();
     let headings = [
         "ID",
         "HOSTNAME",
@@ -315,7 +290,27 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
         "VERSION",
         "HEALTH",
     ];
-    ls.output.print(&headings, &entries, &nodes)?;
+    ls.output.print(&headings, &nodes, |view| {
+        let cpus = format!("{}/{}", show_cpus(view.reserved.cpu_nanos), show_cpus(view.capacity.cpu_nanos));
+        let memory = format!("{}/{}", show_memory(view.reserved.memory_bytes), show_memory(view.capacity.memory_bytes));
+        Entry {
+            id: view.id.to_string(),
+            name: view.name.clone(),
+            cells: vec![
+                format!("{}{}", view.id, if view.is_self { " *" } else { "" }),
+                view.name.clone(),
+                absent(status(view.liveness), view.absence),
+                view.availability.word().to_owned(),
+                view.site.clone(),
+                view.instances.to_string(),
+                cpus,
+                memory,
+                view.means.as_ref().map_or_else(|| "-".to_owned(), disk),
+                view.version.clone(),
+                conditions::cell(view.conditions.as_deref()),
+            ],
+        }
+    })?;
     ls.output.warn(nodes.iter().flat_map(|view| view.conditions.iter().flatten()));
     Ok(ExitCode::SUCCESS)
 }

@@ -138,8 +138,7 @@ impl Call<'_> {
         let Self { connection, request, input, id_file } = self;
         let write_id = |id: &[u8]| {
             let Some(path) = id_file else { return Ok(()) };
-            fs::write(path, id)
-                .map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
+            fs::write(path, id).map_err(Error::io("write", path))
         };
         connection.run(&request, input, Outputs { stdout, id_file: &write_id })
     }

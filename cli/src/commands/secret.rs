@@ -204,13 +204,8 @@ fn rm(kind: FileKind, global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
 /// means that an earlier command in a pipeline has failed.
 fn read_value(kind: FileKind, file: &Path) -> Result<Vec<u8>, Error> {
     let (limit, mut value) = (kind.bytes_max() as u64 + 1, Vec::new());
-    let (source, read) = match file.as_os_str() == "-" {
-        true => ("stdin".to_owned(), std::io::stdin().take(limit).read_to_end(&mut value)),
-        false => (
-            file.display().to_string(),
-            caller::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut value)),
-        ),
-    };
+    let source = if file.as_os_str() == "-" { "stdin".to_owned() } else { file.display().to_string() };
+    let read = caller::open_or_stdin(file).and_then(|opened| opened.take(limit).read_to_end(&mut value));
     read.map_err(|error| Error::new(format!("failed to read the {kind} from {source}: {error}")))?;
     if value.is_empty() {
         return Err(Error::new(format!("the {kind} from {source} is empty")));

@@ -11,6 +11,7 @@ use crate::commands::service::logs;
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::error::Error;
 use crate::output::each;
+use crate::output::format::cell;
 use crate::output::listing::{Entry, Output};
 use clap::{Args, ValueEnum};
 use client::view::{self, ServiceView, StackAction, StackChange, StackDefinition, StackStep};
@@ -234,12 +235,6 @@ pub(crate) fn logs(global: &Global, some: &Logs) -> Result<ExitCode, Error> {
     logs::print(client, &names.collect::<Vec<_>>(), &some.which)
 }
 
-fn keep_list_order<T: Clone + PartialEq>(new: &mut [T], deployed: &[T]) {
-    if new.len() == deployed.len() && new.iter().all(|entry| deployed.contains(entry)) {
-        new.clone_from_slice(deployed);
-    }
-}
-
 /// Returns the services of a stack, or an error if it has none.
 fn services_of(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> {
     let mut services = client.call(&request::ServiceList)?;
@@ -258,16 +253,12 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
             *stacks.entry(stack.clone()).or_default() += 1;
         }
     }
-    let entries: Vec<Entry> = stacks
-        .iter()
-        .map(|(stack, count)| Entry {
-            id: stack.clone(),
-            name: stack.clone(),
-            cells: vec![stack.clone(), count.to_string()],
-        })
-        .collect();
+
     let values: Vec<serde_json::Value> =
         stacks.iter().map(|(name, count)| serde_json::json!({"name": name, "services": count})).collect();
-    ls.output.print(&["NAME", "SERVICES"], &entries, &values)?;
+    ls.output.print(&["NAME", "SERVICES"], &values, |stack| {
+        let name = cell(&stack["name"]);
+        Entry { id: name.clone(), name: name.clone(), cells: vec![name, cell(&stack["services"])] }
+    })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -53,16 +53,9 @@ impl Selection {
     fn period(&self) -> Result<Period, Error> {
         let now = kernel::time::now();
         let millis = |nanos: u64| Millis::try_from(nanos / 1_000_000).unwrap_or(Millis::MAX);
-        let time = |flag: &str, text: &str| {
-            clock::parse_local(text, now).map(millis).ok_or_else(|| {
-                Error::new(format!("invalid value for --{flag}: {text:?} is not a valid time"))
-                    .hint("use 2026-01-02T15:04:05, unix seconds, or a duration such as 10m")
-                    .code(2)
-            })
-        };
-        let until = self.until.as_ref().map_or_else(|| Ok(millis(now)), |text| time("until", text))?;
-        let since =
-            self.since.as_ref().map_or_else(|| Ok((until - PERIOD_DEFAULT).max(0)), |text| time("since", text))?;
+        let time = |flag, text| super::log_query::time(flag, text, now).map_err(|error| error.code(2));
+        let until = millis(time("until", self.until.as_deref())?.unwrap_or(now));
+        let since = time("since", self.since.as_deref())?.map_or_else(|| (until - PERIOD_DEFAULT).max(0), millis);
         if since >= until {
             return Err(Error::new("--since must be earlier than --until, which is the present by default").code(2));
         }

@@ -7,7 +7,7 @@ pub(super) mod info;
 pub(super) mod service;
 
 use crate::commands::Global;
-use crate::commands::container::{explain, open, prune};
+use crate::commands::container::{open, prune};
 use crate::error::Error;
 use crate::output::prompt::warned;
 use engine::boot::{container_unit, node_unit};
@@ -122,7 +122,7 @@ pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<ExitCode, E
         print!("{}", node_unit(&own, &root, &engine.roots().data));
         return Ok(ExitCode::SUCCESS);
     };
-    let container = engine.find(container).map_err(explain)?;
+    let container = engine.find(container)?;
     let flags = format!(" {}", global.local_flags().join(" ".as_ref()).display());
     print!("{}", container_unit(&container, &own, &flags, &engine.roots().data));
     Ok(ExitCode::SUCCESS)
@@ -130,7 +130,7 @@ pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<ExitCode, E
 
 pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let find = |name: &String| engine.find(name).map(|container| *container.record).map_err(explain);
+    let find = |name: &String| engine.find(name).map(|container| *container.record).map_err(Error::from);
     let (document, left) =
         project::generate::document(&args.containers.iter().map(find).collect::<Result<Vec<_>, _>>()?);
     crate::output::warn(&left);
@@ -140,7 +140,7 @@ pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, E
 
 pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let (containers, damaged) = engine.all().map_err(explain)?;
+    let (containers, damaged) = engine.all()?;
     damaged.iter().for_each(|container| eprintln!("WARNING: container {container}"));
     let errors = engine::boot::resume(&engine, &containers, &|container, warnings| {
         crate::output::warn(warnings);
@@ -148,7 +148,7 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
     });
     let code = ExitCode::from(u8::from(!errors.is_empty()));
     for error in errors {
-        explain(error).report();
+        Error::from(error).report();
     }
     Ok(code)
 }

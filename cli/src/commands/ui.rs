@@ -56,8 +56,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let listener = listen(args.listen, args.port)?;
     listener.set_nonblocking(true)?;
     let address = listener.local_addr()?;
-    let host = observe::Host::open(&roots).map_err(crate::commands::container::explain)?;
-    let _sampling = host.engine().sample_host().map_err(crate::commands::container::explain)?;
+    let host = observe::Host::open(&roots)?;
+    let _sampling = host.engine().sample_host()?;
     let role = if args.read_only { Role::Reader } else { Role::Operator };
     let options = Options { socket: roots.run.join("node.sock"), role, host };
     // Two servers with one port differ in their address or in their network namespace.

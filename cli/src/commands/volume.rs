@@ -5,10 +5,10 @@ pub(crate) mod mesh;
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
 use crate::commands::container::open;
-use crate::commands::network::{each, invalid_filter, pair, print_documents};
+use crate::commands::network::{invalid_filter, pair};
 use crate::error::Error;
 use crate::output::prompt::agreed;
-use crate::output::{Column, Format, labels};
+use crate::output::{Column, Format, each, labels};
 use clap::Args;
 use docker::document;
 use engine::filter::{ListFilter, PruneFilter};
@@ -198,26 +198,14 @@ fn list(engine: &Engine, args: &Ls) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-const COLUMNS: [Column; 2] =
-    [Column { field: "Driver", heading: "DRIVER" }, Column { field: "Name", heading: "VOLUME NAME" }];
-const MORE: [Column; 3] = [
-    Column { field: "Scope", heading: "SCOPE" },
-    Column { field: "Mountpoint", heading: "MOUNTPOINT" },
-    Column { field: "Labels", heading: "LABELS" },
-];
+const COLUMNS: [Column; 2] = [("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
+const MORE: [Column; 3] = [("Scope", "SCOPE"), ("Mountpoint", "MOUNTPOINT"), ("Labels", "LABELS")];
 
 pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
     let volumes = open(global)?.volumes();
-    let mut documents = Vec::new();
-    let mut code = ExitCode::SUCCESS;
-    for name in &args.volumes {
-        match volumes.find(name) {
-            Ok(volume) => documents.push(document::volume::inspect(&volumes, &volume)),
-            Err(error) => code = Error::from(error).report(),
-        }
-    }
-    print_documents(&documents, args.format.as_deref())?;
-    Ok(code)
+    crate::output::inspect(&args.volumes, args.format.as_deref(), &|name| {
+        Ok(document::volume::inspect(&volumes, &volumes.find(name)?))
+    })
 }
 
 pub(crate) fn prune(global: &Global, args: &Prune) -> Result<ExitCode, Error> {

@@ -4,13 +4,8 @@ use super::table::aligned;
 use super::template::{Template, TemplateError};
 use serde_json::Value;
 
-/// A table column.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Column {
-    /// The key of the column's value in a JSON row.
-    pub(crate) field: &'static str,
-    pub(crate) heading: &'static str,
-}
+/// A column of a table: the name of its field in the rows, and its heading.
+pub(crate) type Column = (&'static str, &'static str);
 
 /// An output format selected with `--format`.
 #[derive(Debug)]
@@ -43,14 +38,7 @@ impl Format {
 
     /// Renders `rows`. `all` lists the default columns, and `known` the additional columns
     /// available to `table` templates.
-    pub(crate) fn render(&self, rows: &[Value], all: &[Column], known: &[Column]) -> Result<String, TemplateError> {
-        let pairs =
-            |columns: &[Column]| columns.iter().map(|column| (column.field, column.heading)).collect::<Vec<_>>();
-        self.render_fields(rows, &pairs(all), &pairs(known))
-    }
-
-    /// Like [`Self::render`], but takes columns as `(field, heading)` pairs.
-    pub(crate) fn render_fields(
+    pub(crate) fn render(
         &self,
         rows: &[Value],
         all: &[(&str, &str)],
@@ -105,7 +93,7 @@ fn without_methods(row: &Value) -> Value {
     row
 }
 
-fn cell(value: &Value) -> String {
+pub(crate) fn cell(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
@@ -123,8 +111,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const COLUMNS: [Column; 2] =
-        [Column { field: "ID", heading: "CONTAINER ID" }, Column { field: "Names", heading: "NAMES" }];
+    const COLUMNS: [Column; 2] = [("ID", "CONTAINER ID"), ("Names", "NAMES")];
 
     #[test]
     fn tables_have_headings_and_templates_do_not() {

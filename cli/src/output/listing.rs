@@ -1,7 +1,6 @@
 //! Output formatting for mesh commands: docker-style tables or `-o json|yaml|name`.
 
-use super::conditions;
-use super::now_ms;
+use super::{conditions, now_ms};
 use crate::error::Error;
 use crate::output::format::Format;
 use crate::output::template::Template;
@@ -9,8 +8,7 @@ use clap::{Args, ValueEnum};
 use scheduler::condition::Condition;
 use serde::Serialize;
 use serde_json::Value;
-use service::NodeLiveness;
-use service::{Absence, AbsenceKind};
+use service::{Absence, AbsenceKind, NodeLiveness};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use text::quantity::show_ago;
@@ -57,8 +55,13 @@ pub(crate) struct Entry {
 impl Output {
     /// Prints `entries` in the selected format. `values` holds the full objects for JSON and YAML
     /// output.
-    pub(crate) fn print<T: Serialize>(&self, headings: &[&str], entries: &[Entry], values: &[T]) -> Result<(), Error> {
-        print!("{}", self.text(headings, entries, values)?);
+    pub(crate) fn print<T: Serialize>(
+        &self,
+        headings: &[&str],
+        values: &[T],
+        entry: impl Fn(&T) -> Entry,
+    ) -> Result<(), Error> {
+        print!("{}", self.text(headings, &values.iter().map(entry).collect::<Vec<_>>(), values)?);
         Ok(())
     }
 
@@ -86,7 +89,7 @@ impl Output {
             let fields: Vec<String> = headings.iter().map(|heading| field_name(heading)).collect();
             let columns: Vec<(&str, &str)> = fields.iter().map(String::as_str).zip(headings.iter().copied()).collect();
             let rows: Vec<Value> = entries.iter().map(|entry| row(&fields, entry)).collect();
-            return Ok(Format::parse(Some(template))?.render_fields(&rows, &columns, &[])?);
+            return Ok(Format::parse(Some(template))?.render(&rows, &columns, &[])?);
         }
         if self.quiet {
             return Ok(lines(|entry| &entry.id));
@@ -121,25 +124,9 @@ fn field_name(heading: &str) -> String {
 
 /// Formats a table as docker does, with at least three spaces between columns.
 fn table(headings: &[&str], entries: &[Entry]) -> String {
-    let width = |text: &str| text.chars().count();
-    let mut widths: Vec<usize> = headings.iter().map(|heading| width(heading)).collect();
-    for entry in entries {
-        for (index, cell) in entry.cells.iter().enumerate() {
-            widths[index] = widths[index].max(width(cell));
-        }
-    }
-    let line = |cells: &[String]| {
-        let mut out = String::new();
-        for (index, cell) in cells.iter().enumerate() {
-            out.push_str(cell);
-            if index + 1 < cells.len() {
-                out.push_str(&" ".repeat(widths[index] - width(cell) + 3));
-            }
-        }
-        format!("{}\n", out.trim_end())
-    };
-    let first = line(&headings.iter().map(|heading| (*heading).to_owned()).collect::<Vec<_>>());
-    entries.iter().fold(first, |text, entry| text + &line(&entry.cells))
+    let mut rows = vec![headings.iter().map(|heading| (*heading).to_owned()).collect()];
+    rows.extend(entries.iter().map(|entry| entry.cells.clone()));
+    super::table::aligned_to(0, &rows).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
 }
 
 /// Output flags of the `inspect` commands.
@@ -237,7 +224,7 @@ mod tests {
         let columns = [("ID", "ID"), ("Name", "NAME")];
         let render = |format: &str| {
             let format = Format::parse(Some(format)).expect("a template");
-            format.render_fields(&[row(&fields, &entry)], &columns, &[]).expect("known fields")
+            format.render(&[row(&fields, &entry)], &columns, &[]).expect("known fields")
         };
         assert_eq!(render("{{.Name}}"), "web\n");
         assert_eq!(render("{{json .}}"), "{\"ID\":\"1\",\"Name\":\"web\"}\n");

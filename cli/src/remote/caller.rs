@@ -105,3 +105,13 @@ pub(crate) fn id_file(path: &Path) -> PathBuf {
 pub(crate) fn logins() -> Option<PathBuf> {
     session().map(|session| session.folder.join(LOGINS_FILE))
 }
+
+/// Like [`open`], but `-` stands for stdin.
+pub(crate) fn open_or_stdin(path: &Path) -> io::Result<Box<dyn Read + Send>> {
+    if path.as_os_str() == "-" { Ok(Box::new(io::stdin())) } else { open(path) }
+}
+
+/// Completes a bare `NAME` to `NAME=VALUE`. Returns `None` if the user has no such variable.
+pub(crate) fn assignment(entry: &str) -> Option<String> {
+    if entry.contains('=') { Some(entry.to_owned()) } else { variable(entry).map(|value| format!("{entry}={value}")) }
+}

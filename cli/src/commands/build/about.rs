@@ -13,12 +13,7 @@ pub(super) const BUILDX_RELEASE: &str = "v0.25.0";
 /// Clients take a builder with this driver for one that shares its images with the engine.
 const DRIVER: &str = "docker";
 
-const COLUMNS: [Column; 4] = [
-    Column { field: "Name", heading: "NAME" },
-    Column { field: "Driver", heading: "DRIVER" },
-    Column { field: "Status", heading: "STATUS" },
-    Column { field: "Platforms", heading: "PLATFORMS" },
-];
+const COLUMNS: [Column; 4] = [("Name", "NAME"), ("Driver", "DRIVER"), ("Status", "STATUS"), ("Platforms", "PLATFORMS")];
 
 /// The names of qemu's entries in `binfmt_misc`, and their platforms.
 const EMULATORS: [(&str, &str); 7] = [

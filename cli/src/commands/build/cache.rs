@@ -4,6 +4,7 @@ use super::session::BuilderFlag;
 use crate::commands::Global;
 use crate::commands::container::open;
 use crate::error::Error;
+use crate::output::format::cell;
 use crate::output::prompt::warned;
 use crate::output::{Column, Format};
 use builder::excerpt::printable;
@@ -18,15 +19,14 @@ use text::quantity::{parse_bytes, show_ago, show_total};
 const SHORT_ID: usize = 12;
 
 const COLUMNS: [Column; 6] = [
-    Column { field: "ID", heading: "ID" },
-    Column { field: "Reclaimable", heading: "RECLAIMABLE" },
-    Column { field: "Shared", heading: "SHARED" },
-    Column { field: "Size", heading: "SIZE" },
-    Column { field: "LastUsedAt", heading: "LAST ACCESSED" },
-    Column { field: "Description", heading: "DESCRIPTION" },
+    ("ID", "ID"),
+    ("Reclaimable", "RECLAIMABLE"),
+    ("Shared", "SHARED"),
+    ("Size", "SIZE"),
+    ("LastUsedAt", "LAST ACCESSED"),
+    ("Description", "DESCRIPTION"),
 ];
-const MORE_COLUMNS: [Column; 2] =
-    [Column { field: "Type", heading: "TYPE" }, Column { field: "CreatedAt", heading: "CREATED" }];
+const MORE_COLUMNS: [Column; 2] = [("Type", "TYPE"), ("CreatedAt", "CREATED")];
 
 /// Show the disk usage of the build cache
 #[derive(Debug, clap::Args)]
@@ -137,14 +137,7 @@ pub(crate) fn table(items: &[Item], is_verbose: bool) -> Result<String, Error> {
     if !is_verbose {
         return Ok(Format::Table.render(&rows, &COLUMNS, &[])?);
     }
-    let line = |row: &Value, column: &Column| {
-        let value = &row[column.field];
-        format!(
-            "{:14}{}\n",
-            format!("{}:", column.field),
-            value.as_str().map_or_else(|| value.to_string(), str::to_owned)
-        )
-    };
+    let line = |row: &Value, (field, _): &Column| format!("{:14}{}\n", format!("{field}:"), cell(&row[*field]));
     let block = |row| COLUMNS.iter().chain(&MORE_COLUMNS).map(|column| line(row, column)).collect::<String>() + "\n";
     Ok(rows.iter().map(block).collect())
 }

@@ -126,8 +126,7 @@ pub(super) fn require_local() -> Result<(), Error> {
 
 /// Writes a text file.
 pub(super) fn write_text(path: &Path, text: &str) -> Result<(), Error> {
-    std::fs::write(path, text)
-        .map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
+    std::fs::write(path, text).map_err(Error::io("write", path))
 }
 
 /// Converts the error of a job, with a hint at the shell if that could have helped. `output` is the

@@ -3,7 +3,7 @@
 use super::console;
 use crate::commands::Global;
 use crate::commands::container::copy::{self, End};
-use crate::commands::container::{exec, explain};
+use crate::commands::container::exec;
 use crate::error::Error;
 use engine::{CopyOptions, ExecOptions};
 use project::{Object, OneOffs};
@@ -85,7 +85,7 @@ pub(crate) struct Cp {
 
 /// The key sequence that detaches from `exec` and `run`.
 pub(super) fn detach_keys() -> Result<Vec<u8>, Error> {
-    engine::container::detach_keys("ctrl-p,ctrl-q").map_err(explain)
+    engine::container::detach_keys("ctrl-p,ctrl-q").map_err(Error::from)
 }
 
 pub(crate) fn exec(global: &Global, args: Exec) -> Result<ExitCode, Error> {

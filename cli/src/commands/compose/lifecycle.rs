@@ -2,7 +2,6 @@
 
 use super::console;
 use crate::commands::Global;
-use crate::commands::container::explain;
 use crate::error::Error;
 use crate::output::prompt::warned;
 use project::{Member, down, lifecycle, order};
@@ -103,7 +102,7 @@ pub(crate) fn restart(global: &Global, args: &Restart) -> Result<ExitCode, Error
 }
 
 pub(crate) fn kill(global: &Global, args: &Kill) -> Result<ExitCode, Error> {
-    engine::container::stop::signal(&args.signal).map_err(explain)?;
+    engine::container::stop::signal(&args.signal)?;
     let names = &args.names.services;
     if lifecycle::kill(&console::open(global, names)?, names, &args.signal, args.remove_orphans)? == 0 {
         eprintln!("no container to kill");

@@ -3,7 +3,7 @@
 use super::console;
 use super::lifecycle::Services;
 use crate::commands::Global;
-use crate::commands::container::{explain, open, ps};
+use crate::commands::container::{open, ps};
 use crate::commands::image::list::age;
 use crate::error::Error;
 use crate::output::table::aligned_to;
@@ -94,22 +94,18 @@ fn name_filter(text: &str) -> Result<String, String> {
 }
 
 const COLUMNS: [Column; 7] = [
-    Column { field: "Name", heading: "NAME" },
-    Column { field: "Image", heading: "IMAGE" },
-    Column { field: "Command", heading: "COMMAND" },
-    Column { field: "Service", heading: "SERVICE" },
-    Column { field: "RunningFor", heading: "CREATED" },
-    Column { field: "Status", heading: "STATUS" },
-    Column { field: "Ports", heading: "PORTS" },
+    ("Name", "NAME"),
+    ("Image", "IMAGE"),
+    ("Command", "COMMAND"),
+    ("Service", "SERVICE"),
+    ("RunningFor", "CREATED"),
+    ("Status", "STATUS"),
+    ("Ports", "PORTS"),
 ];
 
 /// Further columns that a `--format` template can select, besides those of `shoal ps`.
-const MORE: [Column; 4] = [
-    Column { field: "Project", heading: "PROJECT" },
-    Column { field: "Health", heading: "HEALTH" },
-    Column { field: "ExitCode", heading: "EXIT CODE" },
-    Column { field: "Publishers", heading: "PUBLISHERS" },
-];
+const MORE: [Column; 4] =
+    [("Project", "PROJECT"), ("Health", "HEALTH"), ("ExitCode", "EXIT CODE"), ("Publishers", "PUBLISHERS")];
 
 pub(crate) fn ps(global: &Global, args: &Ps) -> Result<ExitCode, Error> {
     let services = &args.names.services;
@@ -224,7 +220,7 @@ pub(crate) fn images(global: &Global, args: &Images) -> Result<ExitCode, Error> 
         ids.iter().for_each(|id| println!("{id}"));
         return Ok(ExitCode::SUCCESS);
     }
-    let store = session.engine.images().map_err(explain)?;
+    let store = session.engine.images()?;
     let (mut documents, mut rows) = (Vec::new(), Vec::new());
     for member in &members {
         let record = &member.container.record;

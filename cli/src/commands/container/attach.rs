@@ -1,6 +1,6 @@
 //! `shoal attach` and `shoal start`.
 
-use super::{each, explain, open};
+use super::{each, open};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::warn;
@@ -42,7 +42,7 @@ pub(crate) struct StartArgs {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let container = engine.find(&args.container).map_err(explain)?;
+    let container = engine.find(&args.container)?;
     let config = &container.record.config;
     let stdin = config.interactive && !args.no_stdin;
     if container.state.status == engine::container::record::Status::Paused {
@@ -51,8 +51,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if stdin && config.tty && !engine::stdin_is_terminal() {
         return Err(Error::new("the input device is not a TTY").hint("use --no-stdin"));
     }
-    let detach_keys = engine::container::detach_keys(&args.detach_keys).map_err(explain)?;
-    let launch = engine.attach(container.id(), engine::own_streams(stdin, config.tty)).map_err(explain)?;
+    let detach_keys = engine::container::detach_keys(&args.detach_keys)?;
+    let launch = engine.attach(container.id(), engine::own_streams(stdin, config.tty))?;
     let options = AttachOptions { stdin, tty: config.tty, signals: args.sig_proxy, detach_keys };
     finish_foreign(&engine, launch, &options)
 }
@@ -68,19 +68,19 @@ pub(crate) fn start(global: &Global, args: &StartArgs) -> Result<ExitCode, Error
     let [name] = &args.containers[..] else {
         return Err(Error::new("you cannot start and attach multiple containers at once"));
     };
-    let detach_keys = engine::container::detach_keys(&args.detach_keys).map_err(explain)?;
-    let container = engine.find(name).map_err(explain)?;
+    let detach_keys = engine::container::detach_keys(&args.detach_keys)?;
+    let container = engine.find(name)?;
     let active = container.state.status.is_active();
     let config = container.record.config;
     let stdin = args.interactive && config.interactive;
     if active {
         // If the container is already running, just attach to it, as `docker start --attach` does.
-        let launch = engine.attach(name, engine::own_streams(stdin, config.tty)).map_err(explain)?;
+        let launch = engine.attach(name, engine::own_streams(stdin, config.tty))?;
         return finish_foreign(&engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys });
     }
     let launch = engine.start_attached(name, engine::own_streams(stdin, config.tty)).map_err(|error| match error {
-        engine::EngineError::Start { code, .. } => explain(error).code(code),
-        other => explain(other),
+        engine::EngineError::Start { code, .. } => Error::from(error).code(code),
+        other => Error::from(other),
     })?;
     warn(&launch.warnings);
     finish(&engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys })
@@ -116,7 +116,7 @@ pub(crate) fn finish(engine: &Engine, mut launch: Launch, options: &AttachOption
 fn lost(engine: &Engine, launch: &Launch) -> Result<i32, Error> {
     let (id, name) = (launch.container.id(), launch.container.name());
     match engine.load(id) {
-        Ok(now) if now.abandoned => engine.cleanup(id).map_err(|error| explain(error).code(125))?,
+        Ok(now) if now.abandoned => engine.cleanup(id).map_err(|error| Error::from(error).code(125))?,
         Ok(now) if !now.state.status.is_active() && now.state.error.is_empty() => return Ok(now.state.exit_code),
         // Nothing to do here: another shoal process has already cleaned up the container.
         _ => {}
@@ -133,7 +133,7 @@ fn lost(engine: &Engine, launch: &Launch) -> Result<i32, Error> {
 
 fn clean_up(engine: &Engine, launch: Launch) {
     if let Err(error) = engine.after_end(launch) {
-        explain(error).report();
+        Error::from(error).report();
     }
 }
 

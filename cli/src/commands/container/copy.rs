@@ -1,6 +1,6 @@
 //! The `cp`, `diff`, `export` and `commit` commands.
 
-use super::{explain, open};
+use super::open;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::file::{FOR_ALL, write_file};
@@ -22,7 +22,7 @@ pub(crate) struct DiffArgs {
 
 pub(crate) fn diff(global: &Global, args: &DiffArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    for change in engine.diff(&args.container).map_err(explain)? {
+    for change in engine.diff(&args.container)? {
         println!("{} {}", change.kind, change.path);
     }
     Ok(ExitCode::SUCCESS)
@@ -46,12 +46,12 @@ pub(crate) fn export(global: &Global, args: &ExportArgs) -> Result<ExitCode, Err
                 Error::new("refusing to write a tar archive to a terminal").hint("use -o FILE or redirect stdout")
             );
         }
-        engine.export(&args.container, std::io::stdout().lock()).map_err(explain)?;
+        engine.export(&args.container, std::io::stdout().lock())?;
         return Ok(ExitCode::SUCCESS);
     };
     write_file(path, FOR_ALL, |file| {
         let mut out = BufWriter::new(file);
-        engine.export(&args.container, &mut out).map_err(explain)?;
+        engine.export(&args.container, &mut out)?;
         Ok(out.flush()?)
     })?;
     Ok(ExitCode::SUCCESS)
@@ -89,7 +89,7 @@ pub(crate) fn commit(global: &Global, args: &CommitArgs) -> Result<ExitCode, Err
         changes: Some(std::sync::Arc::new(builder::plan::Instructions(args.change.clone()))),
         no_pause: !args.pause,
     };
-    println!("{}", open(global)?.commit(&args.container, &options).map_err(explain)?);
+    println!("{}", open(global)?.commit(&args.container, &options)?);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -178,7 +178,7 @@ pub(crate) fn transfer(
             if std::io::stdout().is_terminal() {
                 return Err(Error::new("refusing to write a tar archive to a terminal").hint("redirect stdout"));
             }
-            engine.copy_out_tar(name, path, options, BufWriter::new(std::io::stdout())).map_err(explain)?;
+            engine.copy_out_tar(name, path, options, BufWriter::new(std::io::stdout()))?;
             return Ok(None);
         }
         (End::Stream, End::Container(name, path)) => {
@@ -192,7 +192,7 @@ pub(crate) fn transfer(
         }
         _ => return Err(Error::new("must specify at least one container source").hint("CONTAINER:PATH").code(1)),
     };
-    bytes.map(Some).map_err(explain)
+    bytes.map(Some).map_err(Error::from)
 }
 
 /// Unpacks the source that a remote client sends, and returns its path on this host. It is unpacked

@@ -2,7 +2,7 @@
 //! writing the ID file.
 
 use super::flags::Flags;
-use super::{explain, open};
+use super::open;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::warn;
@@ -62,7 +62,7 @@ pub(crate) fn create(
         let signals = config.remove.then(DeferredSignals::begin);
         operation(engine, config).map(|made| (made, signals))
     };
-    let fail = |error| explain(error).code(125);
+    let fail = |error| Error::from(error).code(125);
     let pull = how.pull.as_str();
     let cidfile = match &how.cidfile {
         // Create the `--cidfile` exclusively before creating the container. If two commands race

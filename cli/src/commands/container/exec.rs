@@ -1,6 +1,6 @@
 //! `shoal exec`.
 
-use super::{explain, open};
+use super::open;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::remote::caller;
@@ -53,7 +53,7 @@ pub(crate) struct SuperviseArgs {
 }
 
 pub(crate) fn supervise(global: &Global, args: &SuperviseArgs) -> Result<ExitCode, Error> {
-    open(global)?.supervise_exec(&args.id).map_err(explain)?;
+    open(global)?.supervise_exec(&args.id)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -68,16 +68,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     for file in &args.env_file {
         env.extend(super::flags::environment(&super::flags::read(file)?, file)?);
     }
-    for entry in args.env {
-        match entry.contains('=') {
-            true => env.push(entry),
-            // `-e NAME` without a value copies the variable from this process's environment. If the
-            // variable is not set here, pass the bare name, which unsets it for the command.
-            false => {
-                env.push(caller::variable(&entry).map_or_else(|| entry.clone(), |value| format!("{entry}={value}")))
-            }
-        }
-    }
+    env.extend(args.env.into_iter().map(|entry| caller::assignment(&entry).unwrap_or(entry)));
     let options = ExecOptions {
         args: args.command,
         env,
@@ -87,7 +78,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
         interactive: args.interactive,
         detach: args.detach,
         privileged: args.privileged,
-        detach_keys: engine::container::detach_keys(&args.detach_keys).map_err(explain)?,
+        detach_keys: engine::container::detach_keys(&args.detach_keys)?,
     };
     execute(&engine, &args.container, &options)
 }
@@ -95,8 +86,8 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
 /// Runs a command in a container and returns the command's exit code.
 pub(crate) fn execute(engine: &Engine, container: &str, options: &ExecOptions) -> Result<ExitCode, Error> {
     let code = engine.exec(container, options).map_err(|error| match error {
-        EngineError::Start { code, .. } => explain(error).code(code),
-        other => explain(other),
+        EngineError::Start { code, .. } => Error::from(error).code(code),
+        other => Error::from(other),
     })?;
     Ok(ExitCode::from(u8::try_from(code & 0xff).unwrap_or(255)))
 }

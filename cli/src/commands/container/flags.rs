@@ -419,22 +419,11 @@ impl Flags {
             if entry.is_empty() || entry.starts_with('=') {
                 return Err(Error::new(format!("-e {entry:?}: NAME=VALUE is needed")).code(125));
             }
-            match entry.contains('=') {
-                true => env.push(entry),
-                // `-e NAME` without a value copies the variable from this process's environment. If
-                // the variable is not set here, pass the bare name, which unsets it in the
-                // container even if the image defines it.
-                false => {
-                    env.push(caller::variable(&entry).map_or_else(|| entry.clone(), |value| format!("{entry}={value}")))
-                }
-            }
+            env.push(caller::assignment(&entry).unwrap_or(entry));
         }
         let mut labels = BTreeMap::new();
         for file in &self.metadata.label_file {
-            for line in lines(&read(file)?) {
-                let (key, value) = line.split_once('=').unwrap_or((line, ""));
-                labels.insert(key.to_owned(), value.to_owned());
-            }
+            labels.extend(lines(&read(file)?).map(pair));
         }
         labels.extend(pairs(&self.metadata.label));
         let test = match (&self.health.health_cmd, self.health.no_healthcheck) {
@@ -640,10 +629,7 @@ pub(crate) fn environment(text: &str, file: &Path) -> Result<Vec<String>, Error>
             let place = format!("{}:{}", file.display(), number + 1);
             return Err(Error::new(format!("{place}: {name:?} is not a valid variable name")).code(125));
         }
-        match line.contains('=') {
-            true => env.push(line.to_owned()),
-            false => env.extend(caller::variable(name).map(|value| format!("{name}={value}"))),
-        }
+        env.extend(caller::assignment(line));
     }
     Ok(env)
 }

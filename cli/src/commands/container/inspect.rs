@@ -1,9 +1,8 @@
 //! `shoal inspect`: prints docker's inspect JSON of containers and other objects.
 
-use super::{explain, open};
+use super::open;
 use crate::commands::Global;
 use crate::error::Error;
-use crate::output::template::Template;
 use docker::document::container::document;
 use engine::{Engine, EngineError};
 use serde_json::Value;
@@ -43,27 +42,7 @@ pub(crate) fn containers(global: &Global, args: &ContainerArgs) -> Result<ExitCo
 
 fn show(global: &Global, args: &ContainerArgs, kind: Option<&str>) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let (mut found, mut failed) = (Vec::new(), false);
-    for name in &args.names {
-        match one(&engine, name, args, kind) {
-            Ok(value) => found.push(value),
-            Err(error) => {
-                error.report();
-                failed = true;
-            }
-        }
-    }
-    match args.format.as_deref() {
-        None | Some("json") if args.format.is_some() => println!("{}", Value::Array(found)),
-        None | Some("json") => println!("{}", serde_json::to_string_pretty(&found)?),
-        Some(text) => {
-            let template = Template::parse(text)?;
-            for value in &found {
-                println!("{}", template.render(value)?);
-            }
-        }
-    }
-    Ok(ExitCode::from(u8::from(failed)))
+    crate::output::inspect(&args.names, args.format.as_deref(), &|name| one(&engine, name, args, kind))
 }
 
 fn one(engine: &Engine, name: &str, args: &ContainerArgs, kind: Option<&str>) -> Result<Value, Error> {
@@ -71,7 +50,7 @@ fn one(engine: &Engine, name: &str, args: &ContainerArgs, kind: Option<&str>) ->
         match engine.find(name) {
             Ok(container) => return Ok(document(engine, &container, args.size)),
             Err(EngineError::NoSuchContainer { .. }) if kind.is_none() => {}
-            Err(error) => return Err(explain(error)),
+            Err(error) => return Err(Error::from(error)),
         }
     }
     if kind.is_none_or(|kind| kind == "network")

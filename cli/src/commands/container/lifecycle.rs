@@ -1,6 +1,6 @@
 //! The `stop`, `restart`, `kill`, `pause`, `unpause`, `rm` and `wait` commands.
 
-use super::{each, each_at_once, explain, open};
+use super::{each, each_at_once, open};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::warn;
@@ -134,7 +134,7 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
             if args.force && matches!(error, EngineError::NoSuchContainer { .. }) {
                 // With `--force`, a missing container is not a failure. Like docker, print the
                 // error but exit with code 0.
-                explain(error).report();
+                Error::from(error).report();
                 Ok(None)
             } else {
                 Err(error)
@@ -145,9 +145,9 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
     // `rm -f` also searches for leftover container directories, but only if a removal failed or few
     // containers remain. The search visits every container, so running it every time would make N
     // separate `rm -f` commands take O(N²) time.
-    if args.force && (!whole.load(Ordering::Relaxed) || engine.ids().map_err(explain)?.len() <= SWEPT_ALONG_MAX) {
+    if args.force && (!whole.load(Ordering::Relaxed) || engine.ids()?.len() <= SWEPT_ALONG_MAX) {
         // Remove orphaned container directories left by killed commands.
-        engine.sweep_folders().map_err(explain)?;
+        engine.sweep_folders()?;
     }
     Ok(code)
 }

@@ -1,6 +1,6 @@
 //! `shoal logs`.
 
-use super::{explain, open};
+use super::open;
 use crate::commands::{Global, log_query};
 use crate::error::Error;
 use engine::log::{Query, Stream};
@@ -42,7 +42,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let mut output = Output::default();
     let mut details = String::new();
     if args.details {
-        let container = engine.find(&args.container).map_err(explain)?;
+        let container = engine.find(&args.container)?;
         let attributes = container.record.log_attributes();
         let pairs: Vec<String> = attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
         details = format!("{} ", pairs.join(","));
@@ -71,7 +71,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         // The reader closed the pipe, as `head` does. This is not an error.
         Err(engine::EngineError::Query(engine::log::QueryError::Io { source, .. }))
             if source.kind() == io::ErrorKind::BrokenPipe => {}
-        other => other.map_err(explain)?,
+        other => other?,
     }
     match flushed {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
@@ -82,24 +82,18 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 /// Parses the value of `--grep`, and returns it with the values of its built-in fields.
 fn filter(engine: &engine::Engine, name: &str, text: &str) -> Result<(observe::logs::Query, Origin), Error> {
     let query = log_query::check(&Search { query: text.to_owned(), ..Search::default() })?;
-    let container = engine.find(name).map_err(explain)?;
+    let container = engine.find(name)?;
     Ok((query, Origin::new(container.id(), container.name(), &container.record.config.labels)))
 }
 
 /// Parses the values of `--tail`, `--since` and `--until`.
 pub(crate) fn query(tail: &str, since: Option<&str>, until: Option<&str>) -> Result<Query, Error> {
     let now = kernel::time::now();
-    let time = |flag: &str, text: Option<&str>| match text {
-        None => Ok(None),
-        Some(text) => engine::host::clock::parse_local(text, now).map(Some).ok_or_else(|| {
-            Error::new(format!("invalid value for --{flag}: {text:?} is not a valid time"))
-                .hint("use 2026-01-02T15:04:05, unix seconds, or a duration such as 10m")
-        }),
-    };
+
     // Like docker, treat any non-numeric tail as "all".
     // As in docker, `--until 0` sets no limit.
-    let until = time("until", until)?.filter(|until| *until > 0);
-    Ok(Query { tail: tail.parse().ok(), since: time("since", since)?, until })
+    let until = log_query::time("until", until, now)?.filter(|until| *until > 0);
+    Ok(Query { tail: tail.parse().ok(), since: log_query::time("since", since, now)?, until })
 }
 
 /// Buffers lines for stdout and stderr, and keeps their order across the two streams.

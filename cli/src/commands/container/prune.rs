@@ -1,6 +1,6 @@
 //! `container prune`, `container cleanup` and `container scrape`.
 
-use super::{explain, open};
+use super::open;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::prompt::warned;
@@ -44,7 +44,7 @@ pub(crate) fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error> 
 }
 
 pub(crate) fn cleanup(global: &Global, args: &CleanupArgs) -> Result<ExitCode, Error> {
-    open(global)?.cleanup(&args.container).map_err(explain)?;
+    open(global)?.cleanup(&args.container)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn scrape(global: &Global, args: &ScrapeArgs) -> Result<ExitCode, Err
         drop(sender);
     });
     let pause = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
-    host.scrape(&args.container, pause).map_err(explain)?;
+    host.scrape(&args.container, pause)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -71,8 +71,8 @@ pub(crate) struct Pruned {
 
 /// Removes the stopped containers that match `filters` and prints their IDs.
 pub(crate) fn prune(engine: &Engine, filters: &[String]) -> Result<Pruned, Error> {
-    let engine::Pruned { removed, bytes, failures } = engine.prune(filters).map_err(explain)?;
-    let code = failures.into_iter().fold(ExitCode::SUCCESS, |_, error| explain(error).report());
+    let engine::Pruned { removed, bytes, failures } = engine.prune(filters)?;
+    let code = failures.into_iter().fold(ExitCode::SUCCESS, |_, error| Error::from(error).report());
     if !removed.is_empty() {
         println!("Deleted Containers:\n{}\n", removed.join("\n"));
     }

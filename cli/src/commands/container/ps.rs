@@ -1,6 +1,6 @@
 //! `shoal ps`.
 
-use super::{explain, open, ports};
+use super::{open, ports};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format};
@@ -44,23 +44,23 @@ pub(crate) struct Args {
 }
 
 pub(crate) const COLUMNS: [Column; 7] = [
-    Column { field: "ID", heading: "CONTAINER ID" },
-    Column { field: "Image", heading: "IMAGE" },
-    Column { field: "Command", heading: "COMMAND" },
-    Column { field: "RunningFor", heading: "CREATED" },
-    Column { field: "Status", heading: "STATUS" },
-    Column { field: "Ports", heading: "PORTS" },
-    Column { field: "Names", heading: "NAMES" },
+    ("ID", "CONTAINER ID"),
+    ("Image", "IMAGE"),
+    ("Command", "COMMAND"),
+    ("RunningFor", "CREATED"),
+    ("Status", "STATUS"),
+    ("Ports", "PORTS"),
+    ("Names", "NAMES"),
 ];
 
 pub(crate) const MORE: [Column; 7] = [
-    Column { field: "Size", heading: "SIZE" },
-    Column { field: "CreatedAt", heading: "CREATED AT" },
-    Column { field: "State", heading: "STATE" },
-    Column { field: "Labels", heading: "LABELS" },
-    Column { field: "Mounts", heading: "MOUNTS" },
-    Column { field: "Networks", heading: "NETWORKS" },
-    Column { field: "LocalVolumes", heading: "LOCAL VOLUMES" },
+    ("Size", "SIZE"),
+    ("CreatedAt", "CREATED AT"),
+    ("State", "STATE"),
+    ("Labels", "LABELS"),
+    ("Mounts", "MOUNTS"),
+    ("Networks", "NETWORKS"),
+    ("LocalVolumes", "LOCAL VOLUMES"),
 ];
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
@@ -70,8 +70,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         (_, Some(last)) if last >= 0 => Some(usize::try_from(last)?),
         _ => None,
     };
-    let filter = Filter::parse(&args.filter).map_err(explain)?;
-    let Listed { containers, damaged } = engine.list(args.all, last, &filter).map_err(explain)?;
+    let filter = Filter::parse(&args.filter)?;
+    let Listed { containers, damaged } = engine.list(args.all, last, &filter)?;
     for reason in damaged {
         eprintln!("WARNING: container {reason}");
     }
@@ -98,7 +98,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
                 let ports = ports_text(container, &attachments(&engine, container));
                 Vec::from(cells(container, ports, args.no_trunc, now))
             });
-            table.insert(0, columns.iter().map(|column| column.heading.to_owned()).collect());
+            table.insert(0, columns.iter().map(|(_, heading)| (*heading).to_owned()).collect());
             crate::output::table::aligned(&table)
         }
         format => {

@@ -3,7 +3,7 @@
 use super::attach::finish;
 use super::create::{CreateOptions, create};
 use super::flags::Flags;
-use super::{explain, open};
+use super::open;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::warn;
@@ -39,7 +39,7 @@ pub(crate) struct Args {
 pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     if let Some(bundle) = &args.bundle {
-        let mut command = Command::new(engine.runtime().map_err(|error| explain(error).code(125))?);
+        let mut command = Command::new(engine.runtime().map_err(|error| Error::from(error).code(125))?);
         command.arg("--root").arg(engine.roots().runtime()).arg("run").arg("--bundle").arg(bundle);
         if args.detach {
             command.arg("--detach");
@@ -47,7 +47,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
         std::fs::create_dir_all(engine.roots().runtime())?;
         return Err(Error::from(command.arg(&args.flags.image).exec()).code(125));
     }
-    let keys = engine::container::detach_keys(&args.detach_keys).map_err(|error| explain(error).code(125))?;
+    let keys = engine::container::detach_keys(&args.detach_keys).map_err(|error| Error::from(error).code(125))?;
     if args.detach && !args.attach.is_empty() {
         return Err(Error::new("-d and --attach exclude each other").code(125));
     }
@@ -90,7 +90,7 @@ pub(crate) fn unless_interrupted(
     drop(launch.client);
     match engine.remove(launch.container.id(), true, true) {
         Ok(()) | Err(EngineError::NoSuchContainer { .. }) => {}
-        Err(error) => _ = explain(error).report(),
+        Err(error) => _ = Error::from(error).report(),
     }
     Err(Error::new("interrupted").code(130))
 }
@@ -109,7 +109,7 @@ pub(crate) fn failed(engine: &Engine, id: &str, remove: bool, error: EngineError
         _ => 125,
     };
     if remove && let Err(also) = engine.remove(id, true, true) {
-        explain(also).report();
+        Error::from(also).report();
     }
-    Err(explain(error).code(code))
+    Err(Error::from(error).code(code))
 }

@@ -1,6 +1,6 @@
 //! `shoal stats`.
 
-use super::{explain, open, stats_history};
+use super::{open, stats_history};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format};
@@ -41,14 +41,14 @@ pub(crate) struct Flags {
 }
 
 const COLUMNS: [Column; 8] = [
-    Column { field: "ID", heading: "CONTAINER ID" },
-    Column { field: "Name", heading: "NAME" },
-    Column { field: "CPUPerc", heading: "CPU %" },
-    Column { field: "MemUsage", heading: "MEM USAGE / LIMIT" },
-    Column { field: "MemPerc", heading: "MEM %" },
-    Column { field: "NetIO", heading: "NET I/O" },
-    Column { field: "BlockIO", heading: "BLOCK I/O" },
-    Column { field: "PIDs", heading: "PIDS" },
+    ("ID", "CONTAINER ID"),
+    ("Name", "NAME"),
+    ("CPUPerc", "CPU %"),
+    ("MemUsage", "MEM USAGE / LIMIT"),
+    ("MemPerc", "MEM %"),
+    ("NetIO", "NET I/O"),
+    ("BlockIO", "BLOCK I/O"),
+    ("PIDs", "PIDS"),
 ];
 
 /// Sampling interval, as in docker.
@@ -62,9 +62,9 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     show(&engine, &args.flags, &|| {
         if args.containers.is_empty() {
-            return Ok(engine.list(args.flags.all, None, &Filter::default()).map_err(explain)?.containers);
+            return Ok(engine.list(args.flags.all, None, &Filter::default())?.containers);
         }
-        args.containers.iter().map(|name| engine.find(name).map_err(explain)).collect()
+        args.containers.iter().map(|name| engine.find(name).map_err(Error::from)).collect()
     })
 }
 

@@ -1,6 +1,5 @@
 //! `shoal stats --since`: draws the past of containers from this host's store, without a node.
 
-use super::explain;
 use crate::commands::Global;
 use crate::commands::route::output::Document;
 use crate::commands::stats_history::{History, Selection};
@@ -30,7 +29,7 @@ pub(super) fn run(
             .hint("use --format json")
             .code(2));
     }
-    let host = observe::Host::open(&Roots::from_option(global.root.as_deref())?).map_err(explain)?;
+    let host = observe::Host::open(&Roots::from_option(global.root.as_deref())?)?;
     let source = |query: &MetricsQuery| Ok(host.metrics(query)?);
     let mut history = History::new(&source, selection, CONTAINERS)?;
     let known = known(host.engine(), &mut history)?;
@@ -96,7 +95,7 @@ fn known(engine: &Engine, history: &mut History<'_>) -> Result<Vec<Known>, Error
         let [id, name] = ["id", "name"].map(|label| labels.remove(label).unwrap_or_default());
         all.insert(id.clone(), (Known { id, name, status: "removed".to_owned(), was_brief: false }, last));
     }
-    for container in engine.list(true, None, &Filter::default()).map_err(explain)?.containers {
+    for container in engine.list(true, None, &Filter::default())?.containers {
         if container.state.status.is_active() || all.contains_key(container.id()) {
             all.insert(container.id().to_owned(), (Known::of(&container), i64::MAX));
         }
@@ -124,11 +123,11 @@ fn named(engine: &Engine, known: &[Known], word: &str) -> Result<Vec<Known>, Err
             let removed = engine.removed().into_iter().map(|kept| kept.description).filter(is_meant);
             let last = removed.max_by_key(|one| one.removed).map(|one| vec![Known::removed(one)]);
             last.ok_or_else(|| {
-                explain(error)
+                Error::from(error)
                     .hint("a removed container is found if it ran for half a second after the time of --since")
             })
         }
-        (Err(error), _) => Err(explain(error)),
+        (Err(error), _) => Err(Error::from(error)),
     }
 }
 

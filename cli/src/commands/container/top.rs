@@ -1,6 +1,6 @@
 //! `top` and `port`.
 
-use super::{explain, open};
+use super::open;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::table::aligned_to;
@@ -28,11 +28,11 @@ pub(crate) struct PortArgs {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let container = engine.find(&args.container).map_err(explain)?;
+    let container = engine.find(&args.container)?;
     if !container.state.status.is_active() {
         return Err(Error::new(format!("container {} is not running", container.name())));
     }
-    print!("{}", aligned_to(WIDTH_MIN, &engine.top(&container, &args.options).map_err(explain)?));
+    print!("{}", aligned_to(WIDTH_MIN, &engine.top(&container, &args.options)?));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -41,7 +41,7 @@ const WIDTH_MIN: usize = 20;
 
 pub(crate) fn port(global: &Global, args: &PortArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let container = engine.find(&args.container).map_err(explain)?;
+    let container = engine.find(&args.container)?;
     let wanted = args.port.as_ref().map(|port| if port.contains('/') { port.clone() } else { format!("{port}/tcp") });
     let mut found = false;
     for port in engine.attachments(&container).iter().flat_map(|attachment| &attachment.ports) {

@@ -1,7 +1,7 @@
 //! `rename` and `update`.
 
 use super::flags::{given, pids, size};
-use super::{each, explain, open};
+use super::{each, open};
 use crate::commands::Global;
 use crate::error::Error;
 use container::Limits;
@@ -62,7 +62,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn rename(global: &Global, args: &RenameArgs) -> Result<ExitCode, Error> {
-    open(global)?.rename(&args.container, &args.name).map_err(explain)?;
+    open(global)?.rename(&args.container, &args.name)?;
     Ok(ExitCode::SUCCESS)
 }
 

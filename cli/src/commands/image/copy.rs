@@ -73,10 +73,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     };
     let reporter = Reporter::new(args.progress.progress, args.progress.quiet, "Copied");
     let outcome = block_on(copy(&store, &from, &to, &options, &reporter))?;
-    let (digest, _) = outcome.map_err(|error| {
-        let hint = error.hint();
-        Error::from(error).maybe_hint(hint)
-    })?;
+    let (digest, _) = outcome.map_err(|error| Error::of(&error).maybe_hint(error.hint()))?;
     if let Some(path) = &args.digestfile {
         std::fs::write(caller::id_file(path), digest.to_string())?;
     }

@@ -38,19 +38,10 @@ pub(crate) struct Args {
     reference: Option<String>,
 }
 
-const COLUMNS: [Column; 5] = [
-    Column { field: "Repository", heading: "REPOSITORY" },
-    Column { field: "Tag", heading: "TAG" },
-    Column { field: "ID", heading: "IMAGE ID" },
-    Column { field: "CreatedSince", heading: "CREATED" },
-    Column { field: "Size", heading: "SIZE" },
-];
-const DIGEST: Column = Column { field: "Digest", heading: "DIGEST" };
-const KNOWN: [Column; 3] = [
-    DIGEST,
-    Column { field: "CreatedAt", heading: "CREATED AT" },
-    Column { field: "SharedSize", heading: "SHARED SIZE" },
-];
+const COLUMNS: [Column; 5] =
+    [("Repository", "REPOSITORY"), ("Tag", "TAG"), ("ID", "IMAGE ID"), ("CreatedSince", "CREATED"), ("Size", "SIZE")];
+const DIGEST: Column = ("Digest", "DIGEST");
+const KNOWN: [Column; 3] = [DIGEST, ("CreatedAt", "CREATED AT"), ("SharedSize", "SHARED SIZE")];
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let images = super::open(global)?;

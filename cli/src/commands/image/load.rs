@@ -44,8 +44,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
                 }
                 archive::load_layout(&images.store, path, None, name)?
             } else {
-                let file = caller::open(path)
-                    .map_err(|error| Error::from(error).context(format!("failed to open {}", path.display())))?;
+                let file = caller::open(path).map_err(Error::io("open", path))?;
                 archive::load_with_policy(&images.store, file, name, policy.as_ref(), path)?
             }
         }

@@ -80,10 +80,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         dry_run: args.dry_run,
     };
     let reporter = Reporter::new(args.progress.progress, args.progress.quiet, "Copied");
-    let outcomes = block_on(mirror(&store, &from, &to, &options, &reporter))?.map_err(|error| {
-        let hint = error.hint();
-        Error::from(error).maybe_hint(hint)
-    })?;
+    let outcomes = block_on(mirror(&store, &from, &to, &options, &reporter))?
+        .map_err(|error| Error::of(&error).maybe_hint(error.hint()))?;
     let (mut failed, mut bytes) = (0, 0);
     for (tag, outcome) in &outcomes {
         match outcome {

@@ -41,8 +41,7 @@ pub(crate) fn unmount(global: &Global, args: &UnmountArgs) -> Result<ExitCode, E
         return Err(Error::new(format!("{} is not mounted by shoal", args.dir.display())).code(5));
     }
     rootfs::remove(store.path(), &request)?;
-    image::store::remove_tree(&request.dir)
-        .map_err(|error| Error::from(error).context(format!("failed to remove {}", request.dir.display())))?;
+    image::store::remove_tree(&request.dir).map_err(Error::io("remove", &request.dir))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -77,10 +77,9 @@ async fn one(
     let before = store.image(reference).ok().flatten().map(|image| image.target.digest);
     let tag = reference.identifier();
     reporter.event(Event::Message(&format!("{tag}: Pulling from {}", reference.repository())));
-    let image = image::pull::pull_ready(store, reference, options, reporter).await.map_err(|error| {
-        let hint = error.hint();
-        Error::from(error).maybe_hint(hint)
-    })?;
+    let image = image::pull::pull_ready(store, reference, options, reporter)
+        .await
+        .map_err(|error| Error::of(&error).maybe_hint(error.hint()))?;
     if let (Some(wanted), Ok(Some(is))) = (&options.platform, store.platform(&image))
         && wanted.rank(&is).is_none()
     {

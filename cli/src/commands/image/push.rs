@@ -67,10 +67,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             }
             let choice = args.compression.map(Choice::from).unwrap_or_default();
             let push = push_compressed(&images.store, target, destination, choice, &options, &reporter);
-            let pushed = push.await.map_err(|error| {
-                let hint = error.hint();
-                Error::from(error).maybe_hint(hint)
-            })?;
+            let pushed = push.await.map_err(|error| Error::of(&error).maybe_hint(error.hint()))?;
             images.transferred("push", destination);
             println!("{}: digest: {} size: {}", destination.identifier(), pushed.digest, pushed.size);
             if let Some(path) = &args.digestfile {

@@ -111,7 +111,7 @@ fn access_log(path: &Path) -> Result<impl Fn(&str) + Send + Sync + use<>, Error>
         None
     } else {
         let file = std::fs::File::options().create(true).append(true).open(path);
-        Some(file.map_err(|error| Error::from(error).context(format!("failed to open {}", path.display())))?)
+        Some(file.map_err(Error::io("open", path))?)
     };
     Ok(move |line: &str| {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_secs());

@@ -3,7 +3,6 @@
 use super::list::age;
 use crate::commands::Global;
 use crate::error::Error;
-use crate::output::template::Template;
 use crate::output::{Column, Format};
 use engine::host::images;
 use image::{ImageRecord, Store};
@@ -25,28 +24,7 @@ pub(crate) struct InspectArgs {
 
 pub(crate) fn inspect(global: &Global, args: &InspectArgs) -> Result<ExitCode, Error> {
     let store = super::open_store(global)?;
-    let template = match args.format.as_deref() {
-        None | Some("json") => None,
-        Some(text) => Some(Template::parse(text)?),
-    };
-    let mut documents = Vec::new();
-    let mut code = ExitCode::SUCCESS;
-    for text in &args.images {
-        match store.find(text).map_err(Error::from).and_then(|image| document(&store, &image)) {
-            Ok(document) => documents.push(document),
-            Err(error) => code = error.report(),
-        }
-    }
-    match template {
-        Some(template) => {
-            for document in &documents {
-                println!("{}", template.render(document)?);
-            }
-        }
-        None if args.format.is_some() => println!("{}", Value::Array(documents)),
-        None => println!("{}", serde_json::to_string_pretty(&documents)?),
-    }
-    Ok(code)
+    crate::output::inspect(&args.images, args.format.as_deref(), &|name| document(&store, &store.find(name)?))
 }
 
 /// Returns docker's inspect JSON for an image, with additional fields that describe its blobs.
@@ -81,11 +59,11 @@ pub(crate) struct HistoryArgs {
 }
 
 const HISTORY: [Column; 5] = [
-    Column { field: "ID", heading: "IMAGE" },
-    Column { field: "CreatedSince", heading: "CREATED" },
-    Column { field: "CreatedBy", heading: "CREATED BY" },
-    Column { field: "Size", heading: "SIZE" },
-    Column { field: "Comment", heading: "COMMENT" },
+    ("ID", "IMAGE"),
+    ("CreatedSince", "CREATED"),
+    ("CreatedBy", "CREATED BY"),
+    ("Size", "SIZE"),
+    ("Comment", "COMMENT"),
 ];
 
 pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<ExitCode, Error> {
@@ -121,7 +99,7 @@ pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<ExitCode, E
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let known = [Column { field: "CreatedAt", heading: "CREATED AT" }];
+    let known = [("CreatedAt", "CREATED AT")];
     print!("{}", format.render(&rows, &HISTORY, &known)?);
     Ok(ExitCode::SUCCESS)
 }

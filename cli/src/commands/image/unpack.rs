@@ -39,11 +39,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         store.unpack(&image, &args.dir, &reporter)?;
         return Ok(ExitCode::SUCCESS);
     }
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&args.dir)
-        .map_err(|error| Error::from(error).context(format!("failed to create {}", args.dir.display())))?;
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&args.dir).map_err(Error::io("create", &args.dir))?;
     let root = args.dir.join("rootfs");
     store.unpack(&image, &root, &reporter)?;
     let config = store.config(&image)?.config;
@@ -68,8 +64,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     };
     let spec = conversion::spec(&ContainerConfig::default(), &resolved)?;
     let path = args.dir.join("config.json");
-    std::fs::write(&path, serde_json::to_vec_pretty(&spec)?)
-        .map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))?;
+    std::fs::write(&path, serde_json::to_vec_pretty(&spec)?).map_err(Error::io("write", &path))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -31,33 +31,16 @@ pub(crate) fn run(global: &Global, audit: &Audit) -> Result<ExitCode, Error> {
     rows.retain(|row| row["deleted"] != true);
     rows.sort_by_key(|row| row["body"]["at_ms"].as_u64());
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
-    let entries: Vec<(Entry, Value)> = rows
-        .into_iter()
-        .filter_map(|row| {
-            let id = text(&row["writer"]);
-            let name = members
-                .iter()
-                .map(|view| &view.member)
-                .find(|member| member.id.to_string() == id)
-                .map(|member| member.name.clone());
-            let name = name.unwrap_or_else(|| id.clone());
-            let body = &row["body"];
-            let wanted = audit.node.as_ref().is_none_or(|node| *node == name || *node == id);
-            let entry = wanted.then(|| Entry {
-                cells: vec![
-                    text::time::rfc3339(body["at_ms"].as_u64().unwrap_or(0).saturating_mul(1_000_000)),
-                    name.clone(),
-                    text(&body["who"]),
-                    text(&body["from"]),
-                    text(&body["what"]),
-                ],
-                id: text(&row["id"]),
-                name,
-            });
-            Some((entry?, row))
-        })
-        .collect();
-    let (entries, rows): (Vec<Entry>, Vec<Value>) = entries.into_iter().unzip();
-    audit.output.print(&["TIME", "NODE", "WHO", "FROM", "WHAT"], &entries, &rows)?;
+    let writer = |row: &Value| {
+        let member = members.iter().find(|view| row["writer"] == view.member.id.to_string());
+        member.map_or_else(|| text(&row["writer"]), |view| view.member.name.clone())
+    };
+    rows.retain(|row| audit.node.as_ref().is_none_or(|node| *node == writer(row) || row["writer"] == *node));
+    audit.output.print(&["TIME", "NODE", "WHO", "FROM", "WHAT"], &rows, |row| {
+        let body = &row["body"];
+        let time = text::time::rfc3339(body["at_ms"].as_u64().unwrap_or(0).saturating_mul(1_000_000));
+        let cells = vec![time, writer(row), text(&body["who"]), text(&body["from"]), text(&body["what"])];
+        Entry { id: text(&row["id"]), name: writer(row), cells }
+    })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -102,10 +102,7 @@ fn is_stdio(file: &Path) -> bool {
 /// Reads at most `limit` bytes from a file or stdin.
 fn read(file: &Path, limit: u64) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
-    let read = match is_stdio(file) {
-        true => std::io::stdin().take(limit).read_to_end(&mut bytes),
-        false => caller::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut bytes)),
-    };
+    let read = caller::open_or_stdin(file).and_then(|opened| opened.take(limit).read_to_end(&mut bytes));
     read.map_err(|error| Error::new(format!("failed to read {}: {error}", file.display())))?;
     Ok(bytes)
 }

@@ -8,6 +8,7 @@ use kernel::file::Durable;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
+use text::quantity::parse_duration_ms;
 
 /// Format version of the settings file.
 const VERSION: u32 = 1;
@@ -21,37 +22,63 @@ pub(super) fn is_member(folder: &Path) -> bool {
     folder.join(MEMBERSHIP).exists()
 }
 
-/// Saved node settings, named after the corresponding flags of `mesh up`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The flags of `mesh up` that are saved. Their names are the keys of the file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 pub(super) struct SavedSettings {
+    #[arg(skip)]
     pub(super) version: u32,
+    /// Name of the node [default: the host name]
+    #[arg(long)]
     pub(super) name: Option<String>,
+    /// Address to listen on for connections from other nodes
+    #[arg(long, value_name = "HOST:PORT")]
     #[serde(default)]
     pub(super) listen: Vec<String>,
+    /// Address at which other nodes reach this one, if not the listen address (`none` clears the
+    /// saved value)
+    #[arg(long, value_name = "HOST:PORT")]
     #[serde(default)]
     pub(super) advertise: Vec<String>,
-    #[serde(default)]
-    pub(super) site: Option<String>,
-    #[serde(default)]
-    pub(super) label: Vec<String>,
-    #[serde(default)]
-    pub(super) cpus: Option<String>,
-    #[serde(default)]
-    pub(super) memory: Option<String>,
-    #[serde(default)]
-    pub(super) generic_resource: Vec<String>,
-    #[serde(default)]
+    /// Also serve the API over TLS on this address (`none` turns it off); see
+    /// `mesh token create --api`
+    #[arg(long, value_name = "IP:PORT")]
     pub(super) api: Option<String>,
+    /// DNS name under which browsers may open the web page on --api, besides the node's name and IP
+    /// addresses (`none` clears the saved names)
+    #[arg(long, value_name = "NAME", value_parser = dns_name)]
     #[serde(default)]
     pub(super) api_name: Vec<String>,
-    #[serde(default)]
+    /// Also serve docker's HTTP API on this socket, such as unix:///run/docker.sock (`none` turns
+    /// it off)
+    #[arg(long, value_name = "unix://PATH")]
     pub(super) docker_api: Option<String>,
+    /// Site of this node, such as its datacenter [default: default]
+    #[arg(long)]
+    pub(super) site: Option<String>,
+    /// Set a label on this node
+    #[arg(long, value_name = "KEY=VALUE")]
     #[serde(default)]
+    pub(super) label: Vec<String>,
+    /// Number of CPUs that services may reserve on this node
+    #[arg(long, value_name = "N")]
+    pub(super) cpus: Option<String>,
+    /// Amount of memory that services may reserve on this node
+    #[arg(long, value_name = "SIZE")]
+    pub(super) memory: Option<String>,
+    /// Offer a resource that services may reserve: KIND=COUNT, or KIND=NAME for each unit (`none`
+    /// clears the saved resources)
+    #[arg(long, value_name = "RESOURCE")]
+    #[serde(default)]
+    pub(super) generic_resource: Vec<String>,
+    /// Evict members that have been down for this long, such as 30d (0 disables this)
+    #[arg(long = "forget-after", value_name = "TIME", value_parser = parse_duration_ms)]
     pub(super) forget_after_ms: Option<u64>,
+    #[command(flatten)]
     #[serde(flatten)]
     pub(super) acme: AcmeFlags,
     /// Unrecognized fields written by a newer version of shoal.
     #[serde(flatten)]
+    #[arg(skip)]
     pub(super) unknown: BTreeMap<String, serde_json::Value>,
 }
 
@@ -84,6 +111,11 @@ impl SavedSettings {
         text.and_then(|text| kernel::file::replace_private(&path, &text, Durable::Named))
             .map_err(|error| Error::new(format!("write {}: {error}", path.display())))
     }
+}
+
+fn dns_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+    is_valid.then(|| text.to_owned()).ok_or("expected a DNS name without a port, such as shoal.example.com")
 }
 
 #[cfg(test)]

@@ -161,36 +161,33 @@ pub(crate) fn rtt(global: &Global, list: &List) -> Result<ExitCode, Error> {
 /// Prints a table of the mesh's sites (groups of nodes at one location) with their free resources.
 pub(crate) fn sites(global: &Global, list: &List) -> Result<ExitCode, Error> {
     let sites = list.at.client(global)?.call(&request::Sites)?;
-    let entries: Vec<Entry> = sites
-        .iter()
-        .map(|site| {
-            let free = |of: fn(&Summary) -> String| site.summary.as_ref().map_or_else(|| "-".to_owned(), of);
-            let mark = if site.is_own { " *" } else { "" };
-            Entry {
-                id: site.name.clone(),
-                name: site.name.clone(),
-                cells: vec![
-                    format!("{}{mark}", site.name),
-                    format!("{}/{}", site.alive, site.members),
-                    distance(site.rtt_us),
-                    free(|sum| sum.cpus.to_string()),
-                    free(|sum| format!("{}%", sum.cpu_busy.div_ceil(10))),
-                    free(|sum| show_memory(sum.memory_free_bytes)),
-                    free(|sum| show_memory(sum.memory_free_most_bytes)),
-                    free(|sum| show_memory(sum.disk_free_bytes)),
-                ],
-            }
-        })
-        .collect();
     let headings = ["SITE", "ALIVE", "RTT", "CPUS", "BUSY", "MEMORY FREE", "ON ONE HOST", "DISK FREE"];
-    list.output.print(&headings, &entries, &sites)?;
+    list.output.print(&headings, &sites, |site| {
+        let free = |of: fn(&Summary) -> String| site.summary.as_ref().map_or_else(|| "-".to_owned(), of);
+        let mark = if site.is_own { " *" } else { "" };
+        Entry {
+            id: site.name.clone(),
+            name: site.name.clone(),
+            cells: vec![
+                format!("{}{mark}", site.name),
+                format!("{}/{}", site.alive, site.members),
+                distance(site.rtt_us),
+                free(|sum| sum.cpus.to_string()),
+                free(|sum| format!("{}%", sum.cpu_busy.div_ceil(10))),
+                free(|sum| show_memory(sum.memory_free_bytes)),
+                free(|sum| show_memory(sum.memory_free_most_bytes)),
+                free(|sum| show_memory(sum.disk_free_bytes)),
+            ],
+        }
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn print_members(list: &List, members: &[MemberView]) -> Result<ExitCode, Error> {
-    let entries: Vec<Entry> = members
-        .iter()
-        .map(|MemberView { member, absence, means, path }| {
+    list.output.print(
+        &["ID", "NAME", "SITE", "STATUS", "ROLE", "RTT", "BUSY", "MEMORY FREE", "DISK FREE", "ADDRESS"],
+        members,
+        |MemberView { member, absence, means, path }| {
             let id = member.id.to_string();
             let free = |of: fn(&HostCapacity) -> String| means.as_ref().map_or_else(|| "-".to_owned(), of);
             let mark = if member.is_self { " *" } else { "" };
@@ -213,12 +210,7 @@ fn print_members(list: &List, members: &[MemberView]) -> Result<ExitCode, Error>
                 ],
                 id,
             }
-        })
-        .collect();
-    list.output.print(
-        &["ID", "NAME", "SITE", "STATUS", "ROLE", "RTT", "BUSY", "MEMORY FREE", "DISK FREE", "ADDRESS"],
-        &entries,
-        members,
+        },
     )?;
     if list.output.output == Form::Table && list.output.format.is_none() && !list.output.quiet {
         for view in members.iter().filter(|view| view.member.liveness == Liveness::Alive) {
@@ -234,15 +226,11 @@ fn print_members(list: &List, members: &[MemberView]) -> Result<ExitCode, Error>
 pub(crate) fn conflicts(global: &Global, list: &List) -> Result<ExitCode, Error> {
     let all: Vec<serde_json::Value> = list.at.client(global)?.call_as(&request::ConflictList)?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or("-").to_owned();
-    let entries: Vec<Entry> = all
-        .iter()
-        .map(|conflict| {
-            let id = text(&conflict["id"]);
-            let lost = text(&conflict["lost"]["writer"]);
-            Entry { name: id.clone(), cells: vec![short(&id, list.output.no_trunc), text(&conflict["key"]), lost], id }
-        })
-        .collect();
-    list.output.print(&["ID", "ROW", "LOSER"], &entries, &all)?;
+    list.output.print(&["ID", "ROW", "LOSER"], &all, |conflict| {
+        let id = text(&conflict["id"]);
+        let lost = text(&conflict["lost"]["writer"]);
+        Entry { name: id.clone(), cells: vec![short(&id, list.output.no_trunc), text(&conflict["key"]), lost], id }
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 

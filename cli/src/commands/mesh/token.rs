@@ -153,21 +153,17 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
         serde_json::Value::Null => "-".to_owned(),
         other => other.to_string(),
     };
-    let entries: Vec<Entry> = tokens
-        .iter()
-        .map(|token| Entry {
-            id: text(&token["id"]),
-            name: text(&token["id"]),
-            cells: vec![
-                text(&token["id"]),
-                text(&token["role"]),
-                uses(token),
-                expiry(token, now_ms()),
-                text(&token["issuer"]),
-            ],
-        })
-        .collect();
-    ls.output.print(&["ID", "ROLE", "USES", "EXPIRES", "ISSUER"], &entries, &tokens)?;
+    ls.output.print(&["ID", "ROLE", "USES", "EXPIRES", "ISSUER"], &tokens, |token| Entry {
+        id: text(&token["id"]),
+        name: text(&token["id"]),
+        cells: vec![
+            text(&token["id"]),
+            text(&token["role"]),
+            uses(token),
+            expiry(token, now_ms()),
+            text(&token["issuer"]),
+        ],
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,6 +1,6 @@
 //! `shoal mesh up`: runs this host's node in the foreground or background.
 
-use super::acme_flags::{AcmeFlags, CLEAR_SETTING};
+use super::acme_flags::CLEAR_SETTING;
 use super::saved_settings::{SavedSettings, is_member};
 use crate::commands::Global;
 use crate::commands::connection::{local_client, roots};
@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use text::quantity::{QuantityError, parse_bytes, parse_cpus, parse_duration_ms};
+use text::quantity::{QuantityError, parse_bytes, parse_cpus};
 
 /// Time allowed for a detached node to become ready, including a join over a slow link.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -42,53 +42,12 @@ const TOKEN_BYTES_MAX: u64 = 64 << 10;
 /// Start this host's node, creating a new mesh unless it is already a member or --join is given
 #[derive(Debug, Args)]
 pub(crate) struct Up {
-    /// Name of the node [default: the host name]
-    #[arg(long)]
-    name: Option<String>,
-    /// Address to listen on for connections from other nodes
-    #[arg(long, value_name = "HOST:PORT")]
-    listen: Vec<String>,
-    /// Address at which other nodes reach this one, if not the listen address (`none` clears the
-    /// saved value)
-    #[arg(long, value_name = "HOST:PORT")]
-    advertise: Vec<String>,
-    /// Also serve the API over TLS on this address (`none` turns it off); see
-    /// `mesh token create --api`
-    #[arg(long, value_name = "IP:PORT")]
-    api: Option<String>,
-    /// DNS name under which browsers may open the web page on --api, besides the node's name and IP
-    /// addresses (`none` clears the saved names)
-    #[arg(long, value_name = "NAME", value_parser = dns_name)]
-    api_name: Vec<String>,
-    /// Also serve docker's HTTP API on this socket, such as unix:///run/docker.sock (`none` turns
-    /// it off)
-    #[arg(long, value_name = "unix://PATH")]
-    docker_api: Option<String>,
-    /// Site of this node, such as its datacenter [default: default]
-    #[arg(long)]
-    site: Option<String>,
-    /// Set a label on this node
-    #[arg(long, value_name = "KEY=VALUE")]
-    label: Vec<String>,
+    #[command(flatten)]
+    settings: SavedSettings,
     /// Join a mesh with this token; `-` reads it from stdin, which hides it from process listings.
     /// A member can also pass --join to reconnect if all other nodes have new addresses
     #[arg(long, value_name = "TOKEN[@HOST:PORT]")]
     join: Option<String>,
-    /// Number of CPUs that services may reserve on this node
-    #[arg(long, value_name = "N")]
-    cpus: Option<String>,
-    /// Amount of memory that services may reserve on this node
-    #[arg(long, value_name = "SIZE")]
-    memory: Option<String>,
-    /// Offer a resource that services may reserve: KIND=COUNT, or KIND=NAME for each unit (`none`
-    /// clears the saved resources)
-    #[arg(long, value_name = "RESOURCE")]
-    generic_resource: Vec<String>,
-    /// Evict members that have been down for this long, such as 30d (0 disables this)
-    #[arg(long, value_name = "TIME", value_parser = parse_duration_ms)]
-    forget_after: Option<u64>,
-    #[command(flatten)]
-    acme: AcmeFlags,
     /// Run the node in the background and return once it is ready
     #[arg(short, long)]
     detach: bool,
@@ -114,9 +73,9 @@ pub(crate) fn join(global: &Global, join: Join) -> Result<ExitCode, Error> {
 
 /// Runs the node, or starts it in the background.
 pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
-    let is_docker_api_new = up.docker_api.is_some();
-    let up = resumed(global, up)?;
-    let options = options(global, &up)?;
+    let is_docker_api_new = up.settings.docker_api.is_some();
+    let up = Up { settings: resumed(global, up.settings)?, ..up };
+    let options = options(global, &up.settings, up.join.as_deref())?;
     if up.detach && !up.detached {
         global.log.begin()?;
         return detach(global, &options);
@@ -130,14 +89,15 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
     let port = node::adapter::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
-    let docker_api = match up.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose() {
-        // Another program has taken the saved socket since the last start. Services matter more.
-        Err(error) if !is_docker_api_new => {
-            error.context("the node starts without the Docker API").report();
-            None
-        }
-        task => task?,
-    };
+    let docker_api =
+        match up.settings.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose() {
+            // Another program has taken the saved socket since the last start. Services matter more.
+            Err(error) if !is_docker_api_new => {
+                error.context("the node starts without the Docker API").report();
+                None
+            }
+            task => task?,
+        };
     protect_from_oom(NODE_OOM_SCORE);
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));
     let file = up.detached.then(|| options.mesh.dir.join(LOG));
@@ -150,8 +110,8 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
         let stop = stop_signal()?;
         let (socket, folder, name) = (options.socket.clone(), options.mesh.dir.clone(), options.mesh.name.clone());
         let ready = move |mesh: &p2p::Mesh, tasks: &p2p::supervisor::Spawner| {
-            keep(&folder, settings_to_save(&up));
-            tasks.spawn("name keeper", keep_name(mesh.clone(), name, folder, up));
+            keep(&folder, up.settings.clone());
+            tasks.spawn("name keeper", keep_name(mesh.clone(), name, folder, up.settings));
             if let Some(task) = docker_api {
                 tasks.spawn("Docker API", task);
             }
@@ -191,13 +151,8 @@ fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
     })
 }
 
-fn dns_name(text: &str) -> Result<String, &'static str> {
-    let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-    is_valid.then(|| text.to_owned()).ok_or("expected a DNS name without a port, such as shoal.example.com")
-}
-
 /// Fills in unset flags from the settings saved by the previous start.
-fn resumed(global: &Global, mut up: Up) -> Result<Up, Error> {
+fn resumed(global: &Global, mut up: SavedSettings) -> Result<SavedSettings, Error> {
     // Load the saved settings even if --join is given. A host that is already a member does not
     // join again, but restarts with its previous settings.
     let kept = SavedSettings::load(&roots(global)?.data.join("mesh"))?;
@@ -218,7 +173,7 @@ fn resumed(global: &Global, mut up: Up) -> Result<Up, Error> {
     up.cpus = up.cpus.or(kept.cpus);
     up.memory = up.memory.or(kept.memory);
     up.api = up.api.or(kept.api);
-    up.forget_after = up.forget_after.or(kept.forget_after_ms);
+    up.forget_after_ms = up.forget_after_ms.or(kept.forget_after_ms);
     up.api = up.api.filter(|address| address != CLEAR_SETTING);
     if has_new_api_names && up.api.is_none() {
         return Err(Error::new("--api-name needs a TLS listener").hint("add --api IP:PORT").code(2));
@@ -239,7 +194,7 @@ fn keep(folder: &Path, kept: SavedSettings) {
 
 /// Saves the node's new name whenever it renames itself after a name collision. Runs until the mesh
 /// stops.
-async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: Up) {
+async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: SavedSettings) {
     while let Ok(mut changes) = mesh.watch(Table::NODE).await {
         while let Some(change) = changes.recv().await {
             // Skip changes to the records of other nodes. Any other notification may mean that this
@@ -251,29 +206,9 @@ async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: U
             {
                 name = status.name;
                 up.name = Some(name.clone());
-                keep(&folder, settings_to_save(&up));
+                keep(&folder, up.clone());
             }
         }
-    }
-}
-
-/// Returns the settings to save for the next start.
-fn settings_to_save(up: &Up) -> SavedSettings {
-    SavedSettings {
-        name: up.name.clone(),
-        listen: up.listen.clone(),
-        advertise: up.advertise.clone(),
-        site: up.site.clone(),
-        label: up.label.clone(),
-        cpus: up.cpus.clone(),
-        memory: up.memory.clone(),
-        generic_resource: up.generic_resource.clone(),
-        api: up.api.clone(),
-        api_name: up.api_name.clone(),
-        docker_api: up.docker_api.clone(),
-        forget_after_ms: up.forget_after,
-        acme: up.acme.clone(),
-        ..SavedSettings::default()
     }
 }
 
@@ -288,7 +223,7 @@ fn quantity(
     text.map(|text| parse(text).map_err(|error| refused(text, error))).transpose()
 }
 
-fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
+fn options(global: &Global, up: &SavedSettings, join: Option<&str>) -> Result<node::Options, Error> {
     let roots = roots(global)?;
     let mut labels = BTreeMap::new();
     for label in &up.label {
@@ -305,7 +240,7 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
         None => kernel::machine::hostname(),
     };
     ::service::check_name(&name).map_err(|reason| Error::new(format!("--name: {reason}")).code(2))?;
-    let intent = match up.join.as_deref() {
+    let intent = match join {
         Some(FROM_STDIN) => Intent::Join(token_from(std::io::stdin().lock())?),
         Some(text) => Intent::Join(token_in(text).to_owned()),
         None => Intent::ResumeOrCreate,
@@ -332,7 +267,7 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
             labels,
             listen: up.listen.clone(),
             advertise: up.advertise.clone(),
-            forget_after: up.forget_after.filter(|ms| *ms > 0).map(Duration::from_millis),
+            forget_after: up.forget_after_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
             intent,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         },

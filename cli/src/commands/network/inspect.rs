@@ -21,14 +21,7 @@ pub(crate) struct Inspect {
 /// code.
 pub(crate) fn run(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
     let engine = crate::commands::container::open(global)?;
-    let mut documents = Vec::new();
-    let mut code = ExitCode::SUCCESS;
-    for name in &args.networks {
-        match Entry::find(&engine, name).and_then(|network| network.inspect(&engine)) {
-            Ok(document) => documents.push(document),
-            Err(error) => code = Error::from(error).report(),
-        }
-    }
-    super::print_documents(&documents, args.format.as_deref())?;
-    Ok(code)
+    crate::output::inspect(&args.networks, args.format.as_deref(), &|name| {
+        Ok(Entry::find(&engine, name)?.inspect(&engine)?)
+    })
 }

@@ -27,18 +27,9 @@ pub(crate) struct Ls {
     no_trunc: bool,
 }
 
-const COLUMNS: [Column; 4] = [
-    Column { field: "ID", heading: "NETWORK ID" },
-    Column { field: "Name", heading: "NAME" },
-    Column { field: "Driver", heading: "DRIVER" },
-    Column { field: "Scope", heading: "SCOPE" },
-];
-const MORE: [Column; 4] = [
-    Column { field: "CreatedAt", heading: "CREATED AT" },
-    Column { field: "IPv6", heading: "IPV6" },
-    Column { field: "Internal", heading: "INTERNAL" },
-    Column { field: "Labels", heading: "LABELS" },
-];
+const COLUMNS: [Column; 4] = [("ID", "NETWORK ID"), ("Name", "NAME"), ("Driver", "DRIVER"), ("Scope", "SCOPE")];
+const MORE: [Column; 4] =
+    [("CreatedAt", "CREATED AT"), ("IPv6", "IPV6"), ("Internal", "INTERNAL"), ("Labels", "LABELS")];
 
 /// Lists the networks.
 pub(crate) fn run(global: &Global, args: &Ls) -> Result<ExitCode, Error> {

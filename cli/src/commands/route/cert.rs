@@ -85,8 +85,7 @@ pub(crate) fn add(global: &Global, add: &Add) -> Result<ExitCode, Error> {
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
     let views = ls.at.client(global)?.call(&request::CertificateList)?;
     let now_ms = node::Clock::start().unix_ms();
-    let entries: Vec<Entry> = views.iter().map(|view| entry(view, now_ms)).collect();
-    ls.output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &entries, &views)?;
+    ls.output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &views, |view| entry(view, now_ms))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -44,8 +44,7 @@ pub(crate) struct Inspect {
 pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
     let RouteList { routes, warnings, .. } = ls.at.client(global)?.call(&request::HttpRouteList)?;
     let whole = ls.output.no_trunc || ls.output.format.is_some();
-    let entries: Vec<Entry> = routes.iter().map(|details| entry(details, whole)).collect();
-    ls.output.print(&HEADINGS, &entries, &routes)?;
+    ls.output.print(&HEADINGS, &routes, |details| entry(details, whole))?;
     warnings.iter().for_each(warn);
     routes.iter().for_each(warn_of_problems);
     Ok(ExitCode::SUCCESS)

@@ -74,7 +74,7 @@ pub(super) fn table(kind: FileKind, output: &Output, views: &[FileView]) -> Resu
         COLUMNS.into_iter().filter(|(field, _)| kind == FileKind::Secret || *field != "Driver").collect();
     let rows: Vec<Value> = views.iter().map(row).collect();
     if let Some(format) = &output.format {
-        return Ok(Format::parse(Some(format))?.render_fields(&rows, &columns, &[("Labels", "LABELS")])?);
+        return Ok(Format::parse(Some(format))?.render(&rows, &columns, &[("Labels", "LABELS")])?);
     }
     let entry = |(view, row): (&FileView, &Value)| Entry {
         id: view.id.clone(),

@@ -64,7 +64,7 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
         instance: instance.instance.id.clone(),
         args: exec.command,
         // A bare NAME takes its value from our environment and is skipped if unset.
-        env: exec.env.into_iter().filter_map(with_value).collect(),
+        env: exec.env.iter().filter_map(|entry| caller::assignment(entry)).collect(),
         workdir: exec.workdir,
         user: exec.user,
         tty,
@@ -87,10 +87,6 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
     // Restore the terminal before any error is printed.
     drop(raw);
     Ok(ExitCode::from(u8::try_from(code? & 0xff).unwrap_or(255)))
-}
-
-fn with_value(entry: String) -> Option<String> {
-    if entry.contains('=') { Some(entry) } else { caller::variable(&entry).map(|value| format!("{entry}={value}")) }
 }
 
 /// Finds a running instance by service name, by replica name (such as `web.2`), or by the ID shown

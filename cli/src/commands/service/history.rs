@@ -56,8 +56,7 @@ pub(crate) fn history(global: &Global, history: &History) -> Result<ExitCode, Er
             revision.restores.map_or_else(|| revision.changes.join(", "), |number| format!("rollback to {number}")),
         ],
     };
-    let entries: Vec<Entry> = revisions.iter().map(entry).collect();
-    history.output.print(&["REVISION", "CREATED", "IMAGE", "OUTCOME", "CHANGES"], &entries, &revisions)?;
+    history.output.print(&["REVISION", "CREATED", "IMAGE", "OUTCOME", "CHANGES"], &revisions, entry)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -278,7 +278,7 @@ fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> R
         .chain(pending)
         .collect();
     let headings = ["ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS"];
-    output.print(&headings, &entries, views)?;
+    print!("{}", output.text(&headings, &entries, views)?);
     Ok(ExitCode::SUCCESS)
 }
 

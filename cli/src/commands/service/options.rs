@@ -371,13 +371,7 @@ pub(crate) fn add_network(spec: &mut ServiceSpec, text: &str) -> Result<(), Erro
 
 /// Parses `KEY=VALUE`. A bare `KEY` takes its value from the current environment.
 pub(crate) fn parse_env(text: &str) -> Result<String, Error> {
-    if text.contains('=') {
-        return Ok(text.to_owned());
-    }
-    match caller::variable(text) {
-        Some(value) => Ok(format!("{text}={value}")),
-        None => Err(Error::new(format!("--env {text}: the variable is not set here")).code(2)),
-    }
+    caller::assignment(text).ok_or_else(|| Error::new(format!("--env {text}: the variable is not set here")).code(2))
 }
 
 /// Reads a file of `KEY=VALUE` lines, skipping blank lines and `#` comments.

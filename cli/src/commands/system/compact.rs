@@ -1,7 +1,6 @@
 //! The hidden commands `system compact` and `system import-metrics`.
 
 use crate::commands::Global;
-use crate::commands::container::explain;
 use crate::error::Error;
 use engine::Roots;
 use observe::Host;
@@ -28,7 +27,7 @@ pub(crate) struct ImportArgs {
 pub(crate) fn compact(global: &Global, _args: &CompactArgs) -> Result<ExitCode, Error> {
     let host = Host::open_existing(&Roots::from_option(global.root.as_deref())?);
     let Some(_lock) = host.lock_compaction()? else { return Ok(ExitCode::SUCCESS) };
-    let settings = host.engine().observe_settings().map_err(explain)?;
+    let settings = host.engine().observe_settings()?;
     for _ in 0..ROUNDS_MAX {
         let now = kernel::time::now();
         // Each step runs even if the other fails, since it may free the space that the other lacks.
@@ -45,7 +44,7 @@ pub(crate) fn compact(global: &Global, _args: &CompactArgs) -> Result<ExitCode, 
 }
 
 pub(crate) fn import(global: &Global, args: &ImportArgs) -> Result<ExitCode, Error> {
-    let host = Host::open(&Roots::from_option(global.root.as_deref())?).map_err(explain)?;
+    let host = Host::open(&Roots::from_option(global.root.as_deref())?)?;
     let name = args.file.display().to_string();
     let file = File::open(&args.file).map_err(|error| Error::new(format!("failed to open {name}: {error}")))?;
     let data = &host.engine().roots().data;

@@ -3,7 +3,7 @@
 
 use crate::commands::Global;
 use crate::commands::build::cache;
-use crate::commands::container::{explain, open, ps};
+use crate::commands::container::{open, ps};
 use crate::error::Error;
 use crate::output::{Column, Format};
 use engine::Container;
@@ -22,35 +22,21 @@ pub(crate) struct Args {
     format: Option<String>,
 }
 
-const COLUMNS: [Column; 5] = [
-    Column { field: "Type", heading: "TYPE" },
-    Column { field: "TotalCount", heading: "TOTAL" },
-    Column { field: "Active", heading: "ACTIVE" },
-    Column { field: "Size", heading: "SIZE" },
-    Column { field: "Reclaimable", heading: "RECLAIMABLE" },
-];
-const IMAGES: [Column; 5] = [
-    Column { field: "Repository", heading: "REPOSITORY" },
-    Column { field: "Tag", heading: "TAG" },
-    Column { field: "ID", heading: "IMAGE ID" },
-    Column { field: "Size", heading: "SIZE" },
-    Column { field: "Containers", heading: "CONTAINERS" },
-];
+const COLUMNS: [Column; 5] =
+    [("Type", "TYPE"), ("TotalCount", "TOTAL"), ("Active", "ACTIVE"), ("Size", "SIZE"), ("Reclaimable", "RECLAIMABLE")];
+const IMAGES: [Column; 5] =
+    [("Repository", "REPOSITORY"), ("Tag", "TAG"), ("ID", "IMAGE ID"), ("Size", "SIZE"), ("Containers", "CONTAINERS")];
 const CONTAINERS: [Column; 8] = [
-    Column { field: "ID", heading: "CONTAINER ID" },
-    Column { field: "Image", heading: "IMAGE" },
-    Column { field: "Command", heading: "COMMAND" },
-    Column { field: "LocalVolumes", heading: "LOCAL VOLUMES" },
-    Column { field: "Size", heading: "SIZE" },
-    Column { field: "RunningFor", heading: "CREATED" },
-    Column { field: "Status", heading: "STATUS" },
-    Column { field: "Names", heading: "NAMES" },
+    ("ID", "CONTAINER ID"),
+    ("Image", "IMAGE"),
+    ("Command", "COMMAND"),
+    ("LocalVolumes", "LOCAL VOLUMES"),
+    ("Size", "SIZE"),
+    ("RunningFor", "CREATED"),
+    ("Status", "STATUS"),
+    ("Names", "NAMES"),
 ];
-const VOLUMES: [Column; 3] = [
-    Column { field: "Name", heading: "VOLUME NAME" },
-    Column { field: "Links", heading: "LINKS" },
-    Column { field: "Size", heading: "SIZE" },
-];
+const VOLUMES: [Column; 3] = [("Name", "VOLUME NAME"), ("Links", "LINKS"), ("Size", "SIZE")];
 
 /// The disk usage of one container or volume.
 struct Item {
@@ -61,8 +47,8 @@ struct Item {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let (containers, _) = engine.all().map_err(explain)?;
-    let store = engine.images().map_err(explain)?;
+    let (containers, _) = engine.all()?;
+    let store = engine.images()?;
     let images = store.images()?;
     let users = |id: &str| containers.iter().filter(|container| container.record.image_id == id).count();
     if args.verbose {

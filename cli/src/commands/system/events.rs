@@ -1,7 +1,7 @@
 //! `shoal events`.
 
-use crate::commands::Global;
 use crate::commands::container::open;
+use crate::commands::{Global, log_query};
 use crate::error::Error;
 use crate::output::template::Template;
 use engine::Engine;
@@ -73,13 +73,8 @@ pub(crate) fn stream(
     handle: &mut dyn FnMut(&Event) -> Result<(), Error>,
 ) -> Result<ExitCode, Error> {
     let now = kernel::time::now();
-    let time = |text: &Option<String>| match text {
-        None => Ok(None),
-        Some(text) => engine::host::clock::parse_local(text, now)
-            .map(Some)
-            .ok_or_else(|| Error::new(format!("{text:?} is not a valid time"))),
-    };
-    let (since, until) = (time(&period.since)?, time(&period.until)?);
+    let since = log_query::time("since", period.since.as_deref(), now)?;
+    let until = log_query::time("until", period.until.as_deref(), now)?;
     let file = events::file(&engine.roots().run);
     // Start watching before the first read, so that no event written in between is missed.
     let watcher = events::Watcher::new(&engine.roots().run)?;

@@ -1,7 +1,7 @@
 //! `info` and `version`.
 
 use crate::commands::Global;
-use crate::commands::container::{explain, open};
+use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::template::Template;
 use docker::document;
@@ -37,7 +37,7 @@ pub(crate) fn version(_global: &Global, args: &VersionArgs) -> Result<ExitCode, 
 
 pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let mut value = document::info::info(&engine).map_err(explain)?;
+    let mut value = document::info::info(&engine)?;
     // Scripts written for Docker read this field to detect swarm mode. shoal's equivalent is the
     // mesh, so report "active" if the mesh node's socket exists on this host.
     let state = if engine.roots().run.join("node.sock").exists() { "active" } else { "inactive" };

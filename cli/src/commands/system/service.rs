@@ -42,9 +42,9 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let path = args.listen.clone().unwrap_or_else(|| default_path(engine.roots()));
     let explain = |error| explain(error, "--listen");
     if args.check {
-        return Socket::check(&path).map(|()| ExitCode::SUCCESS).map_err(explain);
+        return Socket::check(&path).map(|()| ExitCode::SUCCESS).map_err(Error::from);
     }
-    let socket = activated.map_or_else(|| Socket::bind(&path, args.group.as_deref()), Ok).map_err(explain)?;
+    let socket = activated.map_or_else(|| Socket::bind(&path, args.group.as_deref()), Ok)?;
     eprintln!("Serving the Docker API. Clients use DOCKER_HOST=unix://{}", socket.path().display());
     let idle = args.idle.filter(|ms| *ms > 0).map(Duration::from_millis);
     Server::new(engine, socket).run(idle, stopped())?;

@@ -67,12 +67,12 @@ pub(super) fn all(global: &Global) -> Option<VolumesView> {
 }
 
 const COLUMNS: [Column; 6] = [
-    Column { field: "Driver", heading: "DRIVER" },
-    Column { field: "Name", heading: "VOLUME NAME" },
-    Column { field: "Node", heading: "NODE" },
-    Column { field: "Service", heading: "SERVICE" },
-    Column { field: "Size", heading: "SIZE" },
-    Column { field: "LastUsed", heading: "LAST USED" },
+    ("Driver", "DRIVER"),
+    ("Name", "VOLUME NAME"),
+    ("Node", "NODE"),
+    ("Service", "SERVICE"),
+    ("Size", "SIZE"),
+    ("LastUsed", "LAST USED"),
 ];
 
 /// Prints the volumes of all nodes.
@@ -303,12 +303,8 @@ fn content(
 pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let Place { node, volume } = &import.volume;
-    let mut input: Box<dyn Read + Send> = if import.source.as_os_str() == "-" {
-        Box::new(io::stdin())
-    } else {
-        let step = |error| Error::new(format!("failed to open {}: {error}", import.source.display()));
-        caller::open(&import.source).map_err(step)?
-    };
+    let failed = |error| Error::new(format!("failed to open {}: {error}", import.source.display()));
+    let mut input = caller::open_or_stdin(&import.source).map_err(failed)?;
     match node {
         None => {
             let volumes = engine.volumes();

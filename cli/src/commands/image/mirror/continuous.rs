@@ -138,33 +138,29 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
 }
 
 fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
-    let entries: Vec<Entry> = views
-        .iter()
-        .map(|view| {
-            let (last, tags) = match &view.state {
-                Some(state) if state.ended_ms > 0 || state.running => (
-                    show_ago(Duration::from_millis(now_ms().saturating_sub(state.ended_ms.max(state.began_ms)))),
-                    format!("{}/{}", state.report.tags - state.report.failed, state.report.tags),
-                ),
-                _ => ("never".to_owned(), "-".to_owned()),
-            };
-            Entry {
-                id: view.policy.id.clone(),
-                name: view.policy.name.clone(),
-                cells: vec![
-                    view.policy.name.clone(),
-                    view.policy.from.clone(),
-                    view.policy.to.clone(),
-                    view.node_name.clone().unwrap_or_else(|| "-".to_owned()),
-                    word(view).to_owned(),
-                    tags,
-                    last,
-                    error(view),
-                ],
-            }
-        })
-        .collect();
-    output.print(&["NAME", "SOURCE", "DESTINATION", "NODE", "STATE", "TAGS", "LAST", "ERROR"], &entries, views)
+    output.print(&["NAME", "SOURCE", "DESTINATION", "NODE", "STATE", "TAGS", "LAST", "ERROR"], views, |view| {
+        let (last, tags) = match &view.state {
+            Some(state) if state.ended_ms > 0 || state.running => (
+                show_ago(Duration::from_millis(now_ms().saturating_sub(state.ended_ms.max(state.began_ms)))),
+                format!("{}/{}", state.report.tags - state.report.failed, state.report.tags),
+            ),
+            _ => ("never".to_owned(), "-".to_owned()),
+        };
+        Entry {
+            id: view.policy.id.clone(),
+            name: view.policy.name.clone(),
+            cells: vec![
+                view.policy.name.clone(),
+                view.policy.from.clone(),
+                view.policy.to.clone(),
+                view.node_name.clone().unwrap_or_else(|| "-".to_owned()),
+                word(view).to_owned(),
+                tags,
+                last,
+                error(view),
+            ],
+        }
+    })
 }
 
 fn word(view: &MirrorView) -> &'static str {
