@@ -26,6 +26,7 @@ pub(crate) mod service;
 pub(crate) mod stack;
 mod stats_history;
 mod system;
+mod target;
 mod ui;
 pub(crate) mod volume;
 
@@ -34,7 +35,7 @@ use crate::log::Log;
 use crate::remote::selection::Selection;
 use clap::{ArgMatches, Args, FromArgMatches};
 use std::path::PathBuf;
-use std::process::ExitCode;
+use std::process::{ExitCode, Termination};
 
 /// Options accepted by every command.
 #[derive(Debug, Clone, Default, Args)]
@@ -68,16 +69,21 @@ impl Global {
 pub(crate) const NOT_OF_THE_CONTAINER: u8 = 125;
 
 /// Builds a [`Command`] from a name, `|`-separated aliases, and a handler with its argument type.
+/// The handler takes a [`target::Target`] first, and returns `()` or an exit code.
 macro_rules! command {
     ($name:literal $(| $alias:literal)*, $($function:ident)::+ (& $args:ty)) => {
-        Command::new($name, &[$($alias),*], <$args as Args>::augment_args, |global, mut matches| {
-            $($function)::+(global, &<$args as FromArgMatches>::from_arg_matches_mut(&mut matches)?)
-        })
+        command!($name $(| $alias)*, $($function)::+ ($args) &)
     };
-    ($name:literal $(| $alias:literal)*, $($function:ident)::+ ($args:ty)) => {
-        Command::new($name, &[$($alias),*], <$args as Args>::augment_args, |global, mut matches| {
-            $($function)::+(global, <$args as FromArgMatches>::from_arg_matches_mut(&mut matches)?)
-        })
+    ($name:literal $(| $alias:literal)*, $($function:ident)::+ ($args:ty) $($borrow:tt)?) => {
+        Command::new(
+            $name,
+            &[$($alias),*],
+            |command| target::add_flags($($function)::+, <$args as Args>::augment_args(command)),
+            |global, mut matches| {
+                let args = <$args as FromArgMatches>::from_arg_matches_mut(&mut matches)?;
+                $($function)::+(&target::Target::open(global, &matches)?, $($borrow)? args).map(Termination::report)
+            },
+        )
     };
 }
 

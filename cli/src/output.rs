@@ -91,7 +91,7 @@ pub(crate) fn labels(labels: &BTreeMap<String, String>) -> String {
 pub(crate) fn each<T: Into<Option<String>>>(
     names: &[String],
     mut act: impl FnMut(&str) -> Result<T, Error>,
-) -> Result<ExitCode, Error> {
+) -> Result<(), Error> {
     let mut failed: Option<Error> = None;
     for name in names {
         match act(name) {
@@ -103,7 +103,7 @@ pub(crate) fn each<T: Into<Option<String>>>(
             }
         }
     }
-    failed.map_or(Ok(ExitCode::SUCCESS), Err)
+    failed.map_or(Ok(()), Err)
 }
 
 /// Prints warnings on stderr.

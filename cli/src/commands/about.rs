@@ -53,32 +53,32 @@ const WIDTH: usize = 80;
 /// Line width of the help texts in the Markdown reference.
 const REFERENCE_WIDTH: usize = 110;
 
-pub(crate) fn completion(_global: &Global, args: &CompletionArgs) -> Result<ExitCode, Error> {
+pub(crate) fn completion(_global: &Global, args: &CompletionArgs) -> Result<(), Error> {
     // Generate into a buffer, because clap_complete panics when it writes to a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut definition(), "shoal", &mut script);
     print!("{}", names::script(args.shell, &String::from_utf8_lossy(&script)));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn complete(global: &Global, args: &CompleteArgs) -> Result<ExitCode, Error> {
+pub(crate) fn complete(global: &Global, args: &CompleteArgs) -> Result<(), Error> {
     names::names(global, &definition(), &args.words).iter().for_each(|name| println!("{name}"));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn man(_global: &Global, args: &ManArgs) -> Result<ExitCode, Error> {
+pub(crate) fn man(_global: &Global, args: &ManArgs) -> Result<(), Error> {
     if args.markdown {
         print!("{}", reference(definition()));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let Some(folder) = &args.output else {
         crate::output::write(|out| clap_mangen::Man::new(definition()).render(out));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     };
     std::fs::create_dir_all(folder)
         .and_then(|()| clap_mangen::generate_to(definition(), folder))
         .map_err(Error::io("write pages to", folder))?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Runs `help COMMAND` as `COMMAND --help`, so both print the same text and the same errors.

@@ -13,7 +13,7 @@ const BACK_WITHIN: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct HostFlag {
     /// Node to connect to: unix://SOCKET, ssh://HOST or https://NODE [default: this host's node]
-    #[arg(long, env = "SHOAL_HOST", hide_env_values = true, value_name = "URL")]
+    #[arg(long, env = "SHOAL_HOST", hide_env_values = true, value_name = "URL", display_order = 980)]
     pub(crate) host: Option<String>,
 }
 

@@ -12,7 +12,6 @@ use client::remote::Trust;
 use serde_json::{Value, json};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 /// Maximum size of a token file.
 const TOKEN_BYTES_MAX: u64 = 4 << 10;
@@ -127,26 +126,26 @@ pub(crate) struct Import {
     file: PathBuf,
 }
 
-pub(crate) fn create(_global: &Global, args: &Create) -> Result<ExitCode, Error> {
+pub(crate) fn create(_global: &Global, args: &Create) -> Result<(), Error> {
     let store = Store::of_user()?;
     let context = args.from.as_ref().map_or_else(|| Ok(Context::empty()), |name| store.load(name))?;
     add(&store, &args.name, &args.settings.apply(context)?, "created")
 }
 
-pub(crate) fn update(_global: &Global, args: &Update) -> Result<ExitCode, Error> {
+pub(crate) fn update(_global: &Global, args: &Update) -> Result<(), Error> {
     let store = Store::of_user()?;
     store.save(&args.name, &args.settings.apply(store.load(&args.name)?)?)?;
     println!("{}", args.name);
     eprintln!("Successfully updated context {:?}", args.name);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn ls(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
+pub(crate) fn ls(global: &Global, args: &Ls) -> Result<(), Error> {
     let (store, current) = (Store::of_user()?, current(global)?);
     let names: Vec<String> = [DEFAULT.to_owned()].into_iter().chain(store.names()).collect();
     if args.quiet {
         names.iter().for_each(|name| println!("{name}"));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let format = Format::parse(args.format.as_deref())?;
     let row = |name: &String| {
@@ -164,10 +163,10 @@ pub(crate) fn ls(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
         })
     };
     print!("{}", format.render(&names.iter().map(row).collect::<Vec<_>>(), &COLUMNS, &[])?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn select(_global: &Global, args: &Use) -> Result<ExitCode, Error> {
+pub(crate) fn select(_global: &Global, args: &Use) -> Result<(), Error> {
     let store = Store::of_user()?;
     load(&store, &args.name)?;
     store.set_current(&args.name)?;
@@ -177,15 +176,15 @@ pub(crate) fn select(_global: &Global, args: &Use) -> Result<ExitCode, Error> {
     if let Some(variable) = ["SHOAL_HOST", "SHOAL_CONTEXT", "SHOAL_ROOT"].into_iter().find(is_set) {
         eprintln!("WARNING: the variable {variable} overrides the current context");
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn show(global: &Global, _args: &Show) -> Result<ExitCode, Error> {
+pub(crate) fn show(global: &Global, _args: &Show) -> Result<(), Error> {
     println!("{}", current(global)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
+pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<(), Error> {
     let store = Store::of_user()?;
     let names = if args.names.is_empty() { vec![current(global)?] } else { args.names.clone() };
     let documents = names.iter().map(|name| document(&store, name)).collect::<Result<Vec<_>, _>>()?;
@@ -193,15 +192,15 @@ pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error
         Format::Table => println!("{}", serde_json::to_string_pretty(&documents)?),
         format => print!("{}", format.render(&documents, &[], &[])?),
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn rm(_global: &Global, args: &Rm) -> Result<ExitCode, Error> {
+pub(crate) fn rm(_global: &Global, args: &Rm) -> Result<(), Error> {
     let store = Store::of_user()?;
     each(&args.names, |name| remove(&store, name, args.force).map(|()| name.to_owned()).map_err(|error| error.code(1)))
 }
 
-pub(crate) fn export(_global: &Global, args: &Export) -> Result<ExitCode, Error> {
+pub(crate) fn export(_global: &Global, args: &Export) -> Result<(), Error> {
     let text = serde_json::to_string_pretty(&Store::of_user()?.load(&args.name)?)? + "\n";
     let path = args.file.clone().unwrap_or_else(|| format!("{}.shoalcontext", args.name).into());
     if path == Path::new("-") {
@@ -210,10 +209,10 @@ pub(crate) fn export(_global: &Global, args: &Export) -> Result<ExitCode, Error>
         write_file(&path, FOR_OWNER, |file| Ok(file.write_all(text.as_bytes())?))?;
         eprintln!("Written file {:?}", path.display().to_string());
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn import(_global: &Global, args: &Import) -> Result<ExitCode, Error> {
+pub(crate) fn import(_global: &Global, args: &Import) -> Result<(), Error> {
     let context = Context::read(open(&args.file)?)
         .map_err(|error| error.context(format!("{} is not an exported context", args.file.display())))?;
     add(&Store::of_user()?, &args.name, &context, "imported")
@@ -253,14 +252,14 @@ impl Settings {
 }
 
 /// Stores a new context. `done` is the verb of the message.
-fn add(store: &Store, name: &str, context: &Context, done: &str) -> Result<ExitCode, Error> {
+fn add(store: &Store, name: &str, context: &Context, done: &str) -> Result<(), Error> {
     if store.path(name)?.exists() {
         return Err(Error::new(format!("context {name:?} already exists")).hint("use `shoal context update`"));
     }
     store.save(name, context)?;
     println!("{name}");
     eprintln!("Successfully {done} context {name:?}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn remove(store: &Store, name: &str, force: bool) -> Result<(), Error> {

@@ -1,15 +1,13 @@
 //! `shoal kv`: access to the key-value store that is replicated to every node.
 
-use crate::commands::Global;
-use crate::commands::connection::{self, HostFlag};
+use crate::commands::connection;
 use crate::error::Error;
 use crate::output::each;
 use crate::output::listing::{Entry, Output};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use client::request;
+use client::{Client, request};
 use std::io::{Read, Write};
-use std::process::ExitCode;
 
 /// Print the value of a key
 #[derive(Debug, Args)]
@@ -17,8 +15,6 @@ pub(crate) struct Get {
     /// Key to read
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     key: String,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Set the value of a key
@@ -33,8 +29,6 @@ pub(crate) struct Put {
     /// does not exist. Checked against this node's copy only
     #[arg(long, value_name = "VERSION")]
     over: Option<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// List keys
@@ -45,8 +39,6 @@ pub(crate) struct Ls {
     prefix: String,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Delete keys
@@ -55,8 +47,6 @@ pub(crate) struct Rm {
     /// Keys to delete
     #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
     keys: Vec<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Stream changes to keys, one JSON object per line
@@ -65,23 +55,19 @@ pub(crate) struct Watch {
     /// Watch only keys with this prefix
     #[arg(default_value = "")]
     prefix: String,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-pub(crate) fn get(global: &Global, get: &Get) -> Result<ExitCode, Error> {
-    let client = get.at.client(global)?;
+pub(crate) fn get(client: &Client, get: &Get) -> Result<(), Error> {
     let value = client.call(&request::KvGet { key: get.key.clone() })?.0;
     crate::output::write(|out| out.write_all(&value));
     // Add a trailing newline on a terminal, but leave piped output unchanged.
     if std::io::IsTerminal::is_terminal(&std::io::stdout()) && !value.ends_with(b"\n") {
         println!();
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn put(global: &Global, put: Put) -> Result<ExitCode, Error> {
-    let client = put.at.client(global)?;
+pub(crate) fn put(client: &Client, put: Put) -> Result<(), Error> {
     let mut value = put.value.into_bytes();
     if value == b"-" {
         value.clear();
@@ -89,34 +75,29 @@ pub(crate) fn put(global: &Global, put: Put) -> Result<ExitCode, Error> {
     }
     let view = client.call(&request::KvPut { key: put.key, over: put.over, body: client::Binary(value) })?;
     println!("{} generation {} ({})", view.key, view.generation, view.durability.unwrap_or_default());
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let client = ls.at.client(global)?;
+pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
     let keys = client.call(&request::KvList { prefix: Some(ls.prefix.clone()), watch: false })?;
     ls.output.print(&["KEY", "BYTES", "GENERATION", "WRITER"], &keys, |view| Entry {
         id: view.key.clone(),
         name: view.key.clone(),
         cells: vec![view.key.clone(), view.bytes.to_string(), view.generation.to_string(), view.writer.clone()],
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = rm.at.client(global)?;
+pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.keys, |key| Ok(client.call(&request::KvDelete { key: key.to_owned() })?.subject))
 }
 
-pub(crate) fn watch(global: &Global, watch: &Watch) -> Result<ExitCode, Error> {
-    let client = watch.at.client(global)?;
+pub(crate) fn watch(client: &Client, watch: &Watch) -> Result<(), Error> {
     let request = request::KvList { prefix: Some(watch.prefix.clone()), watch: true };
     let mut known = client::watch::KnownValues::default();
-    connection::follow(&client, &request, "", |kind, data| {
+    connection::follow(client, &request, "", |kind, data| {
         for line in known.news(kind, data) {
             println!("{line}");
         }
         Ok(())
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }

@@ -19,7 +19,6 @@ use crate::remote::caller;
 use clap::Args;
 use client::{Client, request};
 use kernel::process::ProcessId;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// Time allowed for a node to close its connections, save its copy of the replicated table and
@@ -72,7 +71,7 @@ pub(crate) struct Evict {
     confirm: Confirm,
 }
 
-pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Error> {
+pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<(), Error> {
     let volumes = lost::volumes(&confirm.at.client(global)?, "self")?;
     lost::warning("this node", &volumes).iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     confirmed(
@@ -81,7 +80,7 @@ pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Erro
     )?;
     let left = end(global, &confirm.at, &request::Leave, ENDS_WITHIN);
     match left {
-        Err(_) if confirm.at.is_here() && !runs(global)? => forget(global).map(|()| ExitCode::SUCCESS),
+        Err(_) if confirm.at.is_here() && !runs(global)? => forget(global),
         _ => left,
     }
 }
@@ -115,7 +114,7 @@ fn forget(global: &Global) -> Result<(), Error> {
     Ok(())
 }
 
-pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
+pub(super) fn down(global: &Global, down: &Down) -> Result<(), Error> {
     let (within, then) = match down.reboot {
         true => (ENDS_WITHIN + MOVES_WITHIN, "the host can be restarted"),
         false => (ENDS_WITHIN, "its containers keep running"),
@@ -136,12 +135,12 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
             false => eprintln!("no HTTP proxy answers on this host"),
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Asks the node to shut down, then waits for its process to exit. Waiting ensures that the node's
 /// database and ports are free when this function returns.
-fn end(global: &Global, at: &HostFlag, request: &impl client::Request, within: Duration) -> Result<ExitCode, Error> {
+fn end(global: &Global, at: &HostFlag, request: &impl client::Request, within: Duration) -> Result<(), Error> {
     let client = at.client(global)?;
     let process = node_process(&client)?;
     client.call(request)?;
@@ -157,10 +156,10 @@ fn end(global: &Global, at: &HostFlag, request: &impl client::Request, within: D
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
+pub(super) fn evict(global: &Global, evict: &Evict) -> Result<(), Error> {
     let client = evict.confirm.at.client(global)?;
     if evict.compromised {
         return recovery::evict(&client, evict);
@@ -178,7 +177,7 @@ pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
     let done = client.call(&request::Evict { node: evict.node.clone() })?;
     println!("{}", done.subject);
     eprintln!("If the host was stolen or broken into, also run: shoal mesh evict --compromised {}", done.subject);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns the process that listens on the node's socket.

@@ -5,7 +5,6 @@ use crate::commands::Global;
 use crate::error::Error;
 use crate::output::table;
 use project::migrate::{self, Docker, Filter, Inventory, Migration, Row};
-use std::process::ExitCode;
 
 /// The address at which dockerd listens by default.
 const DOCKER_SOCKET: &str = "unix:///var/run/docker.sock";
@@ -58,7 +57,7 @@ enum Kind {
     Projects,
 }
 
-pub(crate) fn docker(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn docker(global: &Global, args: &Args) -> Result<(), Error> {
     let Args { from, dry_run, select, allow_running } = args;
     let only = select.only.iter().map(|kind| match kind {
         Kind::Images => migrate::Kind::Images,
@@ -104,10 +103,10 @@ fn print_list(title: &str, lines: &[String]) {
 }
 
 /// Prints the error of each failed object, and fails if there is one.
-fn finish<'a>(rows: impl Iterator<Item = &'a Row>, dry_run: bool) -> Result<ExitCode, Error> {
+fn finish<'a>(rows: impl Iterator<Item = &'a Row>, dry_run: bool) -> Result<(), Error> {
     let errors: Vec<Error> = rows.filter_map(|row| Some(Error::of(row.action.as_ref().err()?))).collect();
     if errors.is_empty() {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     eprintln!();
     for error in &errors {

@@ -6,15 +6,12 @@ pub(crate) mod inspect;
 pub(super) mod ls;
 pub(super) mod prune;
 
-use crate::commands::Global;
-use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::each;
 use clap::Args;
 use engine::Engine;
 use engine::filter::FilterError;
 use engine::host::objects::prune_filter;
-use std::process::ExitCode;
 
 /// Remove networks
 #[derive(Debug, Args)]
@@ -31,8 +28,7 @@ pub(crate) struct Rm {
 #[derive(Debug, Args)]
 pub(crate) struct Reload {}
 
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn rm(engine: &Engine, rm: &Rm) -> Result<(), Error> {
     each(&rm.networks, |name| match engine.remove_network(name) {
         Ok(_) => Ok(Some(name.to_owned())),
         Err(network::Error::NotFound { .. }) if rm.force => Ok(None),
@@ -40,9 +36,9 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     })
 }
 
-pub(crate) fn reload(global: &Global, _args: &Reload) -> Result<ExitCode, Error> {
-    warn(&open(global)?.network_reload()?);
-    Ok(ExitCode::SUCCESS)
+pub(crate) fn reload(engine: &Engine, _args: &Reload) -> Result<(), Error> {
+    warn(&engine.network_reload()?);
+    Ok(())
 }
 
 fn warn(warnings: &[String]) {

@@ -2,8 +2,6 @@
 
 pub(crate) mod drain;
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::commands::mesh::lost;
 use crate::commands::service::list::{Filters, print_instances};
 use crate::error::Error;
@@ -11,11 +9,10 @@ use crate::output::listing::{Entry, Inspection, Output, absent, status};
 use crate::output::prompt::confirmed;
 use crate::output::{conditions, each};
 use clap::{Args, ValueEnum};
-use client::request;
 use client::view::{HostCapacity, InstanceView, NodePatch, NodeView};
+use client::{Client, request};
 use docker::document;
 use service::{Availability, NodeLiveness};
-use std::process::ExitCode;
 use text::quantity::{show_cpus, show_memory};
 
 /// List nodes
@@ -26,8 +23,6 @@ pub(crate) struct Ls {
     filter: Vec<String>,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Show details of nodes
@@ -41,8 +36,6 @@ pub(crate) struct Inspect {
     pretty: bool,
     #[command(flatten)]
     how: Inspection,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// List the service instances on nodes (by default, on this node)
@@ -53,8 +46,6 @@ pub(crate) struct Ps {
     nodes: Vec<String>,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Arguments shared by `activate`, `pause` and `drain`.
@@ -66,8 +57,6 @@ pub(crate) struct Names {
     /// Show what would change without changing anything
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Permanently remove nodes that are down from the mesh
@@ -85,8 +74,6 @@ pub(crate) struct Rm {
     /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -116,14 +103,11 @@ pub(crate) struct Update {
     /// Show what would change without changing anything
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
     /// Node name or ID (`self` for this node)
     node: String,
 }
 
-pub(crate) fn inspect(global: &Global, some: &Inspect) -> Result<ExitCode, Error> {
-    let client = some.at.client(global)?;
+pub(crate) fn inspect(client: &Client, some: &Inspect) -> Result<(), Error> {
     let mut views = Vec::new();
     for node in &some.nodes {
         views.push(client.call(&request::NodeGet { node: node.to_owned() })?);
@@ -133,11 +117,10 @@ pub(crate) fn inspect(global: &Global, some: &Inspect) -> Result<ExitCode, Error
     } else {
         some.how.print(&views, document::node::node)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
-    let client = ps.at.client(global)?;
+pub(crate) fn ps(client: &Client, ps: &Ps) -> Result<(), Error> {
     let mut views: Vec<InstanceView> = Vec::new();
     for node in &ps.nodes {
         views.extend(client.call(&request::Instances { node: Some(node.to_owned()), service: None })?);
@@ -145,7 +128,7 @@ pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
     print_instances(&ps.output, &views)
 }
 
-pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error> {
+pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     let availability = update.availability.map(|availability| match availability {
         AvailabilityName::Active => Availability::Active,
         AvailabilityName::Pause => Availability::Pause,
@@ -162,36 +145,29 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
         return Err(Error::new("nothing to change").hint("--availability, --label-add, --label-rm").code(2));
     }
     if patch.availability == Some(Availability::Drain) {
-        let names = Names { nodes: vec![update.node], dry_run: update.dry_run, at: update.at };
-        return drain::update(global, names, update.volumes, &patch);
+        let names = Names { nodes: vec![update.node], dry_run: update.dry_run };
+        return drain::update(client, names, update.volumes, &patch);
     }
     if update.volumes.choice().is_some() {
         return Err(Error::new("--move-volumes and --leave-volumes need --availability drain").code(2));
     }
-    change(global, &update.at, &[update.node], &patch, update.dry_run)
+    change(client, &[update.node], &patch, update.dry_run)
 }
 
-pub(crate) fn activate(global: &Global, names: &Names) -> Result<ExitCode, Error> {
-    set(global, names, Availability::Active)
+pub(crate) fn activate(client: &Client, names: &Names) -> Result<(), Error> {
+    set(client, names, Availability::Active)
 }
 
-pub(crate) fn pause(global: &Global, names: &Names) -> Result<ExitCode, Error> {
-    set(global, names, Availability::Pause)
+pub(crate) fn pause(client: &Client, names: &Names) -> Result<(), Error> {
+    set(client, names, Availability::Pause)
 }
 
-fn set(global: &Global, names: &Names, availability: Availability) -> Result<ExitCode, Error> {
+fn set(client: &Client, names: &Names, availability: Availability) -> Result<(), Error> {
     let patch = NodePatch { availability: Some(availability), ..NodePatch::default() };
-    change(global, &names.at, &names.nodes, &patch, names.dry_run)
+    change(client, &names.nodes, &patch, names.dry_run)
 }
 
-fn change(
-    global: &Global,
-    at: &HostFlag,
-    nodes: &[String],
-    patch: &NodePatch,
-    dry_run: bool,
-) -> Result<ExitCode, Error> {
-    let client = at.client(global)?;
+fn change(client: &Client, nodes: &[String], patch: &NodePatch, dry_run: bool) -> Result<(), Error> {
     each(nodes, |node| {
         let node = node.to_owned();
         if dry_run {
@@ -202,16 +178,15 @@ fn change(
 }
 
 /// Evicts nodes, continuing with the rest if one fails. Live nodes require `--force`.
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = rm.at.client(global)?;
+pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.nodes, |node| {
         let view = client.call(&request::NodeGet { node: node.to_owned() })?;
         if matches!(view.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) && !rm.force {
             let hint = format!("on that node: shoal mesh leave; if you cannot access it: shoal node rm --force {node}");
             return Err(Error::new(format!("node {} is not down and can't be removed", view.name)).hint(hint));
         }
-        lost::warn_of_secrets(&client, &view.id);
-        if let Some(lost) = lost::warning(&view.name, &lost::volumes(&client, &view.id)?) {
+        lost::warn_of_secrets(client, &view.id);
+        if let Some(lost) = lost::warning(&view.name, &lost::volumes(client, &view.id)?) {
             eprintln!("{lost}");
             if !rm.dry_run {
                 let question =
@@ -263,9 +238,9 @@ fn disk(means: &HostCapacity) -> String {
     format!("{}/{}", show_memory(used), show_memory(means.disk_bytes))
 }
 
-pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
+pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
     let filters = Filters::new(&ls.filter, &["name", "id", "label", "node.label", "role"])?;
-    let mut nodes = ls.at.client(global)?.call(&request::NodeList)?;
+    let mut nodes = client.call(&request::NodeList)?;
     nodes.retain(|view| {
         filters.all(|key, value| match key {
             "name" => view.name.contains(value),
@@ -312,7 +287,7 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
         }
     })?;
     ls.output.warn(nodes.iter().flat_map(|view| view.conditions.iter().flatten()));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 #[cfg(test)]

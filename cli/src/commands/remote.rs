@@ -48,7 +48,7 @@ pub(crate) struct ServeArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {}
 
-pub(crate) fn serve(global: &Global, args: &ServeArgs) -> Result<ExitCode, Error> {
+pub(crate) fn serve(global: &Global, args: &ServeArgs) -> Result<(), Error> {
     server::serve(global.root.as_deref(), |request| {
         let Some(announced) = &args.command else { return Ok(()) };
         let words: Vec<OsString> = request.arguments.iter().map(OsString::from).collect();
@@ -58,11 +58,10 @@ pub(crate) fn serve(global: &Global, args: &ServeArgs) -> Result<ExitCode, Error
             true => Ok(()),
             false => Err(Error::new(format!("the arguments are not those of `shoal {announced}`"))),
         }
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
-pub(crate) fn start(_global: &Global, _args: &StartArgs) -> Result<ExitCode, Error> {
+pub(crate) fn start(_global: &Global, _args: &StartArgs) -> Result<(), Error> {
     match server::start()? {}
 }
 

@@ -3,8 +3,6 @@
 
 mod show;
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::commands::container::flags::pair;
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::error::Error;
@@ -14,21 +12,20 @@ use crate::remote::caller;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
-use client::request;
 use client::view::{FileChange, FileCreate, FileUpdate, FileView};
+use client::{Client, request};
 use service::FileKind;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 /// Defines a module of command handlers for either secrets or configs. Each handler calls the
 /// function of the same name in this file with that [`FileKind`].
 macro_rules! handlers {
     ($module:ident, $kind:ident: $($function:ident($args:ident)),*) => {
         pub(crate) mod $module {
-            use super::{Error, ExitCode, FileKind, Global};
-            $(pub(crate) fn $function(global: &Global, args: &super::$args) -> Result<ExitCode, Error> {
-                super::$function(FileKind::$kind, global, args)
+            use super::{Client, Error, FileKind};
+            $(pub(crate) fn $function(client: &Client, args: &super::$args) -> Result<(), Error> {
+                super::$function(FileKind::$kind, client, args)
             })*
         }
     };
@@ -56,8 +53,6 @@ pub(crate) struct Create {
     /// Validate the name and the value without storing them
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Arguments of `secret ls` and `config ls`.
@@ -68,8 +63,6 @@ pub(crate) struct Ls {
     filter: Vec<String>,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Arguments of `secret inspect` and `config inspect`.
@@ -83,8 +76,6 @@ pub(crate) struct Inspect {
     pretty: bool,
     #[command(flatten)]
     how: Inspection,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Arguments of `secret update` and `config update`.
@@ -106,8 +97,6 @@ pub(crate) struct Update {
     /// Show the services that would be updated without changing anything
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Arguments of `secret rm` and `config rm`.
@@ -119,35 +108,32 @@ pub(crate) struct Rm {
     /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-fn create(kind: FileKind, global: &Global, create: &Create) -> Result<ExitCode, Error> {
-    let Create { name, file, label, driver, template_driver, dry_run, at } = create;
+fn create(kind: FileKind, client: &Client, create: &Create) -> Result<(), Error> {
+    let Create { name, file, label, driver, template_driver, dry_run } = create;
     if driver.is_some() {
         return Err(Error::new("--driver is not supported: the mesh stores the value itself").code(2));
     }
     let templated = template_driver.is_some();
     let labels = label.iter().map(|label| pair(label)).collect();
     let request = FileCreate { name: name.clone(), labels, data: BASE64.encode(read_value(kind, file)?), templated };
-    let FileChange { file, .. } = at.client(global)?.create_file(kind, request, *dry_run)?;
+    let FileChange { file, .. } = client.create_file(kind, request, *dry_run)?;
     if *dry_run {
         println!("would create {kind} {name}");
     } else {
         println!("{}", file.id);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-fn ls(kind: FileKind, global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let views = show::filtered(ls.at.client(global)?.list_files(kind)?, &ls.filter)?;
+fn ls(kind: FileKind, client: &Client, ls: &Ls) -> Result<(), Error> {
+    let views = show::filtered(client.list_files(kind)?, &ls.filter)?;
     print!("{}", show::table(kind, &ls.output, &views)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-fn inspect(kind: FileKind, global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
-    let client = inspect.at.client(global)?;
+fn inspect(kind: FileKind, client: &Client, inspect: &Inspect) -> Result<(), Error> {
     let mut all = Vec::new();
     for name in &inspect.names {
         let view = client.get_file(kind, name)?;
@@ -162,13 +148,12 @@ fn inspect(kind: FileKind, global: &Global, inspect: &Inspect) -> Result<ExitCod
     } else {
         inspect.how.print(&all, show::Details::docker)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-fn update(kind: FileKind, global: &Global, update: &Update) -> Result<ExitCode, Error> {
-    let Update { name, file, label_add, label_rm, wait, dry_run, at } = update;
+fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error> {
+    let Update { name, file, label_add, label_rm, wait, dry_run } = update;
     let data = file.as_deref().map(|file| read_value(kind, file)).transpose()?.map(|value| BASE64.encode(value));
-    let client = at.client(global)?;
     let FileView { name, mut labels, generation, .. } = client.get_file(kind, name)?;
     labels.retain(|key, _| !label_rm.contains(key));
     labels.extend(label_add.iter().map(|label| pair(label)));
@@ -189,14 +174,13 @@ fn update(kind: FileKind, global: &Global, update: &Update) -> Result<ExitCode, 
     if *dry_run {
         println!("{} {kind} {name}", if change.changed { "would update" } else { "would not change" });
         change.updated_services.iter().for_each(|service| println!("would update service {service}"));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     println!("{name}");
-    wait_for(&client, &change.updated_services, wait)
+    wait_for(client, &change.updated_services, wait)
 }
 
-fn rm(kind: FileKind, global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = rm.at.client(global)?;
+fn rm(kind: FileKind, client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.names, |name| Ok(client.remove_file(kind, name, rm.dry_run)?.subject))
 }
 

@@ -70,8 +70,6 @@ pub(crate) struct Plan {
     /// When to resolve image tags to digests
     #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
     resolve_image: ResolveImage,
-    #[command(flatten)]
-    at: HostFlag,
     /// Name of the stack [default: the `name` in the compose file]
     stack: Option<String>,
 }
@@ -90,8 +88,6 @@ pub(crate) struct Config {
 pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Arguments shared by `stack services` and `stack ps`.
@@ -101,8 +97,6 @@ pub(crate) struct One {
     stack: String,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// List the instances of a stack
@@ -122,8 +116,6 @@ pub(crate) struct Logs {
     stack: String,
     #[command(flatten)]
     which: logs::LogOptions,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Remove stacks with their services, secrets and configs
@@ -135,13 +127,10 @@ pub(crate) struct Rm {
     /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-pub(crate) fn plan(global: &Global, plan: &Plan) -> Result<ExitCode, Error> {
-    let client = plan.at.client(global)?;
-    let steps = send(&client, plan.file.read(plan.stack.as_deref())?, plan.resolve_image, plan.prune, true)?;
+pub(crate) fn plan(client: &Client, plan: &Plan) -> Result<ExitCode, Error> {
+    let steps = send(client, plan.file.read(plan.stack.as_deref())?, plan.resolve_image, plan.prune, true)?;
     Ok(if steps.iter().all(|step| step.action == StackAction::Unchanged) {
         ExitCode::SUCCESS
     } else {
@@ -149,7 +138,7 @@ pub(crate) fn plan(global: &Global, plan: &Plan) -> Result<ExitCode, Error> {
     })
 }
 
-pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error> {
+pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
     let client = deploy.at.client(global)?;
     let stack = deploy.file.read(deploy.stack.as_deref())?;
     stack.services.iter().for_each(|spec| warn_of_missing_sources(spec, &deploy.at));
@@ -159,7 +148,7 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error
     let names: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();
     send(&client, stack, deploy.resolve_image, deploy.prune, deploy.dry_run)?;
     if deploy.dry_run {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     if has_routers {
         crate::commands::route::list::warn_of_faults(&client, &names);
@@ -188,10 +177,9 @@ fn send(
     Ok(steps)
 }
 
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = rm.at.client(global)?;
+pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.stacks, |name| {
-        let steps = change(&client, &request::StackRemove { name: name.to_owned(), dry_run: rm.dry_run })?;
+        let steps = change(client, &request::StackRemove { name: name.to_owned(), dry_run: rm.dry_run })?;
         Ok(steps.iter().map(StackStep::subject).collect::<Vec<_>>().join("\n"))
     })
 }
@@ -212,26 +200,23 @@ fn change<R: client::Request<Response = StackChange>>(client: &Client, request: 
     Ok(steps)
 }
 
-pub(crate) fn config(_global: &Global, config: &Config) -> Result<ExitCode, Error> {
+pub(crate) fn config(_global: &Global, config: &Config) -> Result<(), Error> {
     print!("{}", yaml::to_string(&config.file.read(config.stack.as_deref())?.services)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
-    let client = ps.one.at.client(global)?;
-    let services = services_of(&client, &ps.one.stack)?;
+pub(crate) fn ps(client: &Client, ps: &Ps) -> Result<(), Error> {
+    let services = services_of(client, &ps.one.stack)?;
     let names: Vec<String> = services.into_iter().map(|view| view.service.spec.name).collect();
-    ps_of(&client, &names, &ps.filter, &ps.one.output)
+    ps_of(client, &names, &ps.filter, &ps.one.output)
 }
 
-pub(crate) fn services(global: &Global, one: &One) -> Result<ExitCode, Error> {
-    let client = one.at.client(global)?;
-    print_services(&one.output, &services_of(&client, &one.stack)?)
+pub(crate) fn services(client: &Client, one: &One) -> Result<(), Error> {
+    print_services(&one.output, &services_of(client, &one.stack)?)
 }
 
-pub(crate) fn logs(global: &Global, some: &Logs) -> Result<ExitCode, Error> {
-    let client = some.at.client(global)?;
-    let names = services_of(&client, &some.stack)?.into_iter().map(|view| view.service.spec.name);
+pub(crate) fn logs(client: &Client, some: &Logs) -> Result<ExitCode, Error> {
+    let names = services_of(client, &some.stack)?.into_iter().map(|view| view.service.spec.name);
     logs::print(client, &names.collect::<Vec<_>>(), &some.which)
 }
 
@@ -245,8 +230,8 @@ fn services_of(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> 
     Ok(services)
 }
 
-pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let all = ls.at.client(global)?.call(&request::ServiceList)?;
+pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+    let all = client.call(&request::ServiceList)?;
     let mut stacks: BTreeMap<String, usize> = BTreeMap::new();
     for view in &all {
         if let Some(stack) = view.service.spec.labels.get(STACK_LABEL) {
@@ -259,6 +244,5 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
     ls.output.print(&["NAME", "SERVICES"], &values, |stack| {
         let name = cell(&stack["name"]);
         Entry { id: name.clone(), name: name.clone(), cells: vec![name, cell(&stack["services"])] }
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }

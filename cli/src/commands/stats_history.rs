@@ -11,7 +11,6 @@ use observe::report::graph::{Period, Screen};
 use observe::report::{Collector, Kind, Source, Subject};
 use observe::selector::Selector;
 use observe::series::Millis;
-use std::process::ExitCode;
 
 /// The length of the period if `--since` is absent.
 const PERIOD_DEFAULT: Millis = 3_600_000;
@@ -79,7 +78,7 @@ impl<'a> History<'a> {
     }
 
     /// Prints the history of `subjects`. `are_named` is false if they are all that exist.
-    pub(super) fn print(mut self, subjects: Vec<Subject>, are_named: bool, form: &Document) -> Result<ExitCode, Error> {
+    pub(super) fn print(mut self, subjects: Vec<Subject>, are_named: bool, form: &Document) -> Result<(), Error> {
         let screen = Screen::of_stdout(caller::variable);
         let collector = &mut self.collector;
         match self.selection.metric.clone() {
@@ -98,6 +97,6 @@ impl<'a> History<'a> {
         if !form.is_asked() && report.subjects.iter().all(|subject| subject.metrics.is_empty()) {
             eprintln!("shoal: {}", self.no_samples);
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }

@@ -10,6 +10,7 @@ use crate::commands::Global;
 use crate::commands::container::{open, prune};
 use crate::error::Error;
 use crate::output::prompt::warned;
+use engine::Engine;
 use engine::boot::{container_unit, node_unit};
 use std::process::ExitCode;
 use text::quantity::show_total;
@@ -109,40 +110,38 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
     Ok(pruned.code)
 }
 
-pub(crate) fn apparmor(_global: &Global, _args: &ApparmorArgs) -> Result<ExitCode, Error> {
+pub(crate) fn apparmor(_global: &Global, _args: &ApparmorArgs) -> Result<(), Error> {
     print!("{}", engine::container::apparmor::PROFILE);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<ExitCode, Error> {
+pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<(), Error> {
     let engine = open(global)?;
     let own = engine::host::program::shoal()?;
     let Some(container) = &args.container else {
         let root = global.root.as_ref().map_or(String::new(), |root| format!(" --root {}", root.display()));
         print!("{}", node_unit(&own, &root, &engine.roots().data));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     };
     let container = engine.find(container)?;
     let flags = format!(" {}", global.local_flags().join(" ".as_ref()).display());
     print!("{}", container_unit(&container, &own, &flags, &engine.roots().data));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn compose(engine: &Engine, args: &ComposeArgs) -> Result<(), Error> {
     let find = |name: &String| engine.find(name).map(|container| *container.record).map_err(Error::from);
     let (document, left) =
         project::generate::document(&args.containers.iter().map(find).collect::<Result<Vec<_>, _>>()?);
     crate::output::warn(&left);
     print!("{}", yaml::to_string(&document)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn boot(engine: &Engine, _args: &BootArgs) -> Result<ExitCode, Error> {
     let (containers, damaged) = engine.all()?;
     damaged.iter().for_each(|container| eprintln!("WARNING: container {container}"));
-    let errors = engine::boot::resume(&engine, &containers, &|container, warnings| {
+    let errors = engine::boot::resume(engine, &containers, &|container, warnings| {
         crate::output::warn(warnings);
         println!("{}", container.name());
     });

@@ -10,7 +10,7 @@ use native::standalone::{self, OneTimeKeys, Options};
 use std::io::{self, BufRead as _, ErrorKind, IsTerminal as _};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 
@@ -45,13 +45,13 @@ pub(crate) struct Args {
     new_key: bool,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let _log = global.log.begin_server()?;
     let roots = roots(global)?;
     let folder = roots.run.join("ui");
     if args.new_key {
         println!("{}", new_key(&folder, args.port)?);
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let listener = listen(args.listen, args.port)?;
     listener.set_nonblocking(true)?;
@@ -83,7 +83,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             () = standalone::serve(listener, options, keys.clone(), stopped()) => {}
             () = hand_out(control, link) => {}
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     });
     // Do not wait for a search or for the processes of terminals, which end by themselves.
     runtime.shutdown_background();

@@ -140,23 +140,22 @@ pub(crate) struct Adopt {
     at: HostFlag,
 }
 
-pub(crate) fn create(global: &Global, args: Create) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn create(engine: &Engine, args: Create) -> Result<(), Error> {
     let (options, labels) = (args.opt.into_iter().collect(), args.label.into_iter().collect());
     let volume = engine.create_volume(args.name.as_deref().unwrap_or_default(), &options, &labels)?;
     println!("{}", volume.name);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn ls(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
+pub(crate) fn ls(global: &Global, args: &Ls) -> Result<(), Error> {
     let plain = !args.quiet && args.format.is_none() && args.filter.is_empty();
     match plain.then(|| mesh::all(global)).flatten() {
-        Some(view) => mesh::print(&view).map(|()| ExitCode::SUCCESS),
+        Some(view) => mesh::print(&view),
         None => list(&open(global)?, args),
     }
 }
 
-pub(crate) fn rm(global: &Global, args: &Rm) -> Result<ExitCode, Error> {
+pub(crate) fn rm(global: &Global, args: &Rm) -> Result<(), Error> {
     let engine = open(global)?;
     each(&args.volumes, |name| {
         if let Some((node, volume)) = name.rsplit_once(':') {
@@ -175,11 +174,11 @@ pub(crate) fn rm(global: &Global, args: &Rm) -> Result<ExitCode, Error> {
     })
 }
 
-fn list(engine: &Engine, args: &Ls) -> Result<ExitCode, Error> {
+fn list(engine: &Engine, args: &Ls) -> Result<(), Error> {
     let found = engine.list_volumes(&ListFilter::volumes(&args.filter).map_err(invalid_filter)?)?;
     if args.quiet && args.format.is_none() {
         found.iter().for_each(|volume| println!("{}", volume.name));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let rows: Vec<Value> = found
         .iter()
@@ -195,14 +194,14 @@ fn list(engine: &Engine, args: &Ls) -> Result<ExitCode, Error> {
         })
         .collect();
     print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &MORE)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 const COLUMNS: [Column; 2] = [("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
 const MORE: [Column; 3] = [("Scope", "SCOPE"), ("Mountpoint", "MOUNTPOINT"), ("Labels", "LABELS")];
 
-pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
-    let volumes = open(global)?.volumes();
+pub(crate) fn inspect(engine: &Engine, args: &Inspect) -> Result<ExitCode, Error> {
+    let volumes = engine.volumes();
     crate::output::inspect(&args.volumes, args.format.as_deref(), &|name| {
         Ok(document::volume::inspect(&volumes, &volumes.find(name)?))
     })

@@ -6,7 +6,6 @@ use crate::error::Error;
 use crate::output::{Column, Format};
 use oci::Platform;
 use serde_json::json;
-use std::process::ExitCode;
 
 /// The release of buildx whose flags shoal has. Clients such as docker compose require a minimum.
 pub(super) const BUILDX_RELEASE: &str = "v0.25.0";
@@ -60,26 +59,26 @@ pub(crate) struct UnsupportedArgs {
     _rest: Vec<String>,
 }
 
-pub(crate) fn ls(_global: &Global, args: &LsArgs) -> Result<ExitCode, Error> {
+pub(crate) fn ls(_global: &Global, args: &LsArgs) -> Result<(), Error> {
     let row = json!({"Name": BUILDER_NAMES[0], "Driver": DRIVER, "Status": "running", "Platforms": platforms()});
     print!("{}", Format::parse(args.format.as_deref())?.render(&[row], &COLUMNS, &[])?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn inspect(_global: &Global, _args: &InspectArgs) -> Result<ExitCode, Error> {
+pub(crate) fn inspect(_global: &Global, _args: &InspectArgs) -> Result<(), Error> {
     let name = BUILDER_NAMES[0];
     println!("Name:   {name}\nDriver: {DRIVER}\n\nNodes:");
     println!("Name:      {name}\nEndpoint:  {name}\nStatus:    running\nPlatforms: {}", platforms());
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn version(_global: &Global, _args: &VersionArgs) -> Result<ExitCode, Error> {
+pub(crate) fn version(_global: &Global, _args: &VersionArgs) -> Result<(), Error> {
     // Clients take the first number for the release of buildx.
     println!("shoal-buildx {BUILDX_RELEASE} shoal-{}", env!("CARGO_PKG_VERSION"));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn unsupported(_global: &Global, _args: &UnsupportedArgs) -> Result<ExitCode, Error> {
+pub(crate) fn unsupported(_global: &Global, _args: &UnsupportedArgs) -> Result<(), Error> {
     Err(Error::new("shoal does not have this command of buildx")
         .hint("create, use, stop and rm are not needed: the one builder has all outputs, caches and platforms")
         .hint("instead of imagetools, use `shoal image copy`; instead of debug, `shoal build --shell-on-failure`")

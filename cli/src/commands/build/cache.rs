@@ -69,7 +69,7 @@ struct Selection {
     builder: BuilderFlag,
 }
 
-pub(crate) fn du(global: &Global, args: &DuArgs) -> Result<ExitCode, Error> {
+pub(crate) fn du(global: &Global, args: &DuArgs) -> Result<(), Error> {
     let wanted = filters(&args.selection.filter)?;
     let mut items = list(&open(global)?)?;
     items.retain(|item| {
@@ -80,13 +80,13 @@ pub(crate) fn du(global: &Global, args: &DuArgs) -> Result<ExitCode, Error> {
     if args.format.is_some() {
         let rows: Vec<Value> = items.iter().map(|item| row(item, true)).collect();
         print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &MORE_COLUMNS)?);
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     print!("{}", table(&items, args.selection.verbose)?);
     println!("Shared:\t\t{}", show_total(items.iter().filter(|item| item.shared).map(|item| item.size).sum()));
     println!("Reclaimable:\t{}", show_total(items.iter().map(Item::reclaimable).sum()));
     println!("Total:\t\t{}", show_total(items.iter().map(|item| item.size).sum()));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error> {

@@ -12,7 +12,6 @@ use compose::{Options, Project, Report, Service};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 /// Check the compose files and print the merged project
 #[derive(Debug, clap::Args)]
@@ -82,7 +81,7 @@ enum Format {
     Json,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let options = Options {
         skip_env_files: args.no_env_resolution || list(args, &Project::default()).is_some(),
         skip_consistency: args.no_consistency,
@@ -99,7 +98,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         Some(path) => write_file(path, FOR_ALL, |file| Ok(file.write_all(text.as_bytes())?))?,
         None => print!("{text}"),
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn merged(global: &Global, args: &Args, options: &Options) -> Result<String, Error> {

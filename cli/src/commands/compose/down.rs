@@ -5,7 +5,6 @@ use super::lifecycle::Timeout;
 use crate::commands::Global;
 use crate::error::Error;
 use project::down::{self, RemoveImages};
-use std::process::ExitCode;
 
 /// Stop and remove the containers and networks of the project
 #[derive(Debug, clap::Args)]
@@ -27,7 +26,7 @@ pub(crate) struct Args {
     services: Vec<String>,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let options = down::Options {
         services: &args.services,
         remove_orphans: args.remove_orphans,
@@ -36,5 +35,5 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         timeout: args.timeout.timeout,
     };
     down::run(&console::open(global, &args.services)?, &options)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -110,7 +110,7 @@ pub(crate) fn exec(global: &Global, args: Exec) -> Result<ExitCode, Error> {
     exec::execute(&session.engine, member.id(), &options)
 }
 
-pub(crate) fn cp(global: &Global, args: &Cp) -> Result<ExitCode, Error> {
+pub(crate) fn cp(global: &Global, args: &Cp) -> Result<(), Error> {
     let (source, destination) = (End::parse(&args.source), End::parse(&args.destination));
     let service = match (source, destination) {
         (End::Container(..), End::Container(..)) => {
@@ -142,5 +142,5 @@ pub(crate) fn cp(global: &Global, args: &Cp) -> Result<ExitCode, Error> {
         let transfer = || copy::transfer(&session.engine, from, to, options).map(drop);
         session.progress.step(Object::Container, member.name(), ["Copying", "Copied"], transfer)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

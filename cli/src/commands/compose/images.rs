@@ -6,7 +6,6 @@ use crate::commands::Global;
 use crate::error::Error;
 use project::Policy;
 use project::images::{self, Builds};
-use std::process::ExitCode;
 
 /// Flags that control how `up`, `create` and `run` get images.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -78,19 +77,19 @@ pub(crate) struct PushArgs {
     names: Services,
 }
 
-pub(crate) fn pull(global: &Global, args: &PullArgs) -> Result<ExitCode, Error> {
+pub(crate) fn pull(global: &Global, args: &PullArgs) -> Result<(), Error> {
     let mut session = console::load(global, &args.names.services)?;
     session.progress.quiet = args.quiet;
     let graph = session.selection(&args.names.services, !args.include_deps);
     let policy = args.policy.as_deref().map(Policy::parse);
     images::pull(&session, &graph, policy, args.ignore_buildable, args.ignore_pull_failures)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn push(global: &Global, args: &PushArgs) -> Result<ExitCode, Error> {
+pub(crate) fn push(global: &Global, args: &PushArgs) -> Result<(), Error> {
     let mut session = console::load(global, &args.names.services)?;
     session.progress.quiet = args.quiet;
     let graph = session.selection(&args.names.services, !args.include_deps);
     images::push(&session, &graph, args.ignore_push_failures)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

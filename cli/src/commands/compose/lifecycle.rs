@@ -84,15 +84,15 @@ pub(crate) struct Wait {
     services: Vec<String>,
 }
 
-pub(crate) fn start(global: &Global, args: &Services) -> Result<ExitCode, Error> {
+pub(crate) fn start(global: &Global, args: &Services) -> Result<(), Error> {
     lifecycle::start(&console::open(global, &args.services)?, &args.services)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn stop(global: &Global, args: &Stop) -> Result<ExitCode, Error> {
+pub(crate) fn stop(global: &Global, args: &Stop) -> Result<(), Error> {
     let session = console::open(global, &args.names.services)?;
     order::stop(&session, &session.graph.only(&args.names.services), args.timeout.timeout)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 pub(crate) fn restart(global: &Global, args: &Restart) -> Result<ExitCode, Error> {
@@ -120,24 +120,24 @@ pub(crate) fn unpause(global: &Global, args: &Services) -> Result<ExitCode, Erro
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn rm(global: &Global, args: &Rm) -> Result<ExitCode, Error> {
+pub(crate) fn rm(global: &Global, args: &Rm) -> Result<(), Error> {
     let session = console::open(global, &args.names.services)?;
     let members = lifecycle::removable(&session, &args.names.services, args.stop)?;
     if members.is_empty() {
         eprintln!("No stopped containers");
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let question = format!("Going to remove {}", members.iter().map(Member::name).collect::<Vec<_>>().join(", "));
     if args.force {
         println!("{question}");
     } else if !warned(&question)? {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     lifecycle::remove(&session, &members, args.volumes)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn wait(global: &Global, args: &Wait) -> Result<ExitCode, Error> {
+pub(crate) fn wait(global: &Global, args: &Wait) -> Result<(), Error> {
     let session = console::open(global, &args.services)?;
 
     let mut last = 0;

@@ -9,7 +9,6 @@ use crate::error::Error;
 use project::logs::{self, End};
 use project::{Member, OneOffs};
 use std::io::{self, BufWriter, Write};
-use std::process::ExitCode;
 
 /// Show the logs of services
 #[derive(Debug, clap::Args)]
@@ -38,7 +37,7 @@ pub(crate) struct Args {
     names: Services,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let session = console::open(global, &args.names.services)?;
     let query = query(&args.tail, args.since.as_deref(), args.until.as_deref())?;
     let select = || -> Result<Vec<Member>, project::Error> {
@@ -57,18 +56,18 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             Box::new(move |time, text| printer.write(&mut io::stdout(), time, text))
         };
         logs::follow(&session, &query, &sinks, &members, &select)?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let mut out = BufWriter::new(io::stdout().lock());
     for member in &members {
         let printer = printers.printer(member);
         let mut sink = |time, text: &[u8]| printer.write(&mut out, time, text);
         if logs::Log::of(&session, member).copy(&query, false, &mut sink)? == End::OutputClosed {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
     }
     match out.flush() {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
-        _ => Ok(ExitCode::SUCCESS),
+        _ => Ok(()),
     }
 }

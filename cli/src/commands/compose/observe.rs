@@ -12,7 +12,6 @@ use engine::event::Event;
 use project::OneOffs;
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 
 /// Show live resource usage of the project's containers
 #[derive(Debug, clap::Args)]
@@ -61,7 +60,7 @@ pub(crate) struct Version {
     short: bool,
 }
 
-pub(crate) fn top(global: &Global, args: &Services) -> Result<ExitCode, Error> {
+pub(crate) fn top(global: &Global, args: &Services) -> Result<(), Error> {
     let session = console::open(global, &args.services)?;
     let mut table: Vec<Vec<String>> = Vec::new();
     for member in session.select(&args.services, OneOffs::Include)?.iter().filter(|member| member.is_active()) {
@@ -74,10 +73,10 @@ pub(crate) fn top(global: &Global, args: &Services) -> Result<ExitCode, Error> {
         table.extend(rows.map(|row| [vec![member.service.clone(), number.clone()], row].concat()));
     }
     print!("{}", aligned_to(0, &table));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn stats(global: &Global, args: &Stats) -> Result<ExitCode, Error> {
+pub(crate) fn stats(global: &Global, args: &Stats) -> Result<(), Error> {
     let session = console::open(global, &args.names.services)?;
     stats::show(&session.engine, &args.flags, &|| {
         let members = session.select(&args.names.services, OneOffs::Include)?.into_iter();
@@ -85,7 +84,7 @@ pub(crate) fn stats(global: &Global, args: &Stats) -> Result<ExitCode, Error> {
     })
 }
 
-pub(crate) fn port(global: &Global, args: &Port) -> Result<ExitCode, Error> {
+pub(crate) fn port(global: &Global, args: &Port) -> Result<(), Error> {
     let session = console::open(global, std::slice::from_ref(&args.service))?;
     let member = session.running(&args.service, args.index)?;
     let attachments = session.engine.attachments(&member.container);
@@ -100,10 +99,10 @@ pub(crate) fn port(global: &Global, args: &Port) -> Result<ExitCode, Error> {
             .hint(format!("`shoal port {}` lists its published ports", member.name()))
     };
     println!("{}", address.ok_or_else(missing)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn events(global: &Global, args: &Events) -> Result<ExitCode, Error> {
+pub(crate) fn events(global: &Global, args: &Events) -> Result<(), Error> {
     let services = &args.names.services;
     let session = console::open(global, services)?;
     events::stream(&session.engine, &args.period, &mut |event| {
@@ -134,12 +133,12 @@ fn event_line(event: &Event, service: &str, as_json: bool) -> String {
     format!("{time} container {action} {id} ({})", attributes.join(", "))
 }
 
-pub(crate) fn version(_global: &Global, args: &Version) -> Result<ExitCode, Error> {
+pub(crate) fn version(_global: &Global, args: &Version) -> Result<(), Error> {
     let (version, own) = (labels::COMPATIBLE_VERSION, env!("CARGO_PKG_VERSION"));
     match (args.short, args.format.as_str()) {
         (true, _) => println!("{version}"),
         (false, "json") => println!("{}", json!({"version": format!("v{version}"), "shoal": own})),
         (false, _) => println!("shoal {own}, compatible with Docker Compose version v{version}"),
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -107,7 +107,7 @@ const COLUMNS: [Column; 7] = [
 const MORE: [Column; 4] =
     [("Project", "PROJECT"), ("Health", "HEALTH"), ("ExitCode", "EXIT CODE"), ("Publishers", "PUBLISHERS")];
 
-pub(crate) fn ps(global: &Global, args: &Ps) -> Result<ExitCode, Error> {
+pub(crate) fn ps(global: &Global, args: &Ps) -> Result<(), Error> {
     let services = &args.names.services;
     let session = console::open(global, services)?;
     let statuses: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
@@ -134,7 +134,7 @@ pub(crate) fn ps(global: &Global, args: &Ps) -> Result<ExitCode, Error> {
         let known = [&MORE[..], &ps::COLUMNS, &ps::MORE].concat();
         print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &known)?);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns the fields of `shoal ps` and those that docker compose adds.
@@ -170,7 +170,7 @@ fn publishers(engine: &Engine, member: &Member) -> Vec<Value> {
     ports.into_iter().map(publisher).collect()
 }
 
-pub(crate) fn ls(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
+pub(crate) fn ls(global: &Global, args: &Ls) -> Result<(), Error> {
     let mut projects: BTreeMap<String, Vec<Member>> = BTreeMap::new();
     for member in Member::all(&open(global)?, &console::Console(global.clone()))? {
         let is_named = args.filter.is_empty() || args.filter.iter().any(|text| member.project.contains(text));
@@ -187,7 +187,7 @@ pub(crate) fn ls(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
     } else {
         print_table(["NAME", "STATUS", "CONFIG FILES"], rows);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Counts containers by status, as in `exited(1), running(2)`.
@@ -209,7 +209,7 @@ fn config_files(members: &[Member]) -> String {
     files.join(",")
 }
 
-pub(crate) fn images(global: &Global, args: &Images) -> Result<ExitCode, Error> {
+pub(crate) fn images(global: &Global, args: &Images) -> Result<(), Error> {
     let services = &args.names.services;
     let session = console::open(global, services)?;
     let mut members = session.members()?;
@@ -218,7 +218,7 @@ pub(crate) fn images(global: &Global, args: &Images) -> Result<ExitCode, Error> 
     if args.quiet {
         let ids: BTreeSet<&str> = members.iter().map(image_id).collect();
         ids.iter().for_each(|id| println!("{id}"));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let store = session.engine.images()?;
     let (mut documents, mut rows) = (Vec::new(), Vec::new());
@@ -246,7 +246,7 @@ pub(crate) fn images(global: &Global, args: &Images) -> Result<ExitCode, Error> 
     } else {
         print_table(["CONTAINER", "REPOSITORY", "TAG", "PLATFORM", "IMAGE ID", "SIZE", "CREATED"], rows);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns the hexadecimal digits of the id of a container's image.

@@ -18,7 +18,6 @@ use project::{Member, Session, logs, order};
 use routes::declared::Declared;
 use routes::traefik::{is_traefik, wants_routes};
 use std::collections::BTreeSet;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -143,14 +142,14 @@ impl Create {
     }
 }
 
-pub(crate) fn create(global: &Global, args: &Create) -> Result<ExitCode, Error> {
+pub(crate) fn create(global: &Global, args: &Create) -> Result<(), Error> {
     let session = console::load(global, &args.names.services)?.scaled(&args.scale)?;
     let graph = session.graph.with_dependencies(&args.names.services);
     converge::run(&session, &graph, &args.options())?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn scale(global: &Global, args: &Scale) -> Result<ExitCode, Error> {
+pub(crate) fn scale(global: &Global, args: &Scale) -> Result<(), Error> {
     let names: Vec<String> = args.scale.iter().map(|(service, _)| service.clone()).collect();
     let session = console::load(global, &names)?.scaled(&args.scale)?;
     let graph = session.selection(&names, args.no_deps);
@@ -158,10 +157,10 @@ pub(crate) fn scale(global: &Global, args: &Scale) -> Result<ExitCode, Error> {
     options.pull.builds = Builds::Never;
     let members = converge::run(&session, &graph, &options)?;
     order::start(&session, &graph, &members)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
+pub(crate) fn up(global: &Global, args: &Up) -> Result<(), Error> {
     if args.menu {
         return Err(Error::new("--menu is not supported").hint("use Ctrl-C to stop the project, or -d to detach"));
     }
@@ -186,7 +185,7 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
     let watch = args.watch.then(|| Watch::new(&session, &graph, options.pull, true)).transpose()?;
     let members = converge::run(&session, &graph, &options)?;
     if args.no_start {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     warn_of_unserved_routes(global, &session, &members);
     let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
@@ -206,7 +205,7 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
     if args.wait {
         order::await_project(&session, &graph, &members)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Prints the output of a foreground `up`.

@@ -8,7 +8,6 @@ use project::converge::{self, Options};
 use project::images::{Builds, Pull};
 use project::order;
 use project::watch::Watch;
-use std::process::ExitCode;
 
 /// Update the containers of services when their source files change
 #[derive(Debug, clap::Args)]
@@ -26,7 +25,7 @@ pub(crate) struct Args {
     names: Services,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let session = console::load(global, &args.names.services)?;
     let graph = session.selection(&args.names.services, false);
     let pull = Pull { builds: Builds::Always, quiet_build: args.quiet, ..Pull::default() };
@@ -38,5 +37,5 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if !session.progress.dry_run {
         watch.run(&session)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -1,7 +1,6 @@
 //! `shoal attach` and `shoal start`.
 
-use super::{each, open};
-use crate::commands::Global;
+use super::each;
 use crate::error::Error;
 use crate::output::warn;
 use engine::{AttachEnd, AttachOptions, Engine, Launch};
@@ -40,8 +39,7 @@ pub(crate) struct StartArgs {
     containers: Vec<String>,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<ExitCode, Error> {
     let container = engine.find(&args.container)?;
     let config = &container.record.config;
     let stdin = config.interactive && !args.no_stdin;
@@ -54,11 +52,10 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let detach_keys = engine::container::detach_keys(&args.detach_keys)?;
     let launch = engine.attach(container.id(), engine::own_streams(stdin, config.tty))?;
     let options = AttachOptions { stdin, tty: config.tty, signals: args.sig_proxy, detach_keys };
-    finish_foreign(&engine, launch, &options)
+    finish_foreign(engine, launch, &options)
 }
 
-pub(crate) fn start(global: &Global, args: &StartArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn start(engine: &Engine, args: &StartArgs) -> Result<ExitCode, Error> {
     if !args.attach && !args.interactive {
         return each(&args.containers, |name| {
             warn(&engine.start(name)?);
@@ -76,14 +73,14 @@ pub(crate) fn start(global: &Global, args: &StartArgs) -> Result<ExitCode, Error
     if active {
         // If the container is already running, just attach to it, as `docker start --attach` does.
         let launch = engine.attach(name, engine::own_streams(stdin, config.tty))?;
-        return finish_foreign(&engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys });
+        return finish_foreign(engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys });
     }
     let launch = engine.start_attached(name, engine::own_streams(stdin, config.tty)).map_err(|error| match error {
         engine::EngineError::Start { code, .. } => Error::from(error).code(code),
         other => Error::from(other),
     })?;
     warn(&launch.warnings);
-    finish(&engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys })
+    finish(engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys })
 }
 
 /// Proxies the container's I/O until the container exits or the user detaches. If the container

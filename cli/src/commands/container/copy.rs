@@ -1,7 +1,5 @@
 //! The `cp`, `diff`, `export` and `commit` commands.
 
-use super::open;
-use crate::commands::Global;
 use crate::error::Error;
 use crate::output::file::{FOR_ALL, write_file};
 use crate::remote::caller;
@@ -9,7 +7,6 @@ use engine::{CommitOptions, CopyOptions, Engine, StagedCopy, UnpackOptions};
 use oci::Reference;
 use std::io::{BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::OnceLock;
 use text::quantity::show_size;
 
@@ -20,12 +17,11 @@ pub(crate) struct DiffArgs {
     container: String,
 }
 
-pub(crate) fn diff(global: &Global, args: &DiffArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn diff(engine: &Engine, args: &DiffArgs) -> Result<(), Error> {
     for change in engine.diff(&args.container)? {
         println!("{} {}", change.kind, change.path);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Export a container's file system as a tar archive
@@ -38,8 +34,7 @@ pub(crate) struct ExportArgs {
     container: String,
 }
 
-pub(crate) fn export(global: &Global, args: &ExportArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn export(engine: &Engine, args: &ExportArgs) -> Result<(), Error> {
     let Some(path) = &args.output else {
         if std::io::stdout().is_terminal() {
             return Err(
@@ -47,14 +42,13 @@ pub(crate) fn export(global: &Global, args: &ExportArgs) -> Result<ExitCode, Err
             );
         }
         engine.export(&args.container, std::io::stdout().lock())?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     };
     write_file(path, FOR_ALL, |file| {
         let mut out = BufWriter::new(file);
         engine.export(&args.container, &mut out)?;
         Ok(out.flush()?)
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Create an image from a container's changes
@@ -80,7 +74,7 @@ pub(crate) struct CommitArgs {
     name: Option<Reference>,
 }
 
-pub(crate) fn commit(global: &Global, args: &CommitArgs) -> Result<ExitCode, Error> {
+pub(crate) fn commit(engine: &Engine, args: &CommitArgs) -> Result<(), Error> {
     let options = CommitOptions {
         name: args.name.clone(),
         author: args.author.clone(),
@@ -89,8 +83,8 @@ pub(crate) fn commit(global: &Global, args: &CommitArgs) -> Result<ExitCode, Err
         changes: Some(std::sync::Arc::new(builder::plan::Instructions(args.change.clone()))),
         no_pause: !args.pause,
     };
-    println!("{}", open(global)?.commit(&args.container, &options)?);
-    Ok(ExitCode::SUCCESS)
+    println!("{}", engine.commit(&args.container, &options)?);
+    Ok(())
 }
 
 /// Copy files between a container and this host
@@ -143,15 +137,14 @@ impl<'a> End<'a> {
     }
 }
 
-pub(crate) fn cp(global: &Global, args: &CpArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn cp(engine: &Engine, args: &CpArgs) -> Result<(), Error> {
     let options = CopyOptions { archive: args.archive, follow: args.follow_link, absolute_root: false };
-    let bytes = transfer(&engine, End::parse(&args.source), End::parse(&args.destination), options)?;
+    let bytes = transfer(engine, End::parse(&args.source), End::parse(&args.destination), options)?;
     // Like docker, print a summary for interactive users.
     if let Some(bytes) = bytes.filter(|_| !args.quiet && std::io::stderr().is_terminal()) {
         eprintln!("Successfully copied {} to {}", show_size(bytes), args.destination);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Copies files and returns their size in bytes, or `None` if they were written to stdout.

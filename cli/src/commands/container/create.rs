@@ -13,7 +13,7 @@ use kernel::process::DeferredSignals;
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 
 /// Create a container without starting it
 #[derive(Debug, clap::Args)]
@@ -23,13 +23,13 @@ pub(crate) struct Args {
     flags: Flags,
 }
 
-pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: Args) -> Result<(), Error> {
     let engine = open(global)?;
     let how = CreateOptions::of(&args.flags);
     let config = args.flags.config()?;
     let (made, _signals) = create(global, &engine, &config, &how, Engine::create)?;
     println!("{}", made.id);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Creation options that are not part of the container's configuration.

@@ -1,7 +1,5 @@
 //! `shoal exec`.
 
-use super::open;
-use crate::commands::Global;
 use crate::error::Error;
 use crate::remote::caller;
 use engine::{Engine, EngineError, ExecOptions};
@@ -52,13 +50,12 @@ pub(crate) struct SuperviseArgs {
     id: String,
 }
 
-pub(crate) fn supervise(global: &Global, args: &SuperviseArgs) -> Result<ExitCode, Error> {
-    open(global)?.supervise_exec(&args.id)?;
-    Ok(ExitCode::SUCCESS)
+pub(crate) fn supervise(engine: &Engine, args: &SuperviseArgs) -> Result<(), Error> {
+    engine.supervise_exec(&args.id)?;
+    Ok(())
 }
 
-pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: Args) -> Result<ExitCode, Error> {
     if args.tty && args.interactive && !args.detach && !engine::stdin_is_terminal() {
         return Err(Error::new("the input device is not a TTY")
             .hint("leave -t out when stdin is a pipe or a file")
@@ -80,7 +77,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
         privileged: args.privileged,
         detach_keys: engine::container::detach_keys(&args.detach_keys)?,
     };
-    execute(&engine, &args.container, &options)
+    execute(engine, &args.container, &options)
 }
 
 /// Runs a command in a container and returns the command's exit code.

@@ -1,8 +1,7 @@
 //! `healthcheck run`.
 
-use super::open;
-use crate::commands::Global;
 use crate::error::Error;
+use engine::Engine;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
@@ -13,8 +12,8 @@ pub(crate) struct Args {
     container: String,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let entry = open(global)?.probe(&args.container)?;
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<ExitCode, Error> {
+    let entry = engine.probe(&args.container)?;
     // When printing to a terminal, replace control characters in the health check's output with
     // `?`, so that the container cannot inject escape sequences.
     let terminal = std::io::stdout().is_terminal();

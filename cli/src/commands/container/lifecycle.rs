@@ -1,10 +1,9 @@
 //! The `stop`, `restart`, `kill`, `pause`, `unpause`, `rm` and `wait` commands.
 
-use super::{each, each_at_once, open};
-use crate::commands::Global;
+use super::{each, each_at_once};
 use crate::error::Error;
 use crate::output::warn;
-use engine::EngineError;
+use engine::{Engine, EngineError};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -78,16 +77,14 @@ pub(crate) struct WaitArgs {
     containers: Vec<String>,
 }
 
-pub(crate) fn stop(global: &Global, args: &StopArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn stop(engine: &Engine, args: &StopArgs) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| {
         engine.stop(name, args.signal.as_deref(), args.timeout)?;
         Ok(Some(name.to_owned()))
     })
 }
 
-pub(crate) fn restart(global: &Global, args: &RestartArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn restart(engine: &Engine, args: &RestartArgs) -> Result<ExitCode, Error> {
     let args = &args.stop;
     // Restart sequentially, because one container may share the namespaces of another.
     each(&args.containers, |name| {
@@ -96,24 +93,21 @@ pub(crate) fn restart(global: &Global, args: &RestartArgs) -> Result<ExitCode, E
     })
 }
 
-pub(crate) fn kill(global: &Global, args: &KillArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn kill(engine: &Engine, args: &KillArgs) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| {
         engine.kill(name, &args.signal)?;
         Ok(Some(name.to_owned()))
     })
 }
 
-pub(crate) fn pause(global: &Global, args: &PauseArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn pause(engine: &Engine, args: &PauseArgs) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| {
         engine.pause(name)?;
         Ok(Some(name.to_owned()))
     })
 }
 
-pub(crate) fn unpause(global: &Global, args: &UnpauseArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn unpause(engine: &Engine, args: &UnpauseArgs) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| {
         engine.unpause(name)?;
         Ok(Some(name.to_owned()))
@@ -125,8 +119,7 @@ pub(crate) fn unpause(global: &Global, args: &UnpauseArgs) -> Result<ExitCode, E
 /// where `container prune` does this cleanup instead.
 const SWEPT_ALONG_MAX: usize = 16;
 
-pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn rm(engine: &Engine, args: &RmArgs) -> Result<ExitCode, Error> {
     let whole = AtomicBool::new(true);
     let code = each_at_once(&args.containers, |name| match engine.remove(name, args.force, args.volumes) {
         Err(error) => {
@@ -152,7 +145,6 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
     Ok(code)
 }
 
-pub(crate) fn wait(global: &Global, args: &WaitArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn wait(engine: &Engine, args: &WaitArgs) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| Ok(Some(engine.wait(name)?.to_string())))
 }

@@ -1,12 +1,11 @@
 //! `shoal logs`.
 
-use super::open;
-use crate::commands::{Global, log_query};
+use crate::commands::log_query;
 use crate::error::Error;
+use engine::Engine;
 use engine::log::{Query, Stream};
 use observe::logs::{Origin, Search};
 use std::io::{self, Write};
-use std::process::ExitCode;
 
 /// Show a container's log
 #[derive(Debug, clap::Args)]
@@ -36,8 +35,7 @@ pub(crate) struct Args {
     container: String,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let query = query(&args.tail, args.since.as_deref(), args.until.as_deref())?;
     let mut output = Output::default();
     let mut details = String::new();
@@ -47,7 +45,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         let pairs: Vec<String> = attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
         details = format!("{} ", pairs.join(","));
     }
-    let filter = args.grep.as_ref().map(|text| filter(&engine, &args.container, text)).transpose()?;
+    let filter = args.grep.as_ref().map(|text| filter(engine, &args.container, text)).transpose()?;
     let follow = args.follow;
     let mut print = |entry: &engine::log::Entry| -> io::Result<()> {
         if entry.after_gap {
@@ -75,7 +73,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     match flushed {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
-        _ => Ok(ExitCode::SUCCESS),
+        _ => Ok(()),
     }
 }
 
@@ -89,7 +87,6 @@ fn filter(engine: &engine::Engine, name: &str, text: &str) -> Result<(observe::l
 /// Parses the values of `--tail`, `--since` and `--until`.
 pub(crate) fn query(tail: &str, since: Option<&str>, until: Option<&str>) -> Result<Query, Error> {
     let now = kernel::time::now();
-
     // Like docker, treat any non-numeric tail as "all".
     // As in docker, `--until 0` sets no limit.
     let until = log_query::time("until", until, now)?.filter(|until| *until > 0);

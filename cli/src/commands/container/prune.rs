@@ -1,6 +1,5 @@
 //! `container prune`, `container cleanup` and `container scrape`.
 
-use super::open;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::prompt::warned;
@@ -34,21 +33,21 @@ pub(crate) struct ScrapeArgs {
     container: String,
 }
 
-pub(crate) fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error> {
+pub(crate) fn run(engine: &Engine, args: &PruneArgs) -> Result<ExitCode, Error> {
     if !args.force && !warned("This will remove all stopped containers.")? {
         return Ok(ExitCode::FAILURE);
     }
-    let pruned = prune(&open(global)?, &args.filter)?;
+    let pruned = prune(engine, &args.filter)?;
     println!("Total reclaimed space: {}", show_total(pruned.bytes));
     Ok(pruned.code)
 }
 
-pub(crate) fn cleanup(global: &Global, args: &CleanupArgs) -> Result<ExitCode, Error> {
-    open(global)?.cleanup(&args.container)?;
-    Ok(ExitCode::SUCCESS)
+pub(crate) fn cleanup(engine: &Engine, args: &CleanupArgs) -> Result<(), Error> {
+    engine.cleanup(&args.container)?;
+    Ok(())
 }
 
-pub(crate) fn scrape(global: &Global, args: &ScrapeArgs) -> Result<ExitCode, Error> {
+pub(crate) fn scrape(global: &Global, args: &ScrapeArgs) -> Result<(), Error> {
     let host = observe::Host::open_existing(&Roots::from_option(global.root.as_deref())?);
     // The container's monitor holds the other end of standard input, so this process ends with it.
     let (sender, ended) = mpsc::sync_channel::<()>(0);
@@ -58,7 +57,7 @@ pub(crate) fn scrape(global: &Global, args: &ScrapeArgs) -> Result<ExitCode, Err
     });
     let pause = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
     host.scrape(&args.container, pause)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// The result of pruning stopped containers.

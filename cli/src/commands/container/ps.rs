@@ -1,14 +1,12 @@
 //! `shoal ps`.
 
-use super::{open, ports};
-use crate::commands::Global;
+use super::ports;
 use crate::error::Error;
 use crate::output::{Column, Format};
 use container::MountKind;
 use engine::{Container, Engine, Filter, Listed};
 use network::Attachment;
 use serde_json::{Value, json};
-use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::{show_ago, show_size};
 use text::words::shorten;
@@ -63,8 +61,7 @@ pub(crate) const MORE: [Column; 7] = [
     ("LocalVolumes", "LOCAL VOLUMES"),
 ];
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let last = match (args.latest, args.last) {
         (true, _) => Some(1),
         (_, Some(last)) if last >= 0 => Some(usize::try_from(last)?),
@@ -82,7 +79,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             eprintln!("WARNING: Ignoring custom format, because both --format and --quiet are set.");
         }
         print!("{}", lines.concat());
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let now = kernel::time::now();
     let with_size = args.size || args.format.as_deref().is_some_and(|format| format.contains(".Size"));
@@ -95,19 +92,19 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         // container first, and that dominates the run time when there are many containers.
         Format::Table if !args.size => {
             let mut table = kernel::parallel::map(&containers, |container| {
-                let ports = ports_text(container, &attachments(&engine, container));
+                let ports = ports_text(container, &attachments(engine, container));
                 Vec::from(cells(container, ports, args.no_trunc, now))
             });
             table.insert(0, columns.iter().map(|(_, heading)| (*heading).to_owned()).collect());
             crate::output::table::aligned(&table)
         }
         format => {
-            let row = |container: &Container| row(&engine, container, args.no_trunc, with_size, now);
+            let row = |container: &Container| row(engine, container, args.no_trunc, with_size, now);
             format.render(&kernel::parallel::map(&containers, row), &columns, &MORE)?
         }
     };
     print!("{text}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns the `docker ps` fields of a container.

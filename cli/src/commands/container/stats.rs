@@ -8,7 +8,6 @@ use engine::host::cgroup::counters::BlockDevice;
 use engine::{Container, Engine, Filter, Interface, Sample};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
-use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::{show_memory, show_size};
 
@@ -54,7 +53,7 @@ const COLUMNS: [Column; 8] = [
 /// Sampling interval, as in docker.
 const PERIOD: Duration = Duration::from_secs(1);
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     if args.history.is_given() {
         let (format, no_trunc) = (args.flags.format.as_deref(), args.flags.no_trunc);
         return stats_history::run(global, &args.containers, &args.history, format, no_trunc);
@@ -73,7 +72,7 @@ pub(crate) fn show(
     engine: &Engine,
     args: &Flags,
     choose: &dyn Fn() -> Result<Vec<Container>, Error>,
-) -> Result<ExitCode, Error> {
+) -> Result<(), Error> {
     let format = Format::parse(args.format.as_deref())?;
     let mut before: Vec<(String, Sample)> =
         choose()?.iter().map(|container| (container.record.id.clone(), engine.sample(container))).collect();
@@ -95,7 +94,7 @@ pub(crate) fn show(
         }
         print!("{}", format.render(&rows, &COLUMNS, &[])?);
         if args.no_stream || crate::output::closed() {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         before = samples;
     }

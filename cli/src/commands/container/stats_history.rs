@@ -9,7 +9,6 @@ use engine::{Container, Engine, EngineError, Filter, Roots};
 use observe::metrics::MetricsQuery;
 use observe::report::{Kind, SHORT_ID, Subject, panel};
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 use text::time::Nanos;
 
 const CONTAINERS: Kind = Kind { heading: "NAME", label: "id", panels: panel::CONTAINER };
@@ -23,7 +22,7 @@ pub(super) fn run(
     selection: &Selection,
     format: Option<&str>,
     no_trunc: bool,
-) -> Result<ExitCode, Error> {
+) -> Result<(), Error> {
     if format.is_some_and(|format| format.starts_with("table ")) {
         return Err(Error::new("the columns of a table with graphs cannot be chosen")
             .hint("use --format json")

@@ -1,10 +1,8 @@
 //! `top` and `port`.
 
-use super::open;
-use crate::commands::Global;
 use crate::error::Error;
 use crate::output::table::aligned_to;
-use std::process::ExitCode;
+use engine::Engine;
 
 /// Show the processes of a container
 #[derive(Debug, clap::Args)]
@@ -26,21 +24,19 @@ pub(crate) struct PortArgs {
     port: Option<String>,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let container = engine.find(&args.container)?;
     if !container.state.status.is_active() {
         return Err(Error::new(format!("container {} is not running", container.name())));
     }
     print!("{}", aligned_to(WIDTH_MIN, &engine.top(&container, &args.options)?));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Minimum column width, as in `docker top`.
 const WIDTH_MIN: usize = 20;
 
-pub(crate) fn port(global: &Global, args: &PortArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn port(engine: &Engine, args: &PortArgs) -> Result<(), Error> {
     let container = engine.find(&args.container)?;
     let wanted = args.port.as_ref().map(|port| if port.contains('/') { port.clone() } else { format!("{port}/tcp") });
     let mut found = false;
@@ -58,6 +54,6 @@ pub(crate) fn port(global: &Global, args: &PortArgs) -> Result<ExitCode, Error> 
     }
     match wanted {
         Some(wanted) if !found => Err(Error::new(format!("no public port {wanted} published for {}", args.container))),
-        _ => Ok(ExitCode::SUCCESS),
+        _ => Ok(()),
     }
 }

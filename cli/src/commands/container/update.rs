@@ -1,10 +1,10 @@
 //! `rename` and `update`.
 
+use super::each;
 use super::flags::{given, pids, size};
-use super::{each, open};
-use crate::commands::Global;
 use crate::error::Error;
 use container::Limits;
+use engine::Engine;
 use std::process::ExitCode;
 use text::quantity::{parse_bytes, parse_cpus, parse_limit};
 
@@ -61,12 +61,12 @@ pub(crate) struct Args {
     containers: Vec<String>,
 }
 
-pub(crate) fn rename(global: &Global, args: &RenameArgs) -> Result<ExitCode, Error> {
-    open(global)?.rename(&args.container, &args.name)?;
-    Ok(ExitCode::SUCCESS)
+pub(crate) fn rename(engine: &Engine, args: &RenameArgs) -> Result<(), Error> {
+    engine.rename(&args.container, &args.name)?;
+    Ok(())
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<ExitCode, Error> {
     let change = |limits: &mut Limits| {
         // As in docker, a value of 0 leaves the limit unchanged.
         limits.memory_bytes = given(args.memory).unwrap_or(limits.memory_bytes);
@@ -90,7 +90,6 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if changed == Limits::default() && args.restart.is_none() {
         return Err(Error::new("nothing to update").hint("pass a limit, such as `--memory 1g`, or `--restart`"));
     }
-    let engine = open(global)?;
     each(&args.containers, |name| {
         crate::output::warn(&engine.update(name, &change, args.restart)?);
         Ok(Some(name.to_owned()))

@@ -11,7 +11,6 @@ use image::remote::Settings;
 use image::remote::auth::Credentials;
 use oci::{Platform, Reference};
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 /// Copy an image between registries, archives, directories and the local store
 ///
@@ -52,7 +51,7 @@ pub(crate) struct Args {
     progress: ProgressArgs,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let (from, to): (Place, Place) = (args.source.parse()?, args.destination.parse()?);
     if let (Place::Registry(from), Place::Registry(to)) = (&from, &to) {
@@ -78,7 +77,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         std::fs::write(caller::id_file(path), digest.to_string())?;
     }
     println!("{digest}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns an error if `--creds` would be sent to two different registries, the source and the

@@ -5,7 +5,6 @@ use crate::error::Error;
 use crate::remote::caller;
 use image::change::Changes as _;
 use oci::{Platform, Reference};
-use std::process::ExitCode;
 
 /// Create an image from a tar archive of a root file system
 #[derive(Debug, clap::Args)]
@@ -28,12 +27,12 @@ pub(crate) struct Args {
     name: Option<Reference>,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let images = super::open(global)?;
     let config = builder::plan::Instructions(args.change.clone()).apply_to(oci::config::ExecutionConfig::default())?;
     let message = args.message.clone().unwrap_or_else(|| format!("Imported from {}", args.file));
     let archive = caller::open_or_stdin(args.file.as_ref()).map_err(Error::io("open", args.file.as_ref()))?;
     let id = images.import(archive, args.name.as_ref(), config, message, args.platform.clone())?;
     println!("{id}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -6,7 +6,6 @@ use crate::output::{Column, Format};
 use engine::host::images::{ImageFilter, created, size};
 use image::{ImageRecord, Store};
 use serde_json::{Value, json};
-use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::{show_ago, show_size};
 use text::time::Nanos;
@@ -43,7 +42,7 @@ const COLUMNS: [Column; 5] =
 const DIGEST: Column = ("Digest", "DIGEST");
 const KNOWN: [Column; 3] = [DIGEST, ("CreatedAt", "CREATED AT"), ("SharedSize", "SHARED SIZE")];
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let images = super::open(global)?;
     let mut filter = args.filter.clone();
     filter.extend(args.reference.as_ref().map(|reference| format!("reference={reference}")));
@@ -55,7 +54,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         for (image, _) in found.iter().filter(|(image, _)| seen.insert(image.id)) {
             println!("{}", if args.no_trunc { image.id.to_string() } else { image.id.short() });
         }
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let mut rows = Vec::new();
     for (image, config) in &found {
@@ -66,7 +65,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         columns.insert(2, DIGEST);
     }
     print!("{}", format.render(&rows, &columns, &KNOWN)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns one table row per name of the image, or a single `<none>` row if it is untagged.

@@ -9,7 +9,6 @@ use image::policy::Local;
 use oci::Reference;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 /// Load images from an archive (docker-archive, oci-archive) or an OCI layout directory
 #[derive(Debug, clap::Args)]
@@ -28,7 +27,7 @@ pub(crate) struct Args {
     signature_policy: Option<PathBuf>,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let images = super::open(global)?;
     let name = args.name.as_ref();
     let policy = policy(args.signature_policy.as_ref())?;
@@ -54,5 +53,5 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         _ => archive::load_with_policy(&images.store, std::io::stdin(), name, policy.as_ref(), Path::new("-"))?,
     };
     loaded.iter().flat_map(|image| images.loaded(image)).for_each(|line| println!("{line}"));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

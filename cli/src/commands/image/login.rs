@@ -7,7 +7,6 @@ use image::remote::Settings;
 use image::remote::auth::{AuthFile, Credentials, registry_host};
 use image::remote::transport::Identity;
 use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
-use std::process::ExitCode;
 
 /// Log in to a registry and store the credentials
 #[derive(Debug, clap::Args)]
@@ -28,7 +27,7 @@ pub(crate) struct Args {
     registry: RegistryArgs,
 }
 
-pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(_global: &Global, args: &Args) -> Result<(), Error> {
     let server = registry_host(&args.server);
     let user = match &args.username {
         Some(user) => user.clone(),
@@ -53,7 +52,7 @@ pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let file = AuthFile::pick_for(&server, args.registry.authfile.as_deref(), environment);
     file.store(&server, &user, &password)?;
     println!("Login Succeeded");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn ask(prompt: &str) -> Result<String, Error> {

@@ -5,7 +5,6 @@ use crate::commands::Global;
 use crate::error::Error;
 use image::remote::auth::AuthFile;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 /// Remove the stored credentials for a registry
 #[derive(Debug, clap::Args)]
@@ -18,7 +17,7 @@ pub(crate) struct Args {
     authfile: Option<PathBuf>,
 }
 
-pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(_global: &Global, args: &Args) -> Result<(), Error> {
     let server = image::remote::auth::registry_host(&args.server);
     // Erase the entry from every auth file; otherwise a remaining copy would still be used.
     let mut known = false;
@@ -30,5 +29,5 @@ pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
     } else {
         println!("Not logged in to {server}");
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

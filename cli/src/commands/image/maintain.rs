@@ -21,17 +21,17 @@ pub(crate) struct PruneArgs {
     filter: Vec<String>,
 }
 
-pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error> {
+pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<(), Error> {
     let images = super::open(global)?;
     let filters = ImageFilter::parse(&images.store, &args.filter).map_err(super::explain)?;
     let what = if args.all { "all images without a container" } else { "all images without a name" };
     if !args.force && !warned(&format!("This will remove {what}."))? {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let freed = remove_unused(&images, args.all, &filters)?;
     super::limit_build_cache(global);
     println!("Total reclaimed space: {}", show_total(freed));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Removes unused untagged images, or all unused images if `all` is set. Prints them as docker does
@@ -69,7 +69,7 @@ pub(crate) struct GcArgs {
     dry_run: bool,
 }
 
-pub(crate) fn gc(global: &Global, args: &GcArgs) -> Result<ExitCode, Error> {
+pub(crate) fn gc(global: &Global, args: &GcArgs) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let report =
         image::gc::run(&store, image::gc::Options { partial: args.partial, retained: true, dry_run: args.dry_run })?;
@@ -90,7 +90,7 @@ pub(crate) fn gc(global: &Global, args: &GcArgs) -> Result<ExitCode, Error> {
         report.layers.len(),
         report.leftovers
     );
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Check the integrity of the image store
@@ -121,7 +121,7 @@ pub(crate) struct WriteBlobsArgs {
     images: Vec<String>,
 }
 
-pub(crate) fn write_blobs(global: &Global, args: &WriteBlobsArgs) -> Result<ExitCode, Error> {
+pub(crate) fn write_blobs(global: &Global, args: &WriteBlobsArgs) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let images = match args.images.as_slice() {
         [] => store.images()?,
@@ -129,5 +129,5 @@ pub(crate) fn write_blobs(global: &Global, args: &WriteBlobsArgs) -> Result<Exit
     };
     let written: usize = images.iter().map(|image| store.write_blobs(image)).sum::<Result<_, _>>()?;
     println!("wrote {written} blobs to {}", store.path().display());
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

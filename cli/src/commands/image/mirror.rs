@@ -12,7 +12,6 @@ use image::copy::{CopyOptions, Place};
 use image::mirror::{MirrorOptions, Outcome, mirror};
 use image::pull::PullOptions;
 use oci::{Platform, Reference};
-use std::process::ExitCode;
 use text::quantity::parse_bytes;
 
 /// Synchronize a repository to another location once, or continuously with `mirror add`
@@ -54,7 +53,7 @@ pub(crate) struct Args {
     progress: ProgressArgs,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let (from, to) = (side(&args.source)?, side(&args.destination)?);
     let store = super::open_store(global)?;
     if let (Place::Registry(from), Place::Registry(to)) = (&from, &to) {
@@ -102,7 +101,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         let all = failed == outcomes.len();
         return Err(Error::new(format!("{failed} of {} {tags} failed", outcomes.len())).code(if all { 1 } else { 3 }));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Parses a source or destination that must be a repository in a registry.

@@ -5,7 +5,6 @@ use crate::error::Error;
 use image::progress::Silent;
 use image::rootfs::{self, RootfsRequest};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 /// Mount an image's root file system; changes are discarded on unmount
 #[derive(Debug, clap::Args)]
@@ -18,12 +17,12 @@ pub(crate) struct MountArgs {
     dir: PathBuf,
 }
 
-pub(crate) fn mount(global: &Global, args: &MountArgs) -> Result<ExitCode, Error> {
+pub(crate) fn mount(global: &Global, args: &MountArgs) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let image = store.find(&args.image)?;
     let rootfs = rootfs::prepare(&store, &image, &request(global, &args.dir)?, &Silent)?;
     println!("{}", rootfs.path.display());
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Unmount an image that was mounted with `shoal image mount`
@@ -34,7 +33,7 @@ pub(crate) struct UnmountArgs {
     dir: PathBuf,
 }
 
-pub(crate) fn unmount(global: &Global, args: &UnmountArgs) -> Result<ExitCode, Error> {
+pub(crate) fn unmount(global: &Global, args: &UnmountArgs) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let request = request(global, &args.dir)?;
     if !request.dir.exists() {
@@ -42,7 +41,7 @@ pub(crate) fn unmount(global: &Global, args: &UnmountArgs) -> Result<ExitCode, E
     }
     rootfs::remove(store.path(), &request)?;
     image::store::remove_tree(&request.dir).map_err(Error::io("remove", &request.dir))?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Builds the parameters for mounting an image's root file system at `dir`. The mount's ID is a

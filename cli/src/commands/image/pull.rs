@@ -7,7 +7,6 @@ use crate::progress::Reporter;
 use image::pull::PullOptions;
 use oci::{Platform, Reference};
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 /// Download an image from a registry
 #[derive(Debug, clap::Args)]
@@ -33,7 +32,7 @@ pub(crate) struct Args {
     progress: ProgressArgs,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let images = super::open(global)?;
     let options = PullOptions {
         platform: args.platform.clone(),
@@ -50,14 +49,14 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
                 one(&images.store, &reference, &options, &reporter, args.progress.quiet).await?;
                 images.transferred("pull", &reference);
             }
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         let mut failure = None;
         for reference in &names {
             match one(&images.store, reference, &options, &reporter, args.progress.quiet).await {
                 Ok(()) => {
                     images.transferred("pull", reference);
-                    return Ok(ExitCode::SUCCESS);
+                    return Ok(());
                 }
                 Err(error) => failure = Some(error),
             }

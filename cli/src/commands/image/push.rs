@@ -8,7 +8,6 @@ use crate::remote::caller;
 use image::compress::{Choice, Codec};
 use image::push::push_compressed;
 use oci::Reference;
-use std::process::ExitCode;
 
 /// Upload an image to a registry
 #[derive(Debug, clap::Args)]
@@ -34,7 +33,7 @@ pub(crate) struct Args {
     progress: ProgressArgs,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let images = super::open(global)?;
     let options = args.registry.settings()?;
     let mut jobs = Vec::new();
@@ -74,6 +73,6 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
                 std::fs::write(caller::id_file(path), pushed.digest.to_string())?;
             }
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     })?
 }

@@ -8,7 +8,6 @@ use image::archive::{self, Format};
 use oci::Platform;
 use std::io::{BufWriter, IsTerminal, Write};
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 /// Save images to an archive, preserving their digests
 #[derive(Debug, clap::Args)]
@@ -35,7 +34,7 @@ pub(crate) enum Form {
     OciDir,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let images = super::open(global)?;
     let selection = images.select(&args.images, &Platform::host())?;
     let format = match args.format {
@@ -49,7 +48,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             };
             archive::save_layout(&images.store, &selection, path, None)?;
             images.saved(&selection);
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
     };
     match &args.output {
@@ -67,5 +66,5 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         }
     }
     images.saved(&selection);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -13,7 +13,6 @@ use registry::{Push, Registry, serve};
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -49,7 +48,7 @@ pub(crate) struct Args {
     read_only: bool,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let _log = global.log.begin_server()?;
     let store = super::open_store(global)?;
     let folder = store.path().join("registry");
@@ -86,7 +85,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         let _reporter = metrics::Reporter::start(&roots, listener.local_addr()?, registry.stats());
         println!("listening on {scheme}://{}/v2/", listener.local_addr()?);
         serve::serve(registry, listener, tls, stopped()).await;
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     })?
 }
 

@@ -66,7 +66,7 @@ const HISTORY: [Column; 5] = [
     ("Comment", "COMMENT"),
 ];
 
-pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<ExitCode, Error> {
+pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let image = store.find(&args.image)?;
     let format = Format::parse(args.format.as_deref())?;
@@ -97,9 +97,9 @@ pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<ExitCode, E
         for row in &rows {
             println!("{}", row["ID"].as_str().unwrap_or_default());
         }
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let known = [("CreatedAt", "CREATED AT")];
     print!("{}", format.render(&rows, &HISTORY, &known)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -3,7 +3,6 @@
 use crate::commands::Global;
 use crate::error::Error;
 use oci::Reference;
-use std::process::ExitCode;
 
 /// Add a tag to an image
 #[derive(Debug, clap::Args)]
@@ -16,10 +15,10 @@ pub(crate) struct Args {
     target: Reference,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     if args.target.digest().is_some() {
         return Err(Error::new(format!("{} has a digest: expected NAME[:TAG]", args.target.familiar())).code(2));
     }
     super::open(global)?.tag(&args.source, &args.target)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -10,7 +10,6 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 /// Maximum number of bytes read from /etc/passwd or /etc/group.
 const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
@@ -31,13 +30,13 @@ pub(crate) struct Args {
     dir: PathBuf,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let image = store.find(&args.image)?;
     let reporter = Reporter::new(args.progress.progress, args.progress.quiet, "Unpacked");
     if args.rootfs_only {
         store.unpack(&image, &args.dir, &reporter)?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&args.dir).map_err(Error::io("create", &args.dir))?;
     let root = args.dir.join("rootfs");
@@ -65,7 +64,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let spec = conversion::spec(&ContainerConfig::default(), &resolved)?;
     let path = args.dir.join("config.json");
     std::fs::write(&path, serde_json::to_vec_pretty(&spec)?).map_err(Error::io("write", &path))?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Reads `etc/passwd` or `etc/group` from the image unpacked at `root`. Symlinks are resolved

@@ -2,14 +2,11 @@
 //!
 //! Each node keeps its last 1000 entries. Entries of evicted nodes are retained.
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use clap::Args;
-use client::request;
+use client::{Client, request};
 use serde_json::Value;
-use std::process::ExitCode;
 
 /// Show the audit log of changes to the mesh, oldest first
 #[derive(Debug, Args)]
@@ -18,13 +15,10 @@ pub(crate) struct Audit {
     node: Option<String>,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Prints the audit log.
-pub(crate) fn run(global: &Global, audit: &Audit) -> Result<ExitCode, Error> {
-    let client = audit.at.client(global)?;
+pub(crate) fn run(client: &Client, audit: &Audit) -> Result<(), Error> {
     let members = client.call(&request::Members)?;
     let mut rows: Vec<Value> =
         client.call_as(&request::Rows { table: "audit".to_owned(), prefix: None, watch: false })?;
@@ -41,6 +35,5 @@ pub(crate) fn run(global: &Global, audit: &Audit) -> Result<ExitCode, Error> {
         let time = text::time::rfc3339(body["at_ms"].as_u64().unwrap_or(0).saturating_mul(1_000_000));
         let cells = vec![time, writer(row), text(&body["who"]), text(&body["from"]), text(&body["what"])];
         Entry { id: text(&row["id"]), name: writer(row), cells }
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }

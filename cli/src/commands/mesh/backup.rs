@@ -1,7 +1,5 @@
 //! `shoal mesh backup` and `shoal mesh restore`.
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::commands::image::login::ask_hidden;
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
@@ -30,15 +28,12 @@ pub(crate) struct BackupFile {
     /// already has the keys can then decrypt their values
     #[arg(long, conflicts_with = "passphrase_file")]
     without_keys: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-pub(crate) fn backup(global: &Global, args: &BackupFile) -> Result<ExitCode, Error> {
-    let client = args.at.client(global)?;
+pub(crate) fn backup(client: &Client, args: &BackupFile) -> Result<(), Error> {
     let passphrase = match &args.passphrase_file {
         Some(file) => Some(read_passphrase(file)?),
-        None if args.without_keys || stored(&client)?.is_empty() => None,
+        None if args.without_keys || stored(client)?.is_empty() => None,
         None => Some(prompt_twice()?),
     };
     let Binary(bytes) = match passphrase {
@@ -50,10 +45,10 @@ pub(crate) fn backup(global: &Global, args: &BackupFile) -> Result<ExitCode, Err
     } else {
         write_file(&args.file, FOR_OWNER, |out| Ok(Write::write_all(out, &bytes)?))?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Error> {
+pub(crate) fn restore(client: &Client, args: &BackupFile) -> Result<ExitCode, Error> {
     if is_stdio(&args.file) && args.passphrase_file.as_deref().is_some_and(is_stdio) {
         return Err(Error::new("the backup and the passphrase cannot both come from stdin").code(2));
     }
@@ -62,7 +57,6 @@ pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Er
     if args.without_keys {
         document.remove(BACKUP_KEYS);
     }
-    let client = args.at.client(global)?;
     let mut send = |passphrase: Option<String>| {
         document.extend(passphrase.map(|passphrase| ("passphrase".to_owned(), passphrase.into())));
         let body = Binary(serde_json::to_vec(&document).expect("the value serializes to JSON"));
@@ -75,7 +69,7 @@ pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Er
     let Restored { done, waiting, warnings, failures } = answer?;
     println!("{} rows written", done.count.unwrap_or(0));
     warnings.iter().chain(&waiting).for_each(|line| eprintln!("WARNING: {line}"));
-    for (kind, FileView { name, .. }) in stored(&client)?.into_iter().filter(|(_, view)| !view.has_key) {
+    for (kind, FileView { name, .. }) in stored(client)?.into_iter().filter(|(_, view)| !view.has_key) {
         eprintln!("WARNING: this node has no key for {kind} {name}; set it again: shoal {kind} update {name} FILE");
     }
     failures.iter().for_each(|line| eprintln!("shoal: {line}"));

@@ -6,9 +6,8 @@ use crate::error::Error;
 use crate::output::prompt::confirmed;
 use client::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 use client::{Client, request};
-use std::process::ExitCode;
 
-pub(super) fn evict(client: &Client, args: &Evict) -> Result<ExitCode, Error> {
+pub(super) fn evict(client: &Client, args: &Evict) -> Result<(), Error> {
     let body = RecoveryRequest { keep: args.keep.clone(), evict_others: args.evict_others };
     let plan =
         client.call(&request::EvictCompromised { node: args.node.clone(), dry_run: true, body: body.clone() })?;
@@ -36,13 +35,13 @@ pub(super) fn evict(client: &Client, args: &Evict) -> Result<ExitCode, Error> {
     report(done.rotation.unwrap_or_default())
 }
 
-pub(crate) fn rotate_keys(global: &Global, args: &Confirm) -> Result<ExitCode, Error> {
+pub(crate) fn rotate_keys(global: &Global, args: &Confirm) -> Result<(), Error> {
     let client = args.at.client(global)?;
     confirmed("Clients of the internal authority will need its new root. Continue?", args.yes)?;
     report(client.call(&request::RotateKeys)?)
 }
 
-fn report(rotation: KeyRotation) -> Result<ExitCode, Error> {
+fn report(rotation: KeyRotation) -> Result<(), Error> {
     let KeyRotation { new_authority, reordered, uploaded_certificates, secrets, configs, definitions, failures } =
         rotation;
     println!("New values of secrets and configs are encrypted with a new key.");
@@ -59,7 +58,7 @@ fn report(rotation: KeyRotation) -> Result<ExitCode, Error> {
         print!("{}", list(heading, names.into_iter()));
     }
     if failures.is_empty() {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     Err(Error::new(list("some steps are incomplete", failures.into_iter()).trim_end().to_owned()))
 }

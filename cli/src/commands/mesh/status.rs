@@ -1,17 +1,15 @@
 //! Commands that show the mesh's status, members, latencies, conflicts and events.
 
-use crate::commands::Global;
-use crate::commands::connection::{self, HostFlag};
+use crate::commands::connection;
 use crate::error::Error;
 use crate::output::listing::{Entry, Form, Output, absent, print_document, short};
 use crate::output::template::Template;
 use clap::Args;
-use client::request;
 use client::view::{HostCapacity, MemberView, StatusView, Summary};
+use client::{Client, request};
 use p2p::membership::{Liveness, Member};
 use service::Path;
 use std::io::Write;
-use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::{show_ago, show_memory};
 
@@ -27,8 +25,6 @@ pub(crate) struct Status {
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Form::Table)]
     output: Form,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Arguments shared by the commands that print a list.
@@ -36,8 +32,6 @@ pub(crate) struct Status {
 pub(crate) struct List {
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Show the winning and the losing version of a write conflict
@@ -47,8 +41,6 @@ pub(crate) struct OneConflict {
     id: String,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Resolve a write conflict, by default keeping the current value
@@ -59,13 +51,10 @@ pub(crate) struct Resolve {
     /// Replace the current value with the version that lost the conflict
     #[arg(long)]
     take_lost: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Prints the status of this node and its view of the mesh.
-pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error> {
-    let client = status.at.client(global)?;
+pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
     loop {
         let value: serde_json::Value = client.call_as(&request::Status)?;
         match (status.format.as_deref(), status.output) {
@@ -79,7 +68,7 @@ pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error
             (None, form) => print_document(form, &value)?,
         }
         if !status.watch || crate::output::closed() {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         println!();
         std::thread::sleep(Duration::from_secs(2));
@@ -146,21 +135,21 @@ fn distance(rtt_us: Option<u64>) -> String {
 }
 
 /// Prints the members.
-pub(crate) fn members(global: &Global, list: &List) -> Result<ExitCode, Error> {
-    let members = list.at.client(global)?.call(&request::Members)?;
+pub(crate) fn members(client: &Client, list: &List) -> Result<(), Error> {
+    let members = client.call(&request::Members)?;
     print_members(list, &members)
 }
 
 /// Prints the members, nearest first.
-pub(crate) fn rtt(global: &Global, list: &List) -> Result<ExitCode, Error> {
-    let mut members = list.at.client(global)?.call(&request::Members)?;
+pub(crate) fn rtt(client: &Client, list: &List) -> Result<(), Error> {
+    let mut members = client.call(&request::Members)?;
     members.sort_by_key(|view| (!view.member.is_self, view.member.rtt_us.unwrap_or(u64::MAX)));
     print_members(list, &members)
 }
 
 /// Prints a table of the mesh's sites (groups of nodes at one location) with their free resources.
-pub(crate) fn sites(global: &Global, list: &List) -> Result<ExitCode, Error> {
-    let sites = list.at.client(global)?.call(&request::Sites)?;
+pub(crate) fn sites(client: &Client, list: &List) -> Result<(), Error> {
+    let sites = client.call(&request::Sites)?;
     let headings = ["SITE", "ALIVE", "RTT", "CPUS", "BUSY", "MEMORY FREE", "ON ONE HOST", "DISK FREE"];
     list.output.print(&headings, &sites, |site| {
         let free = |of: fn(&Summary) -> String| site.summary.as_ref().map_or_else(|| "-".to_owned(), of);
@@ -179,11 +168,10 @@ pub(crate) fn sites(global: &Global, list: &List) -> Result<ExitCode, Error> {
                 free(|sum| show_memory(sum.disk_free_bytes)),
             ],
         }
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
-fn print_members(list: &List, members: &[MemberView]) -> Result<ExitCode, Error> {
+fn print_members(list: &List, members: &[MemberView]) -> Result<(), Error> {
     list.output.print(
         &["ID", "NAME", "SITE", "STATUS", "ROLE", "RTT", "BUSY", "MEMORY FREE", "DISK FREE", "ADDRESS"],
         members,
@@ -219,64 +207,58 @@ fn print_members(list: &List, members: &[MemberView]) -> Result<ExitCode, Error>
             }
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Lists the unresolved write conflicts in the replicated table.
-pub(crate) fn conflicts(global: &Global, list: &List) -> Result<ExitCode, Error> {
-    let all: Vec<serde_json::Value> = list.at.client(global)?.call_as(&request::ConflictList)?;
+pub(crate) fn conflicts(client: &Client, list: &List) -> Result<(), Error> {
+    let all: Vec<serde_json::Value> = client.call_as(&request::ConflictList)?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or("-").to_owned();
     list.output.print(&["ID", "ROW", "LOSER"], &all, |conflict| {
         let id = text(&conflict["id"]);
         let lost = text(&conflict["lost"]["writer"]);
         Entry { name: id.clone(), cells: vec![short(&id, list.output.no_trunc), text(&conflict["key"]), lost], id }
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Prints the winning and the losing version of a write conflict.
-pub(crate) fn conflict(global: &Global, one: &OneConflict) -> Result<ExitCode, Error> {
-    let all: Vec<serde_json::Value> = one.at.client(global)?.call_as(&request::ConflictList)?;
+pub(crate) fn conflict(client: &Client, one: &OneConflict) -> Result<(), Error> {
+    let all: Vec<serde_json::Value> = client.call_as(&request::ConflictList)?;
     let fits = |conflict: &&serde_json::Value| conflict["id"].as_str().is_some_and(|id| id.starts_with(&one.id));
     let found = all
         .iter()
         .find(fits)
         .ok_or_else(|| Error::new(format!("no conflict {}", one.id)).hint("shoal mesh conflicts ls"))?;
-    print_document(one.output.output, found)?;
-    Ok(ExitCode::SUCCESS)
+    print_document(one.output.output, found)
 }
 
 /// Resolves a write conflict.
-pub(crate) fn resolve(global: &Global, resolve: &Resolve) -> Result<ExitCode, Error> {
+pub(crate) fn resolve(client: &Client, resolve: &Resolve) -> Result<(), Error> {
     let take = if resolve.take_lost { p2p::mesh::Resolve::TakeLost } else { p2p::mesh::Resolve::KeepCurrent };
-    let done =
-        resolve.at.client(global)?.call(&request::ConflictResolve { id: resolve.id.clone(), take: Some(take) })?;
+    let done = client.call(&request::ConflictResolve { id: resolve.id.clone(), take: Some(take) })?;
     println!("{}", done.subject);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Arguments of `shoal mesh events`.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
-    #[command(flatten)]
-    at: HostFlag,
     /// Print the node's stored past events before streaming new ones
     #[arg(long)]
     past: bool,
 }
 
 /// Prints events until interrupted.
-pub(crate) fn events(global: &Global, events: &Events) -> Result<ExitCode, Error> {
+pub(crate) fn events(client: &Client, events: &Events) -> Result<(), Error> {
     // To get past events for `--past`, ask the node to resume after event ID 0. No event has that
     // ID, and when the node gets an unknown ID, it replays all stored events.
     let since = if events.past { "0" } else { "" };
-    connection::follow(&events.at.client(global)?, &request::Events::default(), since, |kind, data| {
+    connection::follow(client, &request::Events::default(), since, |kind, data| {
         if kind != "reset" {
             println!("{data}");
         }
         Ok(())
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! `shoal mesh token`: manages join tokens and, with `--api`, access tokens for the TLS API.
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use crate::output::{each, now_ms};
@@ -9,7 +7,6 @@ use clap::{Args, ValueEnum};
 use client::view::{ApiTokenAsk, TokenAsk};
 use client::{Client, request};
 use p2p::membership::Role;
-use std::process::ExitCode;
 use text::quantity::parse_duration_ms;
 
 /// Create a token and print it; it cannot be shown again
@@ -30,8 +27,6 @@ pub(crate) struct Create {
     /// Print only the token, not the full join command
     #[arg(short, long)]
     quiet: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -52,8 +47,6 @@ pub(crate) struct Ls {
     api: bool,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Revoke tokens
@@ -65,8 +58,6 @@ pub(crate) struct Revoke {
     /// Token IDs or ID prefixes
     #[arg(required = true)]
     ids: Vec<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Minimum length of a token ID prefix.
@@ -101,9 +92,9 @@ fn expiry(token: &serde_json::Value, now_ms: u64) -> String {
     }
 }
 
-pub(crate) fn create(global: &Global, create: &Create) -> Result<ExitCode, Error> {
+pub(crate) fn create(client: &Client, create: &Create) -> Result<(), Error> {
     if create.api {
-        return create_for_api(global, create);
+        return create_for_api(client, create);
     }
     let role = match create.role {
         Some(RoleName::Reader) => Role::Reader,
@@ -115,17 +106,16 @@ pub(crate) fn create(global: &Global, create: &Create) -> Result<ExitCode, Error
         uses: (create.uses > 0).then_some(create.uses),
         role,
     };
-    let client = create.at.client(global)?;
     let made = client.call(&request::TokenCreate { body })?;
     if create.quiet {
         println!("{}", made.token);
     } else {
         println!("Run this on the next machine, as root:\n\n    shoal mesh up --detach --join {}", made.token);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-fn create_for_api(global: &Global, create: &Create) -> Result<ExitCode, Error> {
+fn create_for_api(client: &Client, create: &Create) -> Result<(), Error> {
     let role = match create.role {
         None | Some(RoleName::Reader) => access::Role::Reader,
         Some(RoleName::Operator) => access::Role::Operator,
@@ -139,15 +129,13 @@ fn create_for_api(global: &Global, create: &Create) -> Result<ExitCode, Error> {
         return Err(Error::new("--uses applies only to join tokens and cannot be used with --api").code(2));
     }
     let body = ApiTokenAsk { role, ttl_ms: (create.ttl > 0).then_some(create.ttl) };
-    let client = create.at.client(global)?;
     let made = client.call(&request::ApiTokenCreate { body })?;
     println!("{}", made.token);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let client = ls.at.client(global)?;
-    let tokens = list(&client, ls.api)?;
+pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+    let tokens = list(client, ls.api)?;
     let text = |value: &serde_json::Value| match value {
         serde_json::Value::String(text) => text.clone(),
         serde_json::Value::Null => "-".to_owned(),
@@ -163,13 +151,11 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
             expiry(token, now_ms()),
             text(&token["issuer"]),
         ],
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
-pub(crate) fn revoke(global: &Global, revoke: &Revoke) -> Result<ExitCode, Error> {
-    let client = revoke.at.client(global)?;
-    let known = list(&client, revoke.api)?;
+pub(crate) fn revoke(client: &Client, revoke: &Revoke) -> Result<(), Error> {
+    let known = list(client, revoke.api)?;
     each(&revoke.ids, |begun| {
         let ids = known.iter().filter_map(|token| token["id"].as_str());
         let id = match ids.filter(|id| id.starts_with(begun)).collect::<Vec<_>>().as_slice() {

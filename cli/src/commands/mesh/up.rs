@@ -21,7 +21,7 @@ use std::ffi::OsString;
 use std::io::{Read, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::process::{ExitCode, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use text::quantity::{QuantityError, parse_bytes, parse_cpus};
@@ -67,12 +67,12 @@ pub(crate) struct Join {
 }
 
 /// Runs `mesh up` with the given join token.
-pub(crate) fn join(global: &Global, join: Join) -> Result<ExitCode, Error> {
+pub(crate) fn join(global: &Global, join: Join) -> Result<(), Error> {
     run(global, Up { join: Some(join.token), ..join.up })
 }
 
 /// Runs the node, or starts it in the background.
-pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let is_docker_api_new = up.settings.docker_api.is_some();
     let up = Up { settings: resumed(global, up.settings)?, ..up };
     let options = options(global, &up.settings, up.join.as_deref())?;
@@ -85,7 +85,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
         nix::unistd::setsid()?;
     }
     let roots = roots(global)?;
-    let listen = tls_listener(&up, &roots);
+    let listen = tls_listener(&up.settings, &roots);
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
     let port = node::adapter::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
@@ -126,14 +126,14 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
     // Limit the wait for background tasks, because stopping a container or copying an image can
     // take minutes. The node cleans up interrupted work the next time it starts.
     runtime.shutdown_timeout(LAST_WORK);
-    done.map(|()| ExitCode::SUCCESS)
+    done
 }
 
-fn tls_listener(up: &Up, roots: &engine::Roots) -> Option<ApiListen> {
-    up.api.clone().map(|address| ApiListen {
+fn tls_listener(settings: &SavedSettings, roots: &engine::Roots) -> Option<ApiListen> {
+    settings.api.clone().map(|address| ApiListen {
         address,
         folder: roots.data.join("api"),
-        names: up.api_name.clone(),
+        names: settings.api_name.clone(),
         command_arguments: (roots.root().into_iter().flat_map(|root| ["--root".into(), root.into()]))
             .chain([client::remote::protocol::SERVE_COMMAND.into()])
             .collect(),
@@ -152,7 +152,7 @@ fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
 }
 
 /// Fills in unset flags from the settings saved by the previous start.
-fn resumed(global: &Global, mut up: SavedSettings) -> Result<SavedSettings, Error> {
+fn resumed(global: &Global, mut settings: SavedSettings) -> Result<SavedSettings, Error> {
     // Load the saved settings even if --join is given. A host that is already a member does not
     // join again, but restarts with its previous settings.
     let kept = SavedSettings::load(&roots(global)?.data.join("mesh"))?;
@@ -161,29 +161,29 @@ fn resumed(global: &Global, mut up: SavedSettings) -> Result<SavedSettings, Erro
             *given = kept;
         }
     };
-    list(&mut up.listen, kept.listen);
-    list(&mut up.advertise, kept.advertise);
-    let has_new_api_names = up.api_name.iter().any(|name| name != CLEAR_SETTING);
-    list(&mut up.api_name, kept.api_name);
-    list(&mut up.label, kept.label);
-    list(&mut up.generic_resource, kept.generic_resource);
-    up.generic_resource.retain(|text| text != CLEAR_SETTING);
-    up.name = up.name.or(kept.name);
-    up.site = up.site.or(kept.site);
-    up.cpus = up.cpus.or(kept.cpus);
-    up.memory = up.memory.or(kept.memory);
-    up.api = up.api.or(kept.api);
-    up.forget_after_ms = up.forget_after_ms.or(kept.forget_after_ms);
-    up.api = up.api.filter(|address| address != CLEAR_SETTING);
-    if has_new_api_names && up.api.is_none() {
+    list(&mut settings.listen, kept.listen);
+    list(&mut settings.advertise, kept.advertise);
+    let has_new_api_names = settings.api_name.iter().any(|name| name != CLEAR_SETTING);
+    list(&mut settings.api_name, kept.api_name);
+    list(&mut settings.label, kept.label);
+    list(&mut settings.generic_resource, kept.generic_resource);
+    settings.generic_resource.retain(|text| text != CLEAR_SETTING);
+    settings.name = settings.name.or(kept.name);
+    settings.site = settings.site.or(kept.site);
+    settings.cpus = settings.cpus.or(kept.cpus);
+    settings.memory = settings.memory.or(kept.memory);
+    settings.api = settings.api.or(kept.api);
+    settings.forget_after_ms = settings.forget_after_ms.or(kept.forget_after_ms);
+    settings.api = settings.api.filter(|address| address != CLEAR_SETTING);
+    if has_new_api_names && settings.api.is_none() {
         return Err(Error::new("--api-name needs a TLS listener").hint("add --api IP:PORT").code(2));
     }
-    up.docker_api = up.docker_api.or(kept.docker_api).filter(|address| address != CLEAR_SETTING);
-    up.acme.check_against(&kept.acme)?;
-    up.acme = up.acme.or(kept.acme);
-    up.api_name.retain(|name| name != CLEAR_SETTING);
-    up.advertise.retain(|address| address != CLEAR_SETTING);
-    Ok(up)
+    settings.docker_api = settings.docker_api.or(kept.docker_api).filter(|address| address != CLEAR_SETTING);
+    settings.acme.check_against(&kept.acme)?;
+    settings.acme = settings.acme.or(kept.acme);
+    settings.api_name.retain(|name| name != CLEAR_SETTING);
+    settings.advertise.retain(|address| address != CLEAR_SETTING);
+    Ok(settings)
 }
 
 fn keep(folder: &Path, kept: SavedSettings) {
@@ -194,7 +194,7 @@ fn keep(folder: &Path, kept: SavedSettings) {
 
 /// Saves the node's new name whenever it renames itself after a name collision. Runs until the mesh
 /// stops.
-async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: SavedSettings) {
+async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut settings: SavedSettings) {
     while let Ok(mut changes) = mesh.watch(Table::NODE).await {
         while let Some(change) = changes.recv().await {
             // Skip changes to the records of other nodes. Any other notification may mean that this
@@ -205,8 +205,8 @@ async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: S
                 && status.name != name
             {
                 name = status.name;
-                up.name = Some(name.clone());
-                keep(&folder, up.clone());
+                settings.name = Some(name.clone());
+                keep(&folder, settings.clone());
             }
         }
     }
@@ -223,19 +223,19 @@ fn quantity(
     text.map(|text| parse(text).map_err(|error| refused(text, error))).transpose()
 }
 
-fn options(global: &Global, up: &SavedSettings, join: Option<&str>) -> Result<node::Options, Error> {
+fn options(global: &Global, settings: &SavedSettings, join: Option<&str>) -> Result<node::Options, Error> {
     let roots = roots(global)?;
     let mut labels = BTreeMap::new();
-    for label in &up.label {
+    for label in &settings.label {
         let (key, value) =
             label.split_once('=').ok_or_else(|| Error::new(format!("--label {label:?} is not KEY=VALUE")).code(2))?;
         ::service::check_name(key).map_err(|reason| Error::new(format!("--label: {reason}")).code(2))?;
         labels.insert(key.to_owned(), value.to_owned());
     }
-    if let Some(site) = &up.site {
+    if let Some(site) = &settings.site {
         ::service::check_name(site).map_err(|reason| Error::new(format!("--site: {reason}")).code(2))?;
     }
-    let name = match &up.name {
+    let name = match &settings.name {
         Some(name) => name.clone(),
         None => kernel::machine::hostname(),
     };
@@ -249,9 +249,9 @@ fn options(global: &Global, up: &SavedSettings, join: Option<&str>) -> Result<no
         whole(token)?;
     }
     let mut capacity = None;
-    if up.cpus.is_some() || up.memory.is_some() {
-        let cpu = quantity("--cpus", up.cpus.as_deref(), parse_cpus)?;
-        let memory = quantity("--memory", up.memory.as_deref(), parse_bytes)?;
+    if settings.cpus.is_some() || settings.memory.is_some() {
+        let cpu = quantity("--cpus", settings.cpus.as_deref(), parse_cpus)?;
+        let memory = quantity("--memory", settings.memory.as_deref(), parse_bytes)?;
         let host = node::host::capacity();
         capacity = Some(Amount {
             cpu_nanos: cpu.unwrap_or(host.cpu_nanos),
@@ -263,24 +263,24 @@ fn options(global: &Global, up: &SavedSettings, join: Option<&str>) -> Result<no
         mesh: p2p::mesh::Config {
             dir: roots.data.join("mesh"),
             name,
-            site: up.site.clone().unwrap_or_else(|| "default".to_owned()),
+            site: settings.site.clone().unwrap_or_else(|| "default".to_owned()),
             labels,
-            listen: up.listen.clone(),
-            advertise: up.advertise.clone(),
-            forget_after: up.forget_after_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
+            listen: settings.listen.clone(),
+            advertise: settings.advertise.clone(),
+            forget_after: settings.forget_after_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
             intent,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         },
         socket: roots.run.join("node.sock"),
         capacity,
-        generic_resources: scheduler::generic_resource::declare(&up.generic_resource)
+        generic_resources: scheduler::generic_resource::declare(&settings.generic_resource)
             .map_err(|error| Error::from(error).code(2))?,
-        acme: up.acme.settings()?,
+        acme: settings.acme.settings()?,
     })
 }
 
 /// Runs the current command again as a background process and waits until the node is ready.
-fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
+fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
     let client = local_client(global)?;
     if health(&client).is_some() {
         let text = format!("a node already runs here: {} answers", options.socket.display());
@@ -321,7 +321,7 @@ fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
                 if stays {
                     eprintln!("{ALREADY_MEMBER}");
                 }
-                return Ok(ExitCode::SUCCESS);
+                return Ok(());
             }
         }
         if let Some(status) = child.try_wait()? {

@@ -1,12 +1,10 @@
 //! `network connect` and `network disconnect`.
 
 use super::warn;
-use crate::commands::Global;
-use crate::commands::container::open;
 use crate::error::Error;
 use clap::Args;
+use engine::Engine;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::process::ExitCode;
 
 /// Connect a container to a network
 #[derive(Debug, Args)]
@@ -53,7 +51,7 @@ pub(crate) struct Disconnect {
     container: String,
 }
 
-pub(crate) fn connect(global: &Global, args: &Connect) -> Result<ExitCode, Error> {
+pub(crate) fn connect(engine: &Engine, args: &Connect) -> Result<(), Error> {
     let option = |text: &String| {
         let pair = text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
         pair.ok_or_else(|| Error::new(format!("--driver-opt {text:?}: expected KEY=VALUE")).code(2))
@@ -68,11 +66,11 @@ pub(crate) fn connect(global: &Global, args: &Connect) -> Result<ExitCode, Error
         driver_options: args.driver_opt.iter().map(option).collect::<Result<_, _>>()?,
         gw_priority: args.gw_priority,
     };
-    warn(&open(global)?.network_connect(&args.network, &args.container, &wanted)?);
-    Ok(ExitCode::SUCCESS)
+    warn(&engine.network_connect(&args.network, &args.container, &wanted)?);
+    Ok(())
 }
 
-pub(crate) fn disconnect(global: &Global, args: &Disconnect) -> Result<ExitCode, Error> {
-    warn(&open(global)?.network_disconnect(&args.network, &args.container, args.force)?);
-    Ok(ExitCode::SUCCESS)
+pub(crate) fn disconnect(engine: &Engine, args: &Disconnect) -> Result<(), Error> {
+    warn(&engine.network_disconnect(&args.network, &args.container, args.force)?);
+    Ok(())
 }

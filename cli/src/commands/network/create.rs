@@ -1,13 +1,11 @@
 //! `network create`.
 
 use super::pair;
-use crate::commands::Global;
-use crate::commands::container::open;
 use crate::error::Error;
 use clap::Args;
+use engine::Engine;
 use network::Driver;
 use std::net::IpAddr;
-use std::process::ExitCode;
 
 /// Create a network
 #[derive(Debug, Args)]
@@ -56,8 +54,7 @@ pub(crate) struct Create {
 }
 
 /// Creates the network and prints its ID.
-pub(crate) fn run(global: &Global, args: &Create) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Create) -> Result<(), Error> {
     let net = |text: &String| {
         text.parse().map_err(|_| Error::new(format!("invalid CIDR address: {text}")).hint("write it as 10.1.0.0/16"))
     };
@@ -86,5 +83,5 @@ pub(crate) fn run(global: &Global, args: &Create) -> Result<ExitCode, Error> {
         options: args.opt.iter().cloned().collect(),
     })?;
     println!("{}", network.id);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -1,9 +1,9 @@
 //! `network inspect`: prints networks in docker's JSON format.
 
-use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
 use docker::document::network::Entry;
+use engine::Engine;
 use std::process::ExitCode;
 
 /// Show details of networks
@@ -19,9 +19,8 @@ pub(crate) struct Inspect {
 
 /// Prints the requested networks. If one is missing, still prints the others and returns a failure
 /// code.
-pub(crate) fn run(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
-    let engine = crate::commands::container::open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Inspect) -> Result<ExitCode, Error> {
     crate::output::inspect(&args.networks, args.format.as_deref(), &|name| {
-        Ok(Entry::find(&engine, name)?.inspect(&engine)?)
+        Ok(Entry::find(engine, name)?.inspect(engine)?)
     })
 }

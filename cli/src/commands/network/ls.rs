@@ -1,13 +1,12 @@
 //! `network ls`.
 
-use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format, labels};
 use clap::Args;
 use docker::document::network::Entry;
+use engine::Engine;
 use engine::filter::ListFilter;
 use serde_json::{Value, json};
-use std::process::ExitCode;
 
 /// List networks
 #[derive(Debug, Args)]
@@ -32,13 +31,13 @@ const MORE: [Column; 4] =
     [("CreatedAt", "CREATED AT"), ("IPv6", "IPV6"), ("Internal", "INTERNAL"), ("Labels", "LABELS")];
 
 /// Lists the networks.
-pub(crate) fn run(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
+pub(crate) fn run(engine: &Engine, args: &Ls) -> Result<(), Error> {
     let filter = ListFilter::networks(&args.filter).map_err(super::invalid_filter)?;
-    let rows = Entry::list(&crate::commands::container::open(global)?, &filter)?;
+    let rows = Entry::list(engine, &filter)?;
     let short = |id: &String| if args.no_trunc { id.clone() } else { id.chars().take(12).collect() };
     if args.quiet && args.format.is_none() {
         rows.iter().for_each(|row| println!("{}", short(&row.id)));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let rows: Vec<Value> = rows
         .iter()
@@ -57,5 +56,5 @@ pub(crate) fn run(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
         })
         .collect();
     print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &MORE)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

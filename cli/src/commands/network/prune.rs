@@ -1,15 +1,12 @@
 //! `network prune`.
 
 use super::invalid_filter;
-use crate::commands::Global;
-use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::prompt::agreed;
 use clap::Args;
 use engine::Engine;
 use engine::filter::PruneFilter;
 use engine::host::objects::prune_filter;
-use std::process::ExitCode;
 
 /// Remove all networks that no container uses
 #[derive(Debug, Args)]
@@ -24,14 +21,12 @@ pub(crate) struct Prune {
 }
 
 /// Removes unused networks and prints their names.
-pub(crate) fn run(global: &Global, args: &Prune) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Prune) -> Result<(), Error> {
     let filters = prune_filter(&args.filter).map_err(invalid_filter)?;
     if !agreed("all networks not used by at least one container", args.force)? {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
-    remove_unused(&engine, &filters)?;
-    Ok(ExitCode::SUCCESS)
+    remove_unused(engine, &filters)
 }
 
 /// Removes networks that no running or stopped container uses, and prints their names in docker's

@@ -1,7 +1,6 @@
 //! `shoal node drain`: announces the outages that a drain causes, starts it and follows it.
 
 use super::{Names, would};
-use crate::commands::Global;
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::error::Error;
 use crate::output::each;
@@ -12,7 +11,6 @@ use scheduler::core::moves::Move;
 use service::{Availability, MoveFailure, VolumeHome};
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use text::quantity::{parse_duration_ms, show_duration, show_total};
 
@@ -63,21 +61,20 @@ impl Volumes {
     }
 }
 
-pub(crate) fn run(global: &Global, args: &Drain) -> Result<ExitCode, Error> {
-    drain(global, args, &NodePatch { availability: Some(Availability::Drain), ..NodePatch::default() })
+pub(crate) fn run(client: &Client, args: &Drain) -> Result<(), Error> {
+    drain(client, args, &NodePatch { availability: Some(Availability::Drain), ..NodePatch::default() })
 }
 
 /// Runs `node update --availability drain`.
-pub(super) fn update(global: &Global, names: Names, volumes: Volumes, patch: &NodePatch) -> Result<ExitCode, Error> {
-    drain(global, &Drain { names, wait: false, wait_timeout: None, volumes }, patch)
+pub(super) fn update(client: &Client, names: Names, volumes: Volumes, patch: &NodePatch) -> Result<(), Error> {
+    drain(client, &Drain { names, wait: false, wait_timeout: None, volumes }, patch)
 }
 
-fn drain(global: &Global, args: &Drain, patch: &NodePatch) -> Result<ExitCode, Error> {
-    let client = &args.names.at.client(global)?;
+fn drain(client: &Client, args: &Drain, patch: &NodePatch) -> Result<(), Error> {
     let limit = args.wait_timeout.map(Duration::from_millis);
     let mut progress = Progress { limit, since: Instant::now(), printed: None };
     let mut restarting = BTreeSet::new();
-    let code = each(&args.names.nodes, |node| {
+    each(&args.names.nodes, |node| {
         let node = client.call(&request::NodeGet { node: node.to_owned() })?;
         if args.names.dry_run {
             return preview(client, &node, patch, args.volumes.choice());
@@ -96,7 +93,7 @@ fn drain(global: &Global, args: &Drain, patch: &NodePatch) -> Result<ExitCode, E
         Ok(node.name)
     })?;
     if !args.wait {
-        return Ok(code);
+        return Ok(());
     }
     for node in &args.names.nodes {
         wait_until_empty(client, node, &mut progress)?;

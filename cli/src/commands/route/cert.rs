@@ -1,17 +1,14 @@
 //! `shoal route cert`: the TLS certificates of routes.
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::each;
 use crate::output::listing::{Entry, Output};
 use crate::remote::caller;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use client::request;
 use client::view::{CertificateAdd, CertificateView};
+use client::{Client, request};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::{show_age, show_ago};
 
@@ -30,8 +27,6 @@ pub(crate) struct Add {
     /// Name under which to store the certificate [default: its first DNS name]
     #[arg(long)]
     name: Option<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// List certificates, and the names that still lack one
@@ -39,8 +34,6 @@ pub(crate) struct Add {
 pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Remove certificates and failed orders; shoal obtains new ones if routes still need them
@@ -49,8 +42,6 @@ pub(crate) struct Rm {
     /// Names of the certificates
     #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
     names: Vec<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Repeat failed ACME orders now; `shoal route cert ls` shows the result
@@ -59,34 +50,28 @@ pub(crate) struct Retry {
     /// Names of the certificates
     #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
     names: Vec<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Print the root certificate that signs names under .mesh and .localhost, for `curl --cacert`
 #[derive(Debug, Args)]
-pub(crate) struct Ca {
-    #[command(flatten)]
-    at: HostFlag,
-}
+pub(crate) struct Ca {}
 
-pub(crate) fn add(global: &Global, add: &Add) -> Result<ExitCode, Error> {
-    let Add { chain_file, key_file, name, at } = add;
+pub(crate) fn add(client: &Client, add: &Add) -> Result<(), Error> {
+    let Add { chain_file, key_file, name } = add;
     let read =
         |path: &Path| caller::read(path, FILE_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let chain = read(chain_file)?;
     let key = key_file.as_deref().map_or_else(|| Ok(chain.clone()), read)?;
     let body = CertificateAdd { name: name.clone(), chain, key };
-    let view = at.client(global)?.call(&request::CertificateAdd { body })?;
+    let view = client.call(&request::CertificateAdd { body })?;
     println!("{}", view.name);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let views = ls.at.client(global)?.call(&request::CertificateList)?;
+pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+    let views = client.call(&request::CertificateList)?;
     let now_ms = node::Clock::start().unix_ms();
-    ls.output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &views, |view| entry(view, now_ms))?;
-    Ok(ExitCode::SUCCESS)
+    ls.output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &views, |view| entry(view, now_ms))
 }
 
 fn entry(view: &CertificateView, now_ms: u64) -> Entry {
@@ -107,23 +92,20 @@ fn entry(view: &CertificateView, now_ms: u64) -> Entry {
     Entry { id: name.clone(), name: name.clone(), cells }
 }
 
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = rm.at.client(global)?;
+pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.names, |name| Ok(client.call(&request::CertificateRemove { name: name.to_owned() })?.subject))
 }
 
-pub(crate) fn retry(global: &Global, retry: &Retry) -> Result<ExitCode, Error> {
-    let client = retry.at.client(global)?;
+pub(crate) fn retry(client: &Client, retry: &Retry) -> Result<(), Error> {
     each(&retry.names, |name| Ok(client.call(&request::CertificateRetry { name: name.to_owned() })?.subject))
 }
 
-pub(crate) fn ca(global: &Global, ca: &Ca) -> Result<ExitCode, Error> {
-    let client = ca.at.client(global)?;
+pub(crate) fn ca(client: &Client, _: &Ca) -> Result<(), Error> {
     // Read first, because a reader may print the root but not create it.
     let mut view = client.call(&request::AuthorityGet)?;
     if view.roots.is_empty() {
         view = client.call(&request::AuthorityCreate)?;
     }
     print!("{}", view.roots);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -2,15 +2,12 @@
 
 use super::flags::Flags;
 use super::output::{find, route_name, warn};
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::each;
 use clap::Args;
-use client::request;
 use client::view::{RouteChange, RouteDetails};
+use client::{Client, request};
 use routes::route::Source;
-use std::process::ExitCode;
 
 /// Arguments of `route add`.
 #[derive(Debug, Args)]
@@ -18,8 +15,6 @@ pub(crate) struct Add {
     /// Check the route and print it as JSON without storing it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
     #[command(flatten)]
     flags: Flags,
 }
@@ -33,18 +28,16 @@ pub(crate) struct Rm {
     /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-pub(crate) fn add(global: &Global, Add { dry_run, at, flags }: Add) -> Result<ExitCode, Error> {
+pub(crate) fn add(client: &Client, Add { dry_run, flags }: Add) -> Result<(), Error> {
     let route = flags.into_route()?;
     let request = request::HttpRoutePut { name: route_name(&route.name), create: false, dry_run, body: route };
-    let RouteChange { route, created, durability: _, warnings } = at.client(global)?.call(&request)?;
+    let RouteChange { route, created, durability: _, warnings } = client.call(&request)?;
     if dry_run {
         eprintln!("would {} route {}", if created { "add" } else { "replace" }, route.name);
         println!("{}", serde_json::to_string_pretty(&route)?);
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     if !created {
         eprintln!("replaced route {}; a second route for the same address needs --name", route.name);
@@ -56,16 +49,15 @@ pub(crate) fn add(global: &Global, Add { dry_run, at, flags }: Add) -> Result<Ex
             "an instance that fails the check gets no traffic from any route; `shoal service ps` shows the cause"
         );
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = rm.at.client(global)?;
+pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.routes, |name| {
         if !rm.dry_run {
             return Ok(client.call(&request::HttpRouteRemove { name: route_name(name) })?.subject);
         }
-        let RouteDetails { route, .. } = find(&client, name)?;
+        let RouteDetails { route, .. } = find(client, name)?;
         match route.source {
             Source::Command => Ok(format!("would remove route {}", route.name)),
             Source::Compose(owner) | Source::Traefik(owner) => {

@@ -1,8 +1,6 @@
 //! `shoal route ls` and `shoal route inspect`.
 
 use super::output::{Document, find, printable, section, warn};
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use clap::Args;
@@ -11,7 +9,6 @@ use client::{Client, request};
 use routes::Route;
 use routes::route::Source;
 use routes::upstream::Target;
-use std::process::ExitCode;
 
 const HEADINGS: [&str; 6] = ["NAME", "RULE", "TARGET", "TLS", "SOURCE", "STATUS"];
 /// The most characters of a rule in the table, so that one long rule does not widen all rows.
@@ -22,8 +19,6 @@ const RULE_WIDTH: usize = 60;
 pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Arguments of `route inspect`.
@@ -37,25 +32,22 @@ pub(crate) struct Inspect {
     pretty: bool,
     #[command(flatten)]
     document: Document,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let RouteList { routes, warnings, .. } = ls.at.client(global)?.call(&request::HttpRouteList)?;
+pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+    let RouteList { routes, warnings, .. } = client.call(&request::HttpRouteList)?;
     let whole = ls.output.no_trunc || ls.output.format.is_some();
     ls.output.print(&HEADINGS, &routes, |details| entry(details, whole))?;
     warnings.iter().for_each(warn);
     routes.iter().for_each(warn_of_problems);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
-    let client = inspect.at.client(global)?;
-    let all: Vec<RouteDetails> = inspect.routes.iter().map(|name| find(&client, name)).collect::<Result<_, _>>()?;
+pub(crate) fn inspect(client: &Client, inspect: &Inspect) -> Result<(), Error> {
+    let all: Vec<RouteDetails> = inspect.routes.iter().map(|name| find(client, name)).collect::<Result<_, _>>()?;
     if inspect.pretty {
         all.iter().for_each(summarize);
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     if inspect.document.has_template() {
         all.iter().try_for_each(|details| inspect.document.print(details))?;
@@ -63,7 +55,7 @@ pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Er
         inspect.document.print(&all)?;
     }
     all.iter().for_each(warn_of_problems);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Warns of the routes that answer 503, and of the labels without effect, among those of the

@@ -1,15 +1,12 @@
 //! `shoal route logs`: prints the access logs of all nodes.
 
 use super::output::{existing, printable, warn};
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
 use client::logs::POLL_INTERVAL;
-use client::request;
 use client::view::NodeLog;
+use client::{Client, request};
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 
 /// The number of lines of each node that are searched for a route's requests.
 const SEARCHED_LINES: usize = 10_000;
@@ -29,8 +26,6 @@ pub(crate) struct Logs {
     /// Show only the requests that this node received
     #[arg(long)]
     node: Option<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// The fields of a JSON line that select and order it. A combined line has neither.
@@ -41,9 +36,8 @@ struct Fields {
     route: String,
 }
 
-pub(crate) fn run(global: &Global, logs: &Logs) -> Result<ExitCode, Error> {
-    let client = logs.at.client(global)?;
-    let routes = existing(&client, &logs.routes)?;
+pub(crate) fn run(client: &Client, logs: &Logs) -> Result<(), Error> {
+    let routes = existing(client, &logs.routes)?;
     let tail = if routes.is_empty() { logs.tail } else { SEARCHED_LINES };
     let (mut positions, mut warned) = (BTreeMap::<String, String>::new(), BTreeSet::new());
     loop {
@@ -64,7 +58,7 @@ pub(crate) fn run(global: &Global, logs: &Logs) -> Result<ExitCode, Error> {
         batch.sort_by(|(one, _), (other, _)| one.cmp(other));
         batch.iter().for_each(|(_, line)| println!("{}", printable(line)));
         if !logs.follow || crate::output::closed() {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -1,13 +1,10 @@
 //! `shoal route settings`: the settings that the HTTP proxies of all nodes share.
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
-use client::request;
 use client::view::{Listen, ProxySettings};
+use client::{Client, request};
 use std::net::SocketAddr;
-use std::process::ExitCode;
 use std::str::FromStr;
 
 /// Change the settings of the HTTP proxies of all nodes, and print them
@@ -34,33 +31,22 @@ pub(crate) struct Settings {
     /// Number of threads of each proxy (0 means one for each CPU)
     #[arg(long, value_name = "N")]
     workers: Option<u16>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-pub(crate) fn run(global: &Global, flags: &Settings) -> Result<ExitCode, Error> {
-    let client = flags.at.client(global)?;
+pub(crate) fn run(client: &Client, flags: &Settings) -> Result<(), Error> {
     let before = client.call(&request::ProxySettingsGet)?;
     let after = flags.apply(before.clone())?;
     if after != before {
         client.call(&request::ProxySettingsPut { body: after.clone() })?;
     }
     println!("{}", serde_json::to_string_pretty(&after)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 impl Settings {
     fn apply(&self, mut settings: ProxySettings) -> Result<ProxySettings, Error> {
-        let Self {
-            entry_point,
-            remove_entry_point,
-            trusted_proxies,
-            proxy_protocol,
-            access_log,
-            http3,
-            workers,
-            at: _,
-        } = self;
+        let Self { entry_point, remove_entry_point, trusted_proxies, proxy_protocol, access_log, http3, workers } =
+            self;
         for name in remove_entry_point {
             let unknown = || Error::new(format!("the settings have no entry point {name}"));
             settings.entry_points.remove(name).ok_or_else(unknown)?;

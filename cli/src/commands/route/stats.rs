@@ -2,15 +2,12 @@
 
 use super::output::{Document, existing, printable, warn};
 use super::stats_table::table;
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
 use client::view::NodeStats;
 use client::{Client, request};
 use routes::stats::{Stats, prometheus};
 use std::io::IsTerminal;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// The time between two samples of `--watch`.
@@ -30,8 +27,6 @@ pub(crate) struct Show {
     watch: bool,
     #[command(flatten)]
     document: Document,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Print the statistics of all nodes in Prometheus's text format
@@ -40,16 +35,13 @@ pub(crate) struct Metrics {
     /// Print only the metrics of this node
     #[arg(long)]
     node: Option<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-pub(crate) fn show(global: &Global, show: &Show) -> Result<ExitCode, Error> {
-    let client = show.at.client(global)?;
-    let names = existing(&client, &show.routes)?;
+pub(crate) fn show(client: &Client, show: &Show) -> Result<(), Error> {
+    let names = existing(client, &show.routes)?;
     let mut earlier: Option<(Stats, Vec<String>, Instant)> = None;
     loop {
-        let (proxies, failures) = fetch(&client, show.node.as_deref())?;
+        let (proxies, failures) = fetch(client, show.node.as_deref())?;
         let (mut sum, now) = (Stats::sum(&proxies), Instant::now());
         if !names.is_empty() {
             sum.routes.retain(|route| names.contains(&route.name));
@@ -69,18 +61,18 @@ pub(crate) fn show(global: &Global, show: &Show) -> Result<ExitCode, Error> {
         }
         failures.iter().for_each(warn);
         if !show.watch || crate::output::closed() {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         earlier = Some((sum, nodes, now));
         std::thread::sleep(WATCH_INTERVAL);
     }
 }
 
-pub(crate) fn metrics(global: &Global, metrics: &Metrics) -> Result<ExitCode, Error> {
-    let (proxies, failures) = fetch(&metrics.at.client(global)?, metrics.node.as_deref())?;
+pub(crate) fn metrics(client: &Client, metrics: &Metrics) -> Result<(), Error> {
+    let (proxies, failures) = fetch(client, metrics.node.as_deref())?;
     print!("{}", prometheus(&proxies));
     failures.iter().for_each(warn);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns the statistics of each proxy that answered, and a warning for each one that did not.

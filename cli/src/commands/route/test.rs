@@ -1,11 +1,9 @@
 //! `shoal route test`: asks the proxy what it would do with a request.
 
 use super::output::{Document, section};
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
-use client::request;
+use client::{Client, request};
 use routes::explain::{Explanation, Match, Question};
 use std::net::IpAddr;
 use std::process::ExitCode;
@@ -26,21 +24,19 @@ pub(crate) struct Test {
     client: IpAddr,
     #[command(flatten)]
     document: Document,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Prints the explanation. The exit code is 1 if no route takes the request.
-pub(crate) fn run(global: &Global, test: &Test) -> Result<ExitCode, Error> {
-    let Test { url, method, header, client, document, at } = test;
+pub(crate) fn run(client: &Client, test: &Test) -> Result<ExitCode, Error> {
+    let Test { url, method, header, client: address, document } = test;
     let has_scheme = url.split('/').next().is_some_and(|start| start.ends_with(':'));
     let question = Question {
         url: if has_scheme { url.clone() } else { format!("https://{url}") },
         method: method.to_ascii_uppercase(),
         headers: header.iter().map(|text| parse_header(text)).collect::<Result<_, _>>()?,
-        client: *client,
+        client: *address,
     };
-    let explanation = at.client(global)?.call(&request::ProxyExplain { body: question.clone() })?;
+    let explanation = client.call(&request::ProxyExplain { body: question.clone() })?;
     let code = if explanation.route.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     if document.is_asked() {
         document.print(&explanation)?;

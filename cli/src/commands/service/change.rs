@@ -6,16 +6,13 @@ use super::history::roll_back;
 use super::list::warn;
 use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, words};
 use super::wait::{Wait, wait_for};
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::commands::container::flags::pair;
 use crate::error::Error;
 use crate::output::each;
 use crate::output::listing::{Form, print_document};
 use clap::Args;
-use client::request;
+use client::{Client, request};
 use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};
-use std::process::ExitCode;
 
 /// Update a service
 #[derive(Debug, Args)]
@@ -108,8 +105,6 @@ pub(crate) struct Update {
     /// Validate and print the new service configuration without applying it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
     /// Service name or ID
     service: String,
 }
@@ -125,8 +120,6 @@ pub(crate) struct Scale {
     /// Validate the change without applying it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Restart services by replacing all instances in a rolling update
@@ -140,8 +133,6 @@ pub(crate) struct Restart {
     /// Validate the change without applying it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Remove services
@@ -153,16 +144,12 @@ pub(crate) struct Rm {
     /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Updates a service.
-pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error> {
-    let client = update.at.client(global)?;
-
+pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     if update.rollback {
-        return roll_back(&client, &update.service, None, update.dry_run, &update.wait);
+        return roll_back(client, &update.service, None, update.dry_run, &update.wait);
     }
     let give_up = |dry_run| client.call(&request::ServiceNewVolumes { name: update.service.clone(), dry_run });
     if update.force_new_volume {
@@ -178,7 +165,7 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
     let name = spec.name.clone();
     if update.dry_run {
         print_document(Form::Json, &spec)?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     if update.force_new_volume {
         // Abandon the old volumes only now that the spec is updated. Abandoning them makes
@@ -187,7 +174,7 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
         let _ = give_up(false)?;
     }
     println!("{name}");
-    wait_for(&client, &[name], &update.wait)
+    wait_for(client, &[name], &update.wait)
 }
 
 fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
@@ -287,8 +274,7 @@ fn replicated(spec: &mut ServiceSpec, replicas: u32) -> Result<(), Error> {
 }
 
 /// Sets the replica count of services.
-pub(crate) fn scale(global: &Global, scale: &Scale) -> Result<ExitCode, Error> {
-    let client = scale.at.client(global)?;
+pub(crate) fn scale(client: &Client, scale: &Scale) -> Result<(), Error> {
     let mut names = Vec::new();
     for assignment in &scale.targets {
         let (name, number) = assignment
@@ -301,14 +287,13 @@ pub(crate) fn scale(global: &Global, scale: &Scale) -> Result<ExitCode, Error> {
         names.push(spec.name);
     }
     if scale.dry_run {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
-    wait_for(&client, &names, &scale.wait)
+    wait_for(client, &names, &scale.wait)
 }
 
 /// Replaces all instances of the services, following each service's update policy.
-pub(crate) fn restart(global: &Global, restart: &Restart) -> Result<ExitCode, Error> {
-    let client = restart.at.client(global)?;
+pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
     let mut names = Vec::new();
     for name in &restart.services {
         let view = client.change_service::<Error>(name, restart.dry_run, None, &|spec| {
@@ -320,14 +305,13 @@ pub(crate) fn restart(global: &Global, restart: &Restart) -> Result<ExitCode, Er
         names.push(view.service.spec.name);
     }
     if restart.dry_run {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
-    wait_for(&client, &names, &restart.wait)
+    wait_for(client, &names, &restart.wait)
 }
 
 /// Removes services, continuing with the rest if one fails.
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = rm.at.client(global)?;
+pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.services, |name| {
         let name = name.to_owned();
         if rm.dry_run {

@@ -13,7 +13,6 @@ use clap::{Args, ValueEnum};
 use client::request;
 use service::{Mode, ServiceSpec};
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 /// Create a service
 #[derive(Debug, Args)]
@@ -92,7 +91,7 @@ enum ModeName {
 }
 
 /// Creates the service.
-pub(crate) fn run(global: &Global, create: Create) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, create: Create) -> Result<(), Error> {
     let client = create.at.client(global)?;
     let spec = spec(&create)?;
     spec.check_creation()?;
@@ -103,7 +102,7 @@ pub(crate) fn run(global: &Global, create: Create) -> Result<ExitCode, Error> {
     warn(&view);
     if create.dry_run {
         print_document(Form::Json, &view.service.spec)?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     println!("{}", view.service.id);
     let name = view.service.spec.name;

@@ -1,7 +1,5 @@
 //! `shoal service exec`: runs a command in a service instance on any node.
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::remote::caller;
 use clap::Args;
@@ -42,8 +40,6 @@ pub(crate) struct Exec {
     /// Working directory inside the container
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     workdir: String,
-    #[command(flatten)]
-    at: HostFlag,
     /// Service name, replica name (such as web.2) or instance ID
     #[arg(value_name = "SERVICE")]
     target: String,
@@ -53,12 +49,11 @@ pub(crate) struct Exec {
 }
 
 /// Runs the command in the instance and returns its exit code.
-pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
+pub(crate) fn run(client: &Client, exec: Exec) -> Result<ExitCode, Error> {
     if exec.tty && exec.interactive && !engine::stdin_is_terminal() {
         return Err(Error::new("the input device is not a TTY").hint("leave -t out when stdin is a pipe or a file"));
     }
-    let client = exec.at.client(global)?;
-    let instance = find(&client, &exec.target)?;
+    let instance = find(client, &exec.target)?;
     let (tty, interactive) = (exec.tty, exec.interactive);
     let ask = ExecRequest {
         instance: instance.instance.id.clone(),

@@ -2,15 +2,12 @@
 
 use super::list::{shown_image, warn};
 use super::wait::{Wait, wait_for};
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::listing::{Entry, Form, Output, print_document};
 use crate::output::now_ms;
 use clap::Args;
 use client::{Client, request};
 use service::history::RevisionSummary;
-use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::show_ago;
 
@@ -21,8 +18,6 @@ pub(crate) struct History {
     service: String,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Roll back a service to its last healthy revision
@@ -38,13 +33,11 @@ pub(crate) struct Rollback {
     /// Print the restored service configuration without applying it
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Lists the revisions of a service, oldest first.
-pub(crate) fn history(global: &Global, history: &History) -> Result<ExitCode, Error> {
-    let revisions = history.at.client(global)?.call(&request::ServiceHistory { name: history.service.clone() })?;
+pub(crate) fn history(client: &Client, history: &History) -> Result<(), Error> {
+    let revisions = client.call(&request::ServiceHistory { name: history.service.clone() })?;
     let entry = |revision: &RevisionSummary| Entry {
         id: revision.number.to_string(),
         name: revision.number.to_string(),
@@ -56,14 +49,13 @@ pub(crate) fn history(global: &Global, history: &History) -> Result<ExitCode, Er
             revision.restores.map_or_else(|| revision.changes.join(", "), |number| format!("rollback to {number}")),
         ],
     };
-    history.output.print(&["REVISION", "CREATED", "IMAGE", "OUTCOME", "CHANGES"], &revisions, entry)?;
-    Ok(ExitCode::SUCCESS)
+    history.output.print(&["REVISION", "CREATED", "IMAGE", "OUTCOME", "CHANGES"], &revisions, entry)
 }
 
 /// Runs `shoal service rollback`.
-pub(crate) fn rollback(global: &Global, rollback: &Rollback) -> Result<ExitCode, Error> {
-    let Rollback { service, to, wait, dry_run, at } = rollback;
-    roll_back(&at.client(global)?, service, *to, *dry_run, wait)
+pub(crate) fn rollback(client: &Client, rollback: &Rollback) -> Result<(), Error> {
+    let Rollback { service, to, wait, dry_run } = rollback;
+    roll_back(client, service, *to, *dry_run, wait)
 }
 
 /// Rolls a service back to revision `to`, or to its last healthy one, and says which that is.
@@ -73,7 +65,7 @@ pub(super) fn roll_back(
     to: Option<u64>,
     dry_run: bool,
     wait: &Wait,
-) -> Result<ExitCode, Error> {
+) -> Result<(), Error> {
     let view = client.call(&request::ServiceRollback { name: service.to_owned(), revision: to, dry_run })?;
     let spec = &view.service.spec;
     let number = view.service.history.current.and_then(|origin| origin.restores);
@@ -83,7 +75,7 @@ pub(super) fn roll_back(
     warn(&view);
     if dry_run {
         print_document(Form::Json, spec)?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     println!("{}", spec.name);
     wait_for(client, std::slice::from_ref(&spec.name), wait)

@@ -1,6 +1,5 @@
 //! `shoal service ls|ps|inspect`, with docker-compatible output.
 
-use crate::commands::Global;
 use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::conditions;
@@ -15,7 +14,6 @@ use docker::document::service::service;
 use engine::filter::has_label;
 use service::random::is_id;
 use service::{Phase, Port, PortMode, ServiceSpec};
-use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::show_ago;
 
@@ -27,8 +25,6 @@ pub(crate) struct Ls {
     filter: Vec<String>,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// List the instances of services
@@ -42,8 +38,6 @@ pub(crate) struct Ps {
     filter: Vec<String>,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Show details of services
@@ -57,14 +51,12 @@ pub(crate) struct Inspect {
     pretty: bool,
     #[command(flatten)]
     how: Inspection,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Lists services.
-pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
+pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
     let filters = Filters::new(&ls.filter, &["name", "label", "mode", "id"])?;
-    let mut services = ls.at.client(global)?.call(&request::ServiceList)?;
+    let mut services = client.call(&request::ServiceList)?;
     services.retain(|view| {
         let spec = &view.service.spec;
         filters.all(|key, value| match key {
@@ -78,10 +70,10 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
 }
 
 /// Prints services in the format of `docker service ls`.
-pub(crate) fn print_services(output: &Output, services: &[ServiceView]) -> Result<ExitCode, Error> {
+pub(crate) fn print_services(output: &Output, services: &[ServiceView]) -> Result<(), Error> {
     print!("{}", services_text(output, services)?);
     output.warn(services.iter().flat_map(|view| view.conditions.iter().flatten()));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn services_text(output: &Output, services: &[ServiceView]) -> Result<String, Error> {
@@ -171,18 +163,13 @@ fn mapping(port: &Port) -> String {
 }
 
 /// Lists instances.
-pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
-    ps_of(&ps.at.client(global)?, &ps.services, &ps.filter, &ps.output)
+pub(crate) fn ps(client: &Client, ps: &Ps) -> Result<(), Error> {
+    ps_of(client, &ps.services, &ps.filter, &ps.output)
 }
 
 /// Lists the instances of `services`. Like Docker Swarm, adds a pending entry with the reason if a
 /// replica cannot be scheduled.
-pub(crate) fn ps_of(
-    client: &Client,
-    services: &[String],
-    filter: &[String],
-    output: &Output,
-) -> Result<ExitCode, Error> {
+pub(crate) fn ps_of(client: &Client, services: &[String], filter: &[String], output: &Output) -> Result<(), Error> {
     let (mut all, mut pending) = (Vec::new(), Vec::new());
     for service in services {
         let instances = client.call(&request::Instances { service: Some(service.to_owned()), node: None })?;
@@ -229,11 +216,11 @@ pub(crate) fn ps_of(
 
 /// Prints instances in the format of `docker service ps`. Each replica's newest instance comes
 /// first, followed by its older instances prefixed with `\_`.
-pub(crate) fn print_instances(output: &Output, views: &[InstanceView]) -> Result<ExitCode, Error> {
+pub(crate) fn print_instances(output: &Output, views: &[InstanceView]) -> Result<(), Error> {
     print_with(output, views, Vec::new())
 }
 
-fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> Result<ExitCode, Error> {
+fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> Result<(), Error> {
     let mut last = String::new();
     let entries: Vec<Entry> = views
         .iter()
@@ -279,7 +266,7 @@ fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> R
         .collect();
     let headings = ["ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS"];
     print!("{}", output.text(&headings, &entries, views)?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Shortens a long error in the middle, because its reason is at the end.
@@ -294,20 +281,19 @@ fn shortened(error: &str) -> String {
 }
 
 /// Prints the details of services.
-pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
-    let client = inspect.at.client(global)?;
+pub(crate) fn inspect(client: &Client, inspect: &Inspect) -> Result<(), Error> {
     let mut views = Vec::new();
     for service in &inspect.services {
         views.push(client.call(&request::ServiceGet { name: service.to_owned() })?);
     }
     if !inspect.pretty {
         inspect.how.print(&views, |view| service(view, &Catalog::default()))?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     for view in &views {
         pretty(view);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn pretty(view: &ServiceView) {

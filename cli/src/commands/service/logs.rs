@@ -1,11 +1,10 @@
 //! `shoal service logs` and `stack logs`: prints the merged logs of all instances, fetched through
 //! one node.
 
-use crate::commands::connection::HostFlag;
 use crate::commands::grep::print::{Layout, Printer};
 use crate::commands::grep::source::Source;
 use crate::commands::grep::{LINES_MAX, TIMEOUT_MS};
-use crate::commands::{Global, log_query};
+use crate::commands::log_query;
 use crate::error::Error;
 use clap::Args;
 use client::logs::{Line, POLL_INTERVAL, Reader, Selection};
@@ -47,19 +46,16 @@ pub(crate) struct Logs {
     services: Vec<String>,
     #[command(flatten)]
     which: LogOptions,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// The names of services, each with its selected slots, or with `None` for all slots.
 type Selected = BTreeMap<String, Option<BTreeSet<String>>>;
 
 /// Prints the logs of services and replicas.
-pub(crate) fn run(global: &Global, logs: &Logs) -> Result<ExitCode, Error> {
-    let client = logs.at.client(global)?;
+pub(crate) fn run(client: &Client, logs: &Logs) -> Result<ExitCode, Error> {
     let mut selected = Selected::new();
     for name in &logs.services {
-        match resolve(&client, name)? {
+        match resolve(client, name)? {
             (service, None) => drop(selected.insert(service, None)),
             (service, slot) => {
                 if let Some(slots) = selected.entry(service).or_insert_with(|| Some(BTreeSet::new())) {
@@ -89,11 +85,11 @@ fn resolve(client: &Client, name: &str) -> Result<(String, Option<String>), Erro
 }
 
 /// Prints the logs of the services with these names in time order.
-pub(crate) fn print(client: Client, services: &[String], which: &LogOptions) -> Result<ExitCode, Error> {
+pub(crate) fn print(client: &Client, services: &[String], which: &LogOptions) -> Result<ExitCode, Error> {
     print_selected(client, services.iter().map(|name| (name.clone(), None)).collect(), which)
 }
 
-fn print_selected(client: Client, selected: Selected, which: &LogOptions) -> Result<ExitCode, Error> {
+fn print_selected(client: &Client, selected: Selected, which: &LogOptions) -> Result<ExitCode, Error> {
     let since = which.since.as_ref().map(|since| {
         text::time::parse(since, kernel::time::now()).ok_or_else(|| {
             Error::new(format!("invalid value for --since: {since:?} is not a valid time"))
@@ -111,7 +107,7 @@ fn print_selected(client: Client, selected: Selected, which: &LogOptions) -> Res
         slots.into_iter().for_each(|slots| reader.select_slots(&service, slots));
     }
     loop {
-        let batch = reader.poll(&client)?;
+        let batch = reader.poll(client)?;
         batch.notices.iter().for_each(|notice| eprintln!("shoal: {notice}"));
         crate::output::write(|out| write(out, &batch.lines, which));
         if !which.follow || crate::output::closed() {
@@ -123,7 +119,7 @@ fn print_selected(client: Client, selected: Selected, which: &LogOptions) -> Res
 
 /// Lets the nodes search their logs, so that only the matching lines travel.
 fn search(
-    client: Client,
+    client: &Client,
     selected: &Selected,
     query: &str,
     selection: Selection,
@@ -137,7 +133,7 @@ fn search(
     let Selection { since, tail, follow } = selection;
     let search = Search { query: query.to_owned(), since, services, timeout_ms: TIMEOUT_MS, ..Search::default() };
     let layout = Layout::Service { timestamps: which.timestamps, raw: which.raw };
-    let (mut printer, source) = (Printer::new(layout, log_query::check(&search)?), Source::mesh(client, None));
+    let (mut printer, source) = (Printer::new(layout, log_query::check(&search)?), Source::mesh(client.clone(), None));
     let limit = tail.unwrap_or(LINES_MAX).min(LINES_MAX);
     if follow {
         return source.follow(&search, limit, &mut printer).map(|()| ExitCode::SUCCESS);

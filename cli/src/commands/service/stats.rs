@@ -1,17 +1,14 @@
 //! `shoal service stats` and `shoal node stats`: draws graphs from the metrics of all nodes.
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::commands::route::output::Document;
 use crate::commands::stats_history::{History, Selection};
 use crate::error::Error;
 use clap::Args;
-use client::request;
 use client::view::{NodeView, ServiceView};
+use client::{Client, request};
 use observe::metrics::MetricsQuery;
 use observe::report::{Kind, Subject, panel};
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 
 /// Draw the resource usage of services over all nodes, by default for the last hour
 #[derive(Debug, Args)]
@@ -38,15 +35,12 @@ struct Flags {
     selection: Selection,
     #[command(flatten)]
     document: Document,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 const SERVICES: Kind = Kind { heading: "SERVICE", label: "service", panels: panel::CONTAINER };
 const NODES: Kind = Kind { heading: "NODE", label: "node", panels: panel::NODE };
 
-pub(crate) fn services(global: &Global, args: &Services) -> Result<ExitCode, Error> {
-    let client = args.flags.at.client(global)?;
+pub(crate) fn services(client: &Client, args: &Services) -> Result<(), Error> {
     let source = |query: &MetricsQuery| Ok(client.call(&request::ObserveMetrics::from(query))?.answer);
     let mut history = History::new(&source, &args.flags.selection, SERVICES)?;
     let describe = |view: ServiceView| (view.service.spec.name, format!("{}/{}", view.running, view.wanted));
@@ -68,8 +62,7 @@ pub(crate) fn services(global: &Global, args: &Services) -> Result<ExitCode, Err
     history.print(chosen.into_iter().map(subject).collect(), !args.services.is_empty(), &args.flags.document)
 }
 
-pub(crate) fn nodes(global: &Global, args: &Nodes) -> Result<ExitCode, Error> {
-    let client = args.flags.at.client(global)?;
+pub(crate) fn nodes(client: &Client, args: &Nodes) -> Result<(), Error> {
     let source = |query: &MetricsQuery| Ok(client.call(&request::ObserveMetrics::from(query))?.answer);
     let history = History::new(&source, &args.flags.selection, NODES)?;
     let mut views: Vec<NodeView> = match args.nodes.as_slice() {

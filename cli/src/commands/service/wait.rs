@@ -2,13 +2,10 @@
 //!
 //! Commands wait by default, even without a terminal, unless `--detach` is given.
 
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use clap::Args;
 use client::convergence::{Progress, Verdict};
 use client::{Client, request};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use text::quantity::{parse_duration_ms, show_duration};
 
@@ -50,22 +47,19 @@ pub(crate) struct WaitFor {
     /// Maximum time to wait for the services to reach their desired state
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_ms)]
     wait_timeout: u64,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Runs `shoal service wait`.
-pub(crate) fn run(global: &Global, wait: &WaitFor) -> Result<ExitCode, Error> {
-    let client = wait.at.client(global)?;
+pub(crate) fn run(client: &Client, wait: &WaitFor) -> Result<(), Error> {
     let how = Wait { wait_timeout: wait.wait_timeout, ..Wait::default() };
-    wait_for(&client, &wait.services, &how)
+    wait_for(client, &wait.services, &how)
 }
 
 /// Waits for services to converge, unless the flags disable waiting. Fails with exit code 1 on a
 /// permanent failure and 4 on timeout.
-pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result<ExitCode, Error> {
+pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result<(), Error> {
     if wait.detach || wait.wait == Some(false) {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let patience = Duration::from_millis(wait.wait_timeout);
     let deadline = Instant::now() + patience;
@@ -84,7 +78,7 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
             }
         }
         left = next;
-        let Some(first) = left.first() else { return Ok(ExitCode::SUCCESS) };
+        let Some(first) = left.first() else { return Ok(()) };
         if Instant::now() > deadline {
             let text = format!("{} has not converged after {}: {}", first.name, show_duration(patience), first.shown);
             return Err(Error::new(text)

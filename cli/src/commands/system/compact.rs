@@ -7,7 +7,6 @@ use observe::Host;
 use std::fs::File;
 use std::io::BufReader;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 /// Maximum number of compactions in one process. It repeats while much data is handed over, but
 /// ends even if a container floods its log.
@@ -24,9 +23,9 @@ pub(crate) struct ImportArgs {
     file: PathBuf,
 }
 
-pub(crate) fn compact(global: &Global, _args: &CompactArgs) -> Result<ExitCode, Error> {
+pub(crate) fn compact(global: &Global, _args: &CompactArgs) -> Result<(), Error> {
     let host = Host::open_existing(&Roots::from_option(global.root.as_deref())?);
-    let Some(_lock) = host.lock_compaction()? else { return Ok(ExitCode::SUCCESS) };
+    let Some(_lock) = host.lock_compaction()? else { return Ok(()) };
     let settings = host.engine().observe_settings()?;
     for _ in 0..ROUNDS_MAX {
         let now = kernel::time::now();
@@ -40,10 +39,10 @@ pub(crate) fn compact(global: &Global, _args: &CompactArgs) -> Result<ExitCode, 
             break;
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn import(global: &Global, args: &ImportArgs) -> Result<ExitCode, Error> {
+pub(crate) fn import(global: &Global, args: &ImportArgs) -> Result<(), Error> {
     let host = Host::open(&Roots::from_option(global.root.as_deref())?)?;
     let name = args.file.display().to_string();
     let file = File::open(&args.file).map_err(|error| Error::new(format!("failed to open {name}: {error}")))?;
@@ -51,5 +50,5 @@ pub(crate) fn import(global: &Global, args: &ImportArgs) -> Result<ExitCode, Err
     std::fs::create_dir_all(data)
         .map_err(|error| Error::new(format!("failed to create {}: {error}", data.display())))?;
     println!("Imported {} samples", host.import_metrics(&name, BufReader::new(file))?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

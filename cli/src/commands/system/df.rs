@@ -1,14 +1,12 @@
 //! `system df`: used and reclaimable disk space of images, containers, volumes, the build cache and
 //! history.
 
-use crate::commands::Global;
 use crate::commands::build::cache;
-use crate::commands::container::{open, ps};
+use crate::commands::container::ps;
 use crate::error::Error;
 use crate::output::{Column, Format};
-use engine::Container;
+use engine::{Container, Engine};
 use serde_json::{Value, json};
-use std::process::ExitCode;
 use text::quantity::{show_size, show_total};
 
 /// Show disk usage
@@ -45,8 +43,7 @@ struct Item {
     row: Value,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let (containers, _) = engine.all()?;
     let store = engine.images()?;
     let images = store.images()?;
@@ -57,14 +54,14 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         print!("Images space usage:\n\n{}", Format::Table.render(&rows, &IMAGES, &[])?);
         let now = kernel::time::now();
         let rows: Vec<Value> =
-            containers.iter().map(|container| ps::row(&engine, container, false, true, now)).collect();
+            containers.iter().map(|container| ps::row(engine, container, false, true, now)).collect();
         print!("\nContainers space usage:\n\n{}", Format::Table.render(&rows, &CONTAINERS, &[])?);
-        let rows: Vec<Value> = volumes(&engine)?.into_iter().map(|volume| volume.row).collect();
+        let rows: Vec<Value> = volumes(engine)?.into_iter().map(|volume| volume.row).collect();
         print!("\nLocal Volumes space usage:\n\n{}", Format::Table.render(&rows, &VOLUMES, &[])?);
-        let cached = cache::list(&engine)?;
+        let cached = cache::list(engine)?;
         let total = show_total(cached.iter().map(|item| item.private()).sum());
         print!("\nBuild cache usage: {total}\n\n{}", cache::table(&cached, false)?);
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let used: Vec<_> = images.iter().filter(|image| users(&image.id.to_string()) > 0).collect();
     let size = |container: &Container| engine.written_bytes(container);
@@ -77,13 +74,13 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let rows = [
         row("Images", (images.len(), used.len()), store.images_usage(&used)?),
         sum("Containers", &containers),
-        sum("Local Volumes", &volumes(&engine)?),
-        build_cache(&engine)?,
+        sum("Local Volumes", &volumes(engine)?),
+        build_cache(engine)?,
         // The count is that of removed containers whose metrics or logs are kept.
         row("Metrics and Logs", (engine.removed().len(), 0), (history, history.saturating_sub(tasks))),
     ];
     print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &[])?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn build_cache(engine: &engine::Engine) -> Result<Value, Error> {

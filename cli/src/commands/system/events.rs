@@ -1,13 +1,11 @@
 //! `shoal events`.
 
-use crate::commands::container::open;
-use crate::commands::{Global, log_query};
+use crate::commands::log_query;
 use crate::error::Error;
 use crate::output::template::Template;
 use engine::Engine;
 use engine::event::{Event, Filter};
 use engine::host::events;
-use std::process::ExitCode;
 use std::time::Duration;
 
 /// Stream events of containers, images, networks and volumes
@@ -39,8 +37,7 @@ const KEYS: [&str; 7] = ["container", "event", "image", "label", "network", "typ
 /// Object types that emit events.
 const KINDS: [&str; 4] = ["container", "image", "network", "volume"];
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let filters: Vec<(&str, &str)> = args
         .filter
         .iter()
@@ -60,7 +57,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         Some(text) => Some(Template::parse(text)?),
     };
     let filter = Filter::new(filters);
-    stream(&engine, &args.period, &mut |event| match filter.fits(event) {
+    stream(engine, &args.period, &mut |event| match filter.fits(event) {
         true => print(event, args.format.as_deref(), template.as_ref()),
         false => Ok(()),
     })
@@ -71,7 +68,7 @@ pub(crate) fn stream(
     engine: &Engine,
     period: &Period,
     handle: &mut dyn FnMut(&Event) -> Result<(), Error>,
-) -> Result<ExitCode, Error> {
+) -> Result<(), Error> {
     let now = kernel::time::now();
     let since = log_query::time("since", period.since.as_deref(), now)?;
     let until = log_query::time("until", period.until.as_deref(), now)?;
@@ -90,11 +87,11 @@ pub(crate) fn stream(
             }
         }
         if crate::output::closed() {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         let left = until.map(|until| Duration::from_nanos(until.saturating_sub(kernel::time::now())));
         if left.is_some_and(|left| left.is_zero()) {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         watcher.wait(left)?;
     }

@@ -1,12 +1,11 @@
 //! `info` and `version`.
 
 use crate::commands::Global;
-use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::template::Template;
 use docker::document;
+use engine::Engine;
 use serde_json::{Value, json};
-use std::process::ExitCode;
 
 /// Show system information
 #[derive(Debug, clap::Args)]
@@ -24,7 +23,7 @@ pub(crate) struct VersionArgs {
     format: Option<String>,
 }
 
-pub(crate) fn version(_global: &Global, args: &VersionArgs) -> Result<ExitCode, Error> {
+pub(crate) fn version(_global: &Global, args: &VersionArgs) -> Result<(), Error> {
     let version = env!("CARGO_PKG_VERSION");
     let kernel = document::info::kernel_version();
     let arch = oci::platform::Platform::host().architecture;
@@ -35,9 +34,8 @@ pub(crate) fn version(_global: &Global, args: &VersionArgs) -> Result<ExitCode, 
     })
 }
 
-pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
-    let mut value = document::info::info(&engine)?;
+pub(crate) fn info(engine: &Engine, args: &InfoArgs) -> Result<(), Error> {
+    let mut value = document::info::info(engine)?;
     // Scripts written for Docker read this field to detect swarm mode. shoal's equivalent is the
     // mesh, so report "active" if the mesh node's socket exists on this host.
     let state = if engine.roots().run.join("node.sock").exists() { "active" } else { "inactive" };
@@ -76,11 +74,11 @@ pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> 
     })
 }
 
-fn show(value: &Value, format: Option<&str>, text: impl FnOnce() -> String) -> Result<ExitCode, Error> {
+fn show(value: &Value, format: Option<&str>, text: impl FnOnce() -> String) -> Result<(), Error> {
     match format {
         None => print!("{}", text()),
         Some("json") => println!("{value}"),
         Some(format) => println!("{}", Template::parse(format)?.render(value)?),
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

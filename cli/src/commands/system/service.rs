@@ -7,7 +7,6 @@ use crate::error::Error;
 use docker::{Server, Socket, SocketError, socket_path};
 use engine::Roots;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 /// Serve docker's HTTP API on a unix socket, for tools that were written for docker
@@ -27,7 +26,7 @@ pub(crate) struct Args {
     check: bool,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let activated = if args.check { None } else { Socket::activated()? };
     if activated.is_some() && (args.listen.is_some() || args.group.is_some()) {
         return Err(Error::new("--listen and --group do not apply to a socket from systemd")
@@ -42,13 +41,13 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let path = args.listen.clone().unwrap_or_else(|| default_path(engine.roots()));
     let explain = |error| explain(error, "--listen");
     if args.check {
-        return Socket::check(&path).map(|()| ExitCode::SUCCESS).map_err(Error::from);
+        return Socket::check(&path).map(|()| ()).map_err(explain);
     }
-    let socket = activated.map_or_else(|| Socket::bind(&path, args.group.as_deref()), Ok)?;
+    let socket = activated.map_or_else(|| Socket::bind(&path, args.group.as_deref()), Ok).map_err(explain)?;
     eprintln!("Serving the Docker API. Clients use DOCKER_HOST=unix://{}", socket.path().display());
     let idle = args.idle.filter(|ms| *ms > 0).map(Duration::from_millis);
     Server::new(engine, socket).run(idle, stopped())?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Creates the socket for `mesh up --docker-api`, and returns a task that serves it until the task

@@ -168,7 +168,7 @@ pub(super) fn forget(global: &Global, volume: &str) {
 }
 
 /// Copies a volume from one node to another.
-pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
+pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<(), Error> {
     let client = copy.at.client(global)?;
     let id = format!("{}-{}", std::process::id(), kernel::time::now());
     let request = request::VolumeCopy {
@@ -200,7 +200,7 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
     }
     bar.end();
     println!("{}", copy.to.volume);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Converts a volume error to a CLI error. If the volume was not found on this host, adds a hint
@@ -246,7 +246,7 @@ impl Write for Duplex {
 }
 
 /// Writes a volume's content as a tar to a file or to stdout.
-pub(crate) fn export(global: &Global, export: &Export) -> Result<ExitCode, Error> {
+pub(crate) fn export(global: &Global, export: &Export) -> Result<(), Error> {
     let engine = &open(global)?;
     let Place { node, volume } = &export.volume;
     if is_in_use(global, engine, &export.volume).unwrap_or(false) {
@@ -267,7 +267,7 @@ pub(crate) fn export(global: &Global, export: &Export) -> Result<ExitCode, Error
             write_file(file, FOR_OWNER, |out| content(global, engine, node.as_deref(), volume, out))?;
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn is_in_use(global: &Global, engine: &Engine, place: &Place) -> Result<bool, Error> {
@@ -300,7 +300,7 @@ fn content(
 }
 
 /// Extracts a tar archive from a file or stdin into a volume, creating the volume if needed.
-pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error> {
+pub(crate) fn import(global: &Global, import: &Import) -> Result<(), Error> {
     let engine = open(global)?;
     let Place { node, volume } = &import.volume;
     let failed = |error| Error::new(format!("failed to open {}: {error}", import.source.display()));
@@ -343,18 +343,18 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
         Ok(_) | Err(_) => {}
     }
     println!("{volume}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Makes a node the home of a lost volume.
-pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<ExitCode, Error> {
+pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<(), Error> {
     let request = request::HomeAdopt { replica: adopt.replica.map(u64::from), force: true, ..adopt.volume.adoption() };
     let done = adopt.at.client(global)?.call(&request)?;
     if done.count == Some(0) {
         eprintln!("nothing was changed: {} already belongs to a replica", done.subject);
     }
     println!("{}", done.subject);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 #[cfg(test)]

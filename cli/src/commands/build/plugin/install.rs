@@ -5,7 +5,6 @@ use crate::error::Error;
 use builder::host::environment::docker_directory;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 /// The name under which docker looks for the plugin.
 pub(super) const FILE_NAME: &str = "docker-buildx";
@@ -17,7 +16,7 @@ pub(crate) struct Args {
     dir: Option<PathBuf>,
 }
 
-pub(crate) fn install(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
+pub(crate) fn install(_global: &Global, args: &Args) -> Result<(), Error> {
     let (directory, program) = (args.directory()?, engine::host::program::shoal()?);
     let link = directory.join(FILE_NAME);
     remove(&link)?;
@@ -25,11 +24,11 @@ pub(crate) fn install(_global: &Global, args: &Args) -> Result<ExitCode, Error> 
         .and_then(|()| std::os::unix::fs::symlink(&program, &link))
         .map_err(|error| Error::from(error).context(format!("failed to create {}", link.display())))?;
     println!("{}", link.display());
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn uninstall(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    remove(&args.directory()?.join(FILE_NAME)).map(|()| ExitCode::SUCCESS)
+pub(crate) fn uninstall(_global: &Global, args: &Args) -> Result<(), Error> {
+    remove(&args.directory()?.join(FILE_NAME))
 }
 
 /// Returns true if `path` is a link to this program or to another installation of shoal.

@@ -1,16 +1,13 @@
 //! `shoal image mirror add|ls|status|rm`: manages continuous mirrors that run on the mesh.
 
 use super::bandwidth;
-use crate::commands::Global;
-use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use crate::output::now_ms;
 use clap::{ArgAction, Args};
-use client::request;
 use client::view::MirrorView;
+use client::{Client, request};
 use scheduler::mirror::Policy;
-use std::process::ExitCode;
 use std::time::Duration;
 use text::quantity::{parse_duration_ms, show_ago};
 
@@ -50,8 +47,6 @@ pub(crate) struct Add {
     /// Run the mirror only on nodes of this site
     #[arg(long)]
     site: Option<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// List continuous mirrors
@@ -59,8 +54,6 @@ pub(crate) struct Add {
 pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Show the synchronization status of a mirror
@@ -70,8 +63,6 @@ pub(crate) struct Status {
     name: String,
     #[command(flatten)]
     output: Output,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
 /// Remove mirrors, keeping the images they have copied
@@ -80,11 +71,9 @@ pub(crate) struct Rm {
     /// Names of the mirrors to remove
     #[arg(required = true)]
     names: Vec<String>,
-    #[command(flatten)]
-    at: HostFlag,
 }
 
-pub(crate) fn add(global: &Global, add: Add) -> Result<ExitCode, Error> {
+pub(crate) fn add(client: &Client, add: Add) -> Result<(), Error> {
     let (every_ms, every_ms_max) = match add.every {
         Some(every) => (every, 0),
         None => (EVERY_MS, EVERY_MS_MAX),
@@ -104,19 +93,17 @@ pub(crate) fn add(global: &Global, add: Add) -> Result<ExitCode, Error> {
         site: add.site,
         ..Policy::default()
     };
-    let view = add.at.client(global)?.call(&request::MirrorAdd { body: policy })?;
+    let view = client.call(&request::MirrorAdd { body: policy })?;
     println!("{}", view.policy.name);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
-    let views = ls.at.client(global)?.call(&request::MirrorList)?;
-    print(&ls.output, &views)?;
-    Ok(ExitCode::SUCCESS)
+pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+    let views = client.call(&request::MirrorList)?;
+    print(&ls.output, &views)
 }
 
-pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error> {
-    let client = status.at.client(global)?;
+pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
     let view = client.call(&request::MirrorGet { name: status.name.clone() })?;
     let reasons = view.state.iter().flat_map(|state| state.report.reasons.iter().chain([&state.error]));
     let mut reasons: Vec<String> = reasons.filter(|reason| !reason.is_empty()).cloned().collect();
@@ -125,16 +112,15 @@ pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error
     for reason in reasons {
         eprintln!("shoal: {}: {reason}", status.name);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
-    let client = rm.at.client(global)?;
+pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     for name in &rm.names {
         let done = client.call(&request::MirrorRemove { name: name.to_owned() })?;
         println!("{}", done.subject);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
