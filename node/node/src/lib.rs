@@ -37,7 +37,7 @@ use scheduler::core::{Core, Event};
 use service::{Answer, Ms, NodeFacts, Release, Reserve};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -94,16 +94,14 @@ impl Clock {
     /// Starts a clock at the current system time.
     #[must_use]
     pub fn start() -> Self {
-        let base = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { base_ms: u64::try_from(base.as_millis()).unwrap_or(0), began: Instant::now() }
+        Self { base_ms: kernel::time::now() / 1_000_000, began: Instant::now() }
     }
 
     /// Returns the system time in ms since 1970, for timestamps shared with other hosts. Unlike
     /// [`Self::now`], this is not monotonic.
     #[must_use]
     pub fn unix_ms(&self) -> Ms {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(now.as_millis()).unwrap_or(0)
+        kernel::time::now() / 1_000_000
     }
 
     /// Returns the monotonic time, for measuring intervals on this host.

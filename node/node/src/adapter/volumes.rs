@@ -196,14 +196,6 @@ impl<W: Write> Write for Counted<'_, W> {
     }
 }
 
-/// Serves one request on `stream` to export, import or receive a volume.
-fn serve(engine: &Engine, stream: UnixStream) {
-    let Ok(mut talk) = talk(stream) else { return };
-    if let Err(error) = answer(engine, &mut talk) {
-        talk.refuse(error.to_string());
-    }
-}
-
 fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>) -> Result<(), Failure> {
     let volumes = &engine.volumes();
     match talk.word()? {
@@ -314,24 +306,6 @@ fn receivable_bytes(space: &rustix::fs::StatVfs) -> u64 {
     space.f_bavail.saturating_sub(space.f_blocks / FREE_SHARE) * space.f_frsize
 }
 
-fn status(engine: &Engine, volume: &str, copy: &str) -> VolumeStatus {
-    let volumes = engine.volumes();
-    let found = volumes.find(volume).ok();
-    let is_taken = found.as_ref().is_some_and(|found| match arrival(&volumes, volume) {
-        Some(arrival) => arrival.copy != copy,
-        None => !volumes.is_unused(found).unwrap_or(false),
-    });
-    let data = &engine.roots().data;
-    let space = rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(data));
-    VolumeStatus {
-        content: contents::inspect(engine, volume).0,
-        bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + LOOK_EACH).bytes),
-        is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
-        is_taken,
-        free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
-    }
-}
-
 fn sum_of(part: &mut File, talk: &mut Transfer<UnixStream>) -> io::Result<Sum> {
     part.rewind()?;
     let (mut adder, mut block) = (Adder::default(), vec![0; BLOCK_BYTES]);
@@ -423,7 +397,22 @@ impl traits::Volumes for Host {
     }
 
     fn volume_status(&self, volume: &str, copy: &str) -> VolumeStatus {
-        status(&self.engine, volume, copy)
+        let engine = &self.engine;
+        let volumes = engine.volumes();
+        let found = volumes.find(volume).ok();
+        let is_taken = found.as_ref().is_some_and(|found| match arrival(&volumes, volume) {
+            Some(arrival) => arrival.copy != copy,
+            None => !volumes.is_unused(found).unwrap_or(false),
+        });
+        let data = &engine.roots().data;
+        let space = rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(data));
+        VolumeStatus {
+            content: contents::inspect(engine, volume).0,
+            bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + LOOK_EACH).bytes),
+            is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
+            is_taken,
+            free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
+        }
     }
 
     fn has_volume(&self, volume: &str) -> Result<bool, HostError> {
@@ -479,7 +468,10 @@ impl traits::Volumes for Host {
     }
 
     fn serve_volume(&self, stream: UnixStream) {
-        serve(&self.engine, stream);
+        let Ok(mut talk) = talk(stream) else { return };
+        if let Err(error) = answer(&self.engine, &mut talk) {
+            talk.refuse(error.to_string());
+        }
     }
 }
 

@@ -193,12 +193,8 @@ fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId
     for (node, state) in states {
         let key = (node, state.policy_id.clone());
         present.insert(key.clone());
-        match seen.get_mut(&key) {
-            Some(known) if known.state == state => {}
-            Some(known) => *known = Seen { state, at: now },
-            None => {
-                seen.insert(key, Seen { state, at: now });
-            }
+        if seen.get(&key).is_none_or(|known| known.state != state) {
+            seen.insert(key, Seen { state, at: now });
         }
     }
     seen.retain(|key, _| present.contains(key));

@@ -20,7 +20,7 @@ use scheduler::workload::{InstanceConfig, LogPart, LogQuery, Observed};
 use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service, Slot};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tracing::{Instrument as _, Span, info, warn};
@@ -246,8 +246,7 @@ impl Worker {
         let Slot::Number(number) = slot else { return Ok(true) };
         // Claim all volumes with the same timestamp. The earliest claim wins, so if two nodes start
         // this replica at once, one node gets all of its volumes.
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now = u64::try_from(now.as_millis()).unwrap_or(0);
+        let now = kernel::time::now() / 1_000_000;
         for kept in home::kept(&request.service.spec, service_id, slot) {
             let (port, wanted, mount) = (Arc::clone(&self.port), Arc::clone(request), kept.mount.clone());
             if !blocking(move || port.keeps(&wanted, &mount)).await? {
@@ -349,7 +348,11 @@ impl Worker {
                 }
             };
             match operation {
-                Operation::Start(request) => next = self.do_start(&id, *request, &mut operations).await,
+                Operation::Start(request) => {
+                    if let Err(failure) = self.do_start(&id, *request, &mut operations, &mut next).await {
+                        self.send(&id, failure).await;
+                    }
+                }
                 Operation::Stop(grace_ms) => self.do_stop(&id, grace_ms).await,
                 Operation::Remove => self.do_remove(&id).await,
             }
@@ -357,21 +360,25 @@ impl Worker {
     }
 
     /// Starts an instance. If another operation arrives during the wait for the image or volumes,
-    /// abandons the start and returns that operation.
+    /// abandons the start and stores that operation in `next`.
     async fn do_start(
         &self,
         id: &str,
         request: InstanceConfig,
         operations: &mut mpsc::Receiver<Operation>,
-    ) -> Option<Operation> {
+        next: &mut Option<Operation>,
+    ) -> Result<(), Observed> {
+        let mut interrupted = |operation, awaited: &str| {
+            *next = operation;
+            Err(ended(format!("stopped while waiting for {awaited}")))
+        };
         let request = Arc::new(request);
         // Fail early if the source directory of a bind mount is missing on this host. This must
         // happen before the replica's volumes are claimed below, because a claim would tie the
         // replica to this node, where it cannot run.
         let (port, wanted) = (Arc::clone(&self.port), Arc::clone(&request));
         if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&wanted)).await {
-            self.send(id, Observed::NoSource { path }).await;
-            return None;
+            return Err(Observed::NoSource { path });
         }
         let (port, image) = (Arc::clone(&self.port), request.instance.image.clone());
         let present = crate::spawn_blocking(move || port.has_image(&image)).await.unwrap_or(false);
@@ -385,16 +392,9 @@ impl Worker {
             let mut fetched = self.handle.tasks.run("image fetch", fetch.in_current_span());
             let obtained = tokio::select! {
                 obtained = &mut fetched => obtained.unwrap_or(Err(ImageError::Ended)),
-                operation = operations.recv() => {
-                    let message = "stopped while waiting for its image".to_owned();
-                    self.send(id, Observed::Ended { code: None, message }).await;
-                    return operation;
-                }
+                operation = operations.recv() => return interrupted(operation, "its image"),
             };
-            if let Err(error) = obtained {
-                self.send(id, Observed::NoImage { kind: error.kind(), message: error.to_string() }).await;
-                return None;
-            }
+            obtained.map_err(|error| Observed::NoImage { kind: error.kind(), message: error.to_string() })?;
         }
         let mut failures = 0;
         loop {
@@ -407,35 +407,20 @@ impl Worker {
                 // Recording this node as the owner of the instance's volumes failed. Retry, because
                 // the cause may be temporary, such as a full disk.
                 Err(_) if failures < CLAIM_FAILURES_MAX => failures += 1,
-                Err(error) => {
-                    self.send(id, Observed::Ended { code: None, message: error.to_string() }).await;
-                    return None;
-                }
+                Err(error) => return Err(ended(error)),
             }
             let stopped = tokio::time::timeout(CLAIM_AGAIN, operations.recv()).await;
             if let Ok(operation) = stopped {
-                let message = "stopped while waiting for its volumes".to_owned();
-                self.send(id, Observed::Ended { code: None, message }).await;
-                return operation;
+                return interrupted(operation, "its volumes");
             }
         }
         let files = tokio::select! {
             biased;
             files = self.secrets.rendered(&request) => files,
-            operation = operations.recv() => {
-                let message = "stopped while waiting for its secrets and configs".to_owned();
-                self.send(id, Observed::Ended { code: None, message }).await;
-                return operation;
-            }
+            operation = operations.recv() => return interrupted(operation, "its secrets and configs"),
         };
-        let files = match files {
-            Ok(files) => files,
-            Err(error) => {
-                self.send(id, Observed::Ended { code: None, message: error.to_string() }).await;
-                return None;
-            }
-        };
-        let Ok(permit) = self.permits.acquire().await else { return None };
+        let files = files.map_err(ended)?;
+        let Ok(permit) = self.permits.acquire().await else { return Ok(()) };
         self.send(id, Observed::Starting).await;
         let port = Arc::clone(&self.port);
         let config = Arc::clone(&request);
@@ -462,7 +447,7 @@ impl Worker {
                 self.send(id, Observed::Ended { code, message: cause.to_string() }).await;
             }
         }
-        None
+        Ok(())
     }
 
     /// Lists all containers and reports changes to the scheduler. Returns the number of containers.
@@ -613,6 +598,10 @@ impl ImageError {
     }
 }
 
+/// Describes an instance that ended without an exit code.
+fn ended(reason: impl ToString) -> Observed {
+    Observed::Ended { code: None, message: reason.to_string() }
+}
 #[cfg(test)]
 mod tests {
     use super::*;
