@@ -1,5 +1,6 @@
 //! Docker's document about the host and the engine.
 
+use super::container::settings::RUNTIME;
 use super::model::{empty, extended, strings};
 use bollard_stubs::models::{
     FirewallInfo, IndexInfo, PluginsInfo, RegistryServiceConfig, Runtime, SystemInfo,
@@ -12,9 +13,6 @@ use engine::{Engine, EngineError};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
-
-/// The name under which the document lists shoal's OCI runtime.
-const RUNTIME: &str = "shoal-runtime";
 
 /// Returns the JSON of `docker info`, without the member `Swarm`.
 pub fn info(engine: &Engine) -> Result<Value, EngineError> {

@@ -8,7 +8,7 @@
 
 use super::catalog::Catalog;
 use super::container::mounts::{PROPAGATION, long_form};
-use super::container::settings::{device_request, healthcheck, ulimit};
+use super::container::settings::{device, device_request, healthcheck, ulimit};
 use super::container::types;
 use super::model::{MS, extended, time, version};
 use base64::Engine as _;
@@ -17,7 +17,7 @@ use bollard_stubs::models::{
     Service, ServiceJobStatus, ServiceServiceStatus, ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState,
 };
 use client::view::ServiceView;
-use container::{Amount, ContainerConfig, Device, HOST_GATEWAY, Limits, Mount, SecurityOption, Setting};
+use container::{Amount, ContainerConfig, HOST_GATEWAY, Limits, Mount, SecurityOption, Setting};
 use serde_json::{Value, json};
 use service::{
     FileKind, Mode, Placement, Port, PortMode, RolloutState, ServiceRow, ServiceSpec, Template, UpdateConfig,
@@ -176,7 +176,6 @@ fn networks(spec: &ServiceSpec, catalog: &Catalog) -> Vec<Value> {
 /// gives them in the `HostConfig` of a container.
 fn container(template: &Template, catalog: &Catalog) -> Value {
     let config = &template.container;
-    let device = |device: &Device| json!({"PathOnHost": device.host, "PathInContainer": device.container, "CgroupPermissions": device.access});
     let hosts = config.hosts.iter().filter_map(Setting::value);
     let hosts =
         hosts.map(|host| format!("{} {}", host.address.as_ref().map_or(HOST_GATEWAY, Setting::as_str), host.name));
@@ -210,7 +209,7 @@ fn container(template: &Template, catalog: &Catalog) -> Value {
         "Privileges": privileges(config),
         "Isolation": "default",
         "ShmSize": config.shm_size,
-        "Devices": config.devices.iter().map(device).collect::<Vec<_>>(),
+        "Devices": config.devices.iter().cloned().map(device).collect::<Vec<_>>(),
         "DeviceRequests": config.device_requests.iter().map(device_request).collect::<Vec<_>>(),
         "Privileged": config.privileged,
         "SecurityOpt": config.security_opt,

@@ -297,7 +297,7 @@ fn inline(option: &Setting<SecurityOption>, profile: Option<&str>) -> String {
     option.seccomp_file().and(profile).map_or_else(|| option.to_string(), |profile| format!("seccomp={profile}"))
 }
 
-fn device(container::Device { host, container, access }: container::Device) -> types::Device {
+pub(crate) fn device(container::Device { host, container, access }: container::Device) -> types::Device {
     types::Device { path_on_host: host, path_in_container: container, cgroup_permissions: access }
 }
 

@@ -1,11 +1,11 @@
 //! Translates the query parameters of `POST /build`.
 
+use crate::document::container::types::Ulimit;
 use crate::error::ApiError;
 use crate::request::Request;
 use builder::BuildError;
 use builder::address::GitAddress;
 use builder::request::{DockerfileSource, Source};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use text::error::chain;
@@ -30,14 +30,6 @@ const RESOURCES: [(&str, &str); 7] = [
     ("memory", "memory"),
     ("memswap", "memory-swap"),
 ];
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Ulimit {
-    name: String,
-    soft: i64,
-    hard: i64,
-}
 
 /// Returns the build that the parameters describe. `rm` and `forcerm` have nothing to act on,
 /// because a build leaves no containers.
