@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::message::{Client, Handler};
 use crate::proxy::Proxy;
 use crate::tls::{self, Purpose};
-use crate::{clock, http1, http2};
+use crate::{http1, http2};
 use preamble::Stream;
 use routes::route::TlsMode;
 use std::io::{self, ErrorKind};
@@ -56,7 +56,7 @@ pub(crate) async fn serve(proxy: Rc<Proxy>, tcp: TcpStream, peer: SocketAddr, po
         activity.touch();
         polled
     });
-    clock::share(tracked).await;
+    tracked.await;
 }
 
 fn server<S>(

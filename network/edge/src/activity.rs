@@ -1,6 +1,5 @@
 //! Counts the open and the cancelled requests of a client's connection.
 
-use crate::clock;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -57,7 +56,7 @@ impl Activity {
 
     /// Records that the connection's task had work to do.
     pub(crate) fn touch(&self) {
-        self.last_traffic.set(clock::now().into());
+        self.last_traffic.set(Instant::now());
     }
 
     pub(crate) fn idle(&self) -> Idle {
@@ -96,7 +95,7 @@ impl Drop for Open {
     fn drop(&mut self) {
         self.0.open.set(self.0.open.get() - 1);
         if self.0.open.get() == 0 {
-            self.0.last_end.set(clock::now().into());
+            self.0.last_end.set(Instant::now());
         }
     }
 }

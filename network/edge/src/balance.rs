@@ -15,8 +15,8 @@ mod tests;
 pub(crate) use member::Outcome;
 pub(crate) use state::Unavailable;
 
+use crate::forwarded;
 use crate::message::Client;
-use crate::{clock, forwarded};
 use http::request::Parts;
 use kernel::sync::locked;
 use routes::snapshot::Backend;
@@ -95,7 +95,7 @@ impl Balancer {
         let demand = self.demand(client, head);
         let waiting = {
             let mut shared = locked(&self.shared);
-            match shared.state.admit(clock::now(), demand, tried) {
+            match shared.state.admit(Instant::now(), demand, tried) {
                 Ok(choice) => return Ok(self.lease(choice)),
                 Err(Unavailable::QueueFull) => self.enqueue(&mut shared, demand, tried)?,
                 Err(reason) => return Err(reason),
@@ -174,7 +174,7 @@ impl Lease {
 
     /// Feeds the result of the attempt into latency, ejection and the circuit breaker.
     pub(crate) fn report(&self, outcome: Outcome) {
-        let now = clock::now();
+        let now = Instant::now();
         locked(&self.shared).state.report(now, &self.choice, outcome);
     }
 

@@ -269,24 +269,8 @@ fn value(text: Bytes) -> HeaderValue {
     HeaderValue::from_maybe_shared(text).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
-/// Appends an address as text. For IPv4 this is much faster than `write!`.
 pub(crate) fn put_address(text: &mut Vec<u8>, address: IpAddr) {
-    let IpAddr::V4(address) = address else {
-        // Writing to memory cannot fail.
-        let _ = write!(text, "{address}");
-        return;
-    };
-    let (mut digits, mut length) = ([b'.'; 16], 0);
-    for octet in address.octets() {
-        for (least, digit) in [(100, octet / 100), (10, octet / 10 % 10), (0, octet % 10)] {
-            if octet >= least {
-                digits[length] = b'0' + digit;
-                length += 1;
-            }
-        }
-        length += 1;
-    }
-    text.extend_from_slice(&digits[..length - 1]);
+    let _ = write!(text, "{address}");
 }
 
 fn new_request_id() -> [u8; 32] {

@@ -4,7 +4,6 @@
 //! costs two reads and two writes, and wakes no other task. Each message is parsed and written
 //! anew, so a backend never sees the framing that a client chose.
 
-mod alarm;
 pub(crate) mod client;
 mod decode;
 mod encode;
@@ -14,6 +13,7 @@ pub(crate) mod fuzz;
 mod parse;
 mod repair;
 mod server;
+mod syntax;
 mod wire;
 
 pub(crate) use decode::may_trail;

@@ -14,7 +14,7 @@ use crate::clients::Clients;
 use crate::http2::fields::SECTION_BYTES_MAX;
 use crate::message::{Client, Handler};
 use crate::proxy::Proxy;
-use crate::stats::Totals;
+use crate::stats::OpenConnection;
 use bytes::Bytes;
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig, TransportConfig};
 use relay::Relay;
@@ -114,7 +114,7 @@ impl Listener {
         settings.crypto = crypto;
         let Ok(connecting) = incoming.accept_with(Arc::new(settings)) else { return };
         let (proxy, local, handshake) = (self.proxy.clone(), self.local, self.handshakes.open());
-        let counted = Counted::new(proxy.totals.clone());
+        let counted = OpenConnection::new(proxy.totals.clone());
         self.clients.spawn(move |activity| async move {
             let connected = timeout(proxy.timeouts().header, connecting).await;
             drop(handshake);
@@ -137,23 +137,6 @@ impl Drop for Listener {
         if !self.proxy.is_closing() {
             self.relay.stop_reading();
         }
-    }
-}
-
-/// Counts one connection as open until it is dropped. A replaced process exits when none is open.
-struct Counted(Arc<Totals>);
-
-impl Counted {
-    fn new(totals: Arc<Totals>) -> Self {
-        totals.connections_accepted.fetch_add(1, Ordering::Relaxed);
-        totals.connections_open.fetch_add(1, Ordering::Relaxed);
-        Self(totals)
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.connections_open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -24,15 +24,7 @@ pub(crate) const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
 
 /// Returns true for a name or an address in brackets, with an optional port.
 pub(crate) fn is_host(value: &[u8]) -> bool {
-    const IN_NAME: [bool; 256] = {
-        let (mut table, mut byte) = ([false; 256], 0_u8);
-        while byte < 128 {
-            table[byte as usize] = byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'~');
-            byte += 1;
-        }
-        table
-    };
-    let in_name = |byte: &&u8| IN_NAME[usize::from(**byte)];
+    let in_name = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'~');
     let in_address = |byte: &&u8| byte.is_ascii_hexdigit() || matches!(byte, b'.' | b':');
     let rest = match value.strip_prefix(b"[") {
         Some(inner) => inner[inner.iter().take_while(in_address).count()..].strip_prefix(b"]"),
@@ -43,6 +35,11 @@ pub(crate) fn is_host(value: &[u8]) -> bool {
         Some([b':', port @ ..]) => port.iter().all(u8::is_ascii_digit),
         _ => false,
     }
+}
+
+/// Returns true for the fields that concern only one connection (RFC 9110, section 7.6.1).
+pub(crate) fn is_hop_by_hop(name: &[u8]) -> bool {
+    matches!(name, b"connection" | b"keep-alive" | b"proxy-connection" | b"te" | b"transfer-encoding" | b"upgrade")
 }
 
 /// Answers the requests that the servers have parsed.

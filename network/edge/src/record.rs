@@ -6,7 +6,6 @@
 
 use crate::access_log::line::{self, Arrival, Clock, Ending, Line};
 use crate::access_log::{AccessLog, Buffer};
-use crate::clock;
 use crate::message::{Client, OnEnd, Request, Response, Transfer};
 use crate::stats::{RouteStats, Sample, Totals};
 use crate::upstream::Attempts;
@@ -22,10 +21,6 @@ use std::time::{Instant, SystemTime};
 
 /// The status of a request whose client left before the response began, as in nginx.
 const CLIENT_LEFT: u16 = 499;
-/// The number of line buffers that a worker keeps, so that most requests allocate none.
-const SPARE_LINES_MAX: usize = 256;
-/// The first size of a line buffer, enough for the request of a browser. Larger ones are not kept.
-const LINE_BYTES: usize = 512;
 
 /// Creates the records of one worker.
 #[derive(Debug)]
@@ -33,7 +28,6 @@ pub(crate) struct Recorder {
     totals: Arc<Totals>,
     buffer: Buffer,
     clock: RefCell<Clock>,
-    spare_lines: RefCell<Vec<Vec<u8>>>,
 }
 
 /// One request, or one connection of a TCP route. It is counted and logged when it is dropped.
@@ -52,7 +46,7 @@ pub(crate) struct Record {
 impl Recorder {
     pub(crate) fn new(totals: Arc<Totals>, log: &Arc<AccessLog>) -> Rc<Self> {
         let clock = RefCell::new(Clock::new(Instant::now(), SystemTime::now()));
-        Rc::new(Self { totals, buffer: log.buffer(), clock, spare_lines: RefCell::default() })
+        Rc::new(Self { totals, buffer: log.buffer(), clock })
     }
 
     /// Starts the record of a request. `client` is the last address that is no trusted proxy.
@@ -86,12 +80,8 @@ impl Recorder {
     }
 
     fn record(self: &Rc<Self>, format: Format, arrival: &Arrival<'_>) -> Box<Record> {
-        let began = clock::now();
-        let text = match format {
-            Format::Off => Vec::new(),
-            _ => self.spare_lines.borrow_mut().pop().unwrap_or_else(|| Vec::with_capacity(LINE_BYTES)),
-        };
-        let line = Line::begin(format, text, &mut self.clock.borrow_mut(), began, arrival);
+        let began = Instant::now();
+        let line = Line::begin(format, &mut self.clock.borrow_mut(), began, arrival);
         let (attempts, transfer) = (Attempts::default(), Transfer::default());
         Box::new(Record { attempts, recorder: self.clone(), route: None, line, began, answer: None, transfer })
     }
@@ -128,7 +118,7 @@ impl Record {
     }
 
     fn elapsed_us(&self) -> u64 {
-        let elapsed = clock::now().saturating_duration_since(self.began);
+        let elapsed = Instant::now().saturating_duration_since(self.began);
         elapsed.as_secs() * 1_000_000 + u64::from(elapsed.subsec_micros())
     }
 }
@@ -166,10 +156,6 @@ impl Drop for Record {
         let names = backend.map(|backend| &backend.names).or_else(|| route.map(RouteStats::names));
         let ending = Ending { status, transfer, duration_us: self.elapsed_us(), names, retries, error };
         self.recorder.buffer.append(|out| self.line.end(out, &ending));
-        let (text, mut spare) = (self.line.take_text(), self.recorder.spare_lines.borrow_mut());
-        if spare.len() < SPARE_LINES_MAX && text.capacity() <= 2 * LINE_BYTES {
-            spare.push(text);
-        }
     }
 }
 

@@ -20,6 +20,23 @@ pub(crate) struct Totals {
     pub(crate) unrouted: Counters,
 }
 
+/// Counts one connection as open until it is dropped. A replaced process exits when none is open.
+pub(crate) struct OpenConnection(Arc<Totals>);
+
+impl OpenConnection {
+    pub(crate) fn new(totals: Arc<Totals>) -> Self {
+        totals.connections_accepted.fetch_add(1, Relaxed);
+        totals.connections_open.fetch_add(1, Relaxed);
+        Self(totals)
+    }
+}
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        self.0.connections_open.fetch_sub(1, Relaxed);
+    }
+}
+
 /// The counters of one route and its backends, shared by all workers.
 #[derive(Debug, Clone)]
 pub(crate) struct RouteStats(Arc<OfRoute>);

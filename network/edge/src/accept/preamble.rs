@@ -1,6 +1,5 @@
 //! Reads the first bytes of a connection, and gives them back to the protocol that they announce.
 
-use crate::socket::Socket;
 use bytes::{Buf, BytesMut};
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;
@@ -22,12 +21,12 @@ const PROXY_V2_FIXED_BYTES: usize = 16;
 #[derive(Debug)]
 pub(super) struct Stream {
     ahead: BytesMut,
-    tcp: Socket,
+    tcp: TcpStream,
 }
 
 impl Stream {
     pub(super) fn new(tcp: TcpStream) -> Self {
-        Self { ahead: BytesMut::new(), tcp: Socket::new(tcp) }
+        Self { ahead: BytesMut::new(), tcp }
     }
 
     /// Reads more bytes. A connection has no buffer until its first byte arrives.
@@ -35,7 +34,7 @@ impl Stream {
         if self.ahead.len() >= AHEAD_BYTES_MAX {
             return Err(ErrorKind::InvalidData.into());
         }
-        self.tcp.stream.readable().await?;
+        self.tcp.readable().await?;
         self.ahead.reserve(READ_BYTES);
         match tokio::io::AsyncReadExt::read_buf(&mut self.tcp, &mut self.ahead).await? {
             0 => Err(ErrorKind::UnexpectedEof.into()),
@@ -121,7 +120,7 @@ impl Stream {
                 Err((error, mut alert)) => {
                     let mut bytes = Vec::new();
                     let _ = alert.write_all(&mut bytes);
-                    let _ = self.tcp.stream.try_write(&bytes);
+                    let _ = self.tcp.try_write(&bytes);
                     return Err(io::Error::new(ErrorKind::InvalidData, error));
                 }
             }

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Longer values are cut, so that a client cannot fill the log with a few requests.
 const VALUE_BYTES_MAX: usize = 2_048;
+/// The first size of a line buffer, enough for the request of a browser.
+const LINE_BYTES: usize = 512;
 /// The log hides the value of each query parameter whose name contains one of these words.
 const SECRET_WORDS: [&[u8]; 11] =
     [b"token", b"secret", b"pass", b"pwd", b"key", b"sig", b"auth", b"code", b"credential", b"session", b"jwt"];
@@ -74,14 +76,9 @@ impl Names {
 }
 
 impl Line {
-    /// Starts a line in `text`, which is empty.
-    pub(crate) fn begin(
-        format: Format,
-        mut text: Vec<u8>,
-        clock: &mut Clock,
-        now: Instant,
-        arrival: &Arrival<'_>,
-    ) -> Self {
+    /// Starts the line of a request that has just arrived.
+    pub(crate) fn begin(format: Format, clock: &mut Clock, now: Instant, arrival: &Arrival<'_>) -> Self {
+        let mut text = Vec::with_capacity(if format == Format::Off { 0 } else { LINE_BYTES });
         let mut status_at = 0;
         match format {
             Format::Off => {}
@@ -143,12 +140,6 @@ impl Line {
         }
         field(out, ",\"error\":\"", error.unwrap_or_default().as_bytes());
         put(out, if complete { "}\n" } else { ",\"aborted\":true}\n" });
-    }
-
-    /// Returns the line's memory for another line.
-    pub(crate) fn take_text(&mut self) -> Vec<u8> {
-        self.text.clear();
-        std::mem::take(&mut self.text)
     }
 }
 
@@ -264,25 +255,15 @@ fn url(out: &mut Vec<u8>, url: &[u8], escape: &str) {
 }
 
 fn is_secret(name: &[u8]) -> bool {
-    /// One bit for each letter that starts a word.
-    const INITIALS: u32 = {
-        let (mut initials, mut at) = (0, 0);
-        while at < SECRET_WORDS.len() {
-            initials |= 1 << (SECRET_WORDS[at][0] % 32);
-            at += 1;
-        }
-        initials
-    };
     let is_word_at = |at: usize| {
         SECRET_WORDS.iter().any(|word| name[at..].get(..word.len()).is_some_and(|part| part.eq_ignore_ascii_case(word)))
     };
-    name.iter().enumerate().any(|(at, byte)| INITIALS >> (byte % 32) & 1 == 1 && is_word_at(at))
+    (0..name.len()).any(is_word_at)
 }
 
 fn escaped(out: &mut Vec<u8>, value: &[u8], escape: &str) {
     let value = &value[..value.len().min(VALUE_BYTES_MAX)];
-    let plain = are_plain::<16>(value).or_else(|| are_plain::<8>(value));
-    if plain.unwrap_or_else(|| value.iter().all(|byte| is_plain(*byte))) {
+    if value.iter().all(|byte| is_plain(*byte)) {
         return out.extend_from_slice(value);
     }
     for &byte in value {
@@ -297,13 +278,6 @@ fn escaped(out: &mut Vec<u8>, value: &[u8], escape: &str) {
 
 fn is_plain(byte: u8) -> bool {
     (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != b'\\')
-}
-
-/// Tests `N` bytes at once. Returns `None` for a shorter value.
-fn are_plain<const N: usize>(value: &[u8]) -> Option<bool> {
-    // Without an early exit, the compiler uses vector instructions.
-    let test = |chunk: &[u8; N]| chunk.iter().fold(true, |all, byte| all & is_plain(*byte));
-    Some(test(value.last_chunk()?) && value.as_chunks().0.iter().all(test))
 }
 
 /// Appends a point and the last three digits of `value`.
@@ -340,7 +314,7 @@ mod tests {
             referer: b"",
             user_agent,
         };
-        let mut line = Line::begin(format, Vec::new(), &mut clock, now, &arrival);
+        let mut line = Line::begin(format, &mut clock, now, &arrival);
         line.user(user);
         let (names, mut out) = (Names::new("web", None), Vec::new());
         let transfer = Transfer { received: 1, sent: 22, complete: true };

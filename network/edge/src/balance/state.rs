@@ -12,8 +12,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-const ROUND_ROBIN: &str = "round robin";
-
 /// The reason why a request gets no backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unavailable {
@@ -121,7 +119,6 @@ impl State {
                 (group, position, "sticky cookie")
             }
             Some(_) => return Err(Unavailable::QueueFull),
-            None if tried.is_empty() && self.has_one_choice() => (0, 0, ROUND_ROBIN),
             None => self.balance(now, demand, tried)?,
         };
         let trial = self.is_circuit_open();
@@ -227,14 +224,6 @@ impl State {
         Some((group, self.groups[group].members.iter().position(is_pinned)?))
     }
 
-    /// Returns true if the route has a single backend, and round robin would choose it.
-    fn has_one_choice(&self) -> bool {
-        let [Group { target, members, .. }] = &self.groups[..] else { return false };
-        let [member] = &members[..] else { return false };
-        let is_usable = target.weight > 0 && member.backend.weight > 0 && member.open < self.limit();
-        is_usable && matches!(self.settings.algorithm, Algorithm::RoundRobin)
-    }
-
     /// Chooses a target, and then one of its backends.
     fn balance(
         &mut self,
@@ -264,7 +253,7 @@ impl State {
         let (position, reason) = match (&self.settings.algorithm, demand.key) {
             (Algorithm::Hash(_), Some(key)) => (algorithm::bounded_hash(members, weight, key), "consistent hash"),
             (Algorithm::RoundRobin | Algorithm::Hash(_), _) => {
-                (algorithm::round_robin(members, weight, |member| &mut member.credit), ROUND_ROBIN)
+                (algorithm::round_robin(members, weight, |member| &mut member.credit), "round robin")
             }
             (Algorithm::LeastConn, _) => (algorithm::least_connections(members, weight), "least connections"),
             (Algorithm::Latency, _) => {

@@ -1,16 +1,17 @@
 //! Sends a request over a backend connection and reads the response.
 
-use super::alarm::Alarm;
 use super::decode::Decoder;
 use super::encode::{self, Framing, SendError, Sender};
-use super::parse::{self, LineEnds, ResponseHead, Scanner};
+use super::parse::{self, ResponseHead};
+use super::syntax::{LineEnds, Scanner};
 use super::wire::Wire;
-use crate::clock;
 use crate::message::{Body, BodyError, Interim, Response};
+use crate::timer::Timer;
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode, Version, header};
 use http_body::{Frame, SizeHint};
 use routes::route::Limits;
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -47,7 +48,7 @@ pub(crate) struct Connection {
     wire: RefCell<Wire<Box<dyn Transport>>>,
     /// The connection closes after its request if the keeper no longer exists.
     keeper: Option<Weak<dyn Keeper>>,
-    alarm: RefCell<Alarm>,
+    timer: RefCell<Timer>,
     /// The progress of `wire`, and the time since which it is unchanged.
     quiet: Cell<Option<(u64, Instant)>>,
     /// Set if the request's body fails after the response has begun.
@@ -92,15 +93,15 @@ pub(crate) struct Answer {
 
 /// The parts of an exchange that follow the head of the response.
 struct Rest {
-    download: Download<()>,
+    download: Download,
     /// The part of the request that has not been sent yet.
     upload: Option<Sender>,
 }
 
 impl Connection {
     pub(crate) fn new(stream: Box<dyn Transport>, keeper: Option<Weak<dyn Keeper>>) -> Rc<Self> {
-        let (wire, alarm) = (RefCell::new(Wire::new(stream)), RefCell::default());
-        Rc::new(Self { wire, keeper, alarm, quiet: Cell::new(None), upload_error: Cell::new(None) })
+        let (wire, timer) = (RefCell::new(Wire::new(stream)), RefCell::default());
+        Rc::new(Self { wire, keeper, timer, quiet: Cell::new(None), upload_error: Cell::new(None) })
     }
 
     /// Returns false if the backend has closed this idle connection or has sent bytes on it. This
@@ -143,12 +144,12 @@ impl Connection {
     }
 
     /// Returns `Ready` once no byte has moved for `limit`.
-    fn poll_quiet(&self, alarm: &mut Alarm, limit: Option<Duration>, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_quiet(&self, timer: &mut Timer, limit: Option<Duration>, cx: &mut Context<'_>) -> Poll<()> {
         let Some(limit) = limit else { return Poll::Pending };
         let progress = self.wire.borrow().progress();
-        let since = self.quiet.get().filter(|(then, _)| *then == progress).map_or_else(clock::now, |(_, at)| at);
+        let since = self.quiet.get().filter(|(then, _)| *then == progress).map_or_else(Instant::now, |(_, at)| at);
         self.quiet.set(Some((progress, since)));
-        alarm.poll(cx, since, limit)
+        timer.poll(cx, since, limit)
     }
 }
 
@@ -248,7 +249,7 @@ impl<'a> Pending<'a> {
         }
         let awaits_client = self.upload.as_ref().is_some_and(Sender::awaits_body);
         let limit = if awaits_client { self.call.limits.idle_ms } else { self.call.limits.response_ms };
-        ready!(connection.poll_quiet(&mut connection.alarm.borrow_mut(), limit.map(Duration::from_millis), cx));
+        ready!(connection.poll_quiet(&mut connection.timer.borrow_mut(), limit.map(Duration::from_millis), cx));
         Poll::Ready(Err(if awaits_client { Failure::Upload(BodyError::TimedOut) } else { Failure::Silent }))
     }
 
@@ -334,10 +335,16 @@ impl Answer {
     }
 
     /// Returns the response. `guard` is dropped when the backend has finished with the request.
-    pub(crate) fn into_response<G: Unpin + 'static>(self, guard: G) -> Box<Response> {
+    pub(crate) fn into_response(self, guard: impl Any) -> Box<Response> {
         let Self { mut response, rest } = self;
         if let Some(rest) = rest {
-            let mut download = rest.download.guarded(guard, rest.upload);
+            let Rest { mut download, upload } = *rest;
+            let guard: Rc<dyn Any> = Rc::new(guard);
+            if let Some((sender, connection)) = upload.zip(download.connection.clone()) {
+                let task = tokio::task::spawn_local(finish_upload(connection, sender, download.idle, guard.clone()));
+                download.upload = Some(AbortOnDrop(Some(task.abort_handle())));
+            }
+            download.guard = Some(guard);
             response.body = download.take_if_complete().unwrap_or_else(|| Body::stream(download));
         }
         response
@@ -345,7 +352,7 @@ impl Answer {
 }
 
 /// The body of a response.
-struct Download<G> {
+struct Download {
     /// `None` once the body has ended.
     connection: Option<Rc<Connection>>,
     decoder: Decoder,
@@ -356,13 +363,7 @@ struct Download<G> {
     upload: Option<AbortOnDrop>,
     /// True if the upload goes on after a complete response.
     upload_outlives: bool,
-    guard: Option<Guard<G>>,
-}
-
-/// A guard, which is shared only if an upload goes on.
-enum Guard<G> {
-    Own { _guard: G },
-    Shared { _guard: Rc<G> },
+    guard: Option<Rc<dyn Any>>,
 }
 
 struct AbortOnDrop(Option<AbortHandle>);
@@ -375,29 +376,13 @@ impl Drop for AbortOnDrop {
     }
 }
 
-impl Download<()> {
-    /// Adds the guard, and starts a task for the rest of the request. The two directions need
-    /// separate tasks, since a client that does not read must still be able to send.
-    fn guarded<G: 'static>(self, guard: G, rest: Option<Sender>) -> Download<G> {
-        let Self { connection, decoder, reusable, idle, client, upload: _, upload_outlives, guard: _ } = self;
-        let (guard, upload) = match rest.zip(connection.as_ref()) {
-            Some((sender, connection)) => {
-                let guard = Rc::new(guard);
-                let task = tokio::task::spawn_local(finish_upload(connection.clone(), sender, idle, guard.clone()));
-                (Guard::Shared { _guard: guard }, Some(AbortOnDrop(Some(task.abort_handle()))))
-            }
-            None => (Guard::Own { _guard: guard }, None),
-        };
-        Download { connection, decoder, reusable, idle, client, upload, upload_outlives, guard: Some(guard) }
-    }
-}
-
-/// Sends the rest of a request, or the client's direction of a tunnel.
-async fn finish_upload<G>(connection: Rc<Connection>, mut sender: Sender, idle: Option<Duration>, _guard: Rc<G>) {
-    let mut alarm = Alarm::default();
+/// Sends the rest of a request, or the client's direction of a tunnel. The two directions need
+/// separate tasks, since a client that does not read must still be able to send.
+async fn finish_upload(connection: Rc<Connection>, mut sender: Sender, idle: Option<Duration>, _guard: Rc<dyn Any>) {
+    let mut timer = Timer::default();
     let result = poll_fn(|cx| match sender.poll(&connection.wire, cx) {
         Poll::Pending => {
-            connection.poll_quiet(&mut alarm, idle, cx).map(|()| Err(SendError::Body(BodyError::TimedOut)))
+            connection.poll_quiet(&mut timer, idle, cx).map(|()| Err(SendError::Body(BodyError::TimedOut)))
         }
         ready => ready,
     });
@@ -408,7 +393,7 @@ async fn finish_upload<G>(connection: Rc<Connection>, mut sender: Sender, idle: 
     }
 }
 
-impl<G> Download<G> {
+impl Download {
     /// Returns the whole body if it came with the head.
     fn take_if_complete(&mut self) -> Option<Body> {
         let body = self.connection.as_ref()?.take_complete(&mut self.decoder)?;
@@ -428,7 +413,7 @@ impl<G> Download<G> {
     }
 }
 
-impl<G: Unpin> http_body::Body for Download<G> {
+impl http_body::Body for Download {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -445,7 +430,7 @@ impl<G: Unpin> http_body::Body for Download<G> {
                 _ = connection.wire.borrow_mut().poll_shutdown(cx);
                 this.reusable = false;
             }
-            ready!(connection.poll_quiet(&mut connection.alarm.borrow_mut(), this.idle, cx));
+            ready!(connection.poll_quiet(&mut connection.timer.borrow_mut(), this.idle, cx));
             return Poll::Ready(Some(Err(BodyError::TimedOut)));
         }
         if this.decoder.is_done() {
@@ -466,7 +451,6 @@ impl<G: Unpin> http_body::Body for Download<G> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::socket::Socket;
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
@@ -483,10 +467,7 @@ mod tests {
                 assert_ne!(backend.read(&mut [0; 1024]).await.unwrap(), 0);
             }
         };
-        tokio::join!(Connection::new(Box::new(Socket::new(stream)), None).send(call, Body::Empty), read)
-            .0
-            .err()
-            .unwrap()
+        tokio::join!(Connection::new(Box::new(stream), None).send(call, Body::Empty), read).0.err().unwrap()
     }
 
     #[tokio::test]

@@ -1,9 +1,9 @@
 //! Takes a body out of the bytes of a connection (RFC 9112, sections 6 and 7).
 
-use super::parse::{self, FIELDS_MAX, LineEnds, Scanner};
 use super::repair;
+use super::syntax::{FIELDS_MAX, LineEnds, Scanner};
 use super::wire::Wire;
-use crate::message::BodyError;
+use crate::message::{BodyError, is_hop_by_hop};
 use bytes::{Buf, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::{Frame, SizeHint};
@@ -33,10 +33,6 @@ pub(super) enum Decoder {
 impl Decoder {
     pub(super) fn with_length(length: u64) -> Self {
         if length == 0 { Self::Done } else { Self::Length(length) }
-    }
-
-    pub(super) fn chunked() -> Self {
-        Self::ChunkSize
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -124,7 +120,7 @@ impl Decoder {
 pub(crate) fn may_trail(name: &HeaderName) -> bool {
     let name = name.as_str();
     let checked = matches!(name, "content-length" | "host" | "authorization" | "forwarded" | "x-real-ip");
-    !(checked || name.starts_with("x-forwarded-") || parse::is_hop_by_hop(name.as_bytes()))
+    !(checked || name.starts_with("x-forwarded-") || is_hop_by_hop(name.as_bytes()))
 }
 
 fn take(input: &mut BytesMut, left: &mut u64) -> Frame<Bytes> {
@@ -177,7 +173,7 @@ mod tests {
 
     /// Decodes a chunked body that arrives in pieces. Returns data, trailers and the unused input.
     fn decode(bytes: &[u8], piece: usize) -> Option<(Vec<u8>, HeaderMap, BytesMut)> {
-        let (mut decoder, mut input) = (Decoder::chunked(), BytesMut::new());
+        let (mut decoder, mut input) = (Decoder::ChunkSize, BytesMut::new());
         let (mut data, mut trailers) = (Vec::new(), HeaderMap::new());
         for piece in bytes.chunks(piece) {
             input.extend_from_slice(piece);

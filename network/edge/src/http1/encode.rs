@@ -1,11 +1,10 @@
 //! Writes heads and bodies to a connection.
 
 use super::decode::may_trail;
-use super::parse;
 use super::repair::RawQuery;
-use super::wire::{self, Output, Wire};
-use crate::clock;
-use crate::message::{Body, BodyError};
+use super::syntax;
+use super::wire::{HEAD_BYTES_USUAL, Output, Wire};
+use crate::message::{Body, BodyError, is_hop_by_hop};
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, StatusCode};
@@ -31,7 +30,7 @@ pub(super) enum Framing {
 impl Framing {
     /// Returns the framing for a body of known length, or else `Chunked`.
     pub(super) fn of(headers: &HeaderMap, body: &Body) -> Self {
-        let declared = || parse::length(headers.get(header::CONTENT_LENGTH)?.as_bytes());
+        let declared = || syntax::length(headers.get(header::CONTENT_LENGTH)?.as_bytes());
         body.size_hint().exact().or_else(declared).map_or(Self::Chunked, Self::Length)
     }
 }
@@ -45,7 +44,7 @@ pub(super) fn request_head(
     upgrade: Option<&HeaderValue>,
     close: bool,
 ) -> Framing {
-    wire::reserve(out);
+    out.reserve(HEAD_BYTES_USUAL);
     out.extend_from_slice(head.method.as_str().as_bytes());
     out.push(b' ');
     out.extend_from_slice(head.uri.path().as_bytes());
@@ -82,7 +81,7 @@ pub(super) fn response_head(
     framing: Framing,
     connection: Option<&str>,
 ) {
-    wire::reserve(out);
+    out.reserve(HEAD_BYTES_USUAL);
     out.extend_from_slice(b"HTTP/1.1 ");
     out.extend_from_slice(status.as_str().as_bytes());
     out.push(b' ');
@@ -124,7 +123,7 @@ fn fields<'a>(out: &mut Vec<u8>, headers: &'a HeaderMap) -> Seen<'a> {
         match name.as_str() {
             "content-length" => seen.length = Some(value),
             "te" => seen.te = true,
-            name if parse::is_hop_by_hop(name.as_bytes()) => {}
+            name if is_hop_by_hop(name.as_bytes()) => {}
             name => {
                 seen.date |= name == "date";
                 field(out, name, value.as_bytes());
@@ -195,10 +194,6 @@ impl Sender {
     pub(super) fn gather<S>(&mut self, wire: &RefCell<Wire<S>>, cx: &mut Context<'_>) -> bool {
         while let Some(body) = self.body.as_mut().filter(|_| wire.borrow().output.has_capacity()) {
             let frame = Pin::new(&mut *body).poll_frame(cx);
-            if matches!(body, Body::Stream(_)) {
-                // The stream may have compressed a lot of data.
-                clock::expire();
-            }
             let Poll::Ready(frame) = frame else { return true };
             let last = body.is_end_stream();
             let result = {

@@ -2,7 +2,8 @@
 
 use super::decode::Decoder;
 use super::encode;
-use super::parse::{self, LineEnds, Scanner};
+use super::parse;
+use super::syntax::{LineEnds, Scanner};
 use crate::message::Body;
 use bytes::{Bytes, BytesMut};
 use http::{Method, StatusCode};

@@ -1,76 +1,16 @@
 //! Parses the heads of requests and responses, and decides how their bodies are framed.
 
 use super::decode::Decoder;
+use super::syntax::{BAD, FIELDS_MAX, TOO_LARGE, length};
 use super::{encode, repair};
-use crate::message::{Body, HEADER_BYTES_MAX, Response, is_host};
-use bytes::{Buf, Bytes, BytesMut};
+use crate::message::{Body, Response, is_hop_by_hop, is_host};
+use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode, Uri, Version};
-use std::cell::Cell;
 use std::mem::MaybeUninit;
-
-/// The most fields in one head. HAProxy allows 101, and each takes 32 bytes of stack.
-pub(super) const FIELDS_MAX: usize = 256;
 
 /// The lines of most responses fit into this many bytes.
 const LINES_BYTES_USUAL: usize = 512;
-
-/// For the few bytes of a name, this table is faster than the vector code of `to_ascii_lowercase`.
-const LOWER_CASE: [u8; 256] = {
-    let (mut table, mut byte) = ([0; 256], 0_u8);
-    while byte < 128 {
-        table[byte as usize] = byte.to_ascii_lowercase();
-        byte += 1;
-    }
-    table
-};
-
-const BAD: StatusCode = StatusCode::BAD_REQUEST;
-const TOO_LARGE: StatusCode = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-
-thread_local! {
-    /// An empty response whose memory was in use last. It is still in the CPU's cache.
-    static SPARE: Cell<Option<Box<Response>>> = const { Cell::new(None) };
-}
-
-/// Finds the empty line that ends a head. It looks at each byte once, however the bytes arrive.
-#[derive(Debug, Default)]
-pub(super) struct Scanner {
-    position: usize,
-}
-
-/// The line ends that a [`Scanner`] accepts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LineEnds {
-    CrLf,
-    /// Also a bare line feed, which simple backends send (RFC 9112, section 2.2).
-    Any,
-}
-
-impl Scanner {
-    /// Removes a complete head from `input`, if there is one.
-    pub(super) fn take(&mut self, input: &mut BytesMut, ends: LineEnds) -> Result<Option<Bytes>, StatusCode> {
-        // Old clients send an empty line after a body (RFC 9112, section 2.2).
-        while input.starts_with(b"\r\n") {
-            input.advance(2);
-            self.position = 0;
-        }
-        let window = &input[..input.len().min(HEADER_BYTES_MAX)];
-        for feed in memchr::memchr_iter(b'\n', &window[self.position..]).map(|at| at + self.position) {
-            let before = &window[..feed];
-            if ends == LineEnds::CrLf && !before.ends_with(b"\r") {
-                return Err(BAD);
-            }
-            if before.ends_with(b"\n\r") || before.ends_with(b"\n") {
-                self.position = 0;
-                let head = if feed + 1 == input.len() { std::mem::take(input) } else { input.split_to(feed + 1) };
-                return Ok(Some(head.freeze()));
-            }
-        }
-        self.position = window.len();
-        if window.len() == HEADER_BYTES_MAX { Err(TOO_LARGE) } else { Ok(None) }
-    }
-}
 
 /// The head of a request, normalised as `message::Request` describes.
 #[derive(Debug)]
@@ -126,7 +66,7 @@ fn strict_request(head: &Bytes) -> Result<RequestHead, StatusCode> {
     // RFC 9112, sections 6.1 and 6.3.
     let decoder = match (hop.coding, hop.length) {
         (Coding::None, length) => Decoder::with_length(length.unwrap_or(0)),
-        (Coding::Chunked, None) if modern => Decoder::chunked(),
+        (Coding::Chunked, None) if modern => Decoder::ChunkSize,
         (Coding::Stacked, None) if modern => return Err(StatusCode::NOT_IMPLEMENTED),
         _ => return Err(BAD),
     };
@@ -158,8 +98,8 @@ fn strict_response(head: &Bytes, method: &Method, as_lines: bool) -> Option<Resp
     config.allow_multiple_spaces_in_response_status_delimiters(true);
     config.parse_response_with_uninit_headers(&mut raw, head, &mut slots).ok().filter(httparse::Status::is_complete)?;
     let (status, version) = (StatusCode::from_u16(raw.code?).ok()?, version(raw.version));
-    let mut response = SPARE.take().unwrap_or_else(|| Box::new(Response::new(status, Body::Empty)));
-    (response.head.status, response.head.version) = (status, version);
+    let mut response = Box::new(Response::new(status, Body::Empty));
+    response.head.version = version;
     let has_body = *method != Method::HEAD && !forbids_body(status);
     let hop = match (as_lines && has_body).then(|| lines(raw.headers, &mut response.lines)).flatten() {
         Some(hop) => hop,
@@ -173,7 +113,7 @@ fn strict_response(head: &Bytes, method: &Method, as_lines: bool) -> Option<Resp
         _ if !has_body => Decoder::Done,
         (Coding::None, Some(length)) => Decoder::with_length(length),
         (Coding::None, None) => Decoder::UntilClose,
-        (Coding::Chunked, _) if version == Version::HTTP_11 => Decoder::chunked(),
+        (Coding::Chunked, _) if version == Version::HTTP_11 => Decoder::ChunkSize,
         _ => return None,
     };
     // The chunks decide (RFC 9112, section 6.3). If the backend meant the length, the rest of its
@@ -187,14 +127,6 @@ fn strict_response(head: &Bytes, method: &Method, as_lines: bool) -> Option<Resp
     Some(ResponseHead { response, decoder, keep_alive, upgrade })
 }
 
-/// Empties a response whose head has been written, and keeps its memory for the next [`response`].
-pub(super) fn recycle(mut response: Box<Response>) {
-    let Response { head, body, lines, on_end } = &mut *response;
-    (*head, *body, *on_end) = (http::Response::new(()).into_parts().0, Body::Empty, None);
-    lines.clear();
-    SPARE.set(Some(response));
-}
-
 /// Returns true if a response with `status` never has a body (RFC 9112, section 6.3).
 pub(super) fn forbids_body(status: StatusCode) -> bool {
     status.is_informational() || status == StatusCode::NO_CONTENT || status == StatusCode::NOT_MODIFIED
@@ -203,17 +135,6 @@ pub(super) fn forbids_body(status: StatusCode) -> bool {
 /// Splits a list that is separated by commas.
 pub(super) fn tokens(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii).filter(|token| !token.is_empty())
-}
-
-/// Parses the value of `Content-Length`, which has only digits.
-pub(super) fn length(value: &[u8]) -> Option<u64> {
-    let digit = |sum: u64, byte: &u8| sum.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into());
-    value.iter().try_fold(0, digit).filter(|sum| !value.is_empty() && i64::try_from(*sum).is_ok())
-}
-
-/// Returns true for the fields that concern only one connection (RFC 9110, section 7.6.1).
-pub(super) fn is_hop_by_hop(name: &[u8]) -> bool {
-    matches!(name, b"connection" | b"keep-alive" | b"proxy-connection" | b"te" | b"transfer-encoding" | b"upgrade")
 }
 
 fn version(minor: Option<u8>) -> Version {
@@ -349,7 +270,7 @@ fn lines(raw: &[httparse::Header<'_>], out: &mut Vec<u8>) -> Option<Hop> {
     out.reserve(LINES_BYTES_USUAL);
     for field in raw {
         let start = out.len();
-        out.extend(field.name.bytes().map(|byte| LOWER_CASE[usize::from(byte)]));
+        out.extend(field.name.bytes().map(|byte| byte.to_ascii_lowercase()));
         let name = &out[start..];
         has_date |= name == b"date";
         if name == b"alt-svc" {

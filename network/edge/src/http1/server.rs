@@ -1,13 +1,13 @@
 //! Serves the requests of a client connection, one after the other.
 
-use super::alarm::Alarm;
 use super::encode::{self, Framing, Sender};
 use super::exchange::{Exchange, Interims};
-use super::parse::{self, LineEnds, RequestHead, Scanner};
+use super::parse::{self, RequestHead};
+use super::syntax::{LineEnds, Scanner};
 use super::wire::Wire;
 use crate::activity::Activity;
-use crate::clock;
 use crate::message::{CLIENT_CLOSED, Client, Handler, Interim, OnEnd, Request, Response, Transfer};
+use crate::timer::Timer;
 use bytes::Bytes;
 use http::{Method, StatusCode, Version};
 use std::cell::RefCell;
@@ -38,7 +38,7 @@ where
 {
     // The stream moves to the heap first, so that the future does not reserve space for it.
     let wire = Rc::new(RefCell::new(Wire::new(stream)));
-    let mut server = Server { wire, client, handler, alarm: Alarm::default() };
+    let mut server = Server { wire, client, handler, timer: Timer::default() };
     async move {
         let mut first = true;
         while let Some(head) = server.read_head(first).await {
@@ -63,7 +63,7 @@ struct Server<S, H> {
     wire: Rc<RefCell<Wire<S>>>,
     client: Rc<Client>,
     handler: Rc<H>,
-    alarm: Alarm,
+    timer: Timer,
 }
 
 /// The step after a response.
@@ -78,7 +78,7 @@ enum Next {
 
 /// The facts about a request that shape its response.
 #[derive(Clone, Copy)]
-struct Asked {
+struct RequestTraits {
     head_only: bool,
     modern: bool,
     keep_alive: bool,
@@ -119,44 +119,45 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
             }
             let timeouts = self.handler.timeouts();
             let limit = if begun { timeouts.header } else { timeouts.keep_alive };
-            ready!(self.alarm.poll(cx, *since.get_or_insert_with(clock::now), limit));
+            ready!(self.timer.poll(cx, *since.get_or_insert_with(Instant::now), limit));
             Poll::Ready(begun.then_some(Err(StatusCode::REQUEST_TIMEOUT)))
         })
     }
 
     async fn answer(&mut self, head: Result<Bytes, StatusCode>) -> Next {
         let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        let (exchange, asked, response) = {
+        let (exchange, traits, response) = {
             let mut opened = head.and_then(|head| self.open(&head, waker));
-            let (request, exchange, asked) = match &mut opened {
+            let (request, exchange, traits) = match &mut opened {
                 Ok(opened) => opened,
                 Err(status) => return self.refuse(*status),
             };
             let mut handling = pin!(self.handler.handle(request));
             let response = poll_fn(|cx| self.poll_handler(exchange, cx, |cx| handling.as_mut().poll(cx))).await;
-            (exchange.clone(), *asked, response)
+            (exchange.clone(), *traits, response)
         };
         match response {
-            Some(response) => self.respond(&exchange, asked, response).await,
+            Some(response) => self.respond(&exchange, traits, response).await,
             None => Next::Abort,
         }
     }
 
     /// Parses a head, and starts the exchange that the task of `waker` serves.
-    fn open(&self, head: &Bytes, waker: Waker) -> Result<(Request, Rc<Exchange<S>>, Asked), StatusCode> {
+    fn open(&self, head: &Bytes, waker: Waker) -> Result<(Request, Rc<Exchange<S>>, RequestTraits), StatusCode> {
         let RequestHead { parts, decoder, keep_alive, upgrade, expects_continue } = parse::request(head)?;
         let modern = parts.version == Version::HTTP_11;
-        let asked = Asked { head_only: parts.method == Method::HEAD, modern, keep_alive, upgrade: upgrade.is_some() };
+        let traits =
+            RequestTraits { head_only: parts.method == Method::HEAD, modern, keep_alive, upgrade: upgrade.is_some() };
         let interims = match (modern, expects_continue) {
             (false, _) => Interims::None,
             (true, false) => Interims::Others,
             (true, true) => Interims::ContinueOnRead,
         };
         let exchange = Exchange::new(self.wire.clone(), decoder, interims, waker);
-        let (body, client) = (exchange.body(asked.upgrade), self.client.clone());
+        let (body, client) = (exchange.body(traits.upgrade), self.client.clone());
         let request =
             Request { head: parts, body, client, upgrade, interim: Some(exchange.clone()), lines: Vec::new() };
-        Ok((request, exchange, asked))
+        Ok((request, exchange, traits))
     }
 
     /// Polls the handler and sends its informational responses. `None` means that the client left.
@@ -192,13 +193,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
         Next::Linger
     }
 
-    async fn respond(&mut self, exchange: &Exchange<S>, asked: Asked, mut response: Box<Response>) -> Next {
+    async fn respond(&mut self, exchange: &Exchange<S>, traits: RequestTraits, mut response: Box<Response>) -> Next {
         let mut report = Report(response.on_end.take(), Transfer::default());
         if exchange.is_half_closed() && response.head.status == CLIENT_CLOSED {
             return Next::Abort;
         }
-        let (mut sender, keep_alive) = self.begin(exchange, asked, &mut response);
-        parse::recycle(response);
+        let (mut sender, keep_alive) = self.begin(exchange, traits, &mut response);
+        drop(response);
         let mut quiet = None;
         let complete = poll_fn(|cx| self.poll_send(exchange, &mut sender, &mut quiet, cx)).await;
         // A tunnel or an upload can go on after the response. Its reader has the time limit.
@@ -208,7 +209,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
             Next::Abort
         } else if keep_alive {
             Next::Request
-        } else if exchange.is_read() && !asked.keep_alive && self.wire.borrow().input.is_empty() {
+        } else if exchange.is_read() && !traits.keep_alive && self.wire.borrow().input.is_empty() {
             Next::Close
         } else {
             Next::Linger
@@ -217,8 +218,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
 
     /// Queues the head of the response. Returns the sender of its body, and whether the connection
     /// takes another request.
-    fn begin(&self, exchange: &Exchange<S>, asked: Asked, response: &mut Response) -> (Sender, bool) {
-        let switches = asked.upgrade && response.head.status == StatusCode::SWITCHING_PROTOCOLS;
+    fn begin(&self, exchange: &Exchange<S>, traits: RequestTraits, response: &mut Response) -> (Sender, bool) {
+        let switches = traits.upgrade && response.head.status == StatusCode::SWITCHING_PROTOCOLS;
         if response.head.status.is_informational() && !switches {
             *response = Response::status(StatusCode::BAD_GATEWAY);
         }
@@ -227,13 +228,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
         exchange.begin_response();
         let framing = match Framing::of(&head.headers, &body) {
             _ if switches => Framing::Close,
-            _ if asked.head_only || parse::forbids_body(head.status) => Framing::None,
-            Framing::Chunked if !asked.modern => Framing::Close,
+            _ if traits.head_only || parse::forbids_body(head.status) => Framing::None,
+            Framing::Chunked if !traits.modern => Framing::Close,
             framing => framing,
         };
         let keep_alive =
-            asked.keep_alive && framing != Framing::Close && exchange.is_read() && !self.handler.is_closing();
-        let connection = match (keep_alive, asked.modern) {
+            traits.keep_alive && framing != Framing::Close && exchange.is_read() && !self.handler.is_closing();
+        let connection = match (keep_alive, traits.modern) {
             (true, false) => Some("keep-alive"),
             (false, _) if !switches => Some("close"),
             _ => None,
@@ -277,8 +278,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
             return Poll::Pending;
         };
         quiet.take_if(|(progress, _)| *progress != wire.progress());
-        let (_, since) = *quiet.get_or_insert_with(|| (wire.progress(), clock::now()));
-        self.alarm.poll(cx, since, limit).map(|()| false)
+        let (_, since) = *quiet.get_or_insert_with(|| (wire.progress(), Instant::now()));
+        self.timer.poll(cx, since, limit).map(|()| false)
     }
 
     /// Sends the remaining output and closes the sending direction. With `linger`, it then discards
@@ -298,7 +299,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
                 }
                 Poll::Ready(Ok(()))
             };
-            if poll().is_ready() { Poll::Ready(()) } else { self.alarm.poll(cx, since, LINGER) }
+            if poll().is_ready() { Poll::Ready(()) } else { self.timer.poll(cx, since, LINGER) }
         })
     }
 }

@@ -1,7 +1,7 @@
 //! A connection with its unparsed input and its unsent output.
 
 use bytes::{Buf, Bytes, BytesMut};
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,21 +14,11 @@ const COPY_BYTES_MAX: usize = 8 << 10;
 /// No more of a body is gathered for one write once this much waits.
 const GATHER_BYTES_MAX: usize = 32 << 10;
 /// Most heads fit into this many bytes, so a buffer seldom grows.
-const HEAD_BYTES_USUAL: usize = 1000;
+pub(super) const HEAD_BYTES_USUAL: usize = 1000;
 
 thread_local! {
     /// All connections of a worker read into this buffer, so a waiting connection needs none.
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES_MAX].into());
-    /// The output buffer that was written last. It is still in the CPU's cache.
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-}
-
-/// Gives an output buffer the memory for a head.
-pub(super) fn reserve(buffer: &mut Vec<u8>) {
-    if buffer.capacity() == 0 {
-        *buffer = SPARE.take();
-    }
-    buffer.reserve(HEAD_BYTES_USUAL);
 }
 
 /// A stream with buffers that exist only while they hold data.
@@ -107,11 +97,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             *start += count.min(small.len());
             self.written += count as u64;
         }
-        let mut buffer = std::mem::take(&mut self.output).buffer;
-        if (1..=COPY_BYTES_MAX).contains(&buffer.capacity()) {
-            buffer.clear();
-            SPARE.set(buffer);
-        }
+        self.output = Output::default();
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

@@ -1,10 +1,10 @@
 //! The rules for the fields of HTTP/2 and HTTP/3 (RFC 9113, section 8; RFC 9114, section 4).
 
-use crate::message::{Body, HEADER_BYTES_MAX};
+use crate::message::{Body, HEADER_BYTES_MAX, is_hop_by_hop};
 use bytes::Bytes;
-use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, DATE, Entry, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use http::header::{CONTENT_LENGTH, COOKIE, DATE, Entry, HOST, TE};
 use http::uri::Authority;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, request, response};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, request, response};
 use http_body::Body as _;
 use std::time::SystemTime;
 
@@ -48,7 +48,7 @@ pub(crate) fn normalise_request(head: &mut request::Parts) -> Result<(), Refusal
 /// `http` crate already exclude control characters.
 pub(crate) fn are_valid(fields: &HeaderMap) -> bool {
     fields.iter().all(|(name, value)| {
-        let is_allowed = if name == TE { value == "trailers" } else { !is_connection_specific(name) };
+        let is_allowed = if name == TE { value == "trailers" } else { !is_hop_by_hop(name.as_str().as_bytes()) };
         is_allowed && value.as_bytes().trim_ascii().len() == value.len() && !name.as_str().contains('"')
     })
 }
@@ -88,14 +88,9 @@ pub(crate) fn prepare_response(head: &mut response::Parts, body: &mut Body, is_h
 
 /// Removes the fields that only HTTP/1.1 may carry (RFC 9113, section 8.2.2).
 pub(crate) fn remove_connection_specific(fields: &mut HeaderMap) {
-    while let Some(name) = fields.keys().find(|name| is_connection_specific(name)).cloned() {
+    while let Some(name) = fields.keys().find(|name| is_hop_by_hop(name.as_str().as_bytes())).cloned() {
         fields.remove(name);
     }
-}
-
-fn is_connection_specific(name: &HeaderName) -> bool {
-    matches!(*name, CONNECTION | TE | TRANSFER_ENCODING | UPGRADE)
-        || matches!(name.as_str(), "keep-alive" | "proxy-connection")
 }
 
 /// Copies `:authority` to `Host`. Fails if both are missing or they differ (section 8.3.1).

@@ -1,7 +1,7 @@
 //! The types and helpers that all middlewares use.
 
 use crate::forwarded::{self, Origin};
-use crate::message::{Body, Client, Request, Response};
+use crate::message::{Body, Client, Request, Response, is_hop_by_hop};
 use crate::upstream::{Connections, Trust};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
@@ -94,10 +94,7 @@ pub(super) fn header_value(text: &str) -> Result<HeaderValue, Invalid> {
 /// Returns true for headers that delimit a message or belong to one connection. A middleware that
 /// set them would make the receiver misread the message.
 pub(super) fn is_framing(name: &HeaderName) -> bool {
-    matches!(
-        name.as_str(),
-        "content-length" | "transfer-encoding" | "connection" | "upgrade" | "keep-alive" | "proxy-connection" | "te"
-    )
+    name == http::header::CONTENT_LENGTH || is_hop_by_hop(name.as_str().as_bytes())
 }
 
 /// Removes a request header together with its spellings with `_`.

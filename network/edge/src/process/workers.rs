@@ -5,7 +5,7 @@ use crate::accept;
 use crate::access_log::AccessLog;
 use crate::config::Config;
 use crate::proxy::Proxy;
-use crate::stats::Totals;
+use crate::stats::{OpenConnection, Totals};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const QUEUE_MAX: usize = 1_024;
 
 enum Message {
     Connection { tcp: std::net::TcpStream, peer: SocketAddr, port: u16, open: Open },
-    Configure(Arc<Config>, oneshot::Sender<()>),
+    Configure(Arc<Config>),
     Ping(oneshot::Sender<()>),
     CloseIdle,
     Close,
@@ -27,13 +27,12 @@ enum Message {
 /// Counts one connection as open until it is dropped.
 struct Open {
     load: Arc<AtomicUsize>,
-    totals: Arc<Totals>,
+    _counted: OpenConnection,
 }
 
 impl Drop for Open {
     fn drop(&mut self) {
         self.load.fetch_sub(1, Ordering::Relaxed);
-        self.totals.connections_open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -101,10 +100,8 @@ impl Workers {
     /// Gives a new connection to the worker that has the fewest.
     pub(super) async fn dispatch(&self, tcp: TcpStream, peer: SocketAddr, port: u16) {
         let least = (0..self.loads.len()).min_by_key(|at| self.loads[*at].load(Ordering::Relaxed)).unwrap_or(0);
-        let open = Open { load: self.loads[least].clone(), totals: self.first.totals.clone() };
+        let open = Open { load: self.loads[least].clone(), _counted: OpenConnection::new(self.first.totals.clone()) };
         open.load.fetch_add(1, Ordering::Relaxed);
-        open.totals.connections_open.fetch_add(1, Ordering::Relaxed);
-        open.totals.connections_accepted.fetch_add(1, Ordering::Relaxed);
         if least == 0 {
             spawn(&self.first, tcp, peer, port, open);
         } else if let Ok(tcp) = tcp.into_std() {
@@ -115,10 +112,9 @@ impl Workers {
     /// Returns once every worker serves `config`.
     pub(super) async fn configure(&self, config: Arc<Config>) {
         for worker in &self.others {
-            let (done, applied) = oneshot::channel();
-            let _ = worker.send(Message::Configure(config.clone(), done)).await;
-            let _ = applied.await;
+            let _ = worker.send(Message::Configure(config.clone())).await;
         }
+        self.ping().await;
         self.first.reconfigure(config);
     }
 
@@ -139,10 +135,7 @@ async fn work(proxy: Rc<Proxy>, mut messages: mpsc::Receiver<Message>) {
                     spawn(&proxy, tcp, peer, port, open);
                 }
             }
-            Message::Configure(config, done) => {
-                proxy.reconfigure(config);
-                let _ = done.send(());
-            }
+            Message::Configure(config) => proxy.reconfigure(config),
             Message::Ping(sender) => drop(sender),
             Message::CloseIdle => proxy.clients.close_idle(),
             Message::Close => proxy.closing.set(true),

@@ -3,7 +3,6 @@
 use super::tls;
 use crate::http1::client::Transport;
 use crate::message::{Client, Request};
-use crate::socket::Socket;
 use routes::Route;
 use routes::upstream::{Protocol, ProxyProtocol};
 use rustix::io::Errno;
@@ -92,24 +91,24 @@ impl Destination {
     /// Opens a connection, and returns it with true if it speaks HTTP/2.
     pub(super) async fn connect(&self) -> io::Result<(Box<dyn Transport>, bool)> {
         let stream = tcp(self.address, self.preamble.as_deref()).await?;
-        let Some(peer) = &self.tls else { return Ok((Box::new(Socket::new(stream)), self.h2c)) };
+        let Some(peer) = &self.tls else { return Ok((Box::new(stream), self.h2c)) };
         let stream = Box::pin(peer.handshake(stream)).await?;
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         Ok((Box::new(stream), http2))
     }
 }
 
-impl Transport for Socket {
+impl Transport for TcpStream {
     fn socket(&self) -> &TcpStream {
-        &self.stream
+        self
     }
 
     fn unacknowledged(&self) -> Option<u64> {
-        kernel::socket::unacknowledged(self.stream.as_fd()).ok()
+        kernel::socket::unacknowledged(self.as_fd()).ok()
     }
 
     fn is_quiet(&self) -> bool {
-        self.stream.try_io(tokio::io::Interest::READABLE, || Ok(())).is_err()
+        self.try_io(tokio::io::Interest::READABLE, || Ok(())).is_err()
     }
 }
 

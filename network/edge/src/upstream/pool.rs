@@ -119,7 +119,6 @@ async fn sweep(lists: Weak<Lists>, sweeping: Rc<Cell<bool>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::socket::Socket;
     use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
 
@@ -131,7 +130,7 @@ mod tests {
             let stream = TcpStream::connect(destination.address).await.unwrap();
             let (mut backend, _) = listener.accept().await.unwrap();
             let list = pool.list(&destination).unwrap();
-            list.upgrade().unwrap().keep(Connection::new(Box::new(Socket::new(stream)), None));
+            list.upgrade().unwrap().keep(Connection::new(Box::new(stream), None));
 
             pool.retain(&HashSet::from([destination.address]));
             list.upgrade().unwrap().keep(pool.take(&destination).unwrap());

@@ -1,6 +1,9 @@
 //! Tests of the parser for heads.
 
 use super::*;
+use crate::http1::syntax::{LineEnds, Scanner};
+use crate::message::HEADER_BYTES_MAX;
+use bytes::BytesMut;
 use proptest::prelude::*;
 
 fn parse(text: impl AsRef<[u8]>) -> Result<RequestHead, StatusCode> {
