@@ -134,22 +134,19 @@ fn acceptor(key: &KeyPair, certificate: CertificateDer<'static>) -> Result<TlsAc
 /// Loads this node's TLS key, or generates it and stores it with owner-only permissions.
 fn key(folder: &Path) -> Result<KeyPair, TlsError> {
     let path = folder.join("key.pem");
-    let failed = |what: &'static str| {
-        let path = path.clone();
-        move |reason: String| TlsError::Key { what, path, reason }
-    };
+    let failed = |what, reason| TlsError::Key { what, path: path.clone(), reason };
     match std::fs::read_to_string(&path) {
-        Ok(text) => return KeyPair::from_pem(&text).map_err(|error| failed("read")(error.to_string())),
+        Ok(text) => return KeyPair::from_pem(&text).map_err(|error| failed("read", error.to_string())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => return Err(failed("read")(error.to_string())),
+        Err(error) => return Err(failed("read", error.to_string())),
     }
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed("generate")(error.to_string()))?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed("generate", error.to_string()))?;
     let write = || {
         std::fs::create_dir_all(folder)?;
         // Write atomically: a truncated key would make every later start fail.
         kernel::file::replace_private(&path, key.serialize_pem().as_bytes(), Durable::Named)
     };
-    write().map_err(|error: std::io::Error| failed("write")(error.to_string()))?;
+    write().map_err(|error: std::io::Error| failed("write", error.to_string()))?;
     Ok(key)
 }
 

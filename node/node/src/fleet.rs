@@ -21,6 +21,7 @@ pub mod targets;
 pub(crate) use error::{ErrorKind, FleetError};
 
 use crate::Handle;
+use crate::cluster::naming::is_called;
 use crate::routes::edge::Edge;
 use crate::startup::Startup;
 use futures::StreamExt;
@@ -254,10 +255,9 @@ impl Fleet {
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         let Some(wanted) = wanted.filter(|wanted| !wanted.is_empty()) else { return Ok(nodes) };
         // `self` always means this node, even if another node has that name.
-        nodes.retain(|node| match wanted {
-            "self" => node.peer.is_none(),
-            _ => node.id == wanted || node.name == wanted || (wanted.len() >= 4 && node.id.starts_with(wanted)),
-        });
+        nodes.retain(
+            |node| if wanted == "self" { node.peer.is_none() } else { is_called(&node.id, &node.name, wanted) },
+        );
         if let Some(process) = self.process().filter(|_| nodes.len() > 1)
             && let Some(id) = crate::cluster::naming::keeper(&process.mesh.members().await?, wanted)
         {
@@ -395,7 +395,8 @@ pub(crate) fn millis(time: text::time::Nanos) -> Millis {
 
 /// Waits for a permit, for at most [`QUEUE_WITHIN`].
 async fn in_time<T, E>(permit: impl Future<Output = Result<T, E>>) -> Result<T, FleetError> {
-    tokio::time::timeout(QUEUE_WITHIN, permit).await.ok().and_then(Result::ok).ok_or_else(FleetError::busy)
+    let busy = || FleetError::new(ErrorKind::Busy, "too many queries are in progress; try again");
+    tokio::time::timeout(QUEUE_WITHIN, permit).await.ok().and_then(Result::ok).ok_or_else(busy)
 }
 
 /// Starts answering other nodes, and recording samples and history. `api` is the address of the

@@ -56,6 +56,11 @@ pub(crate) async fn keep_apart(mesh: &Mesh) {
     }
 }
 
+/// Returns true if `wanted` is a node's name, its id, or at least four leading digits of its id.
+pub(crate) fn is_called(id: &str, name: &str, wanted: &str) -> bool {
+    name == wanted || (wanted.len() >= 4 && id.starts_with(wanted))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,7 @@
 //! Lists, describes, starts and stops the containers of any node.
 
 use super::{Answers, Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, millis};
-use client::view::{ContainerChange, ContainerDetails, ContainerView, Exit, Process};
+use client::view::{ContainerChange, ContainerDetails, ContainerView, ContainersView, Exit, Process};
 use container::ContainerConfig;
 use engine::container::record::{Record, State, Status};
 use engine::host::events;
@@ -80,11 +80,7 @@ impl List {
 }
 
 /// Returns the containers of `nodes`, newest first, and warnings.
-pub(crate) async fn list(
-    fleet: &Fleet,
-    nodes: Vec<Node>,
-    request: &List,
-) -> Result<(Vec<ContainerView>, Vec<String>), FleetError> {
+pub(crate) async fn list(fleet: &Fleet, nodes: Vec<Node>, request: &List) -> Result<ContainersView, FleetError> {
     let all = fleet.ask_all(nodes, request).await?;
     let (mut containers, mut warnings) = (Vec::new(), all.warnings());
     for (node, listed) in all.answers {
@@ -92,7 +88,7 @@ pub(crate) async fn list(
         containers.extend(checked(listed.containers, &node));
     }
     containers.sort_by_key(|view| Reverse(view.created_ms));
-    Ok((containers, warnings))
+    Ok(ContainersView { containers, answered_by: fleet.me().await?.name, warnings })
 }
 
 /// Finds the container with the name or id prefix `wanted`, on all nodes or on the node `on`. A
@@ -189,23 +185,13 @@ impl Request for Inspect {
 }
 
 /// An action on a container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum_macros::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum Verb {
     Start,
     Stop,
     Restart,
-}
-
-impl Verb {
-    /// Returns the name of the command that does the same.
-    pub(crate) fn word(self) -> &'static str {
-        match self {
-            Self::Start => "start",
-            Self::Stop => "stop",
-            Self::Restart => "restart",
-        }
-    }
 }
 
 /// Asks a node to start, stop or restart the container with this full id.

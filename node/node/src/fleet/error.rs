@@ -47,10 +47,6 @@ impl FleetError {
         Self::new(ErrorKind::Invalid, message)
     }
 
-    pub(crate) fn busy() -> Self {
-        Self::new(ErrorKind::Busy, "too many queries are in progress; try again")
-    }
-
     /// Returns the error with a message that names the node.
     pub(crate) fn on(&self, node: &str) -> Self {
         let message = match (self.kind, self.message.as_str()) {

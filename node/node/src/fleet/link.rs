@@ -177,12 +177,6 @@ pub(super) async fn respond(
     stream.close().await.map_err(|_| silent())
 }
 
-/// Runs the handling of one incoming request, for at most [`REQUEST_WITHIN`].
-pub(super) async fn bounded(handling: impl Future<Output = Result<(), FleetError>>) {
-    // A failure means that the caller is gone, so there is nobody to tell.
-    let _ = timeout(REQUEST_WITHIN, handling).await;
-}
-
 async fn write(stream: &mut (impl AsyncWrite + Unpin), kind: u8, body: &[u8]) -> Result<(), FleetError> {
     let [a, b, c, d] = u32::try_from(body.len()).map_err(|_| too_large())?.to_be_bytes();
     let send = async {

@@ -57,7 +57,7 @@ pub(crate) async fn serve(fleet: &Fleet, mesh: &Mesh, tasks: &mut Supervisor) ->
             };
             let fleet = fleet.clone();
             spawner.spawn("query", async move {
-                link::bounded(handle(&fleet, peer, is_reader, stream)).await;
+                let _ = tokio::time::timeout(link::REQUEST_WITHIN, handle(&fleet, peer, is_reader, stream)).await;
                 drop(permit);
             });
         }

@@ -138,21 +138,15 @@ impl Context {
         request: R,
     ) -> Result<R::Response, Problem> {
         let call = principal.authorize(&request)?;
-        self.check_tables(R::ENDPOINT).await?;
+        if self.needs_member(R::ENDPOINT).await? {
+            return Err(Problem::forbidden("this node is a reader; ask a member"));
+        }
         request.run(self, &call).await
     }
 
     /// Returns true if this node is a reader, and lacks the rows that `endpoint` needs.
     pub async fn needs_member(&self, endpoint: &Endpoint) -> Result<bool, Problem> {
         Ok(endpoint.needs_member && self.mesh.role(self.id()).await? == p2p::membership::Role::Reader)
-    }
-
-    async fn check_tables(&self, endpoint: &Endpoint) -> Result<(), Problem> {
-        if self.needs_member(endpoint).await? {
-            Err(Problem::forbidden("this node is a reader; ask a member"))
-        } else {
-            Ok(())
-        }
     }
 
     /// Returns the id of this node.

@@ -40,35 +40,18 @@ pub(super) fn kept(core: &Core) -> BTreeMap<NodeId, LocalData> {
             nodes.entry(node.clone()).or_default().entry(row.volume.clone()).or_default();
         }
     }
-    for slot in slots(core) {
-        for row in slot.homes {
-            let tasks = row.home().and_then(|node| nodes.get_mut(node)?.get_mut(&row.volume));
-            if let Some(tasks) = tasks {
-                tasks.push(slot.slot.task_name(&slot.service.spec.name));
+    for (row, service) in core.services().filter(|(row, _)| !row.spec.template.container.mounts.is_empty()) {
+        for number in 0..service.spec.replicas().unwrap_or(0) {
+            let slot = Slot::Number(number);
+            for home in home::kept(&row.spec, &row.id, &slot).iter().filter_map(|kept| core.home(&kept.volume, number))
+            {
+                if let Some(tasks) = home.home().and_then(|node| nodes.get_mut(node)?.get_mut(&home.volume)) {
+                    tasks.push(slot.task_name(&service.spec.name));
+                }
             }
         }
     }
     nodes
-}
-
-/// One replica of a service that has mounts, with the records of which node stores each of the
-/// replica's volumes.
-struct Holder<'a> {
-    service: &'a service::Service,
-    slot: Slot,
-    homes: Vec<&'a VolumeHome>,
-}
-
-fn slots(core: &Core) -> impl Iterator<Item = Holder<'_>> {
-    let with = core.services().filter(|(row, _)| !row.spec.template.container.mounts.is_empty());
-    with.flat_map(move |(row, service)| {
-        (0..service.spec.replicas().unwrap_or(0)).map(move |number| {
-            let slot = Slot::Number(number);
-            let mounts = home::kept(&row.spec, &row.id, &slot);
-            let homes = mounts.iter().filter_map(|kept| core.home(&kept.volume, number)).collect();
-            Holder { service, slot, homes }
-        })
-    })
 }
 
 /// The planned move of one volume.

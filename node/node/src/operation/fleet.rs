@@ -11,8 +11,7 @@ impl FleetOperation for request::ContainerList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<ContainersView, Problem> {
         let service = given(&self.service).map(str::to_owned);
         let request = List { service, container: None, removed: self.removed != Some(false) };
-        let (containers, warnings) = containers::list(fleet, fleet.nodes(given(&self.node)).await?, &request).await?;
-        Ok(ContainersView { containers, answered_by: fleet.me().await?.name, warnings })
+        Ok(containers::list(fleet, fleet.nodes(given(&self.node)).await?, &request).await?)
     }
 }
 
@@ -55,7 +54,7 @@ async fn change(
         return Err(Problem::conflict(format!("the container {} has been removed", found.name)));
     }
     let short_id = found.id.get(..12).unwrap_or_default();
-    fleet.audit(&call.actor, format!("{} container {} ({short_id}) on {}", verb.word(), found.name, node.name)).await?;
+    fleet.audit(&call.actor, format!("{verb} container {} ({short_id}) on {}", found.name, node.name)).await?;
     let changed =
         fleet.ask(&node, &Change { id: found.id.clone(), verb }).await.map_err(|error| error.on(&node.name))?;
     Ok(ContainerChange { id: found.id, node: node.name, ..changed })

@@ -84,9 +84,9 @@ impl Operation for request::HomeAdopt {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let volume = self.volume.as_str();
         let node = nodes::find(context, given(&self.node).unwrap_or("self")).await?;
-        let request =
-            Adoption { volume: volume.to_owned(), node: node.id.clone(), replica: self.replica, force: self.force };
-        let rows = context.query(move |core, _| request.rows(core)).await??;
+        let request = self.clone();
+        let id = node.id.clone();
+        let rows = context.query(move |core, _| adopted_rows(core, &request, &id)).await??;
         let subject = format!("{}:{volume}", node.name);
         let status = context.volumes.status(&node.id, volume, &node.id).await;
         if !rows.is_empty() && status.map_err(|error| error.on(&node.name))?.content == Content::Absent {
@@ -111,52 +111,38 @@ impl Operation for request::HomeAdopt {
     }
 }
 
-/// A request to use a node's copy of a volume.
-struct Adoption {
-    volume: String,
-    node: NodeId,
-    /// The replica's number, counted from 1.
-    replica: Option<u64>,
-    /// Also replace a home that is a member and may get its data back.
-    force: bool,
-}
-
-impl Adoption {
-    /// Returns the records that the request changes.
-    fn rows(&self, core: &Core) -> Result<Vec<VolumeHome>, Problem> {
-        let volume = &self.volume;
-        let is_selected = |row: &&VolumeHome| {
-            row.volume == *volume && self.replica.is_none_or(|replica| replica == u64::from(row.slot) + 1)
-        };
-        let selected: Vec<&VolumeHome> = core.homes().filter(is_selected).collect();
-        if self.force && selected.is_empty() {
-            return Err(Problem::not_found(format!(
-                "no such replica has had a volume {volume}; see `shoal volume ls`"
-            )));
-        }
-        if selected.iter().any(|row| row.home() == Some(&self.node)) {
-            return Ok(Vec::new());
-        }
-        let is_lost = |row: &&VolumeHome| match self.force {
-            true => row.home().is_none() || core.is_data_lost(row),
-            false => row.home().is_some_and(|home| core.is_gone(home)),
-        };
-        let lost: Vec<VolumeHome> = selected.iter().copied().filter(is_lost).cloned().collect();
-        if let Some(row) = selected.first().filter(|_| self.force && lost.is_empty()) {
-            let home = core.name_of(&row.node);
-            return Err(Problem::conflict(format!(
-                "volume {volume} has its data on {home}, whose host is running; to discard that data, scale its services \
-                 to 0 and run `shoal volume rm {home}:{volume}`"
-            )));
-        }
-        if lost.iter().any(|row| row.node != lost[0].node) {
-            return Err(Problem::conflict(format!(
-                "several replicas had their own volume {volume}; name one: shoal volume adopt --replica N {}:{volume}",
-                core.name_of(&self.node)
-            )));
-        }
-        Ok(lost)
+/// Returns the records that change if `node` adopts a volume.
+fn adopted_rows(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<Vec<VolumeHome>, Problem> {
+    let volume = &request.volume;
+    let is_selected = |row: &&VolumeHome| {
+        row.volume == *volume && request.replica.is_none_or(|replica| replica == u64::from(row.slot) + 1)
+    };
+    let selected: Vec<&VolumeHome> = core.homes().filter(is_selected).collect();
+    if request.force && selected.is_empty() {
+        return Err(Problem::not_found(format!("no such replica has had a volume {volume}; see `shoal volume ls`")));
     }
+    if selected.iter().any(|row| row.home() == Some(node)) {
+        return Ok(Vec::new());
+    }
+    let is_lost = |row: &&VolumeHome| match request.force {
+        true => row.home().is_none() || core.is_data_lost(row),
+        false => row.home().is_some_and(|home| core.is_gone(home)),
+    };
+    let lost: Vec<VolumeHome> = selected.iter().copied().filter(is_lost).cloned().collect();
+    if let Some(row) = selected.first().filter(|_| request.force && lost.is_empty()) {
+        let home = core.name_of(&row.node);
+        return Err(Problem::conflict(format!(
+            "volume {volume} has its data on {home}, whose host is running; to discard that data, scale its services \
+             to 0 and run `shoal volume rm {home}:{volume}`"
+        )));
+    }
+    if lost.iter().any(|row| row.node != lost[0].node) {
+        return Err(Problem::conflict(format!(
+            "several replicas had their own volume {volume}; name one: shoal volume adopt --replica N {}:{volume}",
+            core.name_of(node)
+        )));
+    }
+    Ok(lost)
 }
 
 /// Records in the replicated table that a volume no longer exists on the given node.

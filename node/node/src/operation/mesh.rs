@@ -3,6 +3,7 @@
 use super::context::{Call, Context, Operation};
 use super::{kv, services, tokens};
 use crate::End;
+use crate::cluster::naming::is_called;
 use crate::cluster::{capacity, policy};
 use crate::journal::{self, Subject};
 use client::view::{ConflictView, Done, HealthView, MemberView, SiteView, StatusView, TokenMade};
@@ -81,10 +82,8 @@ impl Operation for request::Evict {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let wanted = self.node;
         let members = context.mesh.members().await?;
-        let fits = |member: &&p2p::membership::Member| {
-            member.name == wanted || (wanted.len() >= 4 && member.id.to_string().starts_with(&wanted))
-        };
-        let found: Vec<_> = members.iter().filter(fits).collect();
+
+        let found: Vec<_> = members.iter().filter(|it| is_called(&it.id.to_string(), &it.name, &wanted)).collect();
         let node = match found.as_slice() {
             [one] => one.id,
             [] => return Err(Problem::not_found(format!("no node {wanted}; `shoal mesh members` lists them"))),

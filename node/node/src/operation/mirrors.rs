@@ -73,8 +73,8 @@ impl Operation for request::Pushed {
         let me = NodeId::new(context.mesh.id());
         for node in context.query(query).await?.into_iter().filter(|node| *node != me) {
             let (mesh, repository) = (context.mesh.clone(), repository.clone());
-            let tell = async move { requests::notify_pushed(&mesh, &node, &repository).await };
-            context.handle.tasks.spawn("push notice", tell);
+            let notice = async move { requests::notify_pushed(&mesh, &node, &repository).await };
+            context.handle.tasks.spawn("push notice", notice);
         }
         Ok(Done { subject: repository.clone(), durability: None, count: None })
     }

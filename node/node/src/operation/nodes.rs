@@ -135,12 +135,7 @@ async fn write(
 /// Finds a node by id, id prefix (at least four digits) or name. `self` means the local node.
 pub(super) async fn find(context: &Context, wanted: &str) -> Result<NodeView, Problem> {
     let views = views(context).await?;
-    let fits = |view: &&NodeView| {
-        view.id == wanted
-            || view.name == wanted
-            || (wanted == "self" && view.is_self)
-            || (wanted.len() >= 4 && view.id.starts_with(wanted))
-    };
+    let fits = |view: &&NodeView| naming::is_called(&view.id, &view.name, wanted) || (wanted == "self" && view.is_self);
     let mut found: Vec<&NodeView> = views.iter().filter(fits).collect();
     if found.len() > 1
         && let Some(id) = naming::keeper(&context.mesh.members().await?, wanted)

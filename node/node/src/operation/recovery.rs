@@ -2,7 +2,7 @@
 
 use super::context::{Call, Context, Operation};
 use super::{mesh, relay};
-use crate::routes::certificates::Rotated;
+use crate::cluster::naming::is_called;
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use client::view::{CertifiedNode, KeyRotation, Recovery};
 use client::{Problem, request};
@@ -147,15 +147,12 @@ async fn confirm(context: &Context, member: NodeId, revoked: &[Row]) {
     }
 }
 
-async fn rotate(context: &Context, mut failures: Vec<String>, actor: &Actor) -> Result<KeyRotation, Problem> {
+async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Result<KeyRotation, Problem> {
     let secrets = context.worker.secrets();
     context.mesh.audit(actor.clone(), "rotate the keys of the mesh".to_owned()).await?;
     secrets.rotate_key().await?;
-    let Rotated { new_authority, reordered, uploaded, failures: of_certificates } =
-        context.certificates.rotate(actor).await?;
-    failures.extend(of_certificates);
-    let mut rotation =
-        KeyRotation { new_authority, reordered, uploaded_certificates: uploaded, failures, ..KeyRotation::default() };
+    let mut rotation = context.certificates.rotate(actor).await?;
+    rotation.failures.splice(..0, failures);
     for (kind, names) in [(FileKind::Secret, &mut rotation.secrets), (FileKind::Config, &mut rotation.configs)] {
         names.extend(secrets.list(kind).await?.into_iter().map(|record| record.name));
     }
@@ -204,9 +201,7 @@ impl Roster {
         if let Some(node) = self.nodes.iter().find(|node| node.id.to_string() == wanted) {
             return Ok(node);
         }
-        let fits = |node: &&CertifiedNode| {
-            node.name == wanted || (wanted.len() >= 4 && node.id.to_string().starts_with(wanted))
-        };
+        let fits = |node: &&CertifiedNode| is_called(&node.id.to_string(), &node.name, wanted);
         match self.nodes.iter().filter(fits).collect::<Vec<_>>()[..] {
             [node] => Ok(node),
             [] => Err(Problem::not_found(format!(

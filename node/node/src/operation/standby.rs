@@ -72,10 +72,8 @@ impl Operation for request::StandbyCreate {
         let addresses =
             connected.into_iter().chain(sockets(&peer.addresses).await.iter().map(SocketAddr::ip)).collect();
         let request = GrantRequest { who: call.actor.who.clone(), role: call.role, addresses };
-        let standby: Standby = calls::call(&context.mesh, peer.id, PROTOCOL, &request)
-            .await
-            .map_err(|error| Problem::unreachable(format!("{}: {error}", node.name)))?;
-        Ok(standby)
+        let answer = calls::call(&context.mesh, peer.id, PROTOCOL, &request).await;
+        answer.map_err(|error| Problem::unreachable(format!("{}: {error}", node.name)))
     }
 }
 

@@ -20,7 +20,7 @@ mod transport;
 mod x509;
 
 pub(crate) use error::CertificateError;
-pub(crate) use rotation::Rotated;
+
 pub use settings::{Acme, ChallengeKind, DEFAULT_DIRECTORY};
 pub(crate) use task::follow;
 

@@ -5,7 +5,7 @@ use super::store::{ACCOUNTS, EXPOSED, Entry};
 use super::{CertificateError, Certificates, transport};
 use crate::error::Cause;
 use crate::secrets::Record;
-use client::view::Origin;
+use client::view::{KeyRotation, Origin};
 use futures::FutureExt as _;
 use p2p::mesh::Actor;
 use service::FileKind;
@@ -15,29 +15,18 @@ use std::time::Duration;
 /// Time for the authorities to deactivate the accounts. It is short, because a user is waiting.
 const DEACTIVATE_WITHIN: Duration = Duration::from_secs(10);
 
-/// The outcome of [`Certificates::rotate`].
-#[derive(Debug, Default)]
-pub(crate) struct Rotated {
-    pub(crate) new_authority: bool,
-    /// The names of the ACME certificates that are now due.
-    pub(crate) reordered: Vec<String>,
-    /// The names of the certificates that only the operator can replace.
-    pub(crate) uploaded: Vec<String>,
-    pub(crate) failures: Vec<String>,
-}
-
 impl Certificates {
     /// Replaces the internal authority and the ACME accounts, and makes ACME certificates due.
-    pub(crate) async fn rotate(&self, actor: &Actor) -> Result<Rotated, CertificateError> {
+    pub(crate) async fn rotate(&self, actor: &Actor) -> Result<KeyRotation, CertificateError> {
         let store = &self.0.store;
-        let mut rotated = Rotated { failures: self.remove_accounts(actor).await?, ..Rotated::default() };
+        let mut rotated = KeyRotation { failures: self.remove_accounts(actor).await?, ..KeyRotation::default() };
         // An earlier order would delay the next one for its name.
         for order in store.orders().await? {
             store.remove_order(&order, None).await?;
         }
         for Entry { origin, name, chain: _, mut record } in store.certificates().await? {
             match origin {
-                Origin::Own => rotated.uploaded.push(name),
+                Origin::Own => rotated.uploaded_certificates.push(name),
                 Origin::Acme => {
                     record.labels.insert(EXPOSED.to_owned(), String::new());
                     match store.value(&record).await {

@@ -16,7 +16,7 @@ const REFRESH_WITHIN: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone)]
 pub(crate) struct Edge(Arc<Shared>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Shared {
     folder: Option<PathBuf>,
     wake: Notify,
@@ -46,13 +46,7 @@ pub(crate) struct State {
 impl Edge {
     /// Creates the handle. `folder` is the proxy's directory, or `None` if no proxy may run.
     pub(crate) fn new(folder: Option<PathBuf>) -> Self {
-        Self(Arc::new(Shared {
-            folder,
-            wake: Notify::new(),
-            hurry: Notify::new(),
-            invalidations: AtomicU64::new(0),
-            state: watch::Sender::new(None),
-        }))
+        Self(Arc::new(Shared { folder, ..Shared::default() }))
     }
 
     /// Returns the proxy's directory.
