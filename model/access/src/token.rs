@@ -6,7 +6,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 /// The prefix of every API token.
 const PREFIX: &str = "shoalapi1";
 /// Length of an API token's public id, in hex digits.
-pub const ID_DIGITS: usize = 16;
+const ID_DIGITS: usize = 16;
 /// Length of an API token's secret, in hex digits.
 const SECRET_DIGITS: usize = 32;
 
