@@ -1,7 +1,6 @@
 //! All code of this crate that performs I/O or system calls.
 
 pub mod cgroup;
-pub mod cgroup_mount;
 pub mod checkpoint;
 pub mod console;
 mod copy_up;

@@ -31,7 +31,7 @@ use text::path::clean;
 #[serde(rename_all = "snake_case")]
 pub enum Step {
     /// Sets the mount propagation between the host and the new mount namespace.
-    HostPropagation(mounts::Propagation),
+    HostPropagation(mount_options::Propagation),
     /// Bind-mounts the rootfs on itself, so that it is a mount point.
     Rootfs {
         /// The absolute path on the host.
@@ -82,7 +82,7 @@ pub enum Step {
     /// Makes the rootfs the process's root directory.
     Enter(Entry),
     /// Sets the propagation of the container's own root.
-    RootPropagation(mounts::Propagation),
+    RootPropagation(mount_options::Propagation),
 }
 
 impl Step {
@@ -201,7 +201,7 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     let private = namespaces.has(namespaces::Kind::Mount);
     check_own(container)?;
     let root_propagation = match &linux.rootfs_propagation {
-        Some(word) if !word.is_empty() => Some(mounts::Propagation::parse(word).ok_or_else(|| {
+        Some(word) if !word.is_empty() => Some(mount_options::Propagation::parse(word).ok_or_else(|| {
             Error::refusal(
                 "linux.rootfsPropagation",
                 format!("{word:?} is not one of shared, slave, private, unbindable"),
@@ -210,15 +210,15 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
         _ => None,
     };
     if private {
-        let default = mounts::Propagation { flag: mounts::PropagationFlag::Slave, recursive: true };
+        let default = mount_options::Propagation { flag: mount_options::PropagationFlag::Slave, recursive: true };
         let mut host = root_propagation.unwrap_or(default);
-        if host.flag == mounts::PropagationFlag::Unbindable {
+        if host.flag == mount_options::PropagationFlag::Unbindable {
             // An unbindable mount cannot be bind-mounted, but setup still has to bind-mount the
             // rootfs. Use private propagation for now. The last setup step makes the container's
             // root unbindable.
-            host.flag = mounts::PropagationFlag::Private;
+            host.flag = mount_options::PropagationFlag::Private;
         }
-        steps.push(Step::HostPropagation(mounts::Propagation { recursive: true, ..host }));
+        steps.push(Step::HostPropagation(mount_options::Propagation { recursive: true, ..host }));
         steps.push(Step::Rootfs { path: container.rootfs.display().to_string() });
     }
 

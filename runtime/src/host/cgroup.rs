@@ -28,11 +28,11 @@ use std::time::{Duration, Instant};
 
 use oci::spec::LinuxResources;
 
-pub use error::CgroupError;
+pub use error::{BusError, CgroupError};
 pub use layout::{CgroupMount, Hierarchy, Layout, Mode, Version};
 pub use make::{Entry, TaskFiles};
 pub use place::Location;
-pub use systemd::{BusError, Unit};
+pub use systemd::Unit;
 
 /// Maximum time to keep retrying the removal of a cgroup. Removal fails until the kernel has
 /// finished cleaning up the cgroup's exited processes.

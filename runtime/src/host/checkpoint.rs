@@ -13,7 +13,7 @@ use oci::ContainerId;
 use oci::spec::{Spec, Status};
 
 use super::criu::{self, Kind, Message};
-use super::launch::{self, Prepared, Request, read_config};
+use super::launch::{self, Prepared, Request};
 use super::stage::parent::Spawned;
 use super::state::{self, Directory, Record, Root};
 use super::sys::clone::{pidfd_open, unshare};
@@ -153,7 +153,7 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
             return Err(Error::state(reason));
         }
     }
-    let spec = read_config(&lock.config()?)?;
+    let spec = lock.config()?;
     let images = directory(&options.image_path, true)?;
     let work = directory(options.work_path(), true)?;
     let mut message = options.message(DUMP_LOG, &images, &work);

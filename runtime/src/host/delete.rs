@@ -7,8 +7,7 @@ use oci::ContainerId;
 use oci::spec::Status;
 
 use super::cgroup::Cgroup;
-use super::launch::{read_config, state_of};
-use super::state::{self, Directory, Record, Root};
+use super::state::{self, Directory, Record, Root, state_of};
 use super::sys::clone::{pidfd_open, pidfd_send_signal};
 use super::{hooks, state::is_alive};
 use crate::error::{During, Error, Result};
@@ -94,7 +93,7 @@ fn tear_down(directory: Directory, record: &Record, owns_processes: bool) -> Res
     if let Some(class) = &record.rdt {
         class.delete()?;
     }
-    let spec = record.poststop.then(|| directory.config().and_then(|text| read_config(&text)));
+    let spec = record.poststop.then(|| directory.config());
     directory.remove()?;
     Ok(match spec {
         None => Vec::new(),

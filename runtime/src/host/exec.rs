@@ -14,7 +14,7 @@ use oci::ContainerId;
 use oci::spec::{Hooks, Process as SpecProcess, Status};
 
 use super::cgroup::{Cgroup, Entry, TaskFiles};
-use super::launch::{read_config, write_pid_file};
+use super::launch::write_pid_file;
 use super::procfs::Procfs;
 use super::root_dir::RootDir;
 use super::stage::become_process;
@@ -119,7 +119,7 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
     if !state::is_alive(&record) {
         return Err(Error::state("cannot exec in a stopped container"));
     }
-    let spec = read_config(&directory.config()?)?;
+    let spec = directory.config()?;
     let namespaces = Namespaces::accept(&spec)?;
     let linux = spec.linux.unwrap_or_default();
     let mut warnings = Vec::new();
@@ -201,7 +201,7 @@ fn create_process(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>
             facts: &HostFacts::default(),
             procfs: &prepared.procfs,
             hooks: &Hooks::default(),
-            state: &launch::state_of(&prepared.record, Status::Running),
+            state: &state::state_of(&prepared.record, Status::Running),
             seccomp: prepared.process.seccomp.as_ref(),
             steps: &[],
             limits: &prepared.process.rlimits,

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use oci::ContainerId;
-use oci::spec::{LinuxResources, OCI_VERSION, Spec, State, Status};
+use oci::spec::{LinuxResources, Spec, Status};
 
 use super::cgroup::resctrl::{self, Group};
 use super::cgroup::{self, Cgroup, CgroupMount, Layout, Manager};
@@ -16,8 +16,8 @@ use super::procfs::{Procfs, real_path};
 use super::stage::become_process;
 use super::stage::init::{self, Init};
 use super::stage::parent::{self, Service, Spawned};
-use super::state::{Directory, Record, Root, VERSION};
-use super::{console, delete, hooks, net_device, notify};
+use super::state::{Directory, NOTIFY_SOCKET, Record, Root, VERSION, state_of};
+use super::{console, delete, net_device, notify};
 use crate::container::Container;
 use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
@@ -86,7 +86,7 @@ pub struct Launched {
     pub warnings: Vec<String>,
     channel: Channel,
     /// True if the init process executes its program without waiting for a start message.
-    told: bool,
+    starts_at_once: bool,
 }
 
 /// Maximum size of `config.json`, to bound memory use on hostile input.
@@ -177,15 +177,17 @@ pub fn launch(
     wait_for_start: bool,
 ) -> Result<Launched> {
     let console = console_for(prepared.plan.process.terminal, request.console_socket.as_deref(), console)?;
-    let tell = !wait_for_start && console.is_none() && can_exec_immediately(request, prepared);
+    let at_once = !wait_for_start && console.is_none() && can_exec_immediately(request, prepared);
     let directory = request.root.create(&request.id)?;
     let mut record = record_of(prepared);
     record.notify = request.notify.clone().filter(|_| prepared.facts.notify_socket.is_some());
     let mut warnings = Vec::new();
-    let start = if wait_for_start { Start::ByCommand } else { Start::ByUs { at_once: tell } };
+    let start = if wait_for_start { Start::ByCommand } else { Start::ByUs { at_once } };
     let made = build(request, prepared, console, start, &directory, &mut record, &mut warnings);
     match made {
-        Ok((spawned, channel)) => Ok(Launched { directory, record, spawned, warnings, channel, told: tell }),
+        Ok((spawned, channel)) => {
+            Ok(Launched { directory, record, spawned, warnings, channel, starts_at_once: at_once })
+        }
         Err(error) => {
             // Roll back the partly created container. Ignore a rollback error, because the creation
             // error is the one to report. `delete --force` can remove whatever is left.
@@ -230,18 +232,6 @@ pub(super) fn record_of(prepared: &Prepared) -> Record {
         poststart: has(|hooks| &hooks.poststart),
         poststop: has(|hooks| &hooks.poststop),
         ..Record::default()
-    }
-}
-
-/// Builds the OCI state document of a container.
-pub fn state_of(record: &Record, status: Status) -> State {
-    State {
-        oci_version: if record.oci_version.is_empty() { OCI_VERSION.into() } else { record.oci_version.clone() },
-        id: record.id.clone(),
-        status,
-        pid: if status == Status::Stopped { 0 } else { record.pid },
-        bundle: record.bundle.clone(),
-        annotations: record.annotations.clone(),
     }
 }
 
@@ -292,7 +282,7 @@ fn build(
     let (mut env, preserved) = passed(request.preserve_fds)?;
     if record.notify.is_some() {
         notify::make(directory)?;
-        env.push(format!("NOTIFY_SOCKET={}/{}", plan::NOTIFY_FOLDER, notify::SOCKET));
+        env.push(format!("NOTIFY_SOCKET={}/{}", plan::NOTIFY_FOLDER, NOTIFY_SOCKET));
     }
     let state = state_of(record, Status::Creating);
     parent::hide_children(facts.euid)?;
@@ -332,7 +322,7 @@ fn build(
             state: state.clone(),
             env,
             preserved,
-            told: false,
+            starts_at_once: false,
             trace: trace.clone(),
         })
     })?;
@@ -373,9 +363,9 @@ fn build(
         }
         Ok(if early { Vec::new() } else { cgroup.apply(resources)? })
     };
-    let tell = start == Start::ByUs { at_once: true };
+    let at_once = start == Start::ByUs { at_once: true };
     let served =
-        serve(&service, &ours, &spawned, plan, directory, record, tell, enter).map(|said| warnings.extend(said));
+        serve(&service, &ours, &spawned, plan, directory, record, at_once, enter).map(|more| warnings.extend(more));
     if let Err(error) = served {
         parent::discard(&spawned);
         return Err(error);
@@ -428,7 +418,7 @@ fn serve(
     plan: &Plan,
     directory: &Directory,
     record: &mut Record,
-    tell: bool,
+    at_once: bool,
     enter: impl FnOnce(&mut Record) -> Result<Vec<String>>,
 ) -> Result<Vec<String>> {
     service.map_ids(channel, spawned.pid, plan.process.oom_score_adj)?;
@@ -442,7 +432,7 @@ fn serve(
     if let Some(adjustment) = plan.process.oom_score_adj.filter(|_| !plan.namespaces.has(Kind::User)) {
         service.procfs.write(&format!("{}/oom_score_adj", spawned.pid), &adjustment.to_string())?;
     }
-    let placed = if tell { ToChild::PlacedToStart(spawned.pid) } else { ToChild::Placed(spawned.pid) };
+    let placed = if at_once { ToChild::PlacedToStart(spawned.pid) } else { ToChild::Placed(spawned.pid) };
     channel.send(&placed).or_else(|error| explain(channel, error))?;
     warnings.extend(service.until_ready(channel, spawned.pid)?);
     Ok(warnings)
@@ -497,11 +487,11 @@ impl Launched {
     /// Lets the init process execute its program, then runs the [`poststart`] hooks. Used by the
     /// `run` command.
     pub fn start(&self) -> Result<Vec<Error>> {
-        if !self.told {
+        if !self.starts_at_once {
             self.channel.send(&ToChild::Start)?;
         }
         parent::until_executed(&self.channel)?;
-        poststart(&self.directory, &self.record)
+        super::start::poststart(&self.directory, &self.record)
     }
 
     /// Consumes `self` and returns the container's state directory and record. The other fields are
@@ -509,48 +499,5 @@ impl Launched {
     pub fn into_record(self) -> (Directory, Record) {
         std::mem::forget((self.spawned, self.channel, self.warnings));
         (self.directory, self.record)
-    }
-}
-
-/// Runs the poststart hooks, if any, after releasing the container's lock.
-///
-/// Since runtime-spec 1.3 a failed hook is an error, and the caller must stop the container. For
-/// older bundles, failures are returned for logging.
-pub fn poststart(directory: &Directory, record: &Record) -> Result<Vec<Error>> {
-    if !record.poststart {
-        return Ok(Vec::new());
-    }
-    let hooks = directory.config().and_then(|text| read_config(&text))?.hooks.unwrap_or_default().poststart;
-    // Release the container's lock before running the hooks. A hook may itself run a runtime
-    // command on this container, or may take a long time.
-    directory.unlock()?;
-    let state = state_of(record, Status::Running);
-    if is_since(&record.oci_version, (1, 3)) {
-        return hooks::run("poststart", &hooks, &state, hooks::Environment::Runtime).map(|()| Vec::new());
-    }
-    Ok(hooks::run_all("poststart", &hooks, &state))
-}
-
-/// Returns `true` if the runtime-spec `version` is `least` or later. An unparsable version counts
-/// as older.
-fn is_since(version: &str, least: (u32, u32)) -> bool {
-    let mut numbers = version.split(['.', '-', '+']).map(str::parse::<u32>);
-    matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= least)
-}
-
-/// Parses the `config.json` stored in the state directory.
-pub fn read_config(text: &[u8]) -> Result<Spec> {
-    Spec::parse(text).map_err(|error| Error::Refusal { field: error.place, reason: error.cause.to_string() })
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn versions_of_the_specification_are_compared_by_number() {
-        for (version, expected) in
-            [("1.3.0", true), ("1.10.0-rc.1", true), ("2.0", true), ("1.2.1", false), ("1.0.2-dev", false), ("", false)]
-        {
-            assert_eq!(super::is_since(version, (1, 3)), expected, "{version}");
-        }
     }
 }

@@ -9,7 +9,6 @@ use oci::spec::{LinuxResources, Status};
 
 use super::events::{self, EventsError, Subject};
 use super::freeze::cgroup;
-use super::launch::read_config;
 use super::state::{self, Record, Root};
 use super::update::{Change, former, merge};
 use crate::error::{Error, Result};
@@ -23,7 +22,7 @@ pub fn update(root: &Root, id: &ContainerId, change: &Change) -> Result<Vec<Stri
     }
     let current = match &record.limits {
         Some(limits) => (**limits).clone(),
-        None => read_config(&directory.config()?)?.linux.and_then(|linux| linux.resources).unwrap_or_default(),
+        None => directory.config()?.linux.and_then(|linux| linux.resources).unwrap_or_default(),
     };
     let wanted: LinuxResources = merge(&current, &change.resources);
     let class = match (&change.rdt, &record.rdt) {

@@ -11,7 +11,6 @@ use nix::sys::stat::Mode;
 use oci::ContainerId;
 use oci::spec::{Mount as Wanted, Status};
 
-use super::launch::read_config;
 use super::source;
 use super::stage::parent::{self, Join};
 use super::stage::tree::Tree;
@@ -80,7 +79,7 @@ fn open(root: &Root, id: &ContainerId) -> Result<(Container, OwnedFd)> {
     if !state::is_alive(&record) {
         return Err(Error::state("cannot change the mounts of a container that does not run"));
     }
-    let spec = read_config(&directory.config()?)?;
+    let spec = directory.config()?;
     let container = Container::accept(id.clone(), std::path::Path::new(&record.bundle), spec)?;
     if !container.namespaces.has(Kind::Mount) {
         return Err(Error::state("the container has no mount namespace of its own"));

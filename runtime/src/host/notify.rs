@@ -19,16 +19,9 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 
-use super::state::{Directory, Record, is_alive};
+use super::state::{Directory, NOTIFY_FOLDER, NOTIFY_SOCKET, Record, is_alive};
 use super::sys::clone::pidfd_open;
 use crate::error::{During, Result};
-
-/// Name of the directory that holds the sd_notify socket. It is created in the container's state
-/// directory and mounted in the container at [`crate::plan::NOTIFY_FOLDER`].
-pub const FOLDER: &str = "notify";
-
-/// The name of the socket inside [`FOLDER`].
-pub const SOCKET: &str = "notify.sock";
 
 /// The sd_notify variables that are forwarded to the host.
 const PASSED: [&str; 11] = [
@@ -58,12 +51,12 @@ pub fn address() -> Option<String> {
 
 /// Returns the path of the notification directory within a container's state directory.
 pub fn folder(directory: &Path) -> PathBuf {
-    directory.join(FOLDER)
+    directory.join(NOTIFY_FOLDER)
 }
 
 /// Creates the notification directory, readable by every user in the container.
 pub fn make(directory: &Directory) -> Result<()> {
-    let path = directory.socket_path(FOLDER);
+    let path = directory.socket_path(NOTIFY_FOLDER);
     std::fs::DirBuilder::new().mode(0o755).create(path).during(|| "create the directory of the notification socket")
 }
 
@@ -88,7 +81,7 @@ impl Relay {
             return Ok(None);
         };
         let operation = || "create the notification socket";
-        let path = directory.socket_path(&format!("{FOLDER}/{SOCKET}"));
+        let path = directory.socket_path(&format!("{NOTIFY_FOLDER}/{NOTIFY_SOCKET}"));
         match std::fs::remove_file(&path) {
             Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => return Err(cause).during(operation),
             _ => {}
@@ -110,10 +103,10 @@ impl Relay {
         // message. A process that sends `BARRIER=1` attaches a descriptor and waits until it is
         // closed, so such messages need no further handling.
         while let Ok(length) = self.socket.recv(&mut bytes) {
-            let (text, said) = passed(&bytes[..length], self.main);
-            ready |= said;
+            let (text, is_ready) = passed(&bytes[..length], self.main);
+            ready |= is_ready;
             if !text.is_empty() {
-                self.tell(text.as_bytes())?;
+                self.send(text.as_bytes())?;
             }
         }
         Ok(ready)
@@ -142,7 +135,7 @@ impl Relay {
         }
     }
 
-    fn tell(&self, text: &[u8]) -> Result<()> {
+    fn send(&self, text: &[u8]) -> Result<()> {
         let address = match self.host.strip_prefix('@') {
             Some(name) => SocketAddr::from_abstract_name(name),
             None => SocketAddr::from_pathname(&self.host),
@@ -214,8 +207,8 @@ mod tests {
 
     #[test]
     fn only_status_variables_are_forwarded() {
-        let said = b"READY=1\nMAINPID=1\nSTATUS=up and so on\nFDSTORE=1\nFDNAME=x\nNOTIFYACCESS=all\nX_OWN=1\n";
-        assert_eq!(passed(said, 42), ("READY=1\nSTATUS=up and so on\nMAINPID=42".into(), true));
+        let datagram = b"READY=1\nMAINPID=1\nSTATUS=up and so on\nFDSTORE=1\nFDNAME=x\nNOTIFYACCESS=all\nX_OWN=1\n";
+        assert_eq!(passed(datagram, 42), ("READY=1\nSTATUS=up and so on\nMAINPID=42".into(), true));
         assert_eq!(passed(b"STATUS=starting", 42), ("STATUS=starting".into(), false));
         assert_eq!(
             passed(b"WATCHDOG=1\nEXTEND_TIMEOUT_USEC=5", 42),

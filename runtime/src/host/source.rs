@@ -10,14 +10,15 @@ use nix::fcntl::{AT_FDCWD, OFlag};
 use nix::sys::stat::Mode;
 
 use super::procfs::Procfs;
-use super::sys::clone::{Side, clone3, exit_now};
+use super::sys::clone::{Side, clone3, exit_now, pidfd_send_signal};
 use super::sys::mount::{self, Attr};
-use super::{idmap, stage::parent, unsupported};
+use super::{idmap, unsupported};
 use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::host::handshake;
 use crate::namespaces::{Kind, Namespaces, Range};
-use crate::plan::mounts::{Mount, PropagationFlag, Source};
+use crate::plan::mount_options::PropagationFlag;
+use crate::plan::mounts::{Mount, Source};
 use crate::plan::{Plan, Step};
 use text::path::clean;
 
@@ -138,7 +139,8 @@ fn user_namespace(uids: &[Range], gids: &[Range], facts: &HostFacts, procfs: &Pr
             let maps = Namespaces { uid_mappings: uids.to_vec(), gid_mappings: gids.to_vec(), ..Namespaces::default() };
             let opened =
                 idmap::write(procfs, pid, &maps, facts).and_then(|()| procfs.namespace(&pid.to_string(), "user"));
-            parent::discard(&parent::Spawned { pid, pidfd });
+            let _ = pidfd_send_signal(pidfd.as_fd(), libc::SIGKILL);
+            let _ = nix::sys::wait::waitpid(nix::unistd::Pid::from_raw(pid), None);
             opened
         }
     }

@@ -6,15 +6,14 @@
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
 
 use nix::sys::socket::{MsgFlags, send};
 use oci::ContainerId;
 use oci::spec::Status;
 
-use super::console;
 use super::notify::Relay;
-use super::state::{self, Directory, Record, Root, START_SOCKET};
+use super::state::{self, Directory, Record, Root, START_SOCKET, state_of};
+use super::{console, hooks};
 use crate::error::{During, Error, Result};
 use crate::namespaces::{Kind, Namespaces};
 
@@ -33,22 +32,6 @@ const GONE_AHEAD: u8 = b'x';
 /// Creates the start socket of a new container.
 pub fn listen(directory: &Directory) -> Result<UnixListener> {
     UnixListener::bind(directory.socket_path(START_SOCKET)).during(|| "create the start socket")
-}
-
-/// Returns `true` if an init process is listening on `socket`.
-pub fn is_waiting(socket: &Path) -> bool {
-    match UnixStream::connect(socket) {
-        Ok(_) => true,
-        Err(cause) if cause.kind() == std::io::ErrorKind::WouldBlock => true,
-        // The path is too long for a unix socket address. Open its directory and connect through
-        // the shorter path `/proc/self/fd/N/start`.
-        Err(cause) if cause.kind() == std::io::ErrorKind::InvalidInput => {
-            let Some(Ok(parent)) = socket.parent().map(std::fs::File::open) else { return false };
-            let fd = std::os::fd::AsRawFd::as_raw_fd(&parent);
-            UnixStream::connect(format!("/proc/self/fd/{fd}/{START_SOCKET}")).is_ok()
-        }
-        Err(_) => false,
-    }
 }
 
 /// Blocks the init process until a start request arrives. Returns the connection, for reporting
@@ -125,7 +108,7 @@ pub fn start(root: &Root, id: &ContainerId) -> Result<Vec<Error>> {
     }
     let relay = Relay::listen(&directory, &record, record.pid.unsigned_abs())?;
     release(&directory)?;
-    let mut odd = match super::launch::poststart(&directory, &record) {
+    let mut odd = match poststart(&directory, &record) {
         Ok(odd) => odd,
         Err(error) => {
             // A poststart hook failed, so kill the container, unless another command deleted it
@@ -175,4 +158,42 @@ pub fn release(directory: &Directory) -> Result<()> {
 
 fn reason(answer: &[u8]) -> Error {
     serde_json::from_slice(answer).unwrap_or_else(|cause| Error::Bug { what: format!("invalid start reply: {cause}") })
+}
+
+/// Runs the poststart hooks, if any, after releasing the container's lock.
+///
+/// Since runtime-spec 1.3 a failed hook is an error, and the caller must stop the container. For
+/// older bundles, failures are returned for logging.
+pub fn poststart(directory: &Directory, record: &Record) -> Result<Vec<Error>> {
+    if !record.poststart {
+        return Ok(Vec::new());
+    }
+    let hooks = directory.config()?.hooks.unwrap_or_default().poststart;
+    // Release the container's lock before running the hooks. A hook may itself run a runtime
+    // command on this container, or may take a long time.
+    directory.unlock()?;
+    let state = state_of(record, Status::Running);
+    if is_since(&record.oci_version, (1, 3)) {
+        return hooks::run("poststart", &hooks, &state, hooks::Environment::Runtime).map(|()| Vec::new());
+    }
+    Ok(hooks::run_all("poststart", &hooks, &state))
+}
+
+/// Returns `true` if the runtime-spec `version` is `least` or later. An unparsable version counts
+/// as older.
+fn is_since(version: &str, least: (u32, u32)) -> bool {
+    let mut numbers = version.split(['.', '-', '+']).map(str::parse::<u32>);
+    matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= least)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn versions_of_the_specification_are_compared_by_number() {
+        for (version, expected) in
+            [("1.3.0", true), ("1.10.0-rc.1", true), ("2.0", true), ("1.2.1", false), ("1.0.2-dev", false), ("", false)]
+        {
+            assert_eq!(super::is_since(version, (1, 3)), expected, "{version}");
+        }
+    }
 }

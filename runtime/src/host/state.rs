@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,12 +24,11 @@ use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::Mode;
 use nix::unistd::{AccessFlags, UnlinkatFlags};
 use oci::ContainerId;
-use oci::spec::{LinuxResources, Status};
+use oci::spec::{LinuxResources, OCI_VERSION, Spec, State, Status};
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::resctrl::Group;
 use super::cgroup::{Cgroup, CgroupState};
-use super::notify;
 use super::sys::open::{openat2, unlock};
 use crate::error::{During, Error, Result};
 use kernel::file::absent;
@@ -38,6 +38,11 @@ pub const VERSION: u32 = 1;
 
 /// The name of the socket on which a created container waits for `start`.
 pub const START_SOCKET: &str = "start";
+/// Name of the directory that holds the sd_notify socket. It is created in the container's state
+/// directory and mounted in the container at [`crate::plan::NOTIFY_FOLDER`].
+pub const NOTIFY_FOLDER: &str = "notify";
+/// The name of the socket inside [`FOLDER`].
+pub const NOTIFY_SOCKET: &str = "notify.sock";
 
 /// The file that stores the [`Record`].
 const RECORD: &str = "state.json";
@@ -305,9 +310,9 @@ impl Directory {
         self.write(CONFIG, text, libc::O_TRUNC).during(|| format!("write {}/{CONFIG}", self.path.display()))
     }
 
-    /// Reads the configuration stored at `create`.
-    pub fn config(&self) -> Result<Vec<u8>> {
-        self.read(CONFIG)
+    /// Reads the configuration that the container was created with.
+    pub fn config(&self) -> Result<Spec> {
+        Spec::parse(&self.read(CONFIG)?).map_err(|error| Error::refusal(error.place, error.cause.to_string()))
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>> {
@@ -367,15 +372,15 @@ impl Directory {
     fn remove_notify(&self) -> nix::Result<()> {
         let flags = libc::O_DIRECTORY | libc::O_RDONLY | libc::O_NOFOLLOW;
         let resolve = libc::RESOLVE_BENEATH | libc::RESOLVE_NO_SYMLINKS;
-        let folder = match openat2(self.fd.as_fd(), notify::FOLDER.as_bytes(), flags, 0, resolve) {
+        let folder = match openat2(self.fd.as_fd(), NOTIFY_FOLDER.as_bytes(), flags, 0, resolve) {
             Err(nix::Error::ENOENT) => return Ok(()),
             opened => opened?,
         };
-        match nix::unistd::unlinkat(&folder, notify::SOCKET, UnlinkatFlags::NoRemoveDir) {
+        match nix::unistd::unlinkat(&folder, NOTIFY_SOCKET, UnlinkatFlags::NoRemoveDir) {
             Ok(()) | Err(nix::Error::ENOENT) => {}
             Err(errno) => return Err(errno),
         }
-        nix::unistd::unlinkat(&self.fd, notify::FOLDER, UnlinkatFlags::RemoveDir)
+        nix::unistd::unlinkat(&self.fd, NOTIFY_FOLDER, UnlinkatFlags::RemoveDir)
     }
 }
 
@@ -391,7 +396,7 @@ pub fn status(root: &Root, record: &Record) -> Status {
         return Status::Stopped;
     }
     let socket = root.path.join(&record.id).join(START_SOCKET);
-    if super::start::is_waiting(&socket) {
+    if is_waiting(&socket) {
         Status::Created
     } else if is_paused(record) {
         Status::Paused
@@ -424,6 +429,34 @@ pub fn stat(pid: i32) -> Option<(bool, u64)> {
     let has_ended = matches!(fields.next()?, "Z" | "X");
     let threads: u64 = fields.nth(16)?.parse().ok()?;
     Some((!has_ended || threads > 1, fields.nth(1)?.parse().ok()?))
+}
+
+/// Builds the OCI state document of a container.
+pub fn state_of(record: &Record, status: Status) -> State {
+    State {
+        oci_version: if record.oci_version.is_empty() { OCI_VERSION.into() } else { record.oci_version.clone() },
+        id: record.id.clone(),
+        status,
+        pid: if status == Status::Stopped { 0 } else { record.pid },
+        bundle: record.bundle.clone(),
+        annotations: record.annotations.clone(),
+    }
+}
+
+/// Returns `true` if an init process is listening on `socket`.
+fn is_waiting(socket: &Path) -> bool {
+    match UnixStream::connect(socket) {
+        Ok(_) => true,
+        Err(cause) if cause.kind() == std::io::ErrorKind::WouldBlock => true,
+        // The path is too long for a unix socket address. Open its directory and connect through
+        // the shorter path `/proc/self/fd/N/start`.
+        Err(cause) if cause.kind() == std::io::ErrorKind::InvalidInput => {
+            let Some(Ok(parent)) = socket.parent().map(std::fs::File::open) else { return false };
+            let fd = parent.as_raw_fd();
+            UnixStream::connect(format!("/proc/self/fd/{fd}/{START_SOCKET}")).is_ok()
+        }
+        Err(_) => false,
+    }
 }
 
 #[cfg(test)]

@@ -70,19 +70,25 @@ fn plain(errno: Errno, operation: &str) -> Error {
     failed.expect_err("built from a failure one line above")
 }
 
+/// Builds the error for an AppArmor profile or SELinux label that the host cannot apply. `what`
+/// names the missing feature, and `field` is the `config.json` field that holds `label`.
+pub(super) fn lacking((what, field, label): (&str, &str, &str)) -> Error {
+    Error::HostLack { what: what.into(), hint: format!("{field} {label:?} cannot be applied; leave it empty") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn limits_and_permissions_are_told_apart_from_failures() {
-        let said = |errno, kinds| namespaces(errno, kinds, "create the process").to_string();
-        assert!(said(Errno::ENOSPC, Kind::User.flag()).contains("max_*_namespaces"));
-        assert!(said(Errno::EPERM, Kind::User.flag()).contains("unprivileged_userns_clone"));
-        assert!(said(Errno::EPERM, Kind::Mount.flag()).contains("run as root"));
-        assert_eq!(said(Errno::ENOMEM, Kind::User.flag()), "create the process: out of memory");
+        let message = |errno, kinds| namespaces(errno, kinds, "create the process").to_string();
+        assert!(message(Errno::ENOSPC, Kind::User.flag()).contains("max_*_namespaces"));
+        assert!(message(Errno::EPERM, Kind::User.flag()).contains("unprivileged_userns_clone"));
+        assert!(message(Errno::EPERM, Kind::Mount.flag()).contains("run as root"));
+        assert_eq!(message(Errno::ENOMEM, Kind::User.flag()), "create the process: out of memory");
         // Every kernel supports mount namespaces, so this EINVAL must be reported as a plain error
         // and not as a missing kernel feature.
-        assert_eq!(said(Errno::EINVAL, Kind::Mount.flag()), "create the process: invalid argument");
+        assert_eq!(message(Errno::EINVAL, Kind::Mount.flag()), "create the process: invalid argument");
     }
 }

@@ -70,9 +70,9 @@ impl Changes {
 /// file omits are copied from the container's own process (`base`), so that an omission never
 /// grants more privileges.
 ///
-/// `said` is the file's `noNewPrivileges` value, or `None` if the field is absent. It is passed
+/// `no_new_privileges` is the value in the file, or `None` if the field is absent. It is passed
 /// separately because `Process` stores an absent value as `false`.
-pub fn complete(mut file: Process, said: Option<bool>, base: &Process) -> Process {
+pub fn complete(mut file: Process, no_new_privileges: Option<bool>, base: &Process) -> Process {
     file.capabilities = file.capabilities.or_else(|| base.capabilities.clone());
     let text =
         |own: Option<String>, other: &Option<String>| own.filter(|own| !own.is_empty()).or_else(|| other.clone());
@@ -81,7 +81,7 @@ pub fn complete(mut file: Process, said: Option<bool>, base: &Process) -> Proces
     if file.rlimits.is_empty() {
         file.rlimits.clone_from(&base.rlimits);
     }
-    file.no_new_privileges = said.unwrap_or(base.no_new_privileges);
+    file.no_new_privileges = no_new_privileges.unwrap_or(base.no_new_privileges);
     file
 }
 

@@ -6,7 +6,45 @@ use libc::{
     MOUNT_ATTR_NOSUID, MOUNT_ATTR_NOSYMFOLLOW, MOUNT_ATTR_RDONLY, MOUNT_ATTR_RELATIME, MOUNT_ATTR_STRICTATIME,
 };
 
-use super::mounts::{Propagation, PropagationFlag};
+/// A mount propagation type. See mount_namespaces(7).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PropagationFlag {
+    /// Mount events propagate in both directions.
+    Shared,
+    /// Mounts made below the source also appear in this mount, but not the other way round.
+    Slave,
+    /// Mount events do not propagate.
+    Private,
+    /// Private, and cannot be bind-mounted.
+    Unbindable,
+}
+
+/// A request to change a mount's propagation type, from an option such as `rslave`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+pub struct Propagation {
+    pub flag: PropagationFlag,
+    /// Apply to submounts too.
+    pub recursive: bool,
+}
+
+impl Propagation {
+    /// Parses a propagation option such as `rslave`.
+    pub fn parse(word: &str) -> Option<Self> {
+        read([word]).propagation.first().copied()
+    }
+
+    /// Returns the equivalent mount_setattr(2) attributes.
+    pub fn attr(self) -> Attr {
+        let bits = match self.flag {
+            PropagationFlag::Shared => libc::MS_SHARED,
+            PropagationFlag::Slave => libc::MS_SLAVE,
+            PropagationFlag::Private => libc::MS_PRIVATE,
+            PropagationFlag::Unbindable => libc::MS_UNBINDABLE,
+        };
+        Attr { propagation: bits, ..Attr::default() }
+    }
+}
 
 /// The arguments for mount_setattr(2): the `MOUNT_ATTR_*` bits to set and to clear, and a
 /// propagation type.

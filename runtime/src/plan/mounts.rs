@@ -6,51 +6,11 @@ use oci::spec;
 use serde::Serialize;
 
 use super::mount_options;
-use super::mount_options::Attr;
+use super::mount_options::{Attr, Propagation};
 use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::namespaces::{self, Kind, Range};
 use text::path::clean;
-
-/// A mount propagation type. See mount_namespaces(7).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PropagationFlag {
-    /// Mount events propagate in both directions.
-    Shared,
-    /// Mounts made below the source also appear in this mount, but not the other way round.
-    Slave,
-    /// Mount events do not propagate.
-    Private,
-    /// Private, and cannot be bind-mounted.
-    Unbindable,
-}
-
-/// A request to change a mount's propagation type, from an option such as `rslave`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Propagation {
-    pub flag: PropagationFlag,
-    /// Apply to submounts too.
-    pub recursive: bool,
-}
-
-impl Propagation {
-    /// Parses a propagation option such as `rslave`.
-    pub fn parse(word: &str) -> Option<Self> {
-        mount_options::read([word]).propagation.first().copied()
-    }
-
-    /// Returns the equivalent mount_setattr(2) attributes.
-    pub fn attr(self) -> Attr {
-        let bits = match self.flag {
-            PropagationFlag::Shared => libc::MS_SHARED,
-            PropagationFlag::Slave => libc::MS_SLAVE,
-            PropagationFlag::Private => libc::MS_PRIVATE,
-            PropagationFlag::Unbindable => libc::MS_UNBINDABLE,
-        };
-        Attr { propagation: bits, ..Attr::default() }
-    }
-}
 
 /// The source of a mount.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -237,16 +197,16 @@ fn filesystem(kind: String, source: String, options: &mount_options::Options, co
     Source::Filesystem { kind, source, options: own }
 }
 
-fn idmap(field: &str, mount: &spec::Mount, asked: Option<bool>) -> Result<Option<IdMap>> {
+fn idmap(field: &str, mount: &spec::Mount, requested: Option<bool>) -> Result<Option<IdMap>> {
     let uids = namespaces::ranges(&format!("{field}.uidMappings"), &mount.uid_mappings)?;
     let gids = namespaces::ranges(&format!("{field}.gidMappings"), &mount.gid_mappings)?;
     if uids.is_empty() != gids.is_empty() {
         return Err(Error::refusal(field, "an id-mapped mount needs both uidMappings and gidMappings"));
     }
-    if asked.is_none() && uids.is_empty() {
+    if requested.is_none() && uids.is_empty() {
         return Ok(None);
     }
-    Ok(Some(IdMap { uids, gids, recursive: asked.unwrap_or(false) }))
+    Ok(Some(IdMap { uids, gids, recursive: requested.unwrap_or(false) }))
 }
 
 /// The procfs files that a container may mount over. Other mounts inside `/proc` are rejected, but

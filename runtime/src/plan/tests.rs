@@ -5,7 +5,8 @@ use std::path::Path;
 use oci::spec::Spec;
 use serde_json::{Value, json};
 
-use super::mounts::{Propagation, PropagationFlag, Source};
+use super::mount_options::{Propagation, PropagationFlag};
+use super::mounts::Source;
 use super::{Entry, Options, Plan, Step, plan};
 use crate::container::Container;
 use crate::error::{Error, Result};

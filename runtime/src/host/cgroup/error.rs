@@ -3,8 +3,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::systemd::BusError;
-
 /// An error from a cgroup operation.
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
@@ -136,4 +134,47 @@ impl From<CgroupError> for crate::error::Error {
     fn from(error: CgroupError) -> Self {
         Self::Cgroup { reason: error.to_string() }
     }
+}
+
+/// An error from a request to systemd.
+#[derive(Debug, thiserror::Error)]
+pub enum BusError {
+    /// No socket accepted the connection.
+    #[error(
+        "cannot reach the bus at {address}: {}; is systemd running? --cgroup-manager cgroupfs works without it",
+        crate::error::words(.cause)
+    )]
+    Unreachable {
+        /// The sockets that were tried.
+        address: String,
+        /// The error from the last attempt.
+        cause: io::Error,
+    },
+    /// The connection broke or timed out.
+    #[error("{step}: {}", crate::error::words(.cause))]
+    Broken { step: String, cause: io::Error },
+    /// The peer sent a malformed or unexpected reply.
+    #[error("{step}: unexpected answer {answer:?}")]
+    UnexpectedReply { step: String, answer: String },
+    /// systemd replied with an error.
+    #[error("{method}: {name}: {message}")]
+    Refused {
+        /// The method called.
+        method: String,
+        /// The name of the error.
+        name: String,
+        message: String,
+    },
+    /// A systemd job, such as starting or stopping a unit, finished with a result other than
+    /// `done`.
+    #[error("the job of unit {unit} ended with {result:?}")]
+    Job {
+        unit: String,
+        /// The job result that systemd reported: `failed`, `canceled`, `timeout`, `dependency` or
+        /// `skipped`.
+        result: String,
+    },
+    /// The job did not finish in time.
+    #[error("systemd did not finish the job of unit {unit} in time")]
+    JobTimeout { unit: String },
 }

@@ -19,12 +19,10 @@ use std::time::{Duration, Instant};
 use oci::spec::LinuxResources;
 
 use super::Request;
-use super::error::CgroupError;
+use super::error::{BusError, CgroupError};
 use super::place::refused;
 use bus::Bus;
 use wire::{Value, Writer};
-
-pub use bus::BusError;
 
 /// Timeout for a systemd job, equal to runc's.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);

@@ -21,6 +21,7 @@ use super::super::sys::seccomp::install as install_filter;
 use super::streams::Streams;
 use crate::error::{During, Error, Result};
 use crate::host::handshake::{Channel, FromChild, ToChild};
+use crate::host::unsupported::lacking;
 use crate::plan::capabilities::{self, Capabilities};
 use crate::plan::process::{Process, Seccomp};
 use crate::plan::rlimits;
@@ -142,17 +143,6 @@ impl<'a> Labels<'a> {
             written => written.map(drop).during(|| format!("write {text:?} to /proc/{name}")),
         })
     }
-}
-
-/// Builds the error for an AppArmor profile or SELinux label that the host cannot apply. `what`
-/// names the missing feature, and `field` is the `config.json` field that holds `label`.
-pub fn lacking((what, field, label): (&str, &str, &str)) -> Error {
-    Error::HostLack { what: what.into(), hint: format!("{field} {label:?} cannot be applied; leave it empty") }
-}
-
-/// Returns `true` if selinuxfs is mounted at `/sys/fs/selinux`.
-pub fn selinux_is_there() -> bool {
-    std::fs::exists("/sys/fs/selinux/enforce").unwrap_or(false)
 }
 
 /// Joins a per-container session keyring, so that the container cannot access the caller's keys.

@@ -11,19 +11,20 @@ use std::os::unix::net::UnixStream;
 use oci::spec::{Hooks, State, Status};
 
 use super::super::cgroup::{CgroupMount, TaskFiles};
-use super::super::cgroup_mount::Known;
 use super::super::procfs::Procfs;
 use super::super::sys::clone::{setns, unshare};
 use super::super::sys::{network, process as sys, schedule};
 use super::super::{console, hooks, start, unsupported};
 use super::become_process::{self, Labels};
+use super::tree::cgroup_mount::Known;
 use super::tree::{self, Tree};
 use super::{parent, streams};
 use crate::container::Container;
 use crate::error::{During, Error, Result};
 use crate::host::handshake::{Channel, FromChild, ToChild};
 use crate::namespaces::{Kind, Namespaces};
-use crate::plan::mounts::{Mount, Propagation};
+use crate::plan::mount_options::Propagation;
+use crate::plan::mounts::Mount;
 use crate::plan::{Plan, Step};
 use crate::trace::Trace;
 
@@ -67,7 +68,7 @@ pub struct Init<'a> {
     /// Number of extra descriptors, starting at 3, that the program inherits.
     pub preserved: u32,
     /// True if the parent allowed executing the program without waiting for a start message.
-    pub told: bool,
+    pub starts_at_once: bool,
     /// The sink for debug messages about each setup step.
     pub trace: Trace,
 }
@@ -188,7 +189,7 @@ fn apply(
         Step::HostPropagation(_) | Step::Rootfs { .. } => Ok(()),
         Step::Mount(wanted) => mount(&init.channel, tree, wanted),
         Step::Cgroup { namespace } => {
-            init.told = init.channel.expect(|message| match message {
+            init.starts_at_once = init.channel.expect(|message| match message {
                 ToChild::Placed(_) => Some(false),
                 ToChild::PlacedToStart(_) => Some(true),
                 _ => None,
@@ -323,7 +324,7 @@ fn finish<'a>(init: &mut Init<'a>, labels: Option<Labels<'a>>) -> Result<Infalli
     };
     match init.listener.take() {
         None => {
-            if !init.told {
+            if !init.starts_at_once {
                 init.channel.expect(|message| matches!(message, ToChild::Start).then_some(()))?;
             }
             go(init, None)

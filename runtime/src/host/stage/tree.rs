@@ -5,6 +5,8 @@
 //! configured while detached and then attached in one call. Paths inside the rootfs are resolved
 //! through [`RootDir`].
 
+pub mod cgroup_mount;
+
 use std::ffi::OsString;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
@@ -16,18 +18,18 @@ use nix::sys::stat::{Mode, SFlag, makedev, mkdirat, mknodat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use nix::unistd::{UnlinkatFlags, fchdir, fchownat, symlinkat, unlinkat};
 
-use super::super::cgroup_mount::Known;
+use self::cgroup_mount::Known;
 use super::super::root_dir::{RootDir, is_directory, stat};
 use super::super::sys::mount::{self, Attr};
 use super::super::sys::open::close_all;
-use super::super::unsupported;
-use super::become_process::{lacking, selinux_is_there};
+use super::super::unsupported::{self, lacking};
 use super::views::Views;
 use crate::error::{During, Error, Result};
 use crate::namespaces::{Kind, Namespaces};
 use crate::plan::Entry;
 use crate::plan::devices::Node;
-use crate::plan::mounts::{Mount, Propagation, PropagationFlag, Source};
+use crate::plan::mount_options::{Propagation, PropagationFlag};
+use crate::plan::mounts::{Mount, Source};
 use text::path::clean;
 
 /// A container's mount tree during setup.
@@ -235,7 +237,7 @@ impl Tree {
                 None => self.source(path, *recursive).during(operation)?,
             },
             Source::Cgroup { namespace, unified } => {
-                return super::super::cgroup_mount::mount(self, wanted, *namespace, *unified);
+                return cgroup_mount::mount(self, wanted, *namespace, *unified);
             }
         };
         self.place(wanted, &detached)?;
@@ -343,11 +345,11 @@ impl Tree {
     fn set_attributes(&self, detached: &OwnedFd, wanted: &Mount) -> Result<()> {
         const REPLACED: u64 =
             libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
-        let mut asked = wanted.attr;
-        if asked.clear & libc::MOUNT_ATTR__ATIME != 0 {
+        let mut requested = wanted.attr;
+        if requested.clear & libc::MOUNT_ATTR__ATIME != 0 {
             // If the mount options choose an atime mode, also clear a `nodiratime` flag inherited
             // from the source mount, unless the options set that flag too.
-            asked.clear |= libc::MOUNT_ATTR_NODIRATIME & !asked.set;
+            requested.clear |= libc::MOUNT_ATTR_NODIRATIME & !requested.set;
         }
         let set = |attr: Attr| {
             // The kernel never locks `nosymfollow`, but rejects the attribute before Linux 5.14.
@@ -362,12 +364,12 @@ impl Tree {
         // source itself. Here the privileged parent process may have opened it, so the runtime has
         // to do the check.
         if self.keeps_flags {
-            refuse_lifting_locked_flags(detached, asked, wanted)?;
-            return set(asked).during(|| wanted.describe());
+            refuse_lifting_locked_flags(detached, requested, wanted)?;
+            return set(requested).during(|| wanted.describe());
         }
-        let all = Attr { clear: asked.clear | REPLACED & !asked.set, ..asked };
+        let all = Attr { clear: requested.clear | REPLACED & !requested.set, ..requested };
         match set(all) {
-            Err(Errno::EPERM) => set(asked),
+            Err(Errno::EPERM) => set(requested),
             done => done,
         }
         .during(|| wanted.describe())
@@ -737,9 +739,9 @@ impl Tree {
     }
 }
 
-/// Fails if `asked` would clear `ro`, `nosuid`, `nodev` or `noexec` on the bind mount's source, or
+/// Fails if `requested` would clear `ro`, `nosuid`, `nodev` or `noexec` on the bind mount's source, or
 /// would change its atime mode. A container in a user namespace must not change these flags.
-fn refuse_lifting_locked_flags(source: &OwnedFd, asked: Attr, wanted: &Mount) -> Result<()> {
+fn refuse_lifting_locked_flags(source: &OwnedFd, requested: Attr, wanted: &Mount) -> Result<()> {
     use nix::sys::statvfs::{FsFlags, fstatvfs};
     const LOCKED: [(u64, FsFlags, &str); 4] = [
         (libc::MOUNT_ATTR_RDONLY, FsFlags::ST_RDONLY, "ro"),
@@ -748,14 +750,14 @@ fn refuse_lifting_locked_flags(source: &OwnedFd, asked: Attr, wanted: &Mount) ->
         (libc::MOUNT_ATTR_NOEXEC, FsFlags::ST_NOEXEC, "noexec"),
     ];
     let has = fstatvfs(source).during(|| wanted.describe())?.flags();
-    let lifted = LOCKED.iter().find(|(attr, flag, _)| asked.clear & attr != 0 && has.contains(*flag));
+    let lifted = LOCKED.iter().find(|(attr, flag, _)| requested.clear & attr != 0 && has.contains(*flag));
     let access_time = match has {
         has if has.contains(FsFlags::ST_NOATIME) => (libc::MOUNT_ATTR_NOATIME, "noatime"),
         has if has.contains(FsFlags::ST_RELATIME) => (libc::MOUNT_ATTR_RELATIME, "relatime"),
         _ => (libc::MOUNT_ATTR_STRICTATIME, "strictatime"),
     };
-    let names_time = asked.clear & libc::MOUNT_ATTR__ATIME != 0;
-    let other_time = names_time && asked.set & libc::MOUNT_ATTR__ATIME != access_time.0;
+    let names_time = requested.clear & libc::MOUNT_ATTR__ATIME != 0;
+    let other_time = names_time && requested.set & libc::MOUNT_ATTR__ATIME != access_time.0;
     let Some(word) = lifted.map(|row| row.2).or_else(|| other_time.then_some(access_time.1)) else { return Ok(()) };
     let operation =
         format!("{}: the source is mounted {word}, which a user namespace cannot change", wanted.describe());
@@ -880,11 +882,16 @@ pub fn filesystem(
         mount::fsmount(context.as_fd(), attr).map_err(|errno| (errno, String::new()))
     })();
     let made = made.map_err(|(errno, place)| {
-        let said = mount::fs_message(context.as_fd()).map(|text| format!(" ({text})")).unwrap_or_default();
-        Error::Failed { operation: format!("{place}{said}"), errno: errno as i32 }
+        let message = mount::fs_message(context.as_fd()).map(|text| format!(" ({text})")).unwrap_or_default();
+        Error::Failed { operation: format!("{place}{message}"), errno: errno as i32 }
     });
     spent.push(context);
     made
+}
+
+/// Returns `true` if selinuxfs is mounted at `/sys/fs/selinux`.
+fn selinux_is_there() -> bool {
+    std::fs::exists("/sys/fs/selinux/enforce").unwrap_or(false)
 }
 
 #[cfg(test)]

@@ -15,11 +15,11 @@ use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::symlinkat;
 
-use super::cgroup::CgroupMount;
-use super::procfs::read_file;
-use super::stage::tree::{Tree, filesystem};
-use super::sys::mount::{self, Attr};
+use super::{Tree, filesystem};
 use crate::error::{During, Error, Result};
+use crate::host::cgroup::CgroupMount;
+use crate::host::procfs::read_file;
+use crate::host::sys::mount::{self, Attr};
 use crate::plan::mounts::Mount;
 
 /// A line of `/proc/self/cgroup`: a hierarchy and this process's cgroup in it.
