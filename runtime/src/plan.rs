@@ -150,7 +150,6 @@ pub struct Options {
 }
 
 /// Builds the plan for `container` on the host described by `facts`.
-#[inline(never)]
 pub fn plan(container: &Container, facts: &HostFacts, options: Options) -> Result<Plan> {
     let mut warnings = Vec::new();
     let spec = &container.spec;

@@ -13,13 +13,8 @@
 use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
 use engine::host::terminal::holder;
 #[cfg(not(test))]
-use runtime::host::sys::{memory::FewThreads, process::RawArgv};
+use runtime::host::sys::process::RawArgv;
 use std::ffi::OsString;
-
-/// musl's allocator would map and unmap pages all the time.
-#[cfg(not(test))]
-#[global_allocator]
-static MEMORY: FewThreads = FewThreads::new();
 
 /// The C entry point. It bypasses Rust's start-up code, which reads procfs.
 #[cfg(not(test))]

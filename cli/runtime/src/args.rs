@@ -13,17 +13,6 @@ use crate::usage::{GLOBAL, ParseStop};
 /// Commands that start a process inside a container.
 pub(crate) const SPAWNING_COMMANDS: [&str; 5] = ["create", "run", "exec", "restore", "mounts"];
 
-/// Protects the runtime's executable from being overwritten by a container (CVE-2019-5736), if any
-/// argument is one of [`SPAWNING_COMMANDS`]. Returns `true` if the executable is now protected.
-///
-/// The protection may have to re-execute the runtime, so it is applied before the arguments are
-/// parsed, to avoid doing that work twice. Errors are ignored here, because `dispatch` tries again
-/// and reports them.
-fn protect_early(words: &[OsString]) -> bool {
-    words.iter().any(|word| SPAWNING_COMMANDS.iter().any(|sender| word == sender))
-        && runtime::host::seal::ensure(words).is_ok()
-}
-
 /// The global flags, which appear before the subcommand on the command line.
 #[derive(Debug, Default)]
 pub(crate) struct Global {
@@ -39,15 +28,12 @@ pub(crate) struct Global {
     pub rootless: Rootless,
     /// True if the obsolete `--criu` flag was given. The flag only causes a warning.
     pub criu: bool,
-    /// True if the runtime's executable is already protected from being overwritten by a container.
-    pub is_protected: bool,
 }
 
 impl Global {
     /// Parses the command line into the global flags, the command name and its arguments.
     pub(crate) fn read(args: Vec<OsString>) -> Result<(Self, String, Vec<OsString>), Failure> {
-        let is_protected = protect_early(&args);
-        let mut global = Self { words: args, is_protected, ..Self::default() };
+        let mut global = Self { words: args, ..Self::default() };
         let mut parser = match GLOBAL.check(global.words.iter().skip(1).cloned().collect()) {
             Ok(plain) => Parser::from_args(plain),
             Err(ParseStop::Help) => return Ok((global, "help".into(), Vec::new())),

@@ -51,9 +51,6 @@ fn default_root() -> PathBuf {
 }
 
 /// Runs `command` with its arguments and returns the exit code.
-///
-/// The larger commands are `#[inline(never)]`. Inlining them would merge their locals into one
-/// large stack frame, which costs page faults on every invocation.
 pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<OsString>) -> Result<u8, Failure> {
     let context = Context { global, log };
     if global.criu {
@@ -73,7 +70,7 @@ pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<
     let mut words = vec![OsString::from(command)];
     words.extend(rest);
     let parser = lexopt::Parser::from_iter(words);
-    if SPAWNING_COMMANDS.contains(&command) && !global.is_protected {
+    if SPAWNING_COMMANDS.contains(&command) {
         runtime::host::seal::ensure(&global.words)?;
     }
     if needs_root(command) && global.root.is_none() {

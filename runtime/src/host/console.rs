@@ -36,7 +36,7 @@ pub fn open(root_dir: &RootDir) -> Result<(OwnedFd, OwnedFd)> {
     let beneath = libc::RESOLVE_BENEATH | libc::RESOLVE_NO_XDEV | libc::RESOLVE_NO_SYMLINKS;
     let master = openat2(directory.as_fd(), b"ptmx", flags, 0, beneath).during(operation)?;
     terminal::unlock(master.as_fd()).during(operation)?;
-    let other = terminal::peer(master.as_fd()).during(operation)?;
+    let other = kernel::terminal::terminal_peer(master.as_fd()).during(operation)?;
     Ok((master, other))
 }
 
@@ -89,7 +89,7 @@ pub fn receive(socket: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
 pub fn take(other: BorrowedFd<'_>, size: Option<(u16, u16)>) -> Result<()> {
     terminal::take_control(other).during(|| "set the controlling terminal")?;
     if let Some((rows, columns)) = size {
-        terminal::set_size(other, rows, columns).during(|| "set the size of the terminal")?;
+        kernel::terminal::set_window_size(other, rows, columns).during(|| "set the size of the terminal")?;
     }
     (0..3)
         .try_for_each(|stream| super::sys::process::dup_to(other, stream))

@@ -4,14 +4,14 @@
 //! A single poll loop watches a signalfd, the pidfd and the terminal. It needs no timeouts, because
 //! the pidfd also reports an exit that happened before the loop started.
 
-use std::io::{IoSliceMut, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::io::Write;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::sys::socket::{AddressFamily, ControlMessageOwned, MsgFlags, SockFlag, SockType, recvmsg, socketpair};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use nix::sys::termios::{self, OutputFlags, SetArg, Termios};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
@@ -19,9 +19,7 @@ use nix::unistd::Pid;
 use super::notify;
 use super::stage::parent::Spawned;
 use super::sys::clone::pidfd_send_signal;
-use super::sys::open::adopt;
-use super::sys::terminal;
-use crate::error::{During, Error, Result};
+use crate::error::{During, Result};
 
 /// A signalfd for signals to forward, opened before the container starts so that none is lost.
 #[derive(Debug)]
@@ -59,23 +57,6 @@ pub fn relay() -> Result<(Relay, OwnedFd)> {
     let pair = socketpair(AddressFamily::Unix, SockType::Stream, None, SockFlag::SOCK_CLOEXEC);
     let (ours, theirs) = pair.during(|| "create the socket pair for the terminal")?;
     Ok((Relay { socket: ours }, theirs))
-}
-
-impl Relay {
-    fn receive(&self) -> Result<OwnedFd> {
-        let mut byte = [0u8; 64];
-        let mut parts = [IoSliceMut::new(&mut byte)];
-        let mut control = nix::cmsg_space!([i32; 1]);
-        let operation = || "receive the container's terminal";
-        let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-        let answer = recvmsg::<()>(self.socket.as_raw_fd(), &mut parts, Some(&mut control), flags).during(operation)?;
-        let mut fds = answer.cmsgs().during(operation)?.flat_map(|part| match part {
-            ControlMessageOwned::ScmRights(fds) => fds,
-            _ => Vec::new(),
-        });
-        let fd = fds.next().ok_or_else(|| Error::Bug { what: "the terminal was not sent".into() })?;
-        adopt(fd).during(operation)
-    }
 }
 
 /// A guard that puts the caller's terminal in raw mode and restores it on drop.
@@ -123,9 +104,9 @@ struct Session {
 
 impl Session {
     fn begin(relay: &Relay) -> Result<Self> {
-        let master = relay.receive()?;
+        let master = super::console::receive(relay.socket.as_fd()).during(|| "receive the container's terminal")?;
         let operation = || "relay the container's terminal";
-        let other = terminal::peer(master.as_fd()).during(operation)?;
+        let other = kernel::terminal::terminal_peer(master.as_fd()).during(operation)?;
         // Make the pseudoterminal master non-blocking. The container's I/O stays blocking, because
         // it uses the slave end.
         fcntl(&master, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).during(operation)?;
@@ -285,14 +266,14 @@ fn reap_others(but: i32) {
 
 /// Resizes the container's terminal to match the terminal on the runtime's stdin.
 fn resize(master: BorrowedFd<'_>) {
-    if let Ok((rows, columns)) = terminal::size(std::io::stdin().as_fd()) {
-        let _ = terminal::set_size(master, rows, columns);
+    if let Ok((rows, columns)) = kernel::terminal::window_size(std::io::stdin().as_fd()) {
+        let _ = kernel::terminal::set_window_size(master, rows, columns);
     }
 }
 
 /// Makes this process a subreaper, so that it adopts the container's orphans, as runc does.
 pub fn become_subreaper() -> Result<()> {
-    super::sys::process::set_child_subreaper().during(|| "become a subreaper")
+    nix::sys::prctl::set_child_subreaper(true).during(|| "become a subreaper")
 }
 
 /// Waits for a child and returns its exit code, or 128 + N if signal N killed it.

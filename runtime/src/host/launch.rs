@@ -54,7 +54,7 @@ pub struct Request {
 /// A validated bundle together with its computed setup steps, ready for [`launch()`].
 #[derive(Debug)]
 pub struct Prepared {
-    pub container: Box<Container>,
+    pub container: Container,
     /// The raw contents of `config.json`.
     pub config: Vec<u8>,
     pub facts: HostFacts,
@@ -112,11 +112,7 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
 }
 
 /// Reads and validates `config.json`. Also returns its raw contents.
-///
-/// A `Spec` takes several KiB, and each move adds a copy to the stack frame. Separate frames and
-/// the box save page faults in this process and in its child.
-#[inline(never)]
-fn read_bundle(request: &Request) -> Result<(Box<Container>, Vec<u8>)> {
+fn read_bundle(request: &Request) -> Result<(Container, Vec<u8>)> {
     let path = request.bundle.join("config.json");
     request.trace.say(|| format!("read {}", path.display()));
     let config = match std::fs::File::open(&path) {
@@ -138,15 +134,9 @@ fn read_bundle(request: &Request) -> Result<(Box<Container>, Vec<u8>)> {
         field: format!("config.json: {}", error.place),
         reason: error.cause.to_string(),
     })?;
-    Ok((accept(request, spec)?, config))
+    Ok((Container::accept(request.id.clone(), &request.bundle, spec)?, config))
 }
 
-#[inline(never)]
-fn accept(request: &Request, spec: Spec) -> Result<Box<Container>> {
-    Container::accept(request.id.clone(), &request.bundle, spec).map(Box::new)
-}
-
-#[inline(never)]
 fn plan_cgroup(container: &Container, facts: &HostFacts, manager: Manager) -> Result<(Cgroup, Vec<CgroupMount>)> {
     let linux = container.spec.linux.as_ref();
     let annotations: Vec<(String, String)> = container.spec.annotations.clone().into_iter().collect();
@@ -492,12 +482,5 @@ impl Launched {
         }
         parent::until_executed(&self.channel)?;
         super::start::poststart(&self.directory, &self.record)
-    }
-
-    /// Consumes `self` and returns the container's state directory and record. The other fields are
-    /// deliberately not dropped, because the runtime is about to exit anyway.
-    pub fn into_record(self) -> (Directory, Record) {
-        std::mem::forget((self.spawned, self.channel, self.warnings));
-        (self.directory, self.record)
     }
 }

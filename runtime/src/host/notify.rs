@@ -82,10 +82,7 @@ impl Relay {
         };
         let operation = || "create the notification socket";
         let path = directory.socket_path(&format!("{NOTIFY_FOLDER}/{NOTIFY_SOCKET}"));
-        match std::fs::remove_file(&path) {
-            Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => return Err(cause).during(operation),
-            _ => {}
-        }
+        kernel::file::remove(Path::new(&path)).during(operation)?;
         let socket = UnixDatagram::bind(&path).during(operation)?;
         // Allow every user in the container to send notifications.
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o777)).during(operation)?;

@@ -29,25 +29,9 @@ fn read_all(file: OwnedFd) -> std::io::Result<String> {
     String::from_utf8(text).map_err(|_| nix::Error::EILSEQ.into())
 }
 
-/// Reads a procfs file that has short lines, usually with a single read(2). The kernel returns as
-/// many whole lines as fit in the buffer. If the first read fills at most half the buffer, the file
-/// has therefore ended and no second read is needed.
-fn read_lines(file: OwnedFd) -> std::io::Result<String> {
-    let (mut file, mut text) = (File::from(file), vec![0; FIRST]);
-    let length = file.read(&mut text)?;
-    text.truncate(length);
-    if length > FIRST / 2 {
-        file.take(FILE_LEN_MAX).read_to_end(&mut text)?;
-    }
-    String::from_utf8(text).map_err(|_| nix::Error::EILSEQ.into())
-}
-
 /// Reads `/proc/PID/stat`.
 pub fn stat_line(pid: i32) -> Result<String> {
-    let operation = || format!("read /proc/{pid}/stat");
-    let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-    let file = nix::fcntl::open(format!("/proc/{pid}/stat").as_str(), flags, nix::sys::stat::Mode::empty());
-    read_lines(file.during(operation)?).during(operation)
+    read_file(&format!("/proc/{pid}/stat"))
 }
 
 /// Returns the canonical path of a directory, with all symlinks resolved by the kernel.
@@ -105,7 +89,7 @@ impl Procfs {
     pub fn read(&self, path: &str) -> Result<String> {
         let operation = || format!("read /proc/{path}");
         let file = openat2(self.root.as_fd(), path.as_bytes(), libc::O_RDONLY, 0, RESOLVE).during(operation)?;
-        read_lines(file).during(operation)
+        read_all(file).during(operation)
     }
 
     /// Reopens an `O_PATH` descriptor with the given flags.

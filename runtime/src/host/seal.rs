@@ -16,15 +16,14 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
-use nix::fcntl::{FcntlArg, OFlag, SealFlag, fcntl};
+use nix::fcntl::{AtFlags, FcntlArg, OFlag, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::stat::Mode;
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::sys::exe;
 use super::sys::mount::{self, Attr};
-use super::sys::open::close_all;
-use super::sys::process::{Vector, execve_fd};
+use super::sys::process::c_strings;
 use crate::error::{During, Result};
 
 const SELF: &str = "/proc/self/exe";
@@ -38,10 +37,8 @@ pub fn ensure(args: &[OsString]) -> Result<()> {
     }
     let read_only = Attr { set: libc::MOUNT_ATTR_RDONLY, ..Attr::default() };
     let file = match mount::clone_with(SELF.as_bytes(), read_only) {
-        Ok(detached) => match go_on(detached) {
-            Ok(()) => return Ok(()),
-            Err(detached) => detached,
-        },
+        Ok(detached) if switch_to(&detached).is_ok() => return Ok(()),
+        Ok(detached) => detached,
         // Creating a read-only bind mount of the runtime's executable failed. If we are not root
         // and another user owns the executable, the container cannot overwrite it anyway, so
         // continue without that protection.
@@ -54,9 +51,9 @@ pub fn ensure(args: &[OsString]) -> Result<()> {
     let env: Vec<_> = std::env::vars_os()
         .map(|(name, value)| [&name, OsStr::new("="), &value].map(OsStr::as_bytes).concat())
         .collect();
-    let args = Vector::new(args.iter().map(|arg| arg.as_bytes())).during(operation)?;
-    let env = Vector::new(&env).during(operation)?;
-    match execve_fd(file.as_fd(), &args, &env).during(operation)? {}
+    let args = c_strings(args.iter().map(|arg| arg.as_bytes())).during(operation)?;
+    let env = c_strings(&env).during(operation)?;
+    match nix::unistd::execveat(file, c"", &args, &env, AtFlags::AT_EMPTY_PATH).during(operation)? {}
 }
 
 /// Returns `true` if the runtime already runs from a detached read-only bind mount of its
@@ -73,22 +70,13 @@ fn belongs_to_another() -> std::io::Result<bool> {
 }
 
 /// Switches the running process to the copy of its executable on the read-only `detached` mount,
-/// without calling `execve`. This needs privileges. On failure, returns `detached` so that the
-/// caller can execute it instead.
-fn go_on(detached: OwnedFd) -> std::result::Result<(), OwnedFd> {
+/// without calling `execve`. This needs privileges.
+fn switch_to(detached: &OwnedFd) -> nix::Result<()> {
     let path = format!("/proc/self/fd/{}", detached.as_raw_fd());
-    match nix::fcntl::open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty()) {
-        Ok(file) if exe::continue_from(file.as_fd()).is_ok() => {
-            close_all(vec![detached, file]);
-            Ok(())
-        }
-        _ => Err(detached),
-    }
+    exe::continue_from(nix::fcntl::open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?.as_fd())
 }
 
 /// Copies the executable to a sealed memfd. Returns `None` if the runtime already runs from one.
-#[cold]
-#[inline(never)]
 fn sealed_copy() -> Result<Option<OwnedFd>> {
     let operation = || "copy the runtime's executable";
     let mut original = std::fs::File::open(SELF).during(operation)?;

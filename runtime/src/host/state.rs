@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cgroup::resctrl::Group;
 use super::cgroup::{Cgroup, CgroupState};
-use super::sys::open::{openat2, unlock};
+use super::sys::open::openat2;
 use crate::error::{During, Error, Result};
 use kernel::file::absent;
 
@@ -241,7 +241,7 @@ impl Directory {
 
     /// Releases the lock, so that other commands can use the container while this one waits.
     pub fn unlock(&self) -> Result<()> {
-        unlock(self.fd.as_fd()).during(|| format!("unlock {}", self.path.display()))
+        self.fd.unlock().during(|| format!("unlock {}", self.path.display()))
     }
 
     /// Reacquires the lock. Returns `false` if the container was deleted meanwhile.
@@ -363,7 +363,7 @@ impl Directory {
 impl Drop for Directory {
     fn drop(&mut self) {
         // Closing the descriptor would keep the lock while a child process has a copy of it.
-        let _ = unlock(self.fd.as_fd());
+        let _ = self.fd.unlock();
     }
 }
 

@@ -23,7 +23,6 @@ struct Line<'a> {
 const INPUT_LEN_MAX: u64 = 10 << 20;
 
 /// Starts every container listed in `flags.batch` and returns the exit code.
-#[inline(never)]
 pub(crate) fn run(context: &Context<'_>, flags: &Flags) -> Result<u8, Failure> {
     for (given, flag) in [
         (flags.bundle.is_some(), "--bundle"),

@@ -44,7 +44,6 @@ fn common(flag: &str, parser: &mut Parser, options: &mut Options) -> Result<bool
 }
 
 /// Runs `checkpoint [flags] ID`.
-#[inline(never)]
 pub(crate) fn checkpoint(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut options) = (None, Options { image_path: IMAGE_PATH.into(), ..Options::default() });
     while let Some(arg) = parser.next()? {
@@ -75,7 +74,6 @@ fn page_server(text: &str) -> Result<(String, u16), Failure> {
 }
 
 /// Runs `restore [flags] ID`. In the foreground, returns the exit code of the restored process.
-#[inline(never)]
 pub(crate) fn restore(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut flags, mut options) = (Flags::default(), Options { image_path: IMAGE_PATH.into(), ..Options::default() });
     while let Some(arg) = parser.next()? {

@@ -7,7 +7,6 @@ use runtime::host::launch::{self, Prepared, Request};
 use runtime::host::procfs::real_path;
 use runtime::host::{delete, notify, start as release};
 use runtime::plan::Options;
-use std::mem::ManuallyDrop;
 use std::path::PathBuf;
 
 /// Flags of `create` and `run`.
@@ -119,16 +118,14 @@ pub(crate) fn print_plan(prepared: &Prepared) -> Result<u8, Failure> {
 }
 
 /// Runs `create`, which sets up the container and leaves its init process waiting for `start`.
-#[inline(never)]
 pub(crate) fn create(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let flags = Flags::read(parser, false)?;
     let request = flags.request(context)?;
-    // Use `ManuallyDrop` because freeing memory is wasted work when the process is about to exit.
-    let prepared = ManuallyDrop::new(prepare(context, &request)?);
+    let prepared = prepare(context, &request)?;
     if flags.plan {
         return print_plan(&prepared);
     }
-    let launched = ManuallyDrop::new(launch::launch(&request, &prepared, None, true)?);
+    let launched = launch::launch(&request, &prepared, None, true)?;
     launched.warnings.iter().for_each(|warning| context.log.warn(warning));
     Ok(0)
 }

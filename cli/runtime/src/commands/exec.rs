@@ -1,6 +1,5 @@
 //! The `exec` command, which starts an additional process in a running container.
 
-use std::mem::ManuallyDrop;
 use std::path::PathBuf;
 
 use lexopt::{Arg, Parser, ValueExt};
@@ -25,7 +24,6 @@ struct NoNewPrivileges {
 }
 
 /// Runs `exec`. In the foreground, returns the exit code of the new process.
-#[inline(never)]
 pub(crate) fn exec(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let (request, detach) = read(context, parser)?;
     execute(context, &request, detach).map_err(|failure| Failure {
@@ -38,8 +36,7 @@ pub(crate) fn exec(context: &Context<'_>, parser: Parser) -> Result<u8, Failure>
 fn execute(context: &Context<'_>, request: &Request, detach: bool) -> Result<u8, Failure> {
     let trace = context.log.trace();
     trace.say(|| format!("read the state of {}", request.id));
-    // Use `ManuallyDrop` because freeing memory is wasted work when the runtime is about to exit.
-    let prepared = ManuallyDrop::new(exec::prepare(request)?);
+    let prepared = exec::prepare(request)?;
     for warning in &prepared.warnings {
         context.log.warn(warning);
     }

@@ -5,7 +5,6 @@ use lexopt::Parser;
 use super::{Context, Failure};
 
 /// Prints the supported features as JSON.
-#[inline(never)]
 pub(crate) fn features(_context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     if let Some(arg) = parser.next()? {
         return Err(arg.unexpected().into());

@@ -19,7 +19,6 @@ impl From<UpdateError> for Failure {
 }
 
 /// Runs `update [limits] ID`.
-#[inline(never)]
 pub(crate) fn update(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut change, mut document) = (None, Change::default(), None);
     while let Some(arg) = parser.next()? {
@@ -45,7 +44,6 @@ pub(crate) fn update(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fa
 }
 
 /// Runs `events [--stats] [--interval 5s] ID`.
-#[inline(never)]
 pub(crate) fn events(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut once, mut interval) = (None, false, INTERVAL);
     while let Some(arg) = parser.next()? {

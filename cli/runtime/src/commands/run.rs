@@ -5,25 +5,22 @@ use super::{Context, Failure};
 use lexopt::Parser;
 use runtime::host::foreground::{self, Signals};
 use runtime::host::{delete, launch, notify};
-use std::mem::ManuallyDrop;
 
 /// Runs a container. In the foreground, returns the exit code of its init process.
-#[inline(never)]
 pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let flags = Flags::read(parser, true)?;
     if flags.batch.is_some() {
         return super::batch::run(context, &flags);
     }
     let request = flags.request(context)?;
-    // Use `ManuallyDrop` because freeing memory is wasted work when the runtime is about to exit.
-    let prepared = ManuallyDrop::new(prepare(context, &request)?);
+    let prepared = prepare(context, &request)?;
     if flags.plan {
         return print_plan(&prepared);
     }
     if flags.detach {
         return detached(context, &request, &prepared).map(|_| 0);
     }
-    let mut signals = ManuallyDrop::new(Signals::take()?);
+    let mut signals = Signals::take()?;
     signals.term_kills = prepared.is_transient();
     let (relay, console) = if prepared.plan.process.terminal && request.console_socket.is_none() {
         let (relay, console) = foreground::relay()?;
@@ -58,8 +55,7 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
     if !launched.directory.lock_again()? {
         return Ok(u8::try_from(ended?).unwrap_or(1));
     }
-    let (directory, record) = launched.into_record();
-    let odd = delete::destroy(directory, &record);
+    let odd = delete::destroy(launched.directory, &launched.record);
     let code = ended?;
     for error in odd? {
         context.log.warn(&error.to_string());

@@ -9,7 +9,6 @@ use runtime::error::words;
 use super::{Context, Failure};
 
 /// Runs `spec [--bundle DIR] [--rootless]`.
-#[inline(never)]
 pub(crate) fn spec(_context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut bundle, mut rootless) = (PathBuf::from("."), false);
     while let Some(arg) = parser.next()? {

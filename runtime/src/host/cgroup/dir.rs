@@ -4,7 +4,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use super::error::CgroupError;
@@ -41,11 +40,6 @@ impl<'a> Dir<'a> {
 
     /// Writes a value with one `write(2)`.
     pub(super) fn write(self, name: &str, value: &str) -> Result<(), CgroupError> {
-        self.write_open(name, value).map(drop)
-    }
-
-    /// Writes a value and returns the open file, so that the caller can close many files at once.
-    pub(super) fn write_open(self, name: &str, value: &str) -> Result<OwnedFd, CgroupError> {
         let path = self.file(name);
         put(&path, value).map_err(|cause| CgroupError::Write { path, value: value.to_owned(), cause })
     }
@@ -74,9 +68,8 @@ impl<'a> Dir<'a> {
     /// Reads a file that may be absent.
     pub(super) fn read_if(self, name: &str) -> Result<Option<String>, CgroupError> {
         match self.read(name) {
-            Ok(text) => Ok(Some(text)),
             Err(error) if error.is_missing() => Ok(None),
-            Err(error) => Err(error),
+            text => text.map(Some),
         }
     }
 
@@ -145,21 +138,13 @@ pub(super) fn number(text: &str) -> Option<u64> {
     }
 }
 
-fn put(path: &Path, value: &str) -> io::Result<OwnedFd> {
+fn put(path: &Path, value: &str) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).truncate(true).open(path)?;
-    file.write_all(value.as_bytes()).map(|()| file.into())
+    file.write_all(value.as_bytes())
 }
 
 fn get(path: &Path) -> io::Result<String> {
-    let mut file = File::open(path)?;
-    let mut text = vec![0; FIRST_READ];
-    let length = file.read(&mut text)?;
-    text.truncate(length);
-    // Read again only if the first read(2) filled more than half of the buffer. The kernel fills
-    // the buffer with as many whole lines of a cgroup file as fit, so a shorter result means that
-    // the whole file has been read.
-    if length > FIRST_READ / 2 {
-        file.take(FILE_BYTES_MAX).read_to_end(&mut text)?;
-    }
-    String::from_utf8(text).map_err(|_| io::Error::from_raw_os_error(libc::EILSEQ))
+    let mut text = String::with_capacity(FIRST_READ);
+    File::open(path)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+    Ok(text)
 }

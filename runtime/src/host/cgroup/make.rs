@@ -12,7 +12,6 @@ use super::dir::{Dir, Writer};
 use super::layout::{self, Version};
 use super::place::{self, Location};
 use super::{Cgroup, CgroupError, Manager, tree};
-use crate::host::sys::open::close_all;
 
 /// Open cgroup files that let a new process enter its cgroup quickly.
 ///
@@ -145,13 +144,10 @@ impl Cgroup {
             unit.start(pid, v2)?;
             return self.enter_unit(pid);
         }
-        let (mut index, mut files) = (0, Vec::with_capacity(self.locations.len()));
+        let mut index = 0;
         while index < self.locations.len() {
-            match tree::attach_open(Dir::new(&self.locations[index].dir), pid) {
-                Ok(file) => {
-                    index += 1;
-                    files.push(file);
-                }
+            match tree::attach(Dir::new(&self.locations[index].dir), pid) {
+                Ok(()) => index += 1,
                 Err(error) if self.tolerates(&error) => {
                     let location = self.locations.remove(index);
                     if location.made {
@@ -161,7 +157,6 @@ impl Cgroup {
                 Err(error) => return Err(error),
             }
         }
-        close_all(files);
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use nix::unistd::AccessFlags;
 
 use super::super::procfs::Procfs;
-use super::super::sys::process::{self as sys, CapSets, Vector};
+use super::super::sys::process::{self as sys, CapSets};
 use super::super::sys::schedule;
 use super::super::sys::seccomp::install as install_filter;
 use super::streams::Streams;
@@ -222,7 +222,7 @@ fn give_streams(process: &Process, streams: &Streams) -> Result<()> {
 /// filter if the filter uses `SCMP_ACT_NOTIFY`.
 pub fn finish(process: &Process, channel: &Channel) -> Result<()> {
     if process.no_new_privileges {
-        sys::no_new_privileges().during(|| "set no_new_privs")?;
+        nix::sys::prctl::set_no_new_privs().during(|| "set no_new_privs")?;
         // If the seccomp filter uses `SCMP_ACT_NOTIFY`, install it now instead of right before
         // `execve`. Installing such a filter returns a notification descriptor, which our parent
         // process has to pass on to the seccomp agent. By the time of `execve`, the parent may
@@ -252,7 +252,7 @@ fn become_user(process: &Process) -> Result<Vec<u32>> {
     if process.uid != 0 {
         // Set PR_SET_KEEPCAPS, because switching to a non-root uid would otherwise clear the
         // capabilities that the container is meant to keep. `execve` resets this flag.
-        sys::keep_capabilities(true).during(|| "keep capabilities")?;
+        nix::sys::prctl::set_keepcaps(true).during(|| "keep capabilities")?;
     }
     match sys::setgroups(&process.groups) {
         Ok(()) => {}
@@ -442,8 +442,8 @@ pub fn late_filter(process: &Process) -> Option<&Filter> {
 /// Executes `program`. Returns only on failure.
 pub fn execute(process: &Process, program: &CString, env: &[String]) -> Result<Infallible> {
     let exec = |errno: Errno| Error::Execve { program: process.args[0].clone(), errno: errno as i32 };
-    let args = Vector::new(&process.args).map_err(exec)?;
-    let env = Vector::new(env).map_err(exec)?;
+    let args = sys::c_strings(&process.args).map_err(exec)?;
+    let env = sys::c_strings(env).map_err(exec)?;
     // Apply Landlock only now, so that its rules cannot block the runtime's own file accesses
     // during setup.
     if let Some(wanted) = &process.landlock {
@@ -454,7 +454,7 @@ pub fn execute(process: &Process, program: &CString, env: &[String]) -> Result<I
     if let Some(filter) = late_filter(process) {
         install_filter(&filter.program, filter.flags).during(|| "install the seccomp filter")?;
     }
-    sys::execve(program, &args, &env).map_err(exec)
+    nix::unistd::execve(program, &args, &env).map_err(exec)
 }
 
 #[cfg(test)]

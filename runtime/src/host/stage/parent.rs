@@ -54,7 +54,7 @@ pub fn hide_children(euid: u32) -> Result<()> {
 /// Makes this process non-dumpable, so that the container cannot reach its root directory,
 /// descriptors or memory.
 pub fn hide() -> Result<()> {
-    super::super::sys::process::set_dumpable(false).during(|| "clear the dumpable flag")
+    nix::sys::prctl::set_dumpable(false).during(|| "clear the dumpable flag")
 }
 
 /// Spawns the container's init process and runs the closure `child` in it. Also returns `true` if

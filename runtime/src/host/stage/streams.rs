@@ -55,7 +55,7 @@ fn open(procfs: &Procfs) -> Option<(OwnedFd, FileStat)> {
 
 /// Opens a new null device on a tmpfs that is mounted nowhere.
 fn create() -> Option<(OwnedFd, FileStat)> {
-    let tmpfs = filesystem("tmpfs", "tmpfs", &[], 0, &mut Vec::new()).ok()?;
+    let tmpfs = filesystem("tmpfs", "tmpfs", &[], 0).ok()?;
     mknodat(&tmpfs, "null", SFlag::S_IFCHR, Mode::empty(), NULL).ok()?;
     fchmodat(&tmpfs, "null", Mode::from_bits_truncate(0o666), FchmodatFlags::FollowSymlink).ok()?;
     let null = openat2(tmpfs.as_fd(), b"null", libc::O_RDWR | libc::O_CLOEXEC, 0, 0).ok()?;

@@ -1,7 +1,7 @@
 //! Builds a container's file system: mounts, device nodes, symlinks, masked and read-only paths,
 //! and the switch to the new root.
 //!
-//! This runs in the child's mount namespace while `/` is still the host's root. Most mounts are
+//! This runs in the child's mount namespace while `/` is still the host's root. Mounts are
 //! configured while detached and then attached in one call. Paths inside the rootfs are resolved
 //! through [`RootDir`].
 
@@ -14,14 +14,13 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, readlinkat};
-use nix::sys::stat::{Mode, SFlag, makedev, mkdirat, mknodat};
+use nix::sys::stat::{Mode, SFlag, makedev, mknodat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use nix::unistd::{UnlinkatFlags, fchdir, fchownat, symlinkat, unlinkat};
 
 use self::cgroup_mount::Known;
 use super::super::root_dir::{RootDir, is_directory, stat};
 use super::super::sys::mount::{self, Attr};
-use super::super::sys::open::close_all;
 use super::super::unsupported::{self, lacking};
 use super::views::Views;
 use crate::error::{During, Error, Result};
@@ -38,11 +37,6 @@ pub struct Tree {
     root_dir: RootDir,
     /// Bind mount sources opened by the parent, indexed like `mounts`.
     sources: Vec<Option<OwnedFd>>,
-    /// The path and an open descriptor of the newly mounted `/dev` tmpfs. The descriptor saves a
-    /// path lookup when creating mount points such as `/dev/pts`.
-    fresh: Option<(String, OwnedFd)>,
-    /// The cached parent directory of the last device node or symlink.
-    parent: Option<(String, OwnedFd)>,
     /// The host's `/dev/null`, used to mask files.
     null: Option<OwnedFd>,
     /// An empty read-only tmpfs, shared by all masked directories.
@@ -52,13 +46,8 @@ pub struct Tree {
     views: Views,
     /// True if mounts made in the container's rootfs would still propagate to the host.
     shared: bool,
-    /// Descriptors that are no longer needed, collected to be closed in one batch.
-    spent: Vec<OwnedFd>,
     /// Cached information about the host's cgroup mounts.
     cgroups: Known,
-    /// True if setup may change the current directory, which the mount(2) fast path in
-    /// `mount_at_once` needs. False when adding mounts to a running container.
-    may_chdir: bool,
     /// The SELinux mount label for file systems that the runtime creates on its own, such as the
     /// tmpfs over masked directories. Mounts from `config.json` already have the label in their
     /// options.
@@ -69,10 +58,6 @@ pub struct Tree {
     /// of their source, such as `ro` and `nosuid`.
     keeps_flags: bool,
 }
-
-/// Maximum number of unused descriptors to collect before closing them in one batch. The value is
-/// well below any reasonable `RLIMIT_NOFILE`.
-const SPENT_MAX: usize = 128;
 
 const RDONLY: Attr = Attr { set: libc::MOUNT_ATTR_RDONLY, clear: 0, propagation: 0 };
 
@@ -112,7 +97,7 @@ pub fn begin(
             tree
         }
     };
-    Ok(Tree { shared, may_chdir: true, ..Tree::of(RootDir::new(root), sources, cgroups) })
+    Ok(Tree { shared, ..Tree::of(RootDir::new(root), sources, cgroups) })
 }
 
 /// Like [`begin`], but for a rootfs that this process may not open by path. Attaches the detached
@@ -133,8 +118,7 @@ fn begin_opened(
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let top = nix::fcntl::open("/", flags, Mode::empty()).during(operation)?;
     mount::attach(tree.as_fd(), top.as_fd()).during(operation)?;
-    let spent = vec![top];
-    Ok(Tree { shared, spent, ..Tree::of(RootDir::new(tree), sources, cgroups) })
+    Ok(Tree { shared, ..Tree::of(RootDir::new(tree), sources, cgroups) })
 }
 
 /// Makes the mount that contains `rootfs` private. pivot_root(2) requires this, and it keeps the
@@ -158,24 +142,17 @@ impl Tree {
     }
 
     fn of(root_dir: RootDir, sources: Vec<Option<OwnedFd>>, cgroups: Known) -> Self {
-        let (views, spent) = (Views::default(), Vec::new());
-        let (fresh, parent, null, empty) = (None, None, None, None);
-        let (shared, may_chdir, label, keeps_flags, rootfs) = (false, false, None, false, PathBuf::new());
         Self {
             root_dir,
             sources,
-            fresh,
-            parent,
-            null,
-            empty,
-            views,
-            shared,
-            spent,
             cgroups,
-            may_chdir,
-            label,
-            rootfs,
-            keeps_flags,
+            null: None,
+            empty: None,
+            views: Views::default(),
+            shared: false,
+            label: None,
+            rootfs: PathBuf::new(),
+            keeps_flags: false,
         }
     }
 
@@ -200,19 +177,6 @@ impl Tree {
         own.iter().copied().chain(label).map(|(key, value)| (key.to_owned(), Some(value.to_owned()))).collect()
     }
 
-    /// Queues descriptors to be closed in a batch.
-    pub fn spend(&mut self, fds: impl IntoIterator<Item = OwnedFd>) {
-        self.spent.extend(fds);
-        if self.spent.len() > SPENT_MAX {
-            self.close_spent();
-        }
-    }
-
-    /// Closes the queued descriptors.
-    fn close_spent(&mut self) {
-        close_all(std::mem::take(&mut self.spent));
-    }
-
     /// Returns the cached information about the host's cgroup mounts.
     pub fn cgroups(&mut self) -> &mut Known {
         &mut self.cgroups
@@ -225,11 +189,7 @@ impl Tree {
 
     /// Creates and attaches one mount.
     pub fn mount(&mut self, wanted: &Mount) -> Result<()> {
-        self.parent = None;
         let operation = || wanted.describe();
-        if self.mount_at_once(wanted) {
-            return Ok(());
-        }
         let detached = match &wanted.source {
             Source::Filesystem { kind, source, options } => self.filesystem(wanted, kind, source, options)?,
             Source::Bind { path, recursive } => match self.sources.get_mut(wanted.index).and_then(Option::take) {
@@ -246,7 +206,7 @@ impl Tree {
             Source::Bind { .. } if clean(&wanted.destination) == "/proc" => {
                 self.views.add(&wanted.destination, detached);
             }
-            _ => self.spend([detached]),
+            _ => {}
         }
         Ok(())
     }
@@ -278,42 +238,6 @@ impl Tree {
         }
     }
 
-    /// Fast path: mounts a simple virtual file system with one mount(2) call on the already opened
-    /// target directory.
-    ///
-    /// Returns `false`, with nothing mounted, if the mount is not eligible or the call fails. The
-    /// caller then tries again with fsopen(2) and fsmount(2) and reports any error from those.
-    fn mount_at_once(&mut self, wanted: &Mount) -> bool {
-        let Source::Filesystem { kind, source, options } = &wanted.source else { return false };
-        let plain = self.may_chdir && (kind != "mqueue" || self.label.is_none());
-        let Some((flags, options)) = at_once(wanted, kind, options).filter(|_| plain) else { return false };
-        let Ok(target) = self.directory(&wanted.destination) else { return false };
-        if fchdir(&target).is_err() || mount::mount_here(kind, source, flags, &options).is_err() {
-            return false;
-        }
-        self.spend([target]);
-        let covered = self.views.covered(&wanted.destination);
-        self.spend(covered);
-        if kind == "tmpfs" && clean(&wanted.destination) == "/dev" {
-            let root = self.root_dir.open(&wanted.destination, libc::O_PATH | libc::O_DIRECTORY);
-            self.fresh = root.ok().map(|root| (wanted.destination.clone(), root));
-        }
-        true
-    }
-
-    /// Opens the directory `path`, creating it and its parents if missing.
-    fn directory(&self, path: &str) -> nix::Result<OwnedFd> {
-        let below =
-            self.fresh.as_ref().and_then(|(base, root)| Some((path.strip_prefix(base)?.strip_prefix('/')?, root)));
-        if let Some((name, root)) = below.filter(|(name, _)| !name.is_empty() && !name.contains('/')) {
-            // Fast path for a directory directly below the container's new `/dev`: create it
-            // relative to the open descriptor of `/dev`, which saves path lookups. Ignore errors,
-            // because `root_dir.directory` below tries again and reports them.
-            let _ = mkdirat(root, name, Mode::from_bits_truncate(0o755));
-        }
-        self.root_dir.directory(path, 0o755)
-    }
-
     /// Sets the attributes of a detached mount and attaches it at its destination.
     pub fn place(&mut self, wanted: &Mount, detached: &OwnedFd) -> Result<()> {
         let operation = || wanted.describe();
@@ -333,9 +257,7 @@ impl Tree {
         }
         let target = self.target(wanted, detached)?;
         mount::attach(detached.as_fd(), target.as_fd()).during(operation)?;
-        self.spend([target]);
-        let covered = self.views.covered(&wanted.destination);
-        self.spend(covered);
+        self.views.cover(&wanted.destination);
         set_propagation(detached, wanted)
     }
 
@@ -395,9 +317,7 @@ impl Tree {
         }
         mount::attach(detached.as_fd(), self.root_dir.root()).during(operation)?;
         set_propagation(detached, wanted)?;
-        let covered = self.views.covered("/");
-        self.spend(covered);
-        (self.fresh, self.parent) = (None, None);
+        self.views.cover("/");
         self.root_dir = RootDir::new(detached.try_clone().during(operation)?);
         Ok(())
     }
@@ -410,11 +330,9 @@ impl Tree {
         options: &[(String, Option<String>)],
     ) -> Result<OwnedFd> {
         let attr = if wanted.copy_up { 0 } else { wanted.attr.set };
-        let mut spent = Vec::new();
         let mode = self.covered_mode(wanted, kind, options);
         let with_mode = mode.map(|mode| [options, &[("mode".to_owned(), Some(mode))]].concat());
-        let made = filesystem(kind, source, with_mode.as_deref().unwrap_or(options), attr, &mut spent);
-        self.spend(spent);
+        let made = filesystem(kind, source, with_mode.as_deref().unwrap_or(options), attr);
         match made {
             // If mounting sysfs or mqueue is denied, bind-mount the host's instead. The kernel
             // allows a new sysfs mount only if the container's user namespace owns its network
@@ -497,20 +415,16 @@ impl Tree {
                 return Err(Error::refusal(format!("mounts[{}].source", wanted.index), "is not a procfs"));
             }
         }
-        self.directory(path).during(operation)
+        self.root_dir.directory(path, 0o755).during(operation)
     }
 
-    /// Returns the parent directory of `path` and its last component. The directory is cached for
-    /// the next call.
-    fn parent<'a>(&mut self, path: &'a str) -> nix::Result<(&OwnedFd, &'a str)> {
+    /// Opens or creates the parent directory of `path`, and returns it with the last name.
+    fn parent<'a>(&self, path: &'a str) -> nix::Result<(OwnedFd, &'a str)> {
         let (directory, name) = path.rsplit_once('/').ok_or(Errno::EINVAL)?;
         if name.is_empty() || name == ".." {
             return Err(Errno::EINVAL);
         }
-        if self.parent.as_ref().is_none_or(|(known, _)| known != directory) {
-            self.parent = Some((directory.to_owned(), self.root_dir.directory(directory, 0o755)?));
-        }
-        Ok((&self.parent.as_ref().expect("set two lines above").1, name))
+        Ok((self.root_dir.directory(directory, 0o755)?, name))
     }
 
     /// Creates a device node.
@@ -525,16 +439,16 @@ impl Tree {
         let kind = SFlag::from_bits_truncate(node.kind);
         let mode = Mode::from_bits_truncate(node.mode);
         let (parent, name) = self.parent(&node.path).during(operation)?;
-        match mknodat(parent, name, kind, mode, number) {
+        match mknodat(&parent, name, kind, mode, number) {
             Ok(()) => {}
             Err(Errno::EEXIST) => {
-                let found = nix::sys::stat::fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW).during(operation)?;
+                let found = nix::sys::stat::fstatat(&parent, name, AtFlags::AT_SYMLINK_NOFOLLOW).during(operation)?;
                 if found.st_mode & libc::S_IFMT == node.kind && (found.st_rdev == number || node.kind == libc::S_IFIFO)
                 {
                     return Ok(());
                 }
-                unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).during(operation)?;
-                mknodat(parent, name, kind, mode, number).during(operation)?;
+                unlinkat(&parent, name, UnlinkatFlags::NoRemoveDir).during(operation)?;
+                mknodat(&parent, name, kind, mode, number).during(operation)?;
             }
             // Without CAP_MKNOD, for example when nested in a container, bind the host's node
             // instead.
@@ -543,8 +457,7 @@ impl Tree {
         }
         if (node.uid, node.gid) != (0, 0) {
             let (uid, gid) = (nix::unistd::Uid::from_raw(node.uid), nix::unistd::Gid::from_raw(node.gid));
-            let (parent, name) = self.parent(&node.path).during(operation)?;
-            fchownat(parent, name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW).during(operation)?;
+            fchownat(&parent, name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW).during(operation)?;
         }
         Ok(())
     }
@@ -563,11 +476,11 @@ impl Tree {
     pub fn link(&mut self, target: &str, path: &str, replace: bool) -> Result<()> {
         let operation = || format!("create the link {path}");
         let (parent, name) = self.parent(path).during(operation)?;
-        match symlinkat(target, parent, name) {
-            Err(Errno::EEXIST) if replace && readlinkat(parent, name).is_ok_and(|there| there == target) => Ok(()),
+        match symlinkat(target, &parent, name) {
+            Err(Errno::EEXIST) if replace && readlinkat(&parent, name).is_ok_and(|there| there == target) => Ok(()),
             Err(Errno::EEXIST) if replace => {
-                unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).during(operation)?;
-                symlinkat(target, parent, name).during(operation)
+                unlinkat(&parent, name, UnlinkatFlags::NoRemoveDir).during(operation)?;
+                symlinkat(target, &parent, name).during(operation)
             }
             Err(Errno::EEXIST) => Ok(()),
             made => made.during(operation),
@@ -595,7 +508,6 @@ impl Tree {
         let operation = || format!("make the mount on {path} read-only");
         let root = self.root_dir.open(path, libc::O_PATH | libc::O_DIRECTORY).during(operation)?;
         mount::setattr(root.as_fd(), RDONLY, false).during(operation)?;
-        self.spend([root]);
         Ok(())
     }
 
@@ -606,8 +518,7 @@ impl Tree {
         let detached = mount::clone_tree(target.as_fd(), b"", true).during(operation)?;
         mount::setattr(detached.as_fd(), RDONLY, false).during(operation)?;
         mount::attach(detached.as_fd(), target.as_fd()).during(operation)?;
-        let covered = self.views.covered(path);
-        self.spend(covered.into_iter().chain([detached, target]));
+        self.views.cover(path);
         Ok(())
     }
 
@@ -615,19 +526,15 @@ impl Tree {
     pub fn masked_path(&mut self, path: &str) -> Result<()> {
         let operation = || format!("mask {path}");
         let Some(target) = self.there(path).during(operation)? else { return Ok(()) };
-        let covered = self.views.covered(path);
-        self.spend(covered);
+        self.views.cover(path);
         let cover = if is_directory(target.as_fd()).during(operation)? {
             match &self.empty {
                 Some(first) => mount::clone_tree(first.as_fd(), b"", false).during(operation)?,
                 None => {
                     let options = self.options(&[("nr_blocks", "1"), ("nr_inodes", "1")]);
-                    let mut spent = Vec::new();
-                    let first = filesystem("tmpfs", "tmpfs", &options, libc::MOUNT_ATTR_RDONLY, &mut spent)?;
-                    self.spend(spent);
+                    let first = filesystem("tmpfs", "tmpfs", &options, libc::MOUNT_ATTR_RDONLY)?;
                     mount::attach(first.as_fd(), target.as_fd()).during(operation)?;
                     self.empty = Some(first);
-                    self.spend([target]);
                     return Ok(());
                 }
             }
@@ -638,7 +545,6 @@ impl Tree {
             null
         };
         mount::attach(cover.as_fd(), target.as_fd()).during(operation)?;
-        self.spend([cover, target]);
         Ok(())
     }
 
@@ -666,17 +572,16 @@ impl Tree {
     /// Switches the root and the current directory to the rootfs.
     pub fn enter(&mut self, entry: Entry) -> Result<()> {
         self.views.check(&self.root_dir)?;
-        self.spent.extend(self.views.take());
-        let directories = [self.parent.take(), self.fresh.take()].map(|known| known.map(|(_, fd)| fd));
-        self.spent.extend([self.null.take(), self.empty.take()].into_iter().chain(directories).flatten());
-        self.close_spent();
+        self.views = Views::default();
+        self.null = None;
+        self.empty = None;
         match entry {
             Entry::Pivot => {
                 let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
                 let old = self.shared.then(|| nix::fcntl::open("/", flags, Mode::empty()));
                 let old = old.transpose().during(|| "open the host's root")?;
                 fchdir(self.root_dir.root()).during(|| "enter the root file system")?;
-                mount::pivot_root_here().during(|| "pivot_root")?;
+                nix::unistd::pivot_root(".", ".").during(|| "pivot_root")?;
                 if let Some(old) = old {
                     // Make the old root a slave before unmounting it. Otherwise the unmount would
                     // propagate to the host and remove the host's own mounts.
@@ -721,7 +626,7 @@ impl Tree {
                 // The kernel does not let a user namespace unmount a mount that it inherited. Hide
                 // the mount under an empty tmpfs instead.
                 Err(Errno::EINVAL | Errno::EPERM) => {
-                    let empty = filesystem("tmpfs", "tmpfs", &[], libc::MOUNT_ATTR_RDONLY, &mut Vec::new())?;
+                    let empty = filesystem("tmpfs", "tmpfs", &[], libc::MOUNT_ATTR_RDONLY)?;
                     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
                     let target = nix::fcntl::open(path, flags, Mode::empty()).during(operation)?;
                     mount::attach(empty.as_fd(), target.as_fd()).during(operation)?;
@@ -802,73 +707,8 @@ fn unescaped(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// File system types that may be mounted with a single mount(2) call, which is faster than
-/// fsopen(2) and fsmount(2). procfs is excluded because masking paths needs the mount descriptor
-/// that fsmount returns.
-const AT_ONCE: [&str; 3] = ["tmpfs", "devpts", "mqueue"];
-
-/// Maps `MOUNT_ATTR_*` bits to the equivalent mount(2) flags. The read-only bit is left out,
-/// because `MS_RDONLY` would make the whole file system read-only instead of only this mount.
-const FLAGS: [(u64, libc::c_ulong); 7] = [
-    (libc::MOUNT_ATTR_NOSUID, libc::MS_NOSUID),
-    (libc::MOUNT_ATTR_NODEV, libc::MS_NODEV),
-    (libc::MOUNT_ATTR_NOEXEC, libc::MS_NOEXEC),
-    (libc::MOUNT_ATTR_NOATIME, libc::MS_NOATIME),
-    (libc::MOUNT_ATTR_STRICTATIME, libc::MS_STRICTATIME),
-    (libc::MOUNT_ATTR_NODIRATIME, libc::MS_NODIRATIME),
-    (libc::MOUNT_ATTR_NOSYMFOLLOW, 256),
-];
-
-/// Returns the flags and option string for mount(2), or `None` if that call cannot express the
-/// mount.
-fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> Option<(libc::c_ulong, String)> {
-    let plain = !wanted.copy_up && wanted.recursive_attr.is_empty() && wanted.propagation.is_empty();
-    let in_proc = clean(&wanted.destination) == "/proc";
-    // A tmpfs without a `mode` option must inherit the mode of the directory it covers. The
-    // mount(2) fast path does not implement that, so return `None` for such a mount.
-    let modeless = kind == "tmpfs" && !options.iter().any(|(key, _)| key == "mode");
-    if !plain || in_proc || modeless || !AT_ONCE.contains(&kind) {
-        return None;
-    }
-    let (mut left, mut flags) = (wanted.attr.set, 0);
-    for (attr, flag) in FLAGS {
-        if left & attr != 0 {
-            (left, flags) = (left & !attr, flags | flag);
-        }
-    }
-    let mut text = String::new();
-    for (key, value) in options {
-        let words = [Some(key), value.as_ref()];
-        // Return `None` for options that do not fit in mount(2)'s option string. Commas, quotes and
-        // backslashes would break its syntax, and generic options such as `sync` have to be passed
-        // as flags.
-        if words.into_iter().flatten().any(|word| word.contains([',', '"', '\\'])) || SUPERBLOCK.contains(&key.as_str())
-        {
-            return None;
-        }
-        let comma = if text.is_empty() { "" } else { "," };
-        match value {
-            Some(value) => text.push_str(&format!("{comma}{key}={value}")),
-            None => text.push_str(&format!("{comma}{key}")),
-        }
-    }
-    // Use mount(2) only if every mount attribute has an equivalent flag and the option string fits
-    // within that call's limit of one page.
-    (left == 0 && text.len() < 4000).then_some((flags, text))
-}
-
-/// Generic options that apply to every file system type.
-const SUPERBLOCK: [&str; 9] = ["ro", "rw", "sync", "async", "dirsync", "lazytime", "nolazytime", "mand", "source"];
-
-/// Creates a file system and returns it as a detached mount. The fsopen(2) descriptor is added to
-/// `spent`, a list of descriptors that the caller closes later in one batch.
-pub fn filesystem(
-    kind: &str,
-    source: &str,
-    options: &[(String, Option<String>)],
-    attr: u64,
-    spent: &mut Vec<OwnedFd>,
-) -> Result<OwnedFd> {
+/// Creates a file system and returns it as a detached mount.
+pub fn filesystem(kind: &str, source: &str, options: &[(String, Option<String>)], attr: u64) -> Result<OwnedFd> {
     let context = mount::fsopen(kind).map_err(|errno| unsupported::filesystem(errno, kind))?;
     let made = (|| {
         if !source.is_empty() {
@@ -881,12 +721,10 @@ pub fn filesystem(
         }
         mount::fsmount(context.as_fd(), attr).map_err(|errno| (errno, String::new()))
     })();
-    let made = made.map_err(|(errno, place)| {
+    made.map_err(|(errno, place)| {
         let message = mount::fs_message(context.as_fd()).map(|text| format!(" ({text})")).unwrap_or_default();
         Error::Failed { operation: format!("{place}{message}"), errno: errno as i32 }
-    });
-    spent.push(context);
-    made
+    })
 }
 
 /// Returns `true` if selinuxfs is mounted at `/sys/fs/selinux`.
@@ -897,31 +735,6 @@ fn selinux_is_there() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_fast_path_skips_mounts_it_cannot_express() {
-        let option = |key: &str, value: Option<&str>| (key.to_owned(), value.map(str::to_owned));
-        let source = Source::Filesystem { kind: "tmpfs".into(), source: "tmpfs".into(), options: Vec::new() };
-        let with = |set| Mount { attr: Attr { set, ..Attr::default() }, ..Mount::plain(1, "/dev", source.clone()) };
-        let dev = with(libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_STRICTATIME);
-        let options = [option("mode", Some("755")), option("noswap", None)];
-        let flags = libc::MS_NOSUID | libc::MS_STRICTATIME;
-        assert_eq!(at_once(&dev, "tmpfs", &options), Some((flags, "mode=755,noswap".into())));
-        assert_eq!(at_once(&dev, "sysfs", &[]), None);
-        assert_eq!(
-            at_once(&with(libc::MOUNT_ATTR_RDONLY), "tmpfs", &options),
-            None,
-            "the file system would be read-only"
-        );
-        assert_eq!(at_once(&dev, "tmpfs", &[]), None, "the mode is that of the directory below");
-        let more = |key, value| [option("mode", Some("755")), option(key, value)];
-        assert_eq!(at_once(&dev, "tmpfs", &more("context", Some("a:b:c:s0,s1"))), None);
-        assert_eq!(at_once(&dev, "tmpfs", &more("sync", None)), None);
-        assert_eq!(at_once(&Mount { copy_up: true, ..dev.clone() }, "tmpfs", &options), None);
-        let proc = Mount { destination: "/./proc/".into(), ..dev };
-        assert_eq!(at_once(&proc, "tmpfs", &options), None);
-        assert_eq!(at_once(&proc, "devpts", &[]), None);
-    }
 
     #[test]
     fn only_host_procfs_and_sysfs_mounts_are_listed() {

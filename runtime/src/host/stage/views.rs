@@ -35,14 +35,10 @@ impl Views {
         self.0.push(View { point: clean(destination), root, used: false });
     }
 
-    /// Stops tracking the procfs and sysfs mounts that a new mount at `destination` hides, and
-    /// returns their descriptors.
-    pub(super) fn covered(&mut self, destination: &str) -> Vec<OwnedFd> {
-        if self.0.is_empty() {
-            return Vec::new();
-        }
+    /// Stops tracking the procfs and sysfs mounts that a new mount at `destination` hides.
+    pub(super) fn cover(&mut self, destination: &str) {
         let path = clean(destination);
-        self.0.extract_if(.., |view| below(&view.point, &path).is_some()).map(|view| view.root).collect()
+        self.0.retain(|view| below(&view.point, &path).is_none());
     }
 
     /// Opens `path` through the tracked mount that contains it. Returns `None` if there is no such
@@ -80,11 +76,6 @@ impl Views {
             }
         }
         Ok(())
-    }
-
-    /// Removes and returns all mount descriptors.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = OwnedFd> + use<> {
-        std::mem::take(&mut self.0).into_iter().map(|view| view.root)
     }
 }
 
@@ -129,8 +120,10 @@ mod tests {
         assert!(views.check(&root_dir).is_err());
         std::fs::create_dir_all(folder.join("proc/sys")).expect("writable");
         assert!(views.check(&root_dir).is_err(), "a look-alike");
-        assert!(views.covered("/proc/sys").is_empty());
-        assert_eq!(views.covered("/").len(), 1);
+        views.cover("/proc/sys");
+        assert_eq!(views.0.len(), 1);
+        views.cover("/");
+        assert!(views.0.is_empty());
         assert!(views.open("/proc/sys").is_none());
         std::fs::remove_dir_all(&folder).expect("ours");
     }

@@ -1,4 +1,4 @@
-//! A memory allocator for small programs: [`OneThread`], and [`FewThreads`], which adds a lock.
+//! A memory allocator for a small program with one thread.
 //!
 //! Small blocks are grouped in size classes. They come from a static arena first, and then from
 //! large mmap chunks, so short commands need no system call. Freed blocks are reused through
@@ -8,7 +8,6 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::UnsafeCell;
 use std::ptr::null_mut;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Size of the static arena. Most commands use about half of it.
 const FIRST_LEN: usize = 256 * 1024;
@@ -49,12 +48,6 @@ struct State {
 #[derive(Debug)]
 pub struct OneThread {
     state: UnsafeCell<State>,
-}
-
-impl std::fmt::Debug for State {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("State").field("next", &self.next).field("end", &self.end).finish_non_exhaustive()
-    }
 }
 
 // SAFETY: the program is single-threaded, and forked children get their own copy of the allocator.
@@ -191,47 +184,6 @@ unsafe impl GlobalAlloc for OneThread {
             }
             moved
         }
-    }
-}
-
-/// A global allocator for programs whose threads rarely allocate at the same time. After a `fork`
-/// in a program with several threads, the child must not allocate.
-#[derive(Debug)]
-pub struct FewThreads(Mutex<OneThread>);
-
-impl FewThreads {
-    /// Creates an empty allocator.
-    #[expect(clippy::new_without_default, reason = "made once, as a static")]
-    pub const fn new() -> Self {
-        Self(Mutex::new(OneThread::new()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, OneThread> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-// SAFETY: every call goes to `OneThread` while the lock is held, so only one thread uses it at a
-// time. On Linux, a `Mutex` is a futex and allocates nothing.
-unsafe impl GlobalAlloc for FewThreads {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller's guarantees are passed on.
-        unsafe { self.lock().alloc(layout) }
-    }
-
-    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller's guarantees are passed on.
-        unsafe { self.lock().alloc_zeroed(layout) }
-    }
-
-    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller's guarantees are passed on.
-        unsafe { self.lock().dealloc(block, layout) }
-    }
-
-    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller's guarantees are passed on.
-        unsafe { self.lock().realloc(block, layout, size) }
     }
 }
 

@@ -1,7 +1,5 @@
 //! Wrappers for the descriptor-based mount API: open_tree(2), fsopen(2), fsconfig(2), fsmount(2),
 //! mount_setattr(2) and move_mount(2).
-//!
-//! [`mount_here`] uses classic mount(2), which replaces about six of those calls in simple cases.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -32,45 +30,10 @@ pub fn clone_tree(dir: BorrowedFd<'_>, path: &[u8], recursive: bool) -> nix::Res
 }
 
 /// Returns a non-recursive detached clone of the mount at the absolute `path`, with `attr` applied.
-/// Takes one system call on Linux 6.15+ and two otherwise.
 pub fn clone_with(path: &[u8], attr: Attr) -> nix::Result<OwnedFd> {
-    /// The system call number of open_tree_attr(2), which is the same on all supported
-    /// architectures.
-    const SYS_OPEN_TREE_ATTR: libc::c_long = 467;
-    let (text, how) = (c_path(path)?, raw(attr));
-    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
-    // SAFETY: `text` is a C string and `how` has the size that is passed. Both outlive the call.
-    let answer = check(unsafe {
-        libc::syscall(
-            SYS_OPEN_TREE_ATTR,
-            libc::AT_FDCWD,
-            text.as_ptr(),
-            flags,
-            &raw const how,
-            size_of::<libc::mount_attr>(),
-        )
-    });
-    if let Ok(fd) = answer {
-        return owned(fd);
-    }
-    // On any error, fall back to two separate calls, because `open_tree_attr` may be unsupported or
-    // blocked by seccomp. If the error had another cause, these calls report it.
     let tree = clone_tree(nix::fcntl::AT_FDCWD, path, false)?;
     setattr(tree.as_fd(), attr, false)?;
     Ok(tree)
-}
-
-/// Mounts a new file system on the current directory, with `MS_*` flags and comma-separated
-/// options.
-pub fn mount_here(kind: &str, source: &str, flags: libc::c_ulong, options: &str) -> nix::Result<()> {
-    let [kind, source, options] = [kind, source, options].map(|text| c_path(text.as_bytes()));
-    let (kind, source, options) = (kind?, source?, options?);
-    let pointer = |text: &CString| if text.is_empty() { std::ptr::null() } else { text.as_ptr() };
-    // SAFETY: each pointer is null or a C string that outlives the call.
-    check(
-        unsafe { libc::mount(pointer(&source), c".".as_ptr(), kind.as_ptr(), flags, pointer(&options).cast()) }.into(),
-    )
-    .map(drop)
 }
 
 /// Opens a configuration context for a file system of type `kind`.
@@ -180,13 +143,6 @@ pub fn setattr_path(path: &[u8], attr: Attr, recursive: bool) -> nix::Result<()>
 /// Maps the ids of a detached mount through the user namespace `userns`.
 pub fn set_idmap(mount: BorrowedFd<'_>, userns: BorrowedFd<'_>, recursive: bool) -> nix::Result<()> {
     kernel::mount::set_idmap(mount, userns, recursive).map_err(errno)
-}
-
-/// Calls `pivot_root(".", ".")` to make the current directory the root. The old root ends up
-/// mounted on top of the new one, and the caller must unmount it.
-pub fn pivot_root_here() -> nix::Result<()> {
-    // SAFETY: both arguments are static C strings.
-    check(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) }).map(drop)
 }
 
 /// The identity of a file: its mount, device and inode.

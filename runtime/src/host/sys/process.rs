@@ -1,7 +1,6 @@
 //! System calls for process attributes: credentials, capabilities, prctl(2), descriptors, keyrings
 //! and execve(2).
 
-use std::convert::Infallible;
 use std::ffi::{CStr, CString, OsStr, OsString};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
@@ -115,31 +114,11 @@ pub fn ambient_clear() -> nix::Result<()> {
     prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL as u64, 0).map(drop)
 }
 
-/// Sets the flag that preserves permitted capabilities across a uid change.
-pub fn keep_capabilities(keep: bool) -> nix::Result<()> {
-    prctl(libc::PR_SET_KEEPCAPS, keep.into(), 0).map(drop)
-}
-
-/// Sets the dumpable flag, which allows other processes of the same user to inspect this one.
-pub fn set_dumpable(dumpable: bool) -> nix::Result<()> {
-    prctl(libc::PR_SET_DUMPABLE, dumpable.into(), 0).map(drop)
-}
-
 /// Sets the umask with the raw system call. The usual wrappers assume that the call cannot fail,
 /// but a seccomp filter may deny it.
 pub fn set_umask(mask: u32) {
     // SAFETY: the call takes no pointers.
     unsafe { libc::syscall(libc::SYS_umask, mask) };
-}
-
-/// Sets no_new_privs, which permanently prevents gaining privileges through `execve`.
-pub fn no_new_privileges() -> nix::Result<()> {
-    prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).map(drop)
-}
-
-/// Makes this process a subreaper, which adopts orphaned descendants.
-pub fn set_child_subreaper() -> nix::Result<()> {
-    prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).map(drop)
 }
 
 /// Sets real, effective and saved user id.
@@ -256,49 +235,9 @@ pub fn end_on(signals: &[libc::c_int]) {
     }
 }
 
-/// A list of C strings for execve(2), converted in advance.
-#[derive(Debug)]
-pub struct Vector {
-    texts: Vec<CString>,
-}
-
-impl Vector {
-    /// Converts `texts` to C strings. Fails with `EINVAL` if one contains a NUL.
-    pub fn new<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> nix::Result<Self> {
-        let texts = texts.into_iter().map(|text| super::c_path(text.as_ref())).collect::<nix::Result<_>>()?;
-        Ok(Self { texts })
-    }
-
-    fn pointers(&self) -> Vec<*const libc::c_char> {
-        self.texts.iter().map(|text| text.as_ptr()).chain([std::ptr::null()]).collect()
-    }
-}
-
-/// Executes `program`; returns only when that failed.
-pub fn execve(program: &CStr, args: &Vector, env: &Vector) -> nix::Result<Infallible> {
-    let (args, env) = (args.pointers(), env.pointers());
-    // SAFETY: `program` is a C string, and `args` and `env` are null-terminated arrays of C
-    // strings. All of them stay valid during the call.
-    check(unsafe { libc::execve(program.as_ptr(), args.as_ptr(), env.as_ptr()) }.into())?;
-    Err(Errno::EINVAL)
-}
-
-/// Executes the program that the descriptor `file` refers to. Returns only on failure.
-pub fn execve_fd(file: BorrowedFd<'_>, args: &Vector, env: &Vector) -> nix::Result<Infallible> {
-    let (args, env) = (args.pointers(), env.pointers());
-    // SAFETY: `file` is open, the path is a static C string, and `args` and `env` are
-    // null-terminated arrays of C strings that stay valid during the call.
-    check(unsafe {
-        libc::syscall(
-            libc::SYS_execveat,
-            file.as_raw_fd(),
-            c"".as_ptr(),
-            args.as_ptr(),
-            env.as_ptr(),
-            libc::AT_EMPTY_PATH,
-        )
-    })?;
-    Err(Errno::EINVAL)
+/// Converts arguments or variables for execve(2). Fails with `EINVAL` if one has a NUL byte.
+pub fn c_strings<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> nix::Result<Vec<CString>> {
+    texts.into_iter().map(|text| super::c_path(text.as_ref())).collect()
 }
 
 /// Duplicates `from` onto descriptor `to`, without close-on-exec.

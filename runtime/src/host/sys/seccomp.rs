@@ -10,17 +10,11 @@ use libc::sock_filter;
 const SET_MODE_FILTER: libc::c_ulong = 1;
 const NEW_LISTENER: u32 = 8;
 
-#[repr(C)]
-struct Program {
-    length: libc::c_ushort,
-    instructions: *const sock_filter,
-}
-
 /// Installs a seccomp filter. Returns the listener descriptor if `flags` includes `NEW_LISTENER`.
 /// Requires CAP_SYS_ADMIN or no_new_privs.
 pub fn install(program: &[sock_filter], flags: u32) -> io::Result<Option<OwnedFd>> {
     let length = libc::c_ushort::try_from(program.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
-    let argument = Program { length, instructions: program.as_ptr() };
+    let argument = libc::sock_fprog { len: length, filter: program.as_ptr().cast_mut() };
     // SAFETY: `argument` and the instructions it points to live until the call returns;
     // `sock_filter` has the layout of the kernel's struct of that name.
     let result =

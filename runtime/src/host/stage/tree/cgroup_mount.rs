@@ -79,13 +79,11 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
         })?;
         let view = view(unified, &mounts, wanted, namespace, places.is_some())?;
         tree.place(wanted, &view)?;
-        tree.spend([view]);
         return Ok(());
     }
     let options = tree.options(&[("mode", "755")]);
-    let mut spent = Vec::new();
     let attr = wanted.attr.set & !libc::MOUNT_ATTR_RDONLY | CGROUP_ROOT_FLAGS;
-    let base = filesystem("tmpfs", "tmpfs", &options, attr, &mut spent)
+    let base = filesystem("tmpfs", "tmpfs", &options, attr)
         .map_err(|error| Error::Failed { operation: wanted.describe(), errno: error.errno() })?;
     tree.place(&Mount { attr: Attr::default(), recursive_attr: Attr::default(), ..wanted.clone() }, &base)?;
     for hierarchy in v1.iter().chain(&unified) {
@@ -94,7 +92,6 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
         let operation = || format!("mount cgroup on {}/{name}", wanted.destination);
         mkdirat(&base, name, Mode::from_bits_truncate(0o755)).during(operation)?;
         mount::attach_at(view.as_fd(), base.as_fd(), name).during(operation)?;
-        tree.spend([view]);
         if name.contains(',') {
             for part in name.split(',') {
                 symlinkat(name, &base, part).during(operation)?;
@@ -103,8 +100,6 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
     }
     let attr = Attr { set: wanted.attr.set, ..Attr::default() };
     mount::setattr(base.as_fd(), attr, false).during(|| wanted.describe())?;
-    spent.push(base);
-    tree.spend(spent);
     Ok(())
 }
 
@@ -135,10 +130,10 @@ fn view(
             None => vec![(word.to_owned(), None)],
         };
         let fresh = if hierarchy.controllers.is_empty() {
-            filesystem("cgroup2", "cgroup", &[], wanted.attr.set, &mut Vec::new())
+            filesystem("cgroup2", "cgroup", &[], wanted.attr.set)
         } else {
             let options: Vec<_> = hierarchy.controllers.split(',').flat_map(option).collect();
-            filesystem("cgroup", "cgroup", &options, wanted.attr.set, &mut Vec::new())
+            filesystem("cgroup", "cgroup", &options, wanted.attr.set)
         };
         if let Ok(fresh) = fresh {
             return Ok(fresh);
