@@ -78,33 +78,6 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// Creates a reference from its parts. Validates them, but does not expand short names.
-    pub fn from_parts(
-        registry: &str,
-        repository: &str,
-        tag: Option<&str>,
-        digest: Option<Digest>,
-    ) -> Result<Self, ReferenceError> {
-        let text = || format!("{registry}/{repository}");
-        if !is_registry(registry) {
-            return Err(ReferenceError::Registry { text: text(), registry: registry.to_owned() });
-        }
-        check_repository(repository, text)?;
-        if registry.len() + 1 + repository.len() > NAME_BYTES_MAX {
-            return Err(ReferenceError::TooLong { text: text().chars().take(80).collect() });
-        }
-        if let Some(tag) = tag
-            && !is_tag(tag)
-        {
-            return Err(ReferenceError::Tag { text: text(), tag: tag.to_owned() });
-        }
-        let tag = match (tag, digest) {
-            (None, None) => Some(DEFAULT_TAG.to_owned()),
-            (tag, _) => tag.map(str::to_owned),
-        };
-        Ok(Self { registry: registry.to_owned(), repository: repository.to_owned(), tag, digest })
-    }
-
     /// Returns the registry host and optional port, such as `docker.io` or `[::1]:5000`.
     #[must_use]
     pub fn registry(&self) -> &str {
@@ -148,7 +121,10 @@ impl Reference {
 
     /// Returns a copy with the given tag and no digest.
     pub fn with_tag(&self, tag: &str) -> Result<Self, ReferenceError> {
-        Self::from_parts(&self.registry, &self.repository, Some(tag), None)
+        if !is_tag(tag) {
+            return Err(ReferenceError::Tag { text: self.name(), tag: tag.to_owned() });
+        }
+        Ok(Self { tag: Some(tag.to_owned()), digest: None, ..self.clone() })
     }
 
     /// Returns a copy pinned to `digest`, keeping the tag.
@@ -257,7 +233,7 @@ impl FromStr for Reference {
         } else {
             repository.to_owned()
         };
-        check_repository(&repository, || text.to_owned())?;
+        check_repository(&repository, text)?;
         if registry.len() + 1 + repository.len() > NAME_BYTES_MAX {
             return Err(ReferenceError::TooLong { text: text.chars().take(80).collect() });
         }
@@ -359,15 +335,15 @@ fn is_repository_component(component: &str) -> bool {
     true
 }
 
-fn check_repository(repository: &str, text: impl Fn() -> String) -> Result<(), ReferenceError> {
+fn check_repository(repository: &str, text: &str) -> Result<(), ReferenceError> {
     if repository.split('/').all(is_repository_component) {
         return Ok(());
     }
     let repository_owned = repository.to_owned();
     Err(if is_repository_ignoring_case(repository) {
-        ReferenceError::UpperCase { text: text(), repository: repository_owned }
+        ReferenceError::UpperCase { text: text.to_owned(), repository: repository_owned }
     } else {
-        ReferenceError::Repository { text: text(), repository: repository_owned }
+        ReferenceError::Repository { text: text.to_owned(), repository: repository_owned }
     })
 }
 

@@ -148,7 +148,7 @@ async fn send(
     Ok(Pushed { digest: *top.digest(), size: top.raw().len() as u64 })
 }
 
-async fn send_manifest(repository: &Repository, name: &str, manifest: &Manifest) -> remote::Result<()> {
+pub(crate) async fn send_manifest(repository: &Repository, name: &str, manifest: &Manifest) -> remote::Result<()> {
     let keeps_referrers = repository.push_manifest(name, manifest).await?;
     if let (Some(subject), false) = (manifest.subject(), keeps_referrers) {
         repository.add_fallback_referrer(&subject.digest, as_referrer(manifest)).await?;

@@ -5,7 +5,7 @@ use super::source::{Staging, place_error};
 use super::{CopyError, CopyOptions, Place};
 use crate::archive::Format;
 use crate::progress::{Event, Progress};
-use crate::remote::client::{Repository, as_referrer};
+use crate::remote::client::Repository;
 use crate::store::{Layout, Store, StoreError};
 use kernel::file::{Draft, Durable};
 use oci::descriptor::{ANNOTATION_REF_NAME, Descriptor};
@@ -198,12 +198,7 @@ impl Sink {
         match &self.kind {
             Kind::Registry { repository, .. } => {
                 let name = name.map_or_else(|| digest.to_string(), str::to_owned);
-                let keeps = repository.push_manifest(&name, manifest).await.map_err(|source| self.remote(source))?;
-                if let (Some(subject), false) = (manifest.subject(), keeps) {
-                    let added = repository.add_fallback_referrer(&subject.digest, as_referrer(manifest)).await;
-                    added.map_err(|source| self.remote(source))?;
-                }
-                Ok(())
+                crate::push::send_manifest(repository, &name, manifest).await.map_err(|source| self.remote(source))
             }
             Kind::Store { store, .. } | Kind::Archive { staging: Staging { store, .. }, .. } => {
                 let put = store.put_as(manifest.media_type(), manifest.raw(), digest.algorithm());

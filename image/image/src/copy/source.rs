@@ -110,14 +110,7 @@ impl Source {
                             })
                     }
                 };
-                let mut found = loaded.iter().filter(fits);
-                let target = match (found.next(), found.next()) {
-                    (Some(one), None) => one.target.clone(),
-                    (Some(_), Some(_)) => {
-                        return Err(place_error(&text, "it holds several images: name one after the path"));
-                    }
-                    (None, _) => return Err(place_error(&text, "it holds no such image")),
-                };
+                let target = only_image(loaded.iter().filter(fits), &text)?.target.clone();
                 let layout = Layout::open(stage.store.path()).map_err(|source| unreadable(&text, source))?;
                 staging = Some(stage);
                 (Kind::Layout { layout, target }, text)
@@ -264,9 +257,12 @@ fn choose(layout: &Layout, name: Option<&str>, text: &str) -> Result<Descriptor,
         Some(_) => entry.ref_name() == name,
         None => index.manifests.len() == 1 || entry.ref_name().and_then(super::subject_tag).is_none(),
     };
-    let mut found = index.manifests.iter().filter(fits);
+    only_image(index.manifests.iter().filter(fits), text).cloned()
+}
+
+fn only_image<T>(mut found: impl Iterator<Item = T>, text: &str) -> Result<T, CopyError> {
     match (found.next(), found.next()) {
-        (Some(one), None) => Ok(one.clone()),
+        (Some(one), None) => Ok(one),
         (Some(_), Some(_)) => Err(place_error(text, "it holds several images: name one after the path")),
         (None, _) => Err(place_error(text, "it holds no such image")),
     }

@@ -21,7 +21,7 @@ const WRITEBACK_BYTES: u64 = 16 << 20;
 #[derive(Debug)]
 pub struct Ingest {
     store: Store,
-    file: Option<File>,
+    file: File,
     temporary: PathBuf,
     hasher: Hasher,
     written: u64,
@@ -37,7 +37,7 @@ impl Ingest {
         let (file, temporary) = store.temporary("ingest")?;
         let algorithm = expected.map_or(Algorithm::Sha256, |digest| digest.algorithm());
         let hasher = Hasher::new(algorithm);
-        Ok(Self { store: store.clone(), file: Some(file), temporary, hasher, written: 0, expected, size })
+        Ok(Self { store: store.clone(), file, temporary, hasher, written: 0, expected, size })
     }
 
     /// Returns the number of bytes written so far.
@@ -47,8 +47,7 @@ impl Ingest {
     }
 
     /// Verifies the data and stores it durably under its digest. Returns the digest and size.
-    pub fn commit(mut self) -> Result<(Digest, u64), StoreError> {
-        let file = self.file.take().expect("only commit takes the file, and commit consumes the ingest");
+    pub fn commit(self) -> Result<(Digest, u64), StoreError> {
         let digest = self.hasher.clone().finish();
         if let Some(size) = self.size
             && size != self.written
@@ -62,7 +61,7 @@ impl Ingest {
             return Err(StoreError::Mismatch { expected: expected.to_string(), actual: digest.to_string() });
         }
         self.store.hold(&digest)?;
-        publish(&self.store, &file, &self.temporary, &digest)?;
+        publish(&self.store, &self.file, &self.temporary, &digest)?;
         Ok((digest, self.written))
     }
 }
@@ -76,10 +75,9 @@ impl Write for Ingest {
                 format!("more than the expected {} bytes arrived", self.size.unwrap_or(0)),
             ));
         }
-        let file = self.file.as_mut().expect("the file is there until commit");
-        file.write_all(bytes)?;
+        self.file.write_all(bytes)?;
         if total / WRITEBACK_BYTES > self.written / WRITEBACK_BYTES {
-            kernel::descriptor::start_writeback(file.as_fd());
+            kernel::descriptor::start_writeback(self.file.as_fd());
         }
         self.hasher.update(bytes);
         self.written = total;
