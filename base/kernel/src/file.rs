@@ -137,15 +137,6 @@ fn fill(mut draft: Draft, bytes: &[u8], durable: Durable) -> io::Result<()> {
     draft.place(durable)
 }
 
-/// Creates a directory that usually exists, and its parents. One `stat` is cheaper than the failing
-/// `mkdir` and the `stat` of [`std::fs::create_dir_all`].
-///
-/// # Errors
-/// Fails like [`std::fs::create_dir_all`].
-pub fn ensure_folder(path: &Path) -> io::Result<()> {
-    if path.is_dir() { Ok(()) } else { std::fs::create_dir_all(path) }
-}
-
 /// Returns true if `error` says that the disk or the user's quota is full.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {

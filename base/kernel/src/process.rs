@@ -3,11 +3,9 @@
 
 mod deferred;
 mod id;
-mod orphan;
 
 pub use deferred::DeferredSignals;
 pub use id::{ProcessId, is_exiting};
-pub use orphan::spawn_orphan;
 
 use crate::descriptor::{event_counter, owned};
 use std::io;

@@ -4,15 +4,12 @@ use super::{Durable, is_full, replace};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 /// Maximum size of a JSON file. Records take a few kilobytes, so a larger file is corrupt or
 /// malicious.
 pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
-
-/// Size of the first read. A typical record is about 2 KB.
-const FIRST_READ_BYTES: usize = 8 * 1024;
 
 /// An error reading or writing a state file.
 #[derive(Debug, thiserror::Error)]
@@ -85,21 +82,10 @@ fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, FileError>
 
 /// Reads at most `max` bytes of a file; a larger one is an error.
 pub fn read(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
-    use std::io::Read;
-    // Start with a buffer large enough to read a typical file in one system call. This speeds up
-    // `ps`, because it may read thousands of files.
-    let mut first = [0; FIRST_READ_BYTES];
-    let mut file = fs::File::open(path).map_err(FileError::io("open", path))?;
-    let count = loop {
-        match file.read(&mut first) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            other => break other.map_err(FileError::io("read", path))?,
-        }
-    };
-    let mut bytes = first[..count].to_vec();
-    if count == FIRST_READ_BYTES {
-        file.take(max + 1 - count as u64).read_to_end(&mut bytes).map_err(FileError::io("read", path))?;
-    }
+    let file = fs::File::open(path).map_err(FileError::io("open", path))?;
+    // A typical record is about 2 KB, and fits into the first read.
+    let mut bytes = Vec::with_capacity(4096);
+    file.take(max.saturating_add(1)).read_to_end(&mut bytes).map_err(FileError::io("read", path))?;
     if bytes.len() as u64 > max {
         return Err(FileError::io("read", path)(io::Error::other("file exceeds the size limit")));
     }

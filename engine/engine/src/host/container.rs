@@ -86,7 +86,6 @@ const EFFECT_POLL: Duration = Duration::from_micros(500);
 pub struct Engine {
     roots: Roots,
     boot_id: String,
-    last_image: images::LastImage,
 }
 
 /// An exclusive lock on one container, released on drop.
@@ -108,7 +107,7 @@ impl Engine {
     /// it may outlive the deletion of a root.
     pub fn open_existing(roots: &Roots) -> Self {
         let boot_id = kernel::boot::id().unwrap_or_default().to_owned();
-        Self { roots: roots.clone(), boot_id, last_image: images::LastImage::default() }
+        Self { roots: roots.clone(), boot_id }
     }
 
     /// Returns the engine's data and run directories.

@@ -82,9 +82,6 @@ pub struct Plan {
     /// True if this monitor replaces a killed one. It then loads the saved state and starts the
     /// container after the restart delay.
     pub takes_over: bool,
-    /// True if the launching command does not wait for the monitor's process, so that the monitor
-    /// need not fork. A running node or API server of an older version does wait.
-    pub is_orphan: bool,
     /// The command line that releases mounts, addresses and files after the final exit.
     pub cleanup: Vec<String>,
     /// The setup for sampling and for keeping rotated logs. `None` turns both off.

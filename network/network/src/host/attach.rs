@@ -435,7 +435,7 @@ impl Networks {
         let member = Member { name: name.to_owned(), attachment: attachment.clone() };
         let path = folder.join(format!("{}.json", attachment.container));
         let write = || -> io::Result<()> {
-            kernel::file::ensure_folder(&folder)?;
+            fs::create_dir_all(&folder)?;
             resolver::share(&self.run, &path, &serde_json::to_vec(&member)?)
         };
         write().step(|| format!("write {}", path.display()))

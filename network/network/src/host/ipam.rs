@@ -56,7 +56,7 @@ impl Leases {
         wanted: Option<IpAddr>,
     ) -> Result<IpAddr, Refusal> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        kernel::file::ensure_folder(&self.folder)?;
+        fs::create_dir_all(&self.folder)?;
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         // Write the container id to a temporary file first. The lease file, named after the IP
         // address, is then created as a hard link to it. Other processes therefore never see an

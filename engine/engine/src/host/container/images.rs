@@ -10,13 +10,11 @@ use container::ContainerConfig;
 use image::progress::Silent;
 use image::store::rootfs::{self, RootfsRequest};
 use image::{ImageRecord, Store, StoreError};
-use kernel::sync::locked;
 use oci::spec::LinuxIdMapping;
 use oci::{Digest, Platform};
 use std::fs;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
 
 /// Names of the marker files that track the recursive chown of a rootfs to the ids of a user
 /// namespace. `SHIFTING` exists while the chown is in progress, and `SHIFTED` once it is complete.
@@ -33,22 +31,6 @@ pub struct FoundImage {
 
 /// An open image store and one of its images.
 pub(super) type StoredImage = (Store, ImageRecord);
-
-/// The image of the container that an engine created last, until that container starts. It saves
-/// `run` a second search of `index.json`, which grows with the number of images.
-#[derive(Debug, Clone, Default)]
-pub(super) struct LastImage(Arc<Mutex<Option<(String, StoredImage)>>>);
-
-impl LastImage {
-    fn set(&self, id: &str, image: StoredImage) {
-        *locked(&self.0) = Some((id.to_owned(), image));
-    }
-
-    fn take(&self, id: &str) -> Option<StoredImage> {
-        let mut last = locked(&self.0);
-        last.take_if(|(owner, _)| owner == id).map(|(_, image)| image)
-    }
-}
 
 impl Engine {
     /// Opens the image store.
@@ -129,14 +111,8 @@ impl Engine {
         let record = &container.record;
         let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
-        let (store, image) = match self.last_image.take(&record.id) {
-            Some(stored) => stored,
-            None => {
-                let store = self.images()?;
-                let image = image_of_record(&store, record).map_err(failed)?;
-                (store, image)
-            }
-        };
+        let store = self.images()?;
+        let image = image_of_record(&store, record).map_err(failed)?;
         let (label, (uids, gids)) = (self.labels(container)?.files, self.id_mappings(container)?);
         // Without the shared mount points, the runtime creates its own in the writable layer.
         let bottom = mount_points::shared(&self.roots().data).ok();
@@ -200,9 +176,7 @@ impl Engine {
     /// Marks a new container's image as in use until the container is removed.
     pub(super) fn claim_image(&self, record: &Record, (store, image): StoredImage) -> Result<(), EngineError> {
         let failed = |error| image_error(&format!("hold the image {}", record.image), error);
-        rootfs::claim(&store, &image, &self.rootfs_request(record)).map_err(failed)?;
-        self.last_image.set(&record.id, (store, image));
-        Ok(())
+        rootfs::claim(&store, &image, &self.rootfs_request(record)).map_err(failed)
     }
 
     fn rootfs_request(&self, record: &Record) -> RootfsRequest {

@@ -13,7 +13,6 @@ use crate::monitor::{Join, PLAN_VERSION, Plan};
 use container::{ContainerConfig, LogConfig, Setting};
 use kernel::file::{self, Durable};
 use kernel::process::ProcessId;
-use kernel::process::spawn_orphan;
 use kernel::trace;
 use network::host::netns;
 use network::host::resolver::embedded;
@@ -22,11 +21,11 @@ use network::usernet::{Wanted, attachment};
 use network::{Attach, Attachment, Mode};
 use oci::spec::Spec;
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 /// A marker file in a container's run directory. Another container has joined its network
@@ -50,15 +49,6 @@ pub struct Streams {
     pub stderr: bool,
     /// The size of the client's terminal as (rows, columns).
     pub size: Option<(u16, u16)>,
-}
-
-/// The values that [`Engine::prepare`] passes to [`Engine::spawn_monitor`].
-struct Bundle {
-    spec: Spec,
-    /// The path of `shoal-monitor`.
-    program: PathBuf,
-    /// See [`Plan::is_orphan`].
-    is_orphan: bool,
 }
 
 impl Engine {
@@ -124,7 +114,7 @@ impl Engine {
         let waiting = self.waiting_clients(&locked.container);
         let started = self
             .prepare(&locked.container, streams, &mut warnings)
-            .and_then(|bundle| self.spawn_monitor(&locked.container, bundle, streams, waiting));
+            .and_then(|spec| self.spawn_monitor(&locked.container, &spec, streams, waiting));
         match started {
             Ok(client) => {
                 let id = locked.container.id().to_owned();
@@ -160,7 +150,7 @@ impl Engine {
         container: &Container,
         streams: Option<Streams>,
         warnings: &mut Vec<String>,
-    ) -> Result<Bundle, EngineError> {
+    ) -> Result<Spec, EngineError> {
         let run = &container.run;
         fs::DirBuilder::new()
             .recursive(true)
@@ -201,12 +191,8 @@ impl Engine {
             process.console_size = process.terminal.then(|| console_size(size));
         }
         file::save(&run.join("config.json"), &spec, Durable::No)?;
-        let (plan, program) = (self.plan(container, streams, &attachments)?, self.monitor()?);
-        // A wrapper script may wait for the monitor, and would hold its lock and socket meanwhile.
-        // The monitor must then fork, so that the script ends.
-        let is_orphan = !is_script(&program);
-        file::save(&run.join("monitor.json"), &Plan { is_orphan, ..plan }, Durable::No)?;
-        Ok(Bundle { spec, program, is_orphan })
+        file::save(&run.join("monitor.json"), &self.plan(container, streams, &attachments)?, Durable::No)?;
+        Ok(spec)
     }
 
     /// Returns a read-only bind mount for each `--secret SOURCE[:TARGET]`, by default under
@@ -453,7 +439,6 @@ impl Engine {
             bridges: self.networks().rootless_netns().unwrap_or_default(),
             joins: self.joins(config)?,
             takes_over: container.state.status == Status::Restarting,
-            is_orphan: false,
             cleanup,
             observe: self.observe_setup(),
         };
@@ -476,13 +461,13 @@ impl Engine {
     fn spawn_monitor(
         &self,
         container: &Container,
-        Bundle { spec, program, is_orphan }: Bundle,
+        spec: &Spec,
         streams: Option<Streams>,
         waiting: WaitingClients,
     ) -> Result<Client, EngineError> {
+        let program = self.monitor()?;
         let (ours, theirs) = UnixStream::pair().map_err(EngineError::io("create a socket pair"))?;
-        kernel::file::ensure_folder(&self.roots.runtime())
-            .map_err(EngineError::io("create the runtime's state directory"))?;
+        fs::create_dir_all(self.roots.runtime()).map_err(EngineError::io("create the runtime's state directory"))?;
         let mut client = Client::over(ours).map_err(EngineError::io("connect to the monitor"))?;
         let mut send_request =
             |request: &Request| client.send(request).map_err(EngineError::io("send a request to the monitor"));
@@ -500,11 +485,8 @@ impl Engine {
             .map_err(EngineError::io("take the monitor's lock"))?
             .ok_or_else(|| container.state_error("has a monitor already"))?;
         // A monitor that fails at once closes its socket, so its exit status is not needed.
-        let spawned = match (is_orphan, OwnedFd::from(theirs)) {
-            (true, theirs) => spawn_orphan(&program, container.run.as_os_str(), theirs, lock.into()),
-            (false, theirs) => Command::new(&program).arg(&container.run).stdin(theirs).stdout(lock).status().map(drop),
-        };
-        spawned.map_err(EngineError::io(format!("execute {}", program.display())))?;
+        let spawned = Command::new(&program).arg(&container.run).stdin(OwnedFd::from(theirs)).stdout(lock).spawn();
+        spawned.map_err(EngineError::io(format!("execute {}", program.display())))?.wait().ok();
         let gone = || EngineError::Runtime {
             step: "start the monitor".to_owned(),
             message: "it exited before the container started".to_owned(),
@@ -521,18 +503,12 @@ impl Engine {
                 // The start failed, and our caller releases the container's resources. Send
                 // `Cleaned` so that the monitor does not release them too.
                 client.send(&Request::Cleaned).ok();
-                let code = if code == 0 { self.start_code(&spec) } else { code };
+                let code = if code == 0 { self.start_code(spec) } else { code };
                 Err(EngineError::Start { code, message })
             }
             _ => Err(gone()),
         }
     }
-}
-
-/// Returns true if `program` starts with `#!`.
-fn is_script(program: &Path) -> bool {
-    let mut start = [0; 2];
-    fs::File::open(program).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
 }
 
 /// Converts (rows, columns) to the runtime spec's console size.

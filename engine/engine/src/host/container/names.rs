@@ -40,7 +40,7 @@ impl Names {
 
     /// Tries to claim `name` for the container `id`.
     pub(crate) fn claim(&self, name: &str, id: &str) -> Result<Claim, FileError> {
-        kernel::file::ensure_folder(&self.folder).map_err(FileError::io("create", &self.folder))?;
+        fs::create_dir_all(&self.folder).map_err(FileError::io("create", &self.folder))?;
         let path = self.folder.join(name);
         // Write the container id to a temporary file and hard-link that into place, so that other
         // commands never see an empty name file.

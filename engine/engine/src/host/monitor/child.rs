@@ -79,10 +79,8 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     command.args(["run", "--detach", "--bundle", ".", "--pid-file", PID_FILE]);
     // Unset `NOTIFY_SOCKET`, because it makes the runtime wait until the container reports
     // readiness. That could deadlock, since we do not read the container's output until the runtime
-    // has exited. Check first, because any change makes `spawn` copy the whole environment.
-    if std::env::var_os("NOTIFY_SOCKET").is_some() {
-        command.env_remove("NOTIFY_SOCKET");
-    }
+    // has exited.
+    command.env_remove("NOTIFY_SOCKET");
     let mut ends = Ends::default();
     let mut listener = None;
     let mut diagnosis = None;

@@ -87,9 +87,7 @@ pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
     // alive. Duplicate it as a close-on-exec descriptor. A child that inherited it would keep the
     // lock held after the monitor has exited.
     let lock = io::stdout().as_fd().try_clone_to_owned().map_err(step("take descriptor 1"))?;
-    if !plan.is_orphan || nix::unistd::setsid().is_err() {
-        kernel::process::daemonize().map_err(step("start a new session"))?;
-    }
+    kernel::process::daemonize().map_err(step("start a new session"))?;
     let null = fs::OpenOptions::new().read(true).write(true).open("/dev/null").map_err(step("open /dev/null"))?;
     nix::unistd::dup2_stdin(&null).map_err(io::Error::from).map_err(step("close descriptor 0"))?;
     nix::unistd::dup2_stdout(&null).map_err(io::Error::from).map_err(step("close descriptor 1"))?;
