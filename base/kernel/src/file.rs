@@ -9,10 +9,9 @@ mod lock;
 pub use json::{DOCUMENT_BYTES_MAX, FileError, load, load_unsynced, read, save, sync};
 pub use lock::{flock, is_locked, open_lock, try_lock};
 
-use std::ffi::CString;
+use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -85,9 +84,10 @@ impl Draft {
     /// Fails if syncing or renaming fails. The old file is then intact, unless only the final
     /// directory sync failed.
     pub fn place(mut self, durable: Durable) -> io::Result<()> {
+        let exchange = || renameat2(AT_FDCWD, &self.path, AT_FDCWD, &self.target, RenameFlags::RENAME_EXCHANGE);
         match durable {
             // After the exchange, the draft's name holds the old file, which `drop` deletes.
-            Durable::Never if exchange(&self.path, &self.target).is_ok() => return Ok(()),
+            Durable::Never if exchange().is_ok() => return Ok(()),
             Durable::Never | Durable::No => {}
             Durable::Yes | Durable::Named => self.file.sync_all()?,
         }
@@ -103,17 +103,6 @@ impl Drop for Draft {
             let _ = std::fs::remove_file(&self.path);
         }
     }
-}
-
-/// Swaps two existing files atomically; see `RENAME_EXCHANGE` in renameat2(2).
-#[expect(unsafe_code, reason = "musl has no wrapper for this system call")]
-fn exchange(one: &Path, other: &Path) -> io::Result<()> {
-    let [one, other] = [one, other].map(|path| CString::new(path.as_os_str().as_bytes()));
-    let (one, other, here) = (one?, other?, libc::AT_FDCWD);
-    // SAFETY: both paths end with NUL and outlive the call.
-    let answer =
-        unsafe { libc::syscall(libc::SYS_renameat2, here, one.as_ptr(), here, other.as_ptr(), libc::RENAME_EXCHANGE) };
-    if answer == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Atomically replaces a file's contents with `bytes`.

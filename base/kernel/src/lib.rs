@@ -22,4 +22,3 @@ pub mod terminal;
 pub mod time;
 pub mod trace;
 pub mod user;
-pub mod xattr;

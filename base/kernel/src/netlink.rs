@@ -131,13 +131,9 @@ impl Socket {
                 match message.kind {
                     // End of a multipart reply. The payload is 0 on success, or the negated errno
                     // that aborted the dump.
-                    NLMSG_DONE => {
+                    NLMSG_DONE | NLMSG_ERROR => {
                         let code = -(ne32(&message.payload, 0).cast_signed());
                         return if code <= 0 { Ok(answers) } else { Err(io::Error::from_raw_os_error(code)) };
-                    }
-                    NLMSG_ERROR => {
-                        let code = -(ne32(&message.payload, 0).cast_signed());
-                        return if code == 0 { Ok(answers) } else { Err(io::Error::from_raw_os_error(code)) };
                     }
                     _ => {
                         let single = message.flags & MULTI == 0;
@@ -228,5 +224,13 @@ impl Drop for NamespaceGuard {
             eprintln!("fatal: failed to return to the original network namespace: {errno}");
             std::process::abort();
         }
+    }
+}
+
+/// Treats the error numbers `codes` as success.
+pub fn tolerate(result: io::Result<()>, codes: &[i32]) -> io::Result<()> {
+    match result {
+        Err(error) if error.raw_os_error().is_some_and(|code| codes.contains(&code)) => Ok(()),
+        other => other,
     }
 }

@@ -41,7 +41,7 @@ pub fn move_to(name: &str, inside: &str, target: &OwnedFd, procfs: &Procfs) -> R
     let index = index_of(&mut there, inside).during(|| format!("find {inside} in the container"))?;
     for address in &addresses {
         let request = address.request(index);
-        link::apply(&mut there, &request).during(|| format!("restore the addresses of {inside}"))?;
+        there.acknowledged(&request).during(|| format!("restore the addresses of {inside}"))?;
     }
     link::up(&mut there, index).during(|| format!("bring {inside} up"))
 }

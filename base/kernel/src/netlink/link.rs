@@ -3,12 +3,10 @@
 
 use super::Socket;
 use super::message::{ACK, Attributes, Buffer, CREATE, DUMP, EXCL, ne32, text};
+use super::tolerate;
+use libc::{RTM_DELLINK, RTM_GETLINK, RTM_NEWLINK};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
-
-const RTM_NEWLINK: u16 = 16;
-const RTM_DELLINK: u16 = 17;
-const RTM_GETLINK: u16 = 18;
 
 const IFLA_ADDRESS: u16 = 1;
 const IFLA_IFNAME: u16 = 3;
@@ -187,11 +185,6 @@ pub fn vxlan_request(name: &str, mac: Mac, port: u16, mtu: u32) -> Buffer {
     b
 }
 
-/// Sends a request and waits for its acknowledgement.
-pub fn apply(socket: &mut Socket, request: &Buffer) -> io::Result<()> {
-    socket.acknowledged(request)
-}
-
 /// Finds a link by name.
 pub fn find(socket: &mut Socket, name: &str) -> io::Result<Option<Link>> {
     let mut b = Buffer::message(RTM_GETLINK, 0, &info(0, 0, 0));
@@ -229,7 +222,7 @@ fn parse(payload: &[u8]) -> Option<Link> {
 
 /// Brings a link up.
 pub fn up(socket: &mut Socket, index: u32) -> io::Result<()> {
-    apply(socket, &Buffer::message(RTM_NEWLINK, ACK, &info(index, IFF_UP, IFF_UP)))
+    socket.acknowledged(&Buffer::message(RTM_NEWLINK, ACK, &info(index, IFF_UP, IFF_UP)))
 }
 
 /// Moves a network interface into another network namespace and renames it in one step. The kernel
@@ -238,7 +231,7 @@ pub fn move_to(socket: &mut Socket, index: u32, namespace: BorrowedFd<'_>, name:
     let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
     b.u32(IFLA_NET_NS_FD, namespace.as_raw_fd().cast_unsigned());
     b.text(IFLA_IFNAME, name);
-    apply(socket, &b)
+    socket.acknowledged(&b)
 }
 
 /// Sets a link's MTU.
@@ -249,7 +242,7 @@ pub fn move_to(socket: &mut Socket, index: u32, namespace: BorrowedFd<'_>, name:
 pub fn mtu(socket: &mut Socket, index: u32, mtu: u32) -> io::Result<()> {
     let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
     b.u32(IFLA_MTU, mtu);
-    apply(socket, &b)
+    socket.acknowledged(&b)
 }
 
 /// Sets the mode of a bridge's port.
@@ -263,7 +256,7 @@ pub fn port_mode(socket: &mut Socket, name: &str, mode: PortMode) -> io::Result<
             b.u8(IFLA_BRPORT_ISOLATED, u8::from(mode.isolated));
         });
     });
-    apply(socket, &b)
+    socket.acknowledged(&b)
 }
 
 /// Puts a link into an interface group, which firewall rules can match. A missing link is not an
@@ -286,8 +279,5 @@ pub fn down(socket: &mut Socket, name: &str) -> io::Result<()> {
 
 fn apply_if_present(socket: &mut Socket, mut b: Buffer, name: &str) -> io::Result<()> {
     b.text(IFLA_IFNAME, name);
-    match apply(socket, &b) {
-        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
-        other => other,
-    }
+    tolerate(socket.acknowledged(&b), &[libc::ENODEV])
 }

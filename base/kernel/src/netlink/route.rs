@@ -1,52 +1,30 @@
 //! Manages IP addresses, routes, neighbour entries and routing rules over netlink.
 
 use super::message::{ACK, Attributes, Buffer, CREATE, EXCL, Message, REPLACE, ne32};
+use super::tolerate;
 use super::{Socket, link};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use libc::{
+    IFA_ADDRESS, IFA_BROADCAST, IFA_CACHEINFO, IFA_LOCAL, NDA_DST, NDA_LLADDR, NUD_PERMANENT, RT_SCOPE_HOST,
+    RT_SCOPE_LINK, RT_SCOPE_UNIVERSE, RT_TABLE_LOCAL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PREFSRC,
+    RTA_PRIORITY, RTA_TABLE, RTM_DELNEIGH, RTM_DELROUTE, RTM_DELRULE, RTM_GETADDR, RTM_GETROUTE, RTM_GETRULE,
+    RTM_NEWADDR, RTM_NEWNEIGH, RTM_NEWROUTE, RTM_NEWRULE, RTN_LOCAL, RTN_UNICAST, RTN_UNREACHABLE, RTPROT_STATIC,
+};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-const RTM_NEWADDR: u16 = 20;
-const RTM_GETADDR: u16 = 22;
-const RTM_NEWROUTE: u16 = 24;
-const RTM_DELROUTE: u16 = 25;
-const RTM_GETROUTE: u16 = 26;
-const RTM_NEWNEIGH: u16 = 28;
-const RTM_DELNEIGH: u16 = 29;
-const RTM_NEWRULE: u16 = 32;
-const RTM_DELRULE: u16 = 33;
-const RTM_GETRULE: u16 = 34;
-const NDA_DST: u16 = 1;
-const NDA_LLADDR: u16 = 2;
-const NUD_PERMANENT: u16 = 0x80;
-
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
-const IFA_ADDRESS: u16 = 1;
-const IFA_LOCAL: u16 = 2;
-const IFA_BROADCAST: u16 = 4;
-const IFA_CACHEINFO: u16 = 6;
 /// Address flag that skips IPv6 duplicate address detection, so that the address is usable
 /// immediately. Detection is unnecessary because shoal's address allocator never hands out
 /// duplicates.
 const IFA_F_NODAD: u8 = 2;
-const RTA_DST: u16 = 1;
-const RTA_OIF: u16 = 4;
-const RTA_GATEWAY: u16 = 5;
-const RTA_PRIORITY: u16 = 6;
-const RTA_TABLE: u16 = 15;
 const RTA_ENCAP_TYPE: u16 = 21;
 const RTA_ENCAP: u16 = 22;
 const LWTUNNEL_ENCAP_IP: u16 = 2;
 const LWTUNNEL_IP_ID: u16 = 1;
 const LWTUNNEL_IP_DST: u16 = 2;
 const LWTUNNEL_IP_SRC: u16 = 3;
-const RT_TABLE_MAIN: u8 = 254;
-const RTPROT_STATIC: u8 = 4;
-const RT_SCOPE_UNIVERSE: u8 = 0;
-const RT_SCOPE_LINK: u8 = 253;
-const RTN_UNICAST: u8 = 1;
-const RTN_UNREACHABLE: u8 = 7;
 /// Metric of the `unreachable` routes that shoal adds. It is very high, so that any other route to
 /// the same network takes precedence.
 const LAST_METRIC: u32 = 0x5a00_0000;
@@ -84,7 +62,7 @@ pub fn address_add(socket: &mut Socket, index: u32, address: IpNet) -> io::Resul
     {
         b.raw(IFA_BROADCAST, &net.broadcast().octets());
     }
-    link::apply(socket, &b)
+    socket.acknowledged(&b)
 }
 
 /// The next hop of a route.
@@ -178,27 +156,23 @@ impl Route {
 
 /// Adds or replaces a route.
 pub fn route_add(socket: &mut Socket, route: &Route) -> io::Result<()> {
-    link::apply(socket, &route.encode(RTM_NEWROUTE, ACK | CREATE | REPLACE))
+    socket.acknowledged(&route.encode(RTM_NEWROUTE, ACK | CREATE | REPLACE))
 }
 
 /// Makes `source` the default source address of packets to the loopback address `destination`.
 pub fn set_loopback_source(socket: &mut Socket, destination: Ipv4Addr, source: Ipv4Addr) -> io::Result<()> {
-    const RT_TABLE_LOCAL: u8 = 255;
-    const RT_SCOPE_HOST: u8 = 254;
-    const RTN_LOCAL: u8 = 2;
-    const RTA_PREFSRC: u16 = 7;
     let header = [AF_INET, 32, 0, 0, RT_TABLE_LOCAL, RTPROT_STATIC, RT_SCOPE_HOST, RTN_LOCAL, 0, 0, 0, 0];
     let mut b = Buffer::message(RTM_NEWROUTE, ACK | CREATE | REPLACE, &header);
     b.raw(RTA_DST, &destination.octets());
     b.raw(RTA_PREFSRC, &source.octets());
     b.u32(RTA_OIF, LOOPBACK_INDEX);
-    link::apply(socket, &b)
+    socket.acknowledged(&b)
 }
 
 /// Adds an `unreachable` route for a network. The kernel answers packets that match no better route
 /// with an error.
 pub fn refuse(socket: &mut Socket, destination: IpNet) -> io::Result<()> {
-    link::apply(socket, &refusal(RTM_NEWROUTE, ACK | CREATE | REPLACE, destination))
+    socket.acknowledged(&refusal(RTM_NEWROUTE, ACK | CREATE | REPLACE, destination))
 }
 
 /// Removes all routes added by [`refuse`].
@@ -214,7 +188,7 @@ pub fn refuse_no_more(socket: &mut Socket) -> io::Result<()> {
             let ours = answer.payload[7] == RTN_UNREACHABLE && metric == Some(LAST_METRIC);
             let destination = destination.and_then(|value| network(family, answer.payload[1], value));
             if let Some(destination) = destination.filter(|_| ours) {
-                link::apply(socket, &refusal(RTM_DELROUTE, ACK, destination))?;
+                socket.acknowledged(&refusal(RTM_DELROUTE, ACK, destination))?;
             }
         }
     }
@@ -232,10 +206,7 @@ fn refusal(kind: u16, flags: u16, destination: IpNet) -> Buffer {
 
 /// Removes a route, if it exists.
 pub fn route_remove(socket: &mut Socket, route: &Route) -> io::Result<()> {
-    match link::apply(socket, &route.encode(RTM_DELROUTE, ACK)) {
-        Err(error) if matches!(error.raw_os_error(), Some(libc::ESRCH | libc::ENODEV | libc::ENOENT)) => Ok(()),
-        other => other,
-    }
+    tolerate(socket.acknowledged(&route.encode(RTM_DELROUTE, ACK)), &[libc::ESRCH, libc::ENODEV, libc::ENOENT])
 }
 
 /// Removes the route to a destination, if it exists, regardless of its next hop.
@@ -251,10 +222,7 @@ pub fn route_remove_any(socket: &mut Socket, route: &Route) -> io::Result<()> {
     if let Some(number) = route.table {
         b.u32(RTA_TABLE, number);
     }
-    match link::apply(socket, &b) {
-        Err(error) if matches!(error.raw_os_error(), Some(libc::ESRCH | libc::ENODEV | libc::ENOENT)) => Ok(()),
-        other => other,
-    }
+    tolerate(socket.acknowledged(&b), &[libc::ESRCH, libc::ENODEV, libc::ENOENT])
 }
 
 /// Dumps IPv4 and then IPv6 routes or rules. Ignores IPv6 errors, because the kernel may lack IPv6.
@@ -290,17 +258,14 @@ pub fn neighbour_add(socket: &mut Socket, interface: u32, address: IpAddr, mac: 
     let mut b = Buffer::message(RTM_NEWNEIGH, ACK | CREATE | REPLACE, &neighbour(interface, address));
     raw(&mut b, NDA_DST, address);
     b.raw(NDA_LLADDR, &mac);
-    link::apply(socket, &b)
+    socket.acknowledged(&b)
 }
 
 /// Removes a neighbour entry, if it exists.
 pub fn neighbour_remove(socket: &mut Socket, interface: u32, address: IpAddr) -> io::Result<()> {
     let mut b = Buffer::message(RTM_DELNEIGH, ACK, &neighbour(interface, address));
     raw(&mut b, NDA_DST, address);
-    match link::apply(socket, &b) {
-        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
-        other => other,
-    }
+    tolerate(socket.acknowledged(&b), &[libc::ENOENT])
 }
 
 fn neighbour(interface: u32, address: IpAddr) -> [u8; 12] {
@@ -463,18 +428,12 @@ impl Rule<'_> {
 
 /// Adds a rule unless it already exists.
 pub fn rule_add(socket: &mut Socket, rule: &Rule<'_>) -> io::Result<()> {
-    match link::apply(socket, &rule.encode(RTM_NEWRULE, ACK | CREATE | EXCL)) {
-        Err(error) if error.raw_os_error() == Some(libc::EEXIST) => Ok(()),
-        other => other,
-    }
+    tolerate(socket.acknowledged(&rule.encode(RTM_NEWRULE, ACK | CREATE | EXCL)), &[libc::EEXIST])
 }
 
 /// Removes a rule, if it exists.
 pub fn rule_remove(socket: &mut Socket, rule: &Rule<'_>) -> io::Result<()> {
-    match link::apply(socket, &rule.encode(RTM_DELRULE, ACK)) {
-        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
-        other => other,
-    }
+    tolerate(socket.acknowledged(&rule.encode(RTM_DELRULE, ACK)), &[libc::ENOENT])
 }
 
 /// Lists the rules with the given priority, as (is IPv6, mark, table).

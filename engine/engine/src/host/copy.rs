@@ -29,6 +29,8 @@ const REPLACE_MAX: usize = 8;
 /// From this number of files on, a copy syncs their whole file system. That is faster than a sync
 /// of each file, but also waits for the writes of other programs.
 const SYNCS_MAX: usize = 64;
+/// The kernel's size limit for the value of an extended attribute, and for the list of names.
+const XATTR_BYTES_MAX: usize = 64 << 10;
 /// Flags that open a directory, but not a symlink to one.
 pub(crate) const DIRECTORY: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
@@ -327,21 +329,22 @@ impl<'a> Copier<'a> {
     }
 
     fn attributes(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<()> {
-        let names = match kernel::xattr::names(from) {
-            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return Ok(()),
+        let mut names = vec![0; XATTR_BYTES_MAX];
+        let length = match rustix::fs::flistxattr(from, &mut names) {
+            Err(rustix::io::Errno::OPNOTSUPP) => return Ok(()),
             other => other?,
         };
-        for name in names {
+        for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
             // Skip overlayfs's internal attributes and the SELinux label. They describe where the
             // source file is stored, and would be wrong for the copy.
             let foreign = [&b"trusted.overlay."[..], b"user.overlay.", b"security.selinux"];
-            let wanted = self.attributes || name.to_bytes().starts_with(b"user.");
-            if !wanted || foreign.iter().any(|prefix| name.to_bytes().starts_with(prefix)) {
+            let wanted = self.attributes || name.starts_with(b"user.");
+            if !wanted || foreign.iter().any(|prefix| name.starts_with(prefix)) {
                 continue;
             }
-            match kernel::xattr::write(to, &name, &kernel::xattr::read(from, &name)?) {
+            match rustix::fs::fsetxattr(to, name, &read_xattr(from, name)?, rustix::fs::XattrFlags::empty()) {
                 // The target file system does not support this attribute; copy the file without it.
-                Err(error) if self.merge && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
+                Err(rustix::io::Errno::OPNOTSUPP) if self.merge => {}
                 other => other?,
             }
         }
@@ -408,6 +411,14 @@ fn times(stat: &FileStat) -> (TimeSpec, TimeSpec) {
 
 fn shown(path: &[OsString]) -> String {
     path.iter().map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
+}
+
+/// Returns the value of an extended attribute.
+pub(crate) fn read_xattr(file: BorrowedFd<'_>, name: &[u8]) -> io::Result<Vec<u8>> {
+    let mut value = vec![0; XATTR_BYTES_MAX];
+    let length = rustix::fs::fgetxattr(file, name, &mut value)?;
+    value.truncate(length);
+    Ok(value)
 }
 
 #[cfg(test)]

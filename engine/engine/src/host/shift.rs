@@ -48,7 +48,8 @@ impl Maps<'_> {
         let file = (kind == SFlag::S_IFREG)
             .then(|| openat(parent, name, OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty()))
             .transpose()?;
-        let capability = file.as_ref().and_then(|file| kernel::xattr::read(file.as_fd(), CAPABILITY).ok());
+        let capability =
+            file.as_ref().and_then(|file| super::copy::read_xattr(file.as_fd(), CAPABILITY.to_bytes()).ok());
         let flags = AtFlags::AT_EMPTY_PATH | AtFlags::AT_SYMLINK_NOFOLLOW;
         fchownat(handle.as_fd(), c"", Some(Uid::from_raw(user)), Some(Gid::from_raw(group)), flags)?;
         if kind == SFlag::S_IFREG && stat.st_mode & 0o6000 != 0 {
@@ -57,7 +58,7 @@ impl Maps<'_> {
             std::fs::set_permissions(path, mode)?;
         }
         if let (Some(file), Some(capability)) = (&file, capability) {
-            kernel::xattr::write(file.as_fd(), CAPABILITY, &capability)?;
+            rustix::fs::fsetxattr(file, CAPABILITY, &capability, rustix::fs::XattrFlags::empty())?;
         }
         Ok(())
     }

@@ -217,13 +217,13 @@ impl Networks {
         let (outer, inner) =
             (VethEnd { name: &out.host_interface, mac: None }, VethEnd { name: &out.interface, mac: Some(mac) });
         let request = link::veth_request(outer, inner, netns.as_fd(), bridge.index, bridge.mtu);
-        let mut made = link::apply(host, &request);
+        let mut made = host.acknowledged(&request);
         if made.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EEXIST)) {
             // The veth already exists, so remove it and try again. Its name is derived from the
             // container and network ids, so it can only be a leftover from an interrupted attach of
             // this container.
             link::remove(host, &out.host_interface).step(|| format!("remove the stale link {}", out.host_interface))?;
-            made = link::apply(host, &request);
+            made = host.acknowledged(&request);
         }
         made.step(|| {
             format!("create the veth pair {} - {} on bridge {}", out.host_interface, out.interface, bridge.name)
@@ -477,7 +477,7 @@ fn link_macvlan(
                 reason: format!("network {} needs -o parent=INTERFACE: this host has no default route", network.name),
             })?,
     };
-    link::apply(host, &link::macvlan_request(interface, parent, Some(mac), netns.as_fd(), network.mtu))
+    host.acknowledged(&link::macvlan_request(interface, parent, Some(mac), netns.as_fd(), network.mtu))
         .step(|| format!("create macvlan interface {interface}"))
 }
 

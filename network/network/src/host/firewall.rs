@@ -7,7 +7,9 @@ pub(crate) mod conntrack;
 pub(crate) mod table;
 
 use container::{HostPort, Protocol};
+use kernel::file::absent;
 use kernel::netlink::message::{Attributes, Buffer, DUMP, Message, be32, text};
+use kernel::netlink::tolerate;
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements, octets};
 use std::io;
@@ -73,18 +75,7 @@ impl ForeignDrop {
 impl Firewall {
     /// Opens nf_tables in the current network namespace and creates the table if it is missing.
     pub(crate) fn open() -> io::Result<Self> {
-        Self::with(Socket::open(Family::Netfilter)?)
-    }
-
-    /// Connects to nf_tables. Returns `None` if the table `inet shoal` is missing or was created by
-    /// an older shoal version.
-    pub(crate) fn present() -> io::Result<Option<Self>> {
         let mut firewall = Self { socket: Socket::open(Family::Netfilter)? };
-        Ok(firewall.current()?.then_some(firewall))
-    }
-
-    fn with(socket: Socket) -> io::Result<Self> {
-        let mut firewall = Self { socket };
         if !firewall.current()? {
             match firewall.commit(table::create()) {
                 // The table already exists. Either another process has just created it, or an older
@@ -101,15 +92,18 @@ impl Firewall {
         Ok(firewall)
     }
 
+    /// Connects to nf_tables. Returns `None` if the table `inet shoal` is missing or was created by
+    /// an older shoal version.
+    pub(crate) fn present() -> io::Result<Option<Self>> {
+        let mut firewall = Self { socket: Socket::open(Family::Netfilter)? };
+        Ok(firewall.current()?.then_some(firewall))
+    }
+
     fn current(&mut self) -> io::Result<bool> {
         let mut b = Buffer::message(GETCHAIN, 0, &[INET, 0, 0, 0]);
         b.text(1, TABLE);
         b.text(3, GENERATION);
-        match self.socket.query(&b) {
-            Ok(_) => Ok(true),
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
-            Err(error) => Err(error),
-        }
+        Ok(absent(self.socket.query(&b))?.is_some())
     }
 
     /// Commits one transaction.
@@ -131,7 +125,7 @@ impl Firewall {
                 for (set, elements) in network_elements(rules) {
                     let mut batch = Batch::new(TABLE);
                     batch.add(set, &elements, false);
-                    tolerate(self.commit(batch), libc::EEXIST)?;
+                    tolerate(self.commit(batch), &[libc::EEXIST])?;
                 }
                 Ok(())
             }
@@ -145,7 +139,7 @@ impl Firewall {
         for (set, elements) in network_elements(rules) {
             let mut batch = Batch::new(TABLE);
             batch.remove(set, &elements);
-            tolerate(self.commit(batch), libc::ENOENT)?;
+            tolerate(self.commit(batch), &[libc::ENOENT])?;
         }
         Ok(())
     }
@@ -199,14 +193,14 @@ impl Firewall {
                 any = true;
             }
         }
-        if any { tolerate(self.commit(batch), libc::ENOENT) } else { Ok(()) }
+        if any { tolerate(self.commit(batch), &[libc::ENOENT]) } else { Ok(()) }
     }
 
     /// Unpublishes a port regardless of its target. A missing port is not an error.
     pub(crate) fn unpublish_key(&mut self, port: &PortElement) -> io::Result<()> {
         let mut batch = Batch::new(TABLE);
         batch.remove(port.map(), &[port.element()]);
-        tolerate(self.commit(batch), libc::ENOENT)
+        tolerate(self.commit(batch), &[libc::ENOENT])
     }
 
     /// Removes every published port that points to one of the addresses.
@@ -224,7 +218,7 @@ impl Firewall {
             for element in gone {
                 let mut batch = Batch::new(TABLE);
                 batch.remove(map, &[element]);
-                tolerate(self.commit(batch), libc::ENOENT)?;
+                tolerate(self.commit(batch), &[libc::ENOENT])?;
             }
         }
         Ok(())
@@ -262,11 +256,7 @@ impl Firewall {
     fn find(&mut self, set: &str, keys: &[nftables::Element]) -> io::Result<Option<Vec<Message>>> {
         let mut b = Buffer::message(GETSETELEM, 0, &[INET, 0, 0, 0]);
         encode_elements(&mut b, TABLE, set, keys, false);
-        match self.socket.query(&b) {
-            Ok(answers) => Ok(Some(answers)),
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
-            Err(error) => Err(error),
-        }
+        absent(self.socket.query(&b))
     }
 
     /// Finds chains of other software that would drop container traffic. These are forward chains
@@ -381,11 +371,4 @@ fn elements(message: &Message) -> Vec<Element> {
         Attributes::find(element, kind).and_then(|nested| Attributes::find(nested, 1)).map(<[u8]>::to_vec)
     };
     Attributes(list).filter_map(|(_, element)| Some((value(element, 1)?, value(element, 2)))).collect()
-}
-
-fn tolerate(result: io::Result<()>, code: i32) -> io::Result<()> {
-    match result {
-        Err(error) if error.raw_os_error() == Some(code) => Ok(()),
-        other => other,
-    }
 }

@@ -211,7 +211,8 @@ fn device(socket: &mut Socket, local: &Local) -> Result<u32, Error> {
         }
         link::remove(socket, DEVICE).step(|| format!("replace device {DEVICE}"))?;
     }
-    link::apply(socket, &link::vxlan_request(DEVICE, mac(local.subnet), local.port, local.inner_mtu()))
+    socket
+        .acknowledged(&link::vxlan_request(DEVICE, mac(local.subnet), local.port, local.inner_mtu()))
         .step(|| format!("create device {DEVICE} on UDP port {} (is another vxlan on that port?)", local.port))?;
     let made = link::find(socket, DEVICE).step(step)?.ok_or_else(|| Error::NotFound { name: DEVICE.to_owned() })?;
     let address = Ipv4Net::new(device_address(local.subnet), 32).expect("32 is a prefix length of IPv4");
@@ -367,11 +368,7 @@ fn is_present() -> io::Result<bool> {
     const GETTABLE: u16 = SUBSYSTEM | 1;
     let mut b = Buffer::message(GETTABLE, 0, &[INET, 0, 0, 0]);
     b.text(1, TABLE);
-    match Socket::open(Family::Netfilter)?.query(&b) {
-        Ok(_) => Ok(true),
-        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(kernel::file::absent(Socket::open(Family::Netfilter)?.query(&b))?.is_some())
 }
 
 /// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the

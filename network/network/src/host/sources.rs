@@ -11,6 +11,7 @@ use super::firewall::{Firewall, conntrack, table};
 use crate::{Error, Step};
 use kernel::netlink::link::{self, Link};
 use kernel::netlink::route::{self, HostAddress};
+use kernel::netlink::tolerate;
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{Batch, Element, ifname, octets};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,10 +105,7 @@ fn write(name: &str, fixed: &Fixed) -> std::io::Result<()> {
             batch.add(set, &elements, false);
         }
     }
-    match firewall.commit(batch) {
-        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
-        other => other,
-    }
+    tolerate(firewall.commit(batch), &[libc::ENOENT])
 }
 
 #[cfg(test)]

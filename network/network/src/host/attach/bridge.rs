@@ -91,7 +91,7 @@ fn make_bridge(network: &Network, host: &mut Socket) -> Result<(link::Link, Opti
         Some(mtu) => mtu,
         None => default_mtu(host).step(|| "read the MTU of the default route".to_owned())?,
     };
-    match link::apply(host, &link::bridge_request(name, plan::bridge_mac(&network.id))) {
+    match host.acknowledged(&link::bridge_request(name, plan::bridge_mac(&network.id))) {
         Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {}
         other => other.step(|| format!("create bridge {name}"))?,
     }

@@ -170,12 +170,7 @@ impl Watch {
 /// Loads the DNS names of cluster services from a network's `names.json` into `names`.
 fn read_service_names(folder: &Path, id: &str, names: &mut Names) {
     let path = folder.join(SERVICE_NAMES_FILE);
-    let fits = fs::metadata(&path).is_ok_and(|found| found.len() <= SERVICE_NAMES_BYTES_MAX);
-    let service_names = if fits {
-        fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<ServiceNames>(&bytes).ok())
-    } else {
-        None
-    };
+    let service_names: Option<ServiceNames> = load(&path, SERVICE_NAMES_BYTES_MAX);
     // If `names.json` exists but cannot be read, record an empty list of services instead of
     // `None`. `None` would tell the resolver that this is an ordinary network, and not the network
     // of the cluster's services.
@@ -187,11 +182,12 @@ fn read_service_names(folder: &Path, id: &str, names: &mut Names) {
 /// the file is missing or corrupt.
 fn read_member(members: &Path, id: &str, container: &str, names: &mut Names) {
     let path = members.join(format!("{container}.json"));
-    let fits = fs::metadata(&path).is_ok_and(|found| found.len() <= MEMBER_BYTES_MAX);
-    let member =
-        if fits { fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Member>(&bytes).ok()) } else { None };
-    match member {
+    match load::<Member>(&path, MEMBER_BYTES_MAX) {
         Some(member) if member.attachment.container == container => names.put(id, &member),
         _ => names.remove(id, container),
     }
+}
+
+fn load<T: serde::de::DeserializeOwned>(path: &Path, bytes_max: u64) -> Option<T> {
+    serde_json::from_slice(&kernel::file::read(path, bytes_max).ok()?).ok()
 }
