@@ -116,3 +116,15 @@ pub fn activation_socket() -> Option<OwnedFd> {
     // SAFETY: The descriptor is open and was inherited for this purpose. `TAKEN` ensures one owner.
     is_open.then(|| unsafe { OwnedFd::from_raw_fd(FIRST) })
 }
+
+/// Opens `/dev/null` for reading and writing.
+pub fn open_null() -> io::Result<std::fs::File> {
+    std::fs::File::options().read(true).write(true).open("/dev/null")
+}
+
+/// Replaces the standard streams with `null`, so that their other ends see them close.
+pub fn detach_streams(null: &std::fs::File) -> io::Result<()> {
+    nix::unistd::dup2_stdin(null)?;
+    nix::unistd::dup2_stdout(null)?;
+    Ok(nix::unistd::dup2_stderr(null)?)
+}

@@ -12,6 +12,7 @@ pub mod mount;
 pub mod netlink;
 pub mod nftables;
 pub mod parallel;
+pub mod poll;
 pub mod process;
 pub mod random;
 pub mod readlink;

@@ -7,7 +7,7 @@
 use crate::event::{Event, LINE_BYTES_MAX, VERSION, short};
 use crate::roots::Roots;
 use nix::fcntl::FlockArg;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
@@ -88,16 +88,7 @@ impl Watcher {
 
     /// Blocks until the directory changes or the timeout expires. `None` waits forever.
     pub fn wait(&self, timeout: Option<Duration>) -> io::Result<()> {
-        let timeout = timeout.map_or(PollTimeout::NONE, |timeout| {
-            // Round the timeout up to whole milliseconds. Waking before the deadline would only
-            // make the caller wait again.
-            let ms = i32::try_from(timeout.as_millis() + 1).unwrap_or(i32::MAX);
-            PollTimeout::try_from(ms).unwrap_or(PollTimeout::MAX)
-        });
-        match poll(&mut [PollFd::new(self.watch.as_fd(), PollFlags::POLLIN)], timeout) {
-            Ok(_) | Err(nix::Error::EINTR) => {}
-            Err(error) => return Err(error.into()),
-        }
+        kernel::poll::wait(&mut [PollFd::new(self.watch.as_fd(), PollFlags::POLLIN)], timeout)?;
         let mut discarded = [0u8; 4096];
         while nix::unistd::read(&self.watch, &mut discarded).is_ok_and(|count| count > 0) {}
         Ok(())
@@ -168,11 +159,8 @@ impl Follower {
 
 impl Place {
     fn open(path: &Path) -> io::Result<Option<Self>> {
-        match fs::File::open(path) {
-            Ok(file) => Ok(Some(Self { inode: file.metadata()?.ino(), file, offset: 0 })),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let Some(file) = kernel::file::absent(fs::File::open(path))? else { return Ok(None) };
+        Ok(Some(Self { inode: file.metadata()?.ino(), file, offset: 0 }))
     }
 
     /// Parses newly appended complete lines into `events`.

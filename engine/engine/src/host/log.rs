@@ -27,7 +27,7 @@ pub enum Writer {
     /// JSON lines in a file.
     JsonFile(json_file::Writer),
     /// CRI lines in a file.
-    K8sFile(k8s_file::Writer),
+    K8sFile(rotate::File),
     /// Datagrams to a syslog socket.
     Syslog(syslog::Writer),
     /// Datagrams to the journal.
@@ -50,7 +50,7 @@ impl Writer {
         let open = || rotate::File::open(&file, config.max_size(), config.max_file(), rotated);
         Ok(match config.driver() {
             "json-file" | "local" => Self::JsonFile(json_file::Writer::open(open()?, &origin.attributes)),
-            "k8s-file" => Self::K8sFile(k8s_file::Writer::open(open()?)),
+            "k8s-file" => Self::K8sFile(open()?),
             "syslog" => Self::Syslog(syslog::Writer::open(config, origin)?),
             "journald" => Self::Journald(journald::Writer::open(origin)?),
             _ => Self::None,
@@ -61,9 +61,9 @@ impl Writer {
     pub fn write(&mut self, stream: Stream, time: Nanos, text: &[u8]) -> io::Result<()> {
         match self {
             Self::JsonFile(writer) => writer.write(stream, time, text),
-            Self::K8sFile(writer) => writer.write(stream, time, text),
-            Self::Syslog(writer) => writer.write(stream, time, text),
-            Self::Journald(writer) => writer.write(stream, time, text),
+            Self::K8sFile(file) => k8s_file::write(file, stream, time, text),
+            Self::Syslog(writer) => writer.write(stream, text),
+            Self::Journald(writer) => writer.write(stream, text),
             Self::None => Ok(()),
         }
     }

@@ -21,11 +21,12 @@ use crate::names::{Names, Outcome};
 use crate::{Error, Network, Step, resolv};
 use forward::Forwarder;
 use ipnet::IpNet;
+use kernel::descriptor::{detach_streams, open_null};
 use kernel::file::Durable;
 use kernel::process::ProcessId;
 use kernel::seccomp::FileAccess;
 use nix::fcntl::{Flock, FlockArg};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::PollFlags;
 use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -98,7 +99,7 @@ pub(crate) fn ensure(network: &Network, folder: &Path, upstream: Option<IpAddr>)
         upstreams: upstream.into_iter().collect(),
     };
     let what = || format!("start the resolver of network {}", network.name);
-    match lock(folder, FlockArg::LockExclusiveNonblock).step(what)? {
+    match lock(folder).step(what)? {
         None => return Ok(()),
         // We got the lock, so no resolver is running. Release the lock again, because the resolver
         // started below must take it. If two processes each start a resolver at the same time, the
@@ -133,7 +134,7 @@ fn spawn(program: &Path, folder: &Path) -> io::Result<()> {
 /// Returns a pidfd that becomes readable when the resolver exits, or `None` if its process is
 /// unknown.
 pub fn revive(folder: &Path) -> io::Result<Option<OwnedFd>> {
-    if let Some(free) = lock(folder, FlockArg::LockExclusiveNonblock)? {
+    if let Some(free) = lock(folder)? {
         drop(free);
         spawn(&std::env::current_exe()?, folder)?;
     }
@@ -143,7 +144,7 @@ pub fn revive(folder: &Path) -> io::Result<Option<OwnedFd>> {
 
 /// Returns true if the network's resolver is running.
 pub(crate) fn is_running(folder: &Path) -> bool {
-    matches!(lock(folder, FlockArg::LockExclusiveNonblock), Ok(None))
+    matches!(lock(folder), Ok(None))
 }
 
 /// Kills a network's resolver.
@@ -205,9 +206,9 @@ fn program() -> PathBuf {
         .unwrap_or_else(|| PathBuf::from("shoal-monitor"))
 }
 
-fn lock(folder: &Path, how: FlockArg) -> io::Result<Option<Flock<File>>> {
+fn lock(folder: &Path) -> io::Result<Option<Flock<File>>> {
     let file = File::options().create(true).append(true).open(folder.join("resolver.lock"))?;
-    match Flock::lock(file, how) {
+    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(Some(lock)),
         Err((_, nix::errno::Errno::EWOULDBLOCK)) => Ok(None),
         Err((_, errno)) => Err(errno.into()),
@@ -264,7 +265,7 @@ pub fn main(arguments: &[OsString]) -> Result<(), Error> {
 fn claim(folder: &Path) -> Result<Option<Flock<File>>, Error> {
     let deadline = Instant::now() + Duration::from_millis(100);
     loop {
-        if let Some(lock) = lock(folder, FlockArg::LockExclusiveNonblock).step(|| "lock the resolver".to_owned())? {
+        if let Some(lock) = lock(folder).step(|| "lock the resolver".to_owned())? {
             return Ok(Some(lock));
         }
         if Instant::now() >= deadline {
@@ -313,18 +314,6 @@ fn confine(parent: Pid) -> io::Result<()> {
     }
     kernel::seccomp::restrict_to_server(FileAccess::Read)?;
     detach_streams(&null)
-}
-
-fn open_null() -> io::Result<File> {
-    File::options().read(true).write(true).open("/dev/null")
-}
-
-/// Replaces the standard streams. [`spawn`] returns once both processes have done so.
-fn detach_streams(null: &File) -> io::Result<()> {
-    nix::unistd::dup2_stdin(null)?;
-    nix::unistd::dup2_stdout(null)?;
-    nix::unistd::dup2_stderr(null)?;
-    Ok(())
 }
 
 /// State shared between the poll loop and the TCP threads.
@@ -399,18 +388,13 @@ fn is_of_this_host(address: IpAddr) -> bool {
     address.is_loopback() || UdpSocket::bind((address, 0)).is_ok()
 }
 
-/// The event sources that `poll` reported as ready.
-#[derive(Debug)]
-struct Ready {
-    /// True if inotify reported a change to the files from which the resolver loads container and
-    /// service names.
-    names: bool,
-    /// Indices of the UDP sockets that have queries waiting.
-    sockets: Vec<usize>,
-    /// Indices of the TCP listeners that have connections waiting.
-    listeners: Vec<usize>,
-    /// Indices of the upstream sockets that have replies waiting.
-    upstreams: Vec<usize>,
+/// A descriptor that the server waits for.
+#[derive(Debug, Clone, Copy)]
+enum Source {
+    Names,
+    Udp(usize),
+    Tcp(usize),
+    Upstream(usize),
 }
 
 /// The DNS server's sockets and the state of its poll loop.
@@ -451,20 +435,18 @@ impl Server {
     fn serve(&mut self) -> Result<(), Error> {
         let mut buffer = vec![0u8; 4096];
         loop {
-            let ready = self.wait()?;
-            if ready.names && !self.update()? {
-                return Ok(());
-            }
-            for at in ready.sockets {
-                self.answer(at, &mut buffer);
-            }
-            for at in ready.listeners {
-                while let Ok((stream, client)) = self.tcp[at].accept() {
-                    tcp::spawn(stream, client, &self.shared);
+            for source in self.wait()? {
+                match source {
+                    Source::Names if self.update()? => {}
+                    Source::Names => return Ok(()),
+                    Source::Udp(at) => self.answer(at, &mut buffer),
+                    Source::Tcp(at) => {
+                        while let Ok((stream, client)) = self.tcp[at].accept() {
+                            tcp::spawn(stream, client, &self.shared);
+                        }
+                    }
+                    Source::Upstream(at) => self.forwarder.receive(at, &mut buffer, &self.udp),
                 }
-            }
-            for at in ready.upstreams {
-                self.forwarder.receive(at, &mut buffer, &self.udp);
             }
             self.forwarder.expire(&self.udp);
         }
@@ -472,27 +454,14 @@ impl Server {
 
     /// Blocks until a socket is readable, a watched file changes or a forwarded query times out.
     /// Returns the event sources that are ready.
-    fn wait(&self) -> Result<Ready, Error> {
-        let mut polls = vec![PollFd::new(self.watch.as_fd(), PollFlags::POLLIN)];
-        polls.extend(self.udp.iter().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)));
-        polls.extend(self.tcp.iter().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)));
-        polls.extend(self.forwarder.sockets().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)));
-        let timeout = self.forwarder.timeout().map_or(PollTimeout::NONE, |wait| {
-            PollTimeout::try_from(wait + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
-        });
-        match poll(&mut polls, timeout) {
-            Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-            Err(errno) => return Err(Error::Io { step: "wait for queries".to_owned(), source: errno.into() }),
-        }
-        let ready: Vec<bool> = polls.iter().map(|poll| poll.any().unwrap_or(false)).collect();
-        let pick = |from: usize, count: usize| (0..count).filter(|at| ready[from + at]).collect::<Vec<_>>();
-        let (udp, tcp) = (self.udp.len(), self.tcp.len());
-        Ok(Ready {
-            names: ready[0],
-            sockets: pick(1, udp),
-            listeners: pick(1 + udp, tcp),
-            upstreams: pick(1 + udp + tcp, ready.len() - 1 - udp - tcp),
-        })
+    fn wait(&self) -> Result<Vec<Source>, Error> {
+        let read = PollFlags::POLLIN;
+        let mut sources = vec![(self.watch.as_fd(), read, Source::Names)];
+        sources.extend(self.udp.iter().enumerate().map(|(at, socket)| (socket.as_fd(), read, Source::Udp(at))));
+        sources.extend(self.tcp.iter().enumerate().map(|(at, socket)| (socket.as_fd(), read, Source::Tcp(at))));
+        let upstreams = self.forwarder.sockets().enumerate();
+        sources.extend(upstreams.map(|(at, socket)| (socket.as_fd(), read, Source::Upstream(at))));
+        kernel::poll::ready(&sources, self.forwarder.timeout()).step(|| "wait for queries".to_owned())
     }
 
     /// Updates the DNS names from the files that changed. Returns false if the resolver is no

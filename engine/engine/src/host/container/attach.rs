@@ -181,10 +181,7 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
         if can_read {
             polled.push(PollFd::new(stdin.as_fd(), PollFlags::POLLIN));
         }
-        match poll(&mut polled, PollTimeout::NONE) {
-            Ok(_) | Err(nix::Error::EINTR) => {}
-            Err(error) => return Err(error.into()),
-        }
+        kernel::poll::wait(&mut polled, None)?;
         let is_readable = |fd: &PollFd<'_>| fd.revents().is_some_and(|events| events.intersects(!PollFlags::POLLOUT));
         let ready: Vec<bool> = polled.iter().map(is_readable).collect();
         drop(polled);
@@ -308,11 +305,7 @@ pub(super) fn terminal(
         }
         // Once the process has exited (`over`), poll without blocking. We then only read the output
         // that is still buffered in the pty.
-        let timeout = if over { PollTimeout::ZERO } else { PollTimeout::NONE };
-        match poll(&mut polled, timeout) {
-            Ok(_) | Err(nix::Error::EINTR) => {}
-            Err(error) => return Err(error.into()),
-        }
+        kernel::poll::wait(&mut polled, over.then_some(std::time::Duration::ZERO))?;
         let ready: Vec<bool> = polled.iter().map(|fd| fd.any().unwrap_or(false)).collect();
         drop(polled);
         if ready[0] {

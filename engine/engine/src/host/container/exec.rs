@@ -20,7 +20,6 @@ use crate::host::rootfs::{Program, Rootfs};
 use crate::host::terminal::holder::Holder;
 use crate::monitor::protocol::{Reply, Request};
 use kernel::random;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use oci::spec::{Process, Spec};
 use std::fs;
 use std::io::{self, Read};
@@ -236,7 +235,7 @@ impl Engine {
         if detached {
             return Ok(0);
         }
-        poll(&mut [PollFd::new(ended.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE).ok();
+        kernel::poll::readable(ended.as_fd(), None);
         Ok(kernel::process::wait_child(pid, 0).ok().flatten().map_or(255, |(_, code)| code))
     }
 

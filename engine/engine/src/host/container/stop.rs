@@ -8,7 +8,6 @@ use crate::error::EngineError;
 use crate::host::monitor::client::{Client, ReplyOutcome};
 use crate::host::monitor::lock;
 use crate::monitor::protocol::{Reply, Request};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Command, Stdio};
@@ -194,15 +193,12 @@ impl Engine {
     /// Waits until the container's monitor process has finished and no longer writes the
     /// container's state files.
     pub(super) fn settle(&self, container: &Container) {
-        if let Some(is_held) = lock::held(&container.run) {
-            if is_held {
-                lock::await_free(&container.run, SETTLE);
-            }
+        if lock::held(&container.run).is_some() {
+            lock::await_free(&container.run, SETTLE);
         } else if let Some(handle) = container.state.monitor.open() {
             // The container has no `monitor.lock` because an older shoal version started it. Wait
             // for the monitor process to exit instead of waiting for the lock.
-            let patience = u16::try_from(SETTLE.as_millis()).unwrap_or(u16::MAX);
-            poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], PollTimeout::from(patience)).ok();
+            kernel::poll::readable(handle.as_fd(), Some(SETTLE));
         }
     }
 
@@ -251,24 +247,19 @@ impl Engine {
         timeout_ms: Option<u64>,
     ) -> Result<i32, EngineError> {
         let Some(handle) = container.state.process.open() else { return Ok(libc::SIGKILL) };
-        let ended = |patience: PollTimeout| {
-            poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], patience).is_ok_and(|count| count > 0)
-        };
+
         if is_graceful {
             if container.state.status == Status::Paused {
                 self.runtime_command(container, "resume")?;
             }
             let signal = signal.map_or_else(|| stop_signal(container), Ok)?;
             kernel::process::pidfd_send_signal(handle.as_fd(), signal).ok();
-            let patience = timeout_ms.map_or(PollTimeout::NONE, |ms| {
-                PollTimeout::try_from(i32::try_from(ms).unwrap_or(i32::MAX)).unwrap_or(PollTimeout::NONE)
-            });
-            if ended(patience) {
+            if kernel::poll::readable(handle.as_fd(), timeout_ms.map(Duration::from_millis)) {
                 return Ok(signal);
             }
         }
         kernel::process::pidfd_send_signal(handle.as_fd(), libc::SIGKILL).ok();
-        let _ = ended(PollTimeout::from(10_000u16));
+        kernel::poll::readable(handle.as_fd(), Some(ANSWER));
         Ok(libc::SIGKILL)
     }
 
@@ -456,7 +447,7 @@ impl Engine {
         // process directly. This cannot provide the exit code, because we are not the parent of
         // that process.
         if let Some(handle) = container.state.process.open() {
-            poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE).ok();
+            kernel::poll::readable(handle.as_fd(), None);
         }
         let state = self.load(container.id())?.state;
         Ok(if state.status.is_active() { super::takeover::LOST_CODE } else { state.exit_code })

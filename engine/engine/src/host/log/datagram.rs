@@ -3,10 +3,13 @@
 //! Lines that the daemon does not accept are dropped, and their count is reported once it recovers.
 //! The socket reconnects after a daemon restart.
 
+use crate::log::{Stream, pieces};
+use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::write;
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
@@ -21,41 +24,16 @@ pub(super) enum Target {
     Udp(SocketAddr),
 }
 
-#[derive(Debug)]
-enum Socket {
-    Unix(UnixDatagram),
-    Udp(UdpSocket),
-}
-
-impl Socket {
-    fn connect(target: &Target) -> io::Result<Self> {
-        Ok(match target {
-            Target::Unix(path) => {
+impl Target {
+    fn connect(&self) -> io::Result<OwnedFd> {
+        match self {
+            Self::Unix(path) => {
                 let socket = UnixDatagram::unbound()?;
                 socket.connect(path)?;
                 socket.set_nonblocking(true)?;
-                Self::Unix(socket)
+                Ok(socket.into())
             }
-            Target::Udp(address) => {
-                let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-                socket.connect(address)?;
-                socket.set_nonblocking(true)?;
-                Self::Udp(socket)
-            }
-        })
-    }
-
-    fn send(&self, packet: &[u8]) -> io::Result<usize> {
-        match self {
-            Self::Unix(socket) => socket.send(packet),
-            Self::Udp(socket) => socket.send(packet),
-        }
-    }
-
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        match self {
-            Self::Unix(socket) => socket.as_fd(),
-            Self::Udp(socket) => socket.as_fd(),
+            Self::Udp(address) => Ok(kernel::socket::connect_udp(*address)?.into()),
         }
     }
 }
@@ -64,7 +42,7 @@ impl Socket {
 #[derive(Debug)]
 pub(super) struct Sender {
     target: Target,
-    socket: Socket,
+    socket: OwnedFd,
     /// True if the last send timed out because the logging daemon's socket queue was full. While
     /// this is set, later sends do not wait: a line is dropped at once if the queue is still full.
     stuck: bool,
@@ -74,41 +52,49 @@ pub(super) struct Sender {
 impl Sender {
     /// Connects to the daemon.
     pub(super) fn open(target: Target) -> io::Result<Self> {
-        Ok(Self { socket: Socket::connect(&target)?, target, stuck: false, lost: 0 })
+        Ok(Self { socket: target.connect()?, target, stuck: false, lost: 0 })
     }
 
-    /// Sends one log line, or returns an error if the line had to be dropped. If earlier lines were
-    /// dropped, a notice about them is sent first. The `loss_notice` callback builds that notice
-    /// from the number of dropped lines.
-    pub(super) fn send(&mut self, packet: &[u8], loss_notice: impl FnOnce(u64) -> Vec<u8>) -> io::Result<()> {
-        if self.lost > 0 && self.try_send(&loss_notice(self.lost)) {
-            self.lost = 0;
+    /// Sends each line of `text` as the datagram that `packet` builds from a severity and the line.
+    /// A notice about dropped lines goes first. Fails if a line had to be dropped.
+    pub(super) fn send(
+        &mut self,
+        stream: Stream,
+        text: &[u8],
+        packet: &dyn Fn(u8, &[u8]) -> Vec<u8>,
+    ) -> io::Result<()> {
+        let severity = if stream == Stream::Stderr { 3 } else { 6 };
+        let mut done = Ok(());
+        for piece in pieces(text) {
+            if self.lost > 0 && self.try_send(&packet(4, format!("{} lines were lost", self.lost).as_bytes())) {
+                self.lost = 0;
+            }
+            if self.lost > 0 || !self.try_send(&packet(severity, piece.strip_suffix(b"\n").unwrap_or(piece))) {
+                self.lost += 1;
+                let message = format!("the logging daemon is not accepting messages: {} lines dropped", self.lost);
+                let error = io::Error::other(message);
+                done = done.and(Err(error));
+            }
         }
-        if self.lost == 0 && self.try_send(packet) {
-            return Ok(());
-        }
-        self.lost += 1;
-        Err(io::Error::other(format!("the logging daemon is not accepting messages: {} lines dropped", self.lost)))
+        done
     }
 
     fn try_send(&mut self, packet: &[u8]) -> bool {
-        match self.socket.send(packet) {
+        match write(&self.socket, packet) {
             Ok(_) => self.stuck = false,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                if !self.stuck {
-                    let mut writable = [PollFd::new(self.socket.as_fd(), PollFlags::POLLOUT)];
-                    poll(&mut writable, PollTimeout::from(BUSY_MS)).ok();
-                    self.stuck = self.socket.send(packet).is_err();
-                    return !self.stuck;
-                }
-                return false;
+            Err(Errno::EAGAIN) if self.stuck => return false,
+            Err(Errno::EAGAIN) => {
+                let mut writable = [PollFd::new(self.socket.as_fd(), PollFlags::POLLOUT)];
+                poll(&mut writable, PollTimeout::from(BUSY_MS)).ok();
+                self.stuck = write(&self.socket, packet).is_err();
+                return !self.stuck;
             }
             // The send failed, perhaps because the logging daemon was restarted. Reconnect, since a
             // restarted daemon has a new socket at the same address.
-            Err(_) => match Socket::connect(&self.target) {
+            Err(_) => match self.target.connect() {
                 Ok(socket) => {
                     self.socket = socket;
-                    return self.socket.send(packet).is_ok();
+                    return write(&self.socket, packet).is_ok();
                 }
                 Err(_) => return false,
             },

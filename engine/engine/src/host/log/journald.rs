@@ -2,10 +2,9 @@
 //! `/run/systemd/journal/socket`, with docker's field names.
 
 use super::datagram::{Sender, Target};
-use crate::log::{Origin, Stream, pieces};
+use crate::log::{Origin, Stream};
 use container::LOG_TAG;
 use std::io;
-use text::time::Nanos;
 
 /// A log writer that sends lines to journald.
 #[derive(Debug)]
@@ -31,25 +30,11 @@ impl Writer {
         Ok(Self { sender, fields })
     }
 
-    pub(super) fn write(&mut self, stream: Stream, _time: Nanos, text: &[u8]) -> io::Result<()> {
-        let priority = if stream == Stream::Stderr { 3 } else { 6 };
-        let mut done = Ok(());
-        for piece in pieces(text) {
-            let packet = |priority: u8, line: &[u8]| {
-                let mut packet = format!("PRIORITY={priority}\n{}MESSAGE\n", self.fields).into_bytes();
-                packet.extend_from_slice(&(line.len() as u64).to_le_bytes());
-                packet.extend_from_slice(line);
-                packet.push(b'\n');
-                packet
-            };
-            let line = piece.strip_suffix(b"\n").unwrap_or(piece);
-            let loss_notice = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
-            // If sending this line to journald fails, remember the error but continue with the
-            // remaining lines.
-            let sent = self.sender.send(&packet(priority, line), loss_notice);
-            done = done.and(sent);
-        }
-        done
+    pub(super) fn write(&mut self, stream: Stream, text: &[u8]) -> io::Result<()> {
+        self.sender.send(stream, text, &|priority, line| {
+            let head = format!("PRIORITY={priority}\n{}MESSAGE\n", self.fields);
+            [head.as_bytes(), &(line.len() as u64).to_le_bytes(), line, b"\n"].concat()
+        })
     }
 }
 

@@ -5,7 +5,6 @@ use super::{rotate, tailing};
 use crate::log::{Decode, Entry, Follow, Joiner, Kept, Part, Position, Query, QueryError, decoder, file};
 use container::LogConfig;
 use kernel::time::now;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs;
 use std::io;
 use std::os::fd::AsFd;
@@ -329,7 +328,7 @@ fn wait(notice: Option<&std::os::fd::OwnedFd>) {
         std::thread::sleep(std::time::Duration::from_millis(100));
         return;
     };
-    poll(&mut [PollFd::new(notice.as_fd(), PollFlags::POLLIN)], PollTimeout::from(1000u16)).ok();
+    kernel::poll::readable(notice.as_fd(), Some(Duration::from_secs(1)));
     let mut events = [0u8; 4096];
     while nix::unistd::read(notice, &mut events).is_ok_and(|count| count > 0) {}
 }

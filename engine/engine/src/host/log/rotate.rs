@@ -16,7 +16,7 @@ const INTERLEAVED: &str = ".interleaved";
 
 /// The current log file and its rotation limits.
 #[derive(Debug)]
-pub(super) struct File {
+pub struct File {
     path: PathBuf,
     file: fs::File,
     size: u64,

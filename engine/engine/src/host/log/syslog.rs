@@ -1,10 +1,9 @@
 //! syslog: RFC 3164 datagrams to `/dev/log`, another unix socket or a UDP address.
 
 use super::datagram::{Sender, Target};
-use crate::log::{Origin, Stream, pieces};
+use crate::log::{Origin, Stream};
 use container::{LogConfig, facility};
 use std::io;
-use text::time::Nanos;
 
 /// A log writer that sends lines to syslog.
 #[derive(Debug)]
@@ -30,24 +29,9 @@ impl Writer {
         Ok(Self { sender: Sender::open(target)?, facility, tag })
     }
 
-    pub(super) fn write(&mut self, stream: Stream, _time: Nanos, text: &[u8]) -> io::Result<()> {
-        let severity = if stream == Stream::Stderr { 3 } else { 6 };
-        let mut done = Ok(());
-        for piece in pieces(text) {
-            let line = piece.strip_suffix(b"\n").unwrap_or(piece);
-            let packet = |severity: u8, line: &[u8]| {
-                let mut packet = format!("<{}>{}: ", self.facility * 8 + severity, self.tag).into_bytes();
-                packet.extend_from_slice(line);
-                packet
-            };
-            // Builds the warning that tells the syslog daemon how many lines were dropped while it
-            // was unavailable.
-            let loss_notice = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
-            // If sending this line to syslog fails, remember the error but continue with the
-            // remaining lines.
-            let sent = self.sender.send(&packet(severity, line), loss_notice);
-            done = done.and(sent);
-        }
-        done
+    pub(super) fn write(&mut self, stream: Stream, text: &[u8]) -> io::Result<()> {
+        self.sender.send(stream, text, &|severity, line| {
+            [format!("<{}>{}: ", self.facility * 8 + severity, self.tag).as_bytes(), line].concat()
+        })
     }
 }

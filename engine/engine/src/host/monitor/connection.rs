@@ -70,8 +70,12 @@ impl Connection {
         protocol::put_control(&mut self.output, reply);
     }
 
-    pub(crate) fn data(&mut self, kind: Kind, bytes: &[u8]) {
-        protocol::put(&mut self.output, kind, bytes);
+    /// Queues output of the process if the client is attached to that stream.
+    pub(crate) fn send_output(&mut self, kind: Kind, bytes: &[u8]) {
+        let is_attached = if kind == Kind::Stderr { self.stderr } else { self.stdout };
+        if is_attached {
+            protocol::put(&mut self.output, kind, bytes);
+        }
     }
 
     /// Writes queued output without blocking. Returns false if the client has disconnected.

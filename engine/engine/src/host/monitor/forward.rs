@@ -9,7 +9,7 @@ use network::host::reserve;
 use network::host::resolver::redirect::only_resolvers_have;
 use network::publish::Forward;
 use network::{Error, Step};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::PollFlags;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, connect, listen, setsockopt, socket, sockopt,
@@ -337,13 +337,7 @@ impl ProxyLoop {
         for (key, client) in &self.clients {
             list.push((client.socket.as_fd(), PollFlags::POLLIN, PollSource::Client(*key)));
         }
-        let mut polled: Vec<PollFd<'_>> = list.iter().map(|(fd, flags, _)| PollFd::new(*fd, *flags)).collect();
-        let timeout = if self.clients.is_empty() { PollTimeout::NONE } else { PollTimeout::from(10_000u16) };
-        if poll(&mut polled, timeout).is_err() {
-            return Vec::new();
-        }
-        let ready = polled.iter().zip(&list).filter(|(polled, _)| polled.any().unwrap_or(false));
-        ready.map(|(_, (_, _, what))| *what).collect()
+        kernel::poll::ready(&list, (!self.clients.is_empty()).then_some(Duration::from_secs(10))).unwrap_or_default()
     }
 
     fn accept(&mut self, at: usize) {
@@ -370,10 +364,12 @@ impl ProxyLoop {
                     }
                     let client = match self.clients.entry((at, from)) {
                         std::collections::hash_map::Entry::Occupied(known) => known.into_mut(),
-                        std::collections::hash_map::Entry::Vacant(place) => match datagrams_to(*target) {
-                            Ok(socket) => place.insert(Client { socket, last: Instant::now() }),
-                            Err(_) => continue,
-                        },
+                        std::collections::hash_map::Entry::Vacant(place) => {
+                            match kernel::socket::connect_udp(*target) {
+                                Ok(socket) => place.insert(Client { socket, last: Instant::now() }),
+                                Err(_) => continue,
+                            }
+                        }
                     };
                     client.last = Instant::now();
                     // Forward the datagram to the container. Ignore errors, because UDP does not
@@ -401,14 +397,6 @@ impl ProxyLoop {
             }
         }
     }
-}
-
-fn datagrams_to(target: SocketAddr) -> io::Result<UdpSocket> {
-    let any: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
-    let socket = UdpSocket::bind(any)?;
-    socket.connect(target)?;
-    socket.set_nonblocking(true)?;
-    Ok(socket)
 }
 
 #[cfg(test)]

@@ -26,12 +26,14 @@ use crate::monitor::core::{Action, ClientId, Config, Core, Durable, Event, Now};
 use crate::monitor::protocol::{Reply, Request, SOCKET};
 use crate::monitor::{PLAN_VERSION, Plan};
 use execs::Execs;
+use kernel::descriptor::{detach_streams, open_null};
 use kernel::file;
 use kernel::process::ProcessId;
 use kernel::time::now;
 use network::Attachment;
 use network::host::{Reservation, reserve, reserve_except};
 use probe::{Leftovers, Probe};
+use ready::PollSource;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -88,11 +90,7 @@ pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
     // lock held after the monitor has exited.
     let lock = io::stdout().as_fd().try_clone_to_owned().map_err(step("take descriptor 1"))?;
     kernel::process::daemonize().map_err(step("start a new session"))?;
-    let null = fs::OpenOptions::new().read(true).write(true).open("/dev/null").map_err(step("open /dev/null"))?;
-    nix::unistd::dup2_stdin(&null).map_err(io::Error::from).map_err(step("close descriptor 0"))?;
-    nix::unistd::dup2_stdout(&null).map_err(io::Error::from).map_err(step("close descriptor 1"))?;
-    nix::unistd::dup2_stderr(&null).map_err(io::Error::from).map_err(step("close descriptor 2"))?;
-    drop(null);
+    open_null().and_then(|null| detach_streams(&null)).map_err(step("close the standard streams"))?;
     nix::sys::prctl::set_child_subreaper(true).map_err(io::Error::from).map_err(step("adopt orphans"))?;
     fs::remove_file(SOCKET).ok();
     let listener = UnixListener::bind(SOCKET).map_err(step("listen"))?;
@@ -203,51 +201,37 @@ impl Monitor {
     /// Runs one loop iteration: polls, then handles ready descriptors and expired timers.
     fn wait(&mut self) {
         let ready = self.poll();
-        if ready.listener {
+        if ready.contains(&PollSource::Listener) {
             self.accept();
         }
-        self.serve(&ready.clients);
-        if ready.stdin {
-            self.feed();
+        self.serve(&ready);
+        for source in &ready {
+            match source {
+                PollSource::Stdin => self.feed(),
+                PollSource::Stdout => _ = self.pump(Stream::Stdout),
+                PollSource::Stderr => _ = self.pump(Stream::Stderr),
+                PollSource::Probe => self.probe_progress(),
+                PollSource::Oom => self.check_oom(true),
+                PollSource::Names => self.names.ended(),
+                PollSource::Neighbours => self.ring.changed(),
+                PollSource::Answered => self.ring.answered(),
+                PollSource::Exec => self.execs_progress(false),
+                PollSource::Exited => self.exited(),
+                PollSource::Listener | PollSource::Client(_) | PollSource::Children => {}
+            }
         }
-        if ready.stdout {
-            self.pump(Stream::Stdout);
-        }
-        if ready.stderr {
-            self.pump(Stream::Stderr);
-        }
-        if ready.probe {
-            self.probe_progress();
-        }
-        if ready.oom {
-            self.check_oom(true);
-        }
-        if ready.names {
-            self.names.ended();
-        }
-        if ready.neighbours {
-            self.ring.changed();
-        }
-        if ready.answered {
-            self.ring.answered();
-        }
-        if ready.execs {
-            self.execs_progress(false);
-        }
-        if ready.exited {
-            self.exited();
-        }
-        self.reap_orphans(ready.children);
+        self.reap_orphans(ready.contains(&PollSource::Children));
         self.timers();
         if !self.core.is_over() {
-            // Write queued output to the clients, and collect the ids of those that have
-            // disconnected. After the container's final exit, `deliver` sends the remaining output
-            // instead.
-            let gone =
-                self.connections.iter_mut().filter_map(|connection| (!connection.flush()).then_some(connection.id));
-            let gone = gone.collect();
-            self.disconnect(gone);
+            // After the container's final exit, `deliver` sends the remaining output instead.
+            self.flush_clients();
         }
+    }
+
+    /// Writes queued output to the clients, and drops those that have disconnected.
+    fn flush_clients(&mut self) {
+        let gone = self.connections.iter_mut().filter_map(|client| (!client.flush()).then_some(client.id)).collect();
+        self.disconnect(gone);
     }
 
     /// Passes an event to the lifecycle state machine and executes the resulting actions.
@@ -324,9 +308,10 @@ impl Monitor {
         }
     }
 
-    fn serve(&mut self, ready: &[usize]) {
+    fn serve(&mut self, ready: &[PollSource]) {
         let mut gone = Vec::new();
-        for &at in ready {
+        for source in ready {
+            let PollSource::Client(at) = *source else { continue };
             match self.connections[at].fill() {
                 Ok(frames) => frames.into_iter().for_each(|frame| self.handle(at, frame)),
                 Err(_) => gone.push(self.connections[at].id),

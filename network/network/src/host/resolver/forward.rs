@@ -8,7 +8,7 @@ use crate::resolv;
 use std::collections::HashMap;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Maximum number of pending queries, which bounds memory to about 1,024 × 512 bytes. Further
@@ -58,7 +58,7 @@ struct Slot {
 }
 
 /// A forwarder that tracks upstream servers and pending queries.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Forwarder {
     own: Vec<IpAddr>,
     slots: Vec<Slot>,
@@ -82,20 +82,17 @@ pub(super) fn host_servers(own: &[IpAddr]) -> Vec<SocketAddr> {
     if servers.is_empty() {
         servers = read(SYSTEMD_CONF);
     }
-    servers.into_iter().filter(|server| !own.contains(server)).map(|server| SocketAddr::new(server, 53)).collect()
+    upstreams(&servers, own)
+}
+
+/// Returns the DNS ports of `servers`, without the resolver's `own` addresses.
+pub(super) fn upstreams(servers: &[IpAddr], own: &[IpAddr]) -> Vec<SocketAddr> {
+    servers.iter().filter(|server| !own.contains(server)).map(|server| SocketAddr::new(*server, 53)).collect()
 }
 
 impl Forwarder {
     pub(super) fn new(own: Vec<IpAddr>) -> Self {
-        Self {
-            own,
-            slots: Vec::new(),
-            pending: HashMap::new(),
-            host: Vec::new(),
-            host_stamp: None,
-            key: RandomState::new(),
-            counter: 0,
-        }
+        Self { own, ..Self::default() }
     }
 
     /// Returns the sockets to poll. [`Forwarder::receive`] takes an index into this sequence.
@@ -119,11 +116,7 @@ impl Forwarder {
             self.refresh();
             self.host.clone()
         } else {
-            servers
-                .iter()
-                .filter(|server| !self.own.contains(server))
-                .map(|server| SocketAddr::new(*server, 53))
-                .collect()
+            upstreams(servers, &self.own)
         };
         if self.pending.len() >= PENDING_MAX || self.floods(question.client.ip()) {
             // Too many queries are pending, so reply with SERVFAIL. Do not send the query's
@@ -199,12 +192,8 @@ impl Forwarder {
             let choice = usize::try_from(self.next_random() >> 33).unwrap_or_default() % of.len();
             return Some(of[choice]);
         }
-        let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
-        socket.set_nonblocking(true).ok()?;
-        // Connect the UDP socket, so that the kernel discards packets from any address other than
-        // this DNS server's.
-        socket.connect(server).ok()?;
+        // A connected socket discards packets from any address other than this DNS server's.
+        let socket = kernel::socket::connect_udp(server).ok()?;
         if self.slots.len() < SOCKETS_MAX {
             self.slots.push(Slot { server, socket });
             return Some(self.slots.len() - 1);
@@ -245,27 +234,15 @@ impl Forwarder {
     /// Handles "connection refused" on the upstream socket `at` by resending each of its pending
     /// queries to the next DNS server.
     fn refused(&mut self, at: usize, listeners: &[UdpSocket]) {
-        let keys: Vec<(usize, u16)> = self.pending.keys().filter(|(slot, _)| *slot == at).copied().collect();
-        for key in keys {
-            if let Some(pending) = self.pending.remove(&key) {
-                self.attempt(pending, listeners);
-            }
-        }
+        let refused: Vec<_> = self.pending.extract_if(|(slot, _), _| *slot == at).collect();
+        refused.into_iter().for_each(|(_, pending)| self.attempt(pending, listeners));
     }
 
     /// Retries timed-out queries on the next server.
     pub(super) fn expire(&mut self, listeners: &[UdpSocket]) {
-        if self.pending.is_empty() {
-            return;
-        }
         let now = Instant::now();
-        let late: Vec<(usize, u16)> =
-            self.pending.iter().filter(|(_, pending)| pending.deadline <= now).map(|(key, _)| *key).collect();
-        for key in late {
-            if let Some(pending) = self.pending.remove(&key) {
-                self.attempt(pending, listeners);
-            }
-        }
+        let late: Vec<_> = self.pending.extract_if(|_, pending| pending.deadline <= now).collect();
+        late.into_iter().for_each(|(_, pending)| self.attempt(pending, listeners));
     }
 }
 

@@ -1,7 +1,7 @@
 //! DNS over TCP, for replies that do not fit in a datagram. Each connection gets a thread and a
 //! short timeout.
 
-use super::forward::{answers, host_servers, knows};
+use super::forward::{answers, host_servers, knows, upstreams};
 use super::{Next, Shared};
 use crate::dns::{self, Code};
 use kernel::sync::locked;
@@ -73,15 +73,7 @@ fn serve(stream: &Arc<TcpStream>, client: IpAddr, shared: &Shared) -> io::Result
             (Next::Reply(reply), _) => reply,
             (Next::Forward(servers, fallback), Some(query)) => {
                 let own = &shared.config.listen;
-                let servers = if servers.is_empty() {
-                    host_servers(own)
-                } else {
-                    servers
-                        .into_iter()
-                        .filter(|server| !own.contains(server))
-                        .map(|server| SocketAddr::new(server, 53))
-                        .collect()
-                };
+                let servers = if servers.is_empty() { host_servers(own) } else { upstreams(&servers, own) };
                 let found = servers.into_iter().find_map(|server| query_upstream(server, &message).ok());
                 match (found, fallback) {
                     (Some(reply), None) => reply,

@@ -4,7 +4,6 @@
 //! keep the terminal open and read what the user types later, or reopen the file with more
 //! permissions. Streams that are already pipes are safe and are inherited directly.
 
-use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::{SFlag, fstat, major, minor};
@@ -43,14 +42,10 @@ impl Pipes {
                 pipes.input = Some((own(stdin.as_fd())?, write));
             }
         }
-        if is_harmless(stdout.as_fd()) {
-            command.stdout(Stdio::inherit());
-        } else {
+        if !is_harmless(stdout.as_fd()) {
             command.stdout(Stdio::from(pipes.output(stdout.as_fd())?));
         }
-        if is_harmless(stderr.as_fd()) {
-            command.stderr(Stdio::inherit());
-        } else {
+        if !is_harmless(stderr.as_fd()) {
             command.stderr(Stdio::from(pipes.output(stderr.as_fd())?));
         }
         Ok(pipes)
@@ -109,10 +104,7 @@ impl Pipes {
                 }
             }
         }
-        match poll(&mut polled, if over { PollTimeout::ZERO } else { PollTimeout::NONE }) {
-            Ok(_) | Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
-        }
+        kernel::poll::wait(&mut polled, over.then_some(std::time::Duration::ZERO))?;
         let any: Vec<bool> = polled.iter().map(|fd| fd.any().unwrap_or(false)).collect();
         let (outputs, rest) = any.split_at(self.outputs.len());
         Ok(Ready {

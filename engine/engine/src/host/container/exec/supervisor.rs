@@ -15,7 +15,7 @@ use crate::monitor::core::ClientId;
 use crate::monitor::protocol::{Kind, Reply, Request, SOCKET};
 use kernel::file::{self, Durable};
 use kernel::process::ProcessId;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -122,10 +122,7 @@ impl Relay {
         let listener = UnixListener::bind(SOCKET)?;
         listener.set_nonblocking(true)?;
         kernel::process::daemonize()?;
-        let null = File::options().read(true).write(true).open("/dev/null")?;
-        nix::unistd::dup2_stdin(&null)?;
-        nix::unistd::dup2_stdout(&null)?;
-        nix::unistd::dup2_stderr(&null)?;
+        kernel::descriptor::detach_streams(&kernel::descriptor::open_null()?)?;
         // The process was started as `/proc/self/exe`, so `top` would show it as `exe`.
         nix::sys::prctl::set_name(c"shoal-exec")?;
         // As a subreaper, this process becomes the command's parent when the runtime exits.
@@ -194,7 +191,7 @@ impl Relay {
     fn until_exit(&mut self, pid: i32) -> io::Result<i32> {
         let process = kernel::process::pidfd_open(pid)?;
         loop {
-            self.step(Some(&process), PollTimeout::NONE)?;
+            self.step(Some(&process), None)?;
             if let Some((_, code)) = kernel::process::wait_child(pid, libc::WNOHANG)? {
                 return Ok(code);
             }
@@ -212,7 +209,7 @@ impl Relay {
         while !self.outputs.is_empty()
             && let Some(left) = deadline.checked_duration_since(Instant::now())
         {
-            self.step(None, PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO))?;
+            self.step(None, Some(left))?;
         }
         // A slow client may have kept us from reading what the command wrote before it exited.
         (0..LAST_READS_MAX).for_each(|_| self.read_output());
@@ -223,12 +220,12 @@ impl Relay {
             if self.clients.is_empty() {
                 return Ok(());
             }
-            self.step(None, PollTimeout::NONE)?;
+            self.step(None, None)?;
         }
     }
 
     /// Waits until a descriptor is ready or `process` exits, then does all I/O that cannot block.
-    fn step(&mut self, process: Option<&OwnedFd>, timeout: PollTimeout) -> io::Result<()> {
+    fn step(&mut self, process: Option<&OwnedFd>, timeout: Option<Duration>) -> io::Result<()> {
         let readable = self.wait(process, timeout)?;
         let mut clients = std::mem::take(&mut self.clients);
         let mut readable = readable.into_iter();
@@ -255,7 +252,7 @@ impl Relay {
     }
 
     /// Polls all descriptors, and returns for each client whether it can be read.
-    fn wait(&self, process: Option<&OwnedFd>, timeout: PollTimeout) -> io::Result<Vec<bool>> {
+    fn wait(&self, process: Option<&OwnedFd>, timeout: Option<Duration>) -> io::Result<Vec<bool>> {
         let mut polled = Vec::new();
         for client in &self.clients {
             let mut flags = PollFlags::empty();
@@ -272,10 +269,7 @@ impl Relay {
         let stdin = self.stdin.as_ref().filter(|_| !self.input.is_empty());
         polled.extend(stdin.map(|stdin| PollFd::new(stdin.as_fd(), PollFlags::POLLOUT)));
         polled.extend(process.map(|process| PollFd::new(process.as_fd(), PollFlags::POLLIN)));
-        match poll(&mut polled, timeout) {
-            Ok(_) | Err(nix::Error::EINTR) => {}
-            Err(error) => return Err(error.into()),
-        }
+        kernel::poll::wait(&mut polled, timeout)?;
         let is_readable = |fd: &PollFd<'_>| fd.revents().is_some_and(|events| events.intersects(!PollFlags::POLLOUT));
         Ok(polled[..self.clients.len()].iter().map(is_readable).collect())
     }
@@ -324,11 +318,7 @@ impl Relay {
         self.outputs.retain_mut(|(kind, output)| match output.read(&mut block) {
             Ok(0) => false,
             Ok(count) => {
-                for client in &mut self.clients {
-                    if if *kind == Kind::Stderr { client.stderr } else { client.stdout } {
-                        client.data(*kind, &block[..count]);
-                    }
-                }
+                self.clients.iter_mut().for_each(|client| client.send_output(*kind, &block[..count]));
                 true
             }
             // A terminal fails with EIO instead of reporting the end of the file.

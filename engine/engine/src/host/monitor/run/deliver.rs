@@ -6,7 +6,7 @@
 
 use crate::host::monitor::connection::{Connection, Incoming};
 use crate::monitor::protocol::Request;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
@@ -43,10 +43,8 @@ pub(super) fn deliver(mut connections: Vec<Connection>, timeout: Duration, clean
                 PollFd::new(connection.stream.as_fd(), PollFlags::POLLIN | more)
             })
             .collect();
-        let left = due.saturating_duration_since(Instant::now()).as_millis() + 1;
-        let timeout = if cleaned { None } else { i32::try_from(left).ok() };
-        let timeout = timeout.and_then(|left| PollTimeout::try_from(left).ok()).unwrap_or(PollTimeout::NONE);
-        if poll(&mut polled, timeout).is_err() {
+        let timeout = (!cleaned).then(|| due.saturating_duration_since(Instant::now()));
+        if kernel::poll::wait(&mut polled, timeout).is_err() {
             continue;
         }
         let readable: Vec<bool> =
@@ -81,7 +79,8 @@ mod tests {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut connection = Connection::new(ClientId(0), ours).unwrap();
         if bytes > 0 {
-            connection.data(Kind::Stdout, &vec![7; bytes]);
+            connection.stdout = true;
+            connection.send_output(Kind::Stdout, &vec![7; bytes]);
         }
         connection.reply(&Reply::Exited { code: 3, last: true });
         (connection, Client::over(theirs).unwrap())

@@ -8,8 +8,6 @@ use crate::monitor::core::Event;
 use crate::monitor::protocol::Kind;
 use kernel::time::now;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use std::fs;
-use std::io::Write;
 use std::os::fd::AsFd;
 
 /// Maximum number of 16 KiB reads from stdout or stderr after the container has exited. The total
@@ -95,14 +93,7 @@ impl Monitor {
             Stream::Stdout => Kind::Stdout,
             Stream::Stderr => Kind::Stderr,
         };
-        for connection in &mut self.connections {
-            if match stream {
-                Stream::Stdout => connection.stdout,
-                Stream::Stderr => connection.stderr,
-            } {
-                connection.data(kind, bytes);
-            }
-        }
+        self.connections.iter_mut().for_each(|connection| connection.send_output(kind, bytes));
         if let Some(log) = &mut self.log {
             let mut failed = None;
             self.streams.lines(stream).push(bytes, &mut |text| {
@@ -143,12 +134,7 @@ impl Monitor {
                     break;
                 }
                 if self.connections.iter().any(Connection::is_full) {
-                    let stuck = self
-                        .connections
-                        .iter_mut()
-                        .filter_map(|connection| (!connection.flush()).then_some(connection.id));
-                    let stuck = stuck.collect();
-                    self.disconnect(stuck);
+                    self.flush_clients();
                 }
             }
         }
@@ -175,12 +161,7 @@ impl Monitor {
                 child.io.stdin = None;
             } else if let Some(terminal) = &child.io.stdin {
                 // On a terminal, signal end of input by sending ctrl-D.
-                fs::File::from(match terminal.try_clone() {
-                    Ok(copy) => copy,
-                    Err(_) => return,
-                })
-                .write_all(&[4])
-                .ok();
+                nix::unistd::write(terminal, &[4]).ok();
                 self.streams.is_stdin_closing = false;
             }
         }
