@@ -24,7 +24,7 @@ pub(crate) fn tmpfs(mount: &Mount) -> SpecMount {
     if mount.read_only && !options.iter().any(|option| option == "ro") {
         options.push("ro".to_owned());
     }
-    entry(mount, "tmpfs", "tmpfs", options)
+    entry(&mount.target, "tmpfs", "tmpfs", &options)
 }
 
 /// Returns a bind mount, recursive and private by default as in docker. `kernel` is the host's
@@ -53,15 +53,16 @@ pub(crate) fn bind(mount: &Mount, source: &str, kernel: (u32, u32)) -> SpecMount
         let whole = kernel >= SINCE_RRO && !mount.options.iter().any(alone);
         options.push(if whole { "rro" } else { "ro" }.to_owned());
     }
-    entry(mount, "bind", source, options)
+    entry(&mount.target, "bind", source, &options)
 }
 
-fn entry(mount: &Mount, kind: &str, source: &str, options: Vec<String>) -> SpecMount {
+/// Returns the spec entry that mounts `source`, a file system of the type `kind`, at `target`.
+pub(crate) fn entry(target: &str, kind: &str, source: &str, options: &[impl ToString]) -> SpecMount {
     SpecMount {
-        destination: mount.target.clone(),
+        destination: target.to_owned(),
         kind: Some(kind.to_owned()),
         source: Some(source.to_owned()),
-        options,
+        options: options.iter().map(ToString::to_string).collect(),
         ..SpecMount::default()
     }
 }

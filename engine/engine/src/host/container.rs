@@ -70,6 +70,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Maximum time that a command waits for a container to finish starting or stopping. It is long
@@ -345,6 +346,13 @@ impl Engine {
         helper("shoal-runtime", "SHOAL_RUNTIME")
     }
 
+    /// Returns a command for the OCI runtime, with this engine's state directory.
+    fn runtime_process(&self) -> Result<Command, EngineError> {
+        let mut command = Command::new(self.runtime()?);
+        command.arg("--root").arg(self.roots.runtime());
+        Ok(command)
+    }
+
     /// Returns the path of the `shoal-monitor` executable.
     pub fn monitor(&self) -> Result<PathBuf, EngineError> {
         helper("shoal-monitor", "SHOAL_MONITOR")
@@ -400,4 +408,10 @@ fn helper(program: &'static str, variable: &'static str) -> Result<PathBuf, Engi
         .map(|folder| folder.join(program))
         .find(|path| path.is_file())
         .ok_or(EngineError::Helper { program, variable })
+}
+
+/// Runs the OCI runtime to its end. `step` names the operation in an error.
+fn run_runtime(command: &mut Command, step: String) -> Result<(), EngineError> {
+    let output = command.output().map_err(EngineError::io("execute the runtime"))?;
+    if output.status.success() { Ok(()) } else { Err(EngineError::runtime(step, &output.stderr)) }
 }

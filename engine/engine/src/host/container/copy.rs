@@ -187,7 +187,7 @@ impl Engine {
         let (user, group) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
         let own = move |_: u32, _: u32| (user, group);
         let to = absolute(to).map_err(EngineError::io("find the working directory"))?;
-        if fs::metadata(&to).is_ok_and(|target_kind| !target_kind.is_file() && !target_kind.is_dir()) {
+        if fs::metadata(&to).is_ok_and(|target| !target.is_file() && !target.is_dir()) {
             // Reject a special file such as `/dev/null` as the destination, because the copy would
             // replace it with a regular file.
             return Err(EngineError::Invalid(format!(
@@ -282,7 +282,7 @@ impl Engine {
         let container = self.find(name)?;
         let step = || EngineError::io(format!("copy to container {name}"));
         // Unpack into a private staging directory first, then copy that into the container.
-        sweep_drafts(&container.data);
+        sweep_unlocked(&container.data, DRAFT);
         let draft = container.data.join(format!("{DRAFT}{:016x}", u64::from_be_bytes(kernel::random::bytes())));
         fs::create_dir(&draft).map_err(EngineError::io(format!("create {}", draft.display())))?;
         // Lock the staging directory, because a concurrent `cp` deletes unlocked staging
@@ -517,10 +517,11 @@ fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind], userns: Option<
 /// Name prefix of the tar staging directories in the container's data directory.
 const DRAFT: &str = "cp-";
 
-/// Removes staging directories left by killed `cp` commands.
-fn sweep_drafts(data: &Path) {
-    for entry in fs::read_dir(data).into_iter().flatten().flatten() {
-        if entry.file_name().as_encoded_bytes().starts_with(DRAFT.as_bytes())
+/// Removes the directories `prefix*` in `folder` that killed commands left. A running command holds
+/// a lock on its directory.
+pub(super) fn sweep_unlocked(folder: &Path, prefix: &str) {
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        if entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes())
             && let Ok(left) = File::open(entry.path())
             && left.try_lock().is_ok()
         {

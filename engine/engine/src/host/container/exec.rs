@@ -75,7 +75,7 @@ impl Engine {
                 EngineError::Start { code, .. }
                     if !options.tty
                         && !options.detach
-                        && has_logged_error(&folder)
+                        && last_error(&folder).is_some()
                         && !container.state.process.is_ending() =>
                 {
                     Ok(i32::from(code))
@@ -138,8 +138,7 @@ impl Engine {
     }
 
     fn exec_command(&self, container: &Container, folder: &Path) -> Result<Command, EngineError> {
-        let mut command = Command::new(self.runtime()?);
-        command.arg("--root").arg(self.roots.runtime());
+        let mut command = self.runtime_process()?;
         command.arg("--log").arg(folder.join("log")).args(["--log-format", "json"]);
         command.args(["exec", "--process"]).arg(folder.join("process.json"));
         command.current_dir(&container.run);
@@ -275,16 +274,7 @@ const FOLDER: &str = "exec-";
 
 /// Creates and locks a directory for this exec, and removes those left by killed commands.
 fn exec_folder(run: &Path) -> io::Result<(PathBuf, fs::File)> {
-    for entry in fs::read_dir(run)?.flatten() {
-        if entry.file_name().as_encoded_bytes().starts_with(FOLDER.as_bytes())
-            && let Ok(left) = fs::File::open(entry.path())
-            && left.try_lock().is_ok()
-        {
-            // Ignore errors, because a concurrent `exec` may be removing the same directory. If it
-            // remains, the next `exec` tries again.
-            fs::remove_dir_all(entry.path()).ok();
-        }
-    }
+    super::copy::sweep_unlocked(run, FOLDER);
     let name = format!("{FOLDER}{:08x}", u32::from_be_bytes(random::bytes()));
     // Create the directory under a temporary name, lock it, and only then rename it. A concurrent
     // `exec` deletes any unlocked `exec-*` directory as a leftover.
@@ -310,8 +300,4 @@ fn last_error(folder: &Path) -> Option<serde_json::Value> {
         let line: serde_json::Value = serde_json::from_str(line).ok()?;
         (line["level"] == "error").then_some(line)
     })
-}
-
-fn has_logged_error(folder: &Path) -> bool {
-    last_error(folder).is_some()
 }

@@ -3,6 +3,7 @@
 use super::{Container, Engine};
 use crate::container::hosts::{self, edited};
 use crate::container::link::Link;
+use crate::container::mounts;
 use crate::container::record::Record;
 use crate::error::EngineError;
 use container::{NamespaceMode, NetworkRef};
@@ -10,7 +11,6 @@ use network::host::resolver::embedded;
 use network::{Attachment, Mode, resolv};
 use oci::spec::Mount;
 use std::fs;
-use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -77,20 +77,11 @@ impl Engine {
         };
         let taken = |target: &str| config.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == target);
         let files = super::mount_points::FILES.map(|file| (file, format!("/etc/{file}")));
+        let options: &[&str] = if config.read_only { &["bind", "rprivate", "ro"] } else { &["bind", "rprivate"] };
         Ok(files
             .into_iter()
             .filter(|(file, target)| !taken(target) && folder.join(file).exists())
-            .map(|(file, target)| Mount {
-                destination: target,
-                kind: Some("bind".to_owned()),
-                source: Some(folder.join(file).to_string_lossy().into_owned()),
-                options: ["bind", "rprivate"]
-                    .into_iter()
-                    .chain(config.read_only.then_some("ro"))
-                    .map(str::to_owned)
-                    .collect(),
-                ..Mount::default()
-            })
+            .map(|(file, target)| mounts::entry(&target, "bind", &folder.join(file).to_string_lossy(), options))
             .collect())
     }
 
@@ -155,9 +146,7 @@ const HELD_BYTES_MAX: u64 = 64 << 10;
 
 /// Reads a container-writable file. Returns `None` if it is unreadable, too large or not UTF-8.
 pub(super) fn held(path: &Path) -> Option<String> {
-    let mut text = String::new();
-    let read = fs::File::open(path).ok()?.take(HELD_BYTES_MAX + 1).read_to_string(&mut text).ok()?;
-    (read as u64 <= HELD_BYTES_MAX).then_some(text)
+    String::from_utf8(kernel::file::read(path, HELD_BYTES_MAX).ok()?).ok()
 }
 
 /// Returns the contents of the host's `resolv.conf`. If its only name server is systemd-resolved at

@@ -107,7 +107,7 @@ impl Engine {
     }
 
     /// Mounts the container's rootfs, with owners mapped for its user namespace if it has one.
-    fn mounted(&self, container: &Container) -> Result<rootfs::Rootfs, EngineError> {
+    pub(super) fn mounted(&self, container: &Container) -> Result<rootfs::Rootfs, EngineError> {
         let record = &container.record;
         let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
@@ -166,11 +166,6 @@ impl Engine {
     /// case overlayfs has copied every file of the image into the writable layer.
     pub(super) fn is_shifted(&self, container: &Container) -> bool {
         container.data.join("rootfs").join(SHIFTED).exists()
-    }
-
-    /// Returns the directories of the image's layers, top first, mounting them if needed.
-    pub(super) fn image_root(&self, container: &Container) -> Result<Vec<PathBuf>, EngineError> {
-        Ok(self.mounted(container)?.lower)
     }
 
     /// Marks a new container's image as in use until the container is removed.

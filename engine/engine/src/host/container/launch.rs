@@ -3,6 +3,7 @@
 use super::early_attach::WaitingClients;
 use super::prepare::Prepared;
 use super::{Container, Engine, Locked};
+use crate::container::mounts;
 use crate::container::record::{State, Status};
 use crate::container::stop::stop_signal;
 use crate::error::EngineError;
@@ -170,7 +171,9 @@ impl Engine {
         let mut mounts = self.generated_files(container, &mode, &attachments, &links)?;
         self.label_own(&labels, &mounts)?;
         mounts.extend(self.mounts(container, &rootfs, &labels)?);
-        mounts.extend(self.secret_mounts(container)?);
+        for secret in &container.record.config.secrets {
+            mounts.push(secret_mount(secret)?);
+        }
         if self.mapped_from(container) > 0 {
             // The container has its own user namespace, in which files owned by the host's root
             // would be inaccessible. Use id-mapped mounts for secrets and for shoal's own files, so
@@ -193,37 +196,6 @@ impl Engine {
         file::save(&run.join("config.json"), &spec, Durable::No)?;
         file::save(&run.join("monitor.json"), &self.plan(container, streams, &attachments)?, Durable::No)?;
         Ok(spec)
-    }
-
-    /// Returns a read-only bind mount for each `--secret SOURCE[:TARGET]`, by default under
-    /// `/run/secrets`.
-    fn secret_mounts(&self, container: &Container) -> Result<Vec<oci::spec::Mount>, EngineError> {
-        container
-            .record
-            .config
-            .secrets
-            .iter()
-            .map(|text| {
-                let (source, target) = text.split_once(':').unwrap_or((text, ""));
-                let path = Path::new(source);
-                if !path.is_file() {
-                    return Err(EngineError::Invalid(format!("--secret {text:?}: {source} is not a file")));
-                }
-                let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-                let target = if target.is_empty() { name.as_str() } else { target };
-                Ok(oci::spec::Mount {
-                    destination: if target.starts_with('/') {
-                        target.to_owned()
-                    } else {
-                        format!("/run/secrets/{target}")
-                    },
-                    kind: Some("bind".to_owned()),
-                    source: Some(source.to_owned()),
-                    options: ["bind", "ro", "nosuid", "nodev", "noexec"].map(str::to_owned).to_vec(),
-                    ..oci::spec::Mount::default()
-                })
-            })
-            .collect()
     }
 
     /// Creates or joins the network namespace and connects it. Returns its path, or `None` for host
@@ -252,15 +224,11 @@ impl Engine {
                     Mode::Host => None,
                     _ => {
                         let file = container.run.join("ns-net");
-                        match netns::pin_of(other.state.process, "net", &file) {
-                            Ok(true) => Some(file.to_string_lossy().into_owned()),
-                            Ok(false) => return Err(other.state_error("is not running: its network cannot be joined")),
-                            Err(error) => {
-                                return Err(EngineError::io(format!("pin the network namespace of {}", other.name()))(
-                                    error,
-                                ));
-                            }
+                        let failed = EngineError::io(format!("pin the network namespace of {}", other.name()));
+                        if !netns::pin_of(other.state.process, "net", &file).map_err(failed)? {
+                            return Err(other.state_error("is not running: its network cannot be joined"));
                         }
+                        Some(file.to_string_lossy().into_owned())
                     }
                 });
             }
@@ -552,4 +520,16 @@ fn numeric(config: &LogConfig) -> Result<LogConfig, EngineError> {
         *address = format!("udp://{found}");
     }
     Ok(config)
+}
+
+/// Returns the read-only bind mount for `--secret SOURCE[:TARGET]`, by default in `/run/secrets`.
+fn secret_mount(text: &str) -> Result<oci::spec::Mount, EngineError> {
+    let (source, target) = text.split_once(':').unwrap_or((text, ""));
+    let path = Path::new(source);
+    if !path.is_file() {
+        return Err(EngineError::Invalid(format!("--secret {text:?}: {source} is not a file")));
+    }
+    let name = if target.is_empty() { path.file_name().unwrap_or_default() } else { std::ffi::OsStr::new(target) };
+    let target = Path::new("/run/secrets").join(name);
+    Ok(mounts::entry(&target.to_string_lossy(), "bind", source, &["bind", "ro", "nosuid", "nodev", "noexec"]))
 }

@@ -5,6 +5,7 @@ use super::slots::USER_IDS;
 use super::{Container, Engine};
 use crate::container::account;
 use crate::container::limits::{device_rule, resources};
+use crate::container::mounts;
 use crate::container::record::Record;
 use crate::container::security::Security;
 use crate::container::selinux::Labels;
@@ -214,13 +215,8 @@ impl Engine {
             return Ok(());
         }
         spec.mounts.retain(|mount| mount.destination != "/dev/shm");
-        spec.mounts.push(Mount {
-            destination: "/dev/shm".to_owned(),
-            kind: Some("bind".to_owned()),
-            source: Some(source.to_string_lossy().into_owned()),
-            options: ["bind", "rprivate", "nosuid", "nodev", "noexec"].map(str::to_owned).to_vec(),
-            ..Mount::default()
-        });
+        let options = ["bind", "rprivate", "nosuid", "nodev", "noexec"];
+        spec.mounts.push(mounts::entry("/dev/shm", "bind", &source.to_string_lossy(), &options));
         Ok(())
     }
 
@@ -278,13 +274,7 @@ impl Engine {
     }
 
     fn init_mount(&self) -> Result<Mount, EngineError> {
-        Ok(Mount {
-            destination: INIT.to_owned(),
-            kind: Some("bind".to_owned()),
-            source: Some(self.monitor()?.to_string_lossy().into_owned()),
-            options: vec!["bind".to_owned(), "ro".to_owned(), "nosuid".to_owned(), "nodev".to_owned()],
-            ..Mount::default()
-        })
+        Ok(mounts::entry(INIT, "bind", &self.monitor()?.to_string_lossy(), &["bind", "ro", "nosuid", "nodev"]))
     }
 
     /// Chooses the exit code for a failed start when the runtime reported no errno: 127 if the

@@ -146,18 +146,8 @@ impl Engine {
     fn runtime_update(&self, container: &Container, resources: &oci::spec::LinuxResources) -> Result<(), EngineError> {
         let file = container.run.join("resources.json");
         kernel::file::save(&file, resources, kernel::file::Durable::No)?;
-        let output = std::process::Command::new(self.runtime()?)
-            .arg("--root")
-            .arg(self.roots.runtime())
-            .args(["update", "--resources"])
-            .arg(&file)
-            .arg(container.id())
-            .output()
-            .map_err(EngineError::io("execute the runtime"))?;
-        if output.status.success() {
-            return Ok(());
-        }
-        Err(EngineError::runtime(format!("update container {}", container.name()), &output.stderr))
+        let step = format!("update container {}", container.name());
+        super::run_runtime(self.runtime_process()?.args(["update", "--resources"]).arg(&file).arg(container.id()), step)
     }
 
     /// Returns the container's file system changes relative to its image, sorted by path.
@@ -168,7 +158,7 @@ impl Engine {
         let Some(upper) = self.upper(container) else {
             return Err(EngineError::Invalid("a container on --rootfs has no image to compare with".to_owned()));
         };
-        let lower = self.image_root(container)?;
+        let lower = self.mounted(container)?.lower;
         let mut changes = Vec::new();
         let walked = walk_upper(&upper, &lower, std::path::Path::new("/"), &mut changes);
         if !locked.is_active() {
@@ -216,11 +206,8 @@ fn walk_upper(
     for entry in entries.flatten() {
         let (path, name) = (entry.path(), entry.file_name());
         let inside = inside.join(&name);
-        let meta = match std::fs::symlink_metadata(&path) {
-            // The running container has just deleted the file.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            meta => meta?,
-        };
+        // The running container may just have deleted the file.
+        let Some(meta) = absent(std::fs::symlink_metadata(&path))? else { continue };
         let relative = inside.strip_prefix("/").unwrap_or(&inside);
         let known = lower.iter().find_map(|layer| std::fs::symlink_metadata(layer.join(relative)).ok());
         let kind = match &known {

@@ -16,7 +16,6 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 impl Engine {
     /// Releases a stopped container's cgroup, network, mounts and run directory. Continues after
@@ -108,17 +107,9 @@ impl Engine {
     }
 
     pub(super) fn runtime_delete(&self, id: &str) -> Result<(), EngineError> {
-        let output = Command::new(self.runtime()?)
-            .arg("--root")
-            .arg(self.roots.runtime())
-            .args(["delete", "--force", id])
-            .stdin(Stdio::null())
-            .output()
-            .map_err(EngineError::io("execute the runtime"))?;
-        if output.status.success() || !self.roots.runtime().join(id).exists() {
-            return Ok(());
-        }
-        Err(EngineError::runtime(format!("delete {id}"), &output.stderr))
+        let deleted =
+            super::run_runtime(self.runtime_process()?.args(["delete", "--force", id]), format!("delete {id}"));
+        if self.roots.runtime().join(id).exists() { deleted } else { Ok(()) }
     }
 
     /// Releases the resources of an exited container (`shoal container cleanup`). The container's

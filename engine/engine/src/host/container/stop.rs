@@ -1,6 +1,7 @@
 //! `stop`, `kill`, `restart`, `pause`, `unpause` and `wait`. These commands work through the
 //! container's monitor.
 
+use super::run_runtime;
 use super::{Container, Engine};
 use crate::container::record::{State, Status};
 use crate::container::stop::{signal, stop_signal, timeout_ms};
@@ -10,7 +11,7 @@ use crate::host::monitor::lock;
 use crate::monitor::protocol::{Reply, Request};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 /// How long to wait for a container's monitor process to finish and release its lock file after it
@@ -134,7 +135,7 @@ impl Engine {
             client.send(&Request::CleanupIsMine).and_then(|()| client.send(&Request::Stop { signal, timeout_ms }));
         // Sending the stop request fails if the monitor process is already exiting. Ignore that
         // error, because the monitor's last replies can still be read from the socket.
-        unless_gone(requested).map_err(speak())?;
+        requested.or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) }).map_err(speak())?;
         if container.state.status == Status::Paused {
             // The container is paused. Resume it, because frozen processes cannot handle the stop
             // signal.
@@ -459,17 +460,10 @@ impl Engine {
     }
 
     fn runtime_command_with(&self, container: &Container, verb: &str, stdin: Stdio) -> Result<(), EngineError> {
-        let output = Command::new(self.runtime()?)
-            .arg("--root")
-            .arg(self.roots.runtime())
-            .args([verb, container.id()])
-            .stdin(stdin)
-            .output()
-            .map_err(EngineError::io("execute the runtime"))?;
-        if output.status.success() {
-            return Ok(());
-        }
-        Err(EngineError::runtime(format!("{verb} container {}", container.name()), &output.stderr))
+        run_runtime(
+            self.runtime_process()?.args([verb, container.id()]).stdin(stdin),
+            format!("{verb} container {}", container.name()),
+        )
     }
 }
 
@@ -554,11 +548,4 @@ fn reach(container: &Container) -> Option<Client> {
 fn is_gone(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset | io::ErrorKind::NotFound)
         || error.raw_os_error() == Some(libc::ESRCH)
-}
-
-fn unless_gone(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if is_gone(&error) => Ok(()),
-        other => other,
-    }
 }

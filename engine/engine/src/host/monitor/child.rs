@@ -74,8 +74,8 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     for stale in [LOG, PID_FILE] {
         fs::remove_file(stale).ok();
     }
-    let mut command = Command::new(&plan.runtime);
-    command.arg("--root").arg(&plan.runtime_root).args(["--log", LOG, "--log-format", "json"]);
+    let mut command = runtime(plan);
+    command.args(["--log", LOG, "--log-format", "json"]);
     command.args(["run", "--detach", "--bundle", ".", "--pid-file", PID_FILE]);
     // Unset `NOTIFY_SOCKET`, because it makes the runtime wait until the container reports
     // readiness. That could deadlock, since we do not read the container's output until the runtime
@@ -87,7 +87,7 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     if plan.tty {
         fs::remove_file(CONSOLE).ok();
         listener = Some(UnixListener::bind(CONSOLE)?);
-        command.args(["--console-socket", CONSOLE]).stdin(Stdio::null()).stdout(Stdio::null());
+        command.args(["--console-socket", CONSOLE]);
         let (read, write) = pipe()?;
         diagnosis = Some(read);
         command.stderr(Stdio::from(write));
@@ -96,8 +96,6 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
             let (read, write) = pipe()?;
             command.stdin(Stdio::from(read));
             ends.stdin = Some(write);
-        } else {
-            command.stdin(Stdio::null());
         }
         let (read, write) = pipe()?;
         ends.stdout = Some(read);
@@ -230,17 +228,18 @@ pub(super) fn reap_orphans(keep: &[i32]) -> bool {
 
 /// Resumes a paused container and returns true on success.
 pub(super) fn resume(plan: &Plan) -> bool {
-    let mut command = Command::new(&plan.runtime);
-    command.arg("--root").arg(&plan.runtime_root).args(["resume", &plan.id]);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.status().is_ok_and(|status| status.success())
+    runtime(plan).args(["resume", &plan.id]).status().is_ok_and(|status| status.success())
 }
 
 /// Deletes the runtime's state and the cgroup of an exited container.
 pub(super) fn force_delete(plan: &Plan) {
-    let mut command = Command::new(&plan.runtime);
-    command.arg("--root").arg(&plan.runtime_root).args(["delete", "--force", &plan.id]);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     // Ignore errors: the runtime may already have deleted the container.
-    command.status().ok();
+    runtime(plan).args(["delete", "--force", &plan.id]).status().ok();
+}
+
+/// Returns a command for the container's OCI runtime, with all streams on `/dev/null`.
+pub(super) fn runtime(plan: &Plan) -> Command {
+    let mut command = Command::new(&plan.runtime);
+    command.arg("--root").arg(&plan.runtime_root).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
 }

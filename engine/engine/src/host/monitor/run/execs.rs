@@ -10,7 +10,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 
 /// Maximum number of `exec -d` processes that one monitor watches, since each needs a file
 /// descriptor. Further processes still run, but their exit is not reported.
@@ -73,15 +73,14 @@ impl Monitor {
             return Err(io::Error::other("this monitor cannot supervise more processes"));
         }
         let folder = Path::new(folder);
-        let mut command = Command::new(&self.plan.runtime);
-        command.arg("--root").arg(&self.plan.runtime_root);
+        let mut command = super::child::runtime(&self.plan);
         command.arg("--log").arg(folder.join("log")).args(["--log-format", "json"]);
         command.args(["exec", "--detach", "--process"]).arg(folder.join("process.json"));
         if tty {
             command.args(["--tty", "--console-socket"]).arg(folder.join("console"));
         }
         command.arg("--pid-file").arg(folder.join("pid")).arg(&self.plan.id);
-        let runtime = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let runtime = command.spawn()?;
         let handle = kernel::process::pidfd_open(i32::try_from(runtime.id()).map_err(io::Error::other)?)?;
         self.execs.starting.push(Starting { runtime, handle, folder: folder.to_owned(), id: id.to_owned() });
         Ok(())

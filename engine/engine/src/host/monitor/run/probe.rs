@@ -9,7 +9,6 @@ use crate::monitor::core::Event;
 use kernel::time::now;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use text::time::Nanos;
 
@@ -101,9 +100,8 @@ impl Monitor {
         let also = write.try_clone()?;
         self.probe_remains = None;
         let inside = ProbeScope::make(&self.plan.id, first);
-        let mut command = Command::new(&self.plan.runtime);
-        command.arg("--root").arg(&self.plan.runtime_root).arg("exec");
-        command.stdin(Stdio::null()).stdout(Stdio::from(write)).stderr(Stdio::from(also));
+        let mut command = super::child::runtime(&self.plan);
+        command.arg("exec").stdout(write).stderr(also);
         let child = command.args(inside.arguments(&self.plan.id, &argv).map_err(io::Error::other)?).spawn()?;
         let handle = kernel::process::pidfd_open(i32::try_from(child.id()).map_err(io::Error::other)?)?;
         let id = kernel::random::new_id();
