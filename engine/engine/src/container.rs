@@ -1,46 +1,28 @@
 //! Container records, states and the pure logic that works on them. I/O is in `host/container`.
 
 pub mod account;
-#[cfg(feature = "client")]
 pub mod apparmor;
-#[cfg(feature = "client")]
 pub(crate) mod check;
-#[cfg(feature = "client")]
 pub(crate) mod copy;
-#[cfg(feature = "client")]
 pub(crate) mod detach;
-#[cfg(feature = "client")]
 pub(crate) mod exec;
-#[cfg(feature = "client")]
 pub(crate) mod filter;
 pub mod health;
-#[cfg(feature = "client")]
 pub(crate) mod hosts;
-#[cfg(feature = "client")]
 pub(crate) mod image;
-#[cfg(feature = "client")]
 pub(crate) mod limits;
-#[cfg(feature = "client")]
 pub(crate) mod link;
-#[cfg(feature = "client")]
 pub(crate) mod mounts;
 pub mod name;
 pub mod record;
 pub mod restart;
-#[cfg(feature = "client")]
 pub mod security;
-#[cfg(feature = "client")]
 pub mod selinux;
-#[cfg(feature = "client")]
 mod status;
-#[cfg(feature = "client")]
 pub mod stop;
 
-#[cfg(feature = "client")]
 pub use detach::{Keys, detach_keys};
-#[cfg(feature = "client")]
 pub use exec::ExecOptions;
-#[cfg(feature = "client")]
 pub use filter::Filter;
 
 use crate::error::EngineError;

@@ -64,7 +64,6 @@ pub enum EngineError {
         message: String,
     },
     /// The image cannot be used.
-    #[cfg(feature = "client")]
     #[error("{message}")]
     Image {
         message: String,
@@ -79,11 +78,9 @@ pub enum EngineError {
     Account(#[from] AccountError),
     /// The image's configuration and the user's options could not be combined into a valid runtime
     /// spec.
-    #[cfg(feature = "client")]
     #[error(transparent)]
     Conversion(#[from] container::conversion::ConversionError),
     /// A requested GPU or other CDI device could not be added.
-    #[cfg(feature = "client")]
     #[error(transparent)]
     Cdi(#[from] crate::cdi::CdiError),
     /// The logging configuration is invalid.
@@ -99,7 +96,6 @@ pub enum EngineError {
     #[error(transparent)]
     Usernet(#[from] network::UsernetError),
     /// A volume operation failed.
-    #[cfg(feature = "client")]
     #[error(transparent)]
     Volume(#[from] crate::volume::Error),
     /// One of the engine's state files could not be read or written.
@@ -123,7 +119,6 @@ impl From<SettingError> for EngineError {
 impl EngineError {
     /// Builds an error from the OCI runtime's stderr. The message is the `msg=` field of the last
     /// log line, or all of stderr if that line has no such field.
-    #[cfg(feature = "client")]
     pub(crate) fn runtime(step: String, stderr: &[u8]) -> Self {
         let text = String::from_utf8_lossy(stderr);
         let last = text.trim().lines().last().unwrap_or_default();

@@ -9,10 +9,8 @@ mod version_1;
 
 use crate::container::health::Health;
 use crate::container::restart::Backoff;
-#[cfg(feature = "client")]
 use crate::error::EngineError;
 use container::{ContainerConfig, PortRange, Setting, Signal};
-#[cfg(feature = "client")]
 use container::{HealthCheck, LogNames};
 use kernel::process::ProcessId;
 use serde::{Deserialize, Serialize};
@@ -238,7 +236,6 @@ impl State {
     }
 }
 
-#[cfg(feature = "client")]
 impl Record {
     /// Returns the image's labels merged with the user's, which take precedence.
     pub fn labels(&self) -> BTreeMap<String, String> {

@@ -3,9 +3,7 @@
 //! Supports cgroup v1, v2 and hybrid setups. Cgroup paths are relative to the hierarchy's mount
 //! point.
 
-#[cfg(feature = "client")]
 pub mod counters;
-#[cfg(feature = "client")]
 pub mod limits;
 
 use std::fs;

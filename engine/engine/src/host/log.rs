@@ -71,7 +71,6 @@ impl Writer {
 
 /// Returns the log files in a container's data folder that are not empty, oldest first, with their
 /// sizes. A log at a path that the user chose is left out.
-#[cfg(feature = "client")]
 pub(crate) fn own_files(config: &LogConfig, data: &Path) -> Vec<(std::path::PathBuf, u64)> {
     let Some(current) = file(config, data).filter(|file| file.parent() == Some(data)) else { return Vec::new() };
     let sized = |file: std::path::PathBuf| std::fs::metadata(&file).ok().map(|meta| (file, meta.len()));

@@ -20,6 +20,5 @@ mod ring;
 mod run;
 mod sampler;
 
-#[cfg(feature = "client")]
 pub(crate) use child::code_of_errno;
 pub use run::{MonitorError, main};

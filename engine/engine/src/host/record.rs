@@ -19,7 +19,6 @@ impl Record {
 
     /// Returns the durability for a file of this container. It is `usual` unless the container is
     /// one-off, because `shoal boot` removes those after a power failure.
-    #[cfg(feature = "client")]
     pub(crate) fn durable(&self, usual: Durable) -> Durable {
         if self.is_ephemeral() { Durable::Never } else { usual }
     }

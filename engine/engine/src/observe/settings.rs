@@ -75,7 +75,6 @@ impl Settings {
     }
 
     /// Applies one entry of `[observe]`.
-    #[cfg(feature = "client")]
     pub fn set(&mut self, key: &str, value: &toml::de::DeValue<'_>) -> Result<(), SettingsError> {
         use text::quantity::{parse_bytes, parse_duration_ms};
         let invalid = |expected| SettingsError::Value { key: key.to_owned(), expected };
@@ -106,7 +105,7 @@ impl Settings {
     }
 }
 
-#[cfg(all(test, feature = "client"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -46,7 +46,6 @@ pub(crate) fn start_if_due(setup: &Setup, added: u64) -> Option<Child> {
 
 /// Returns true, and resets the count, if much was handed over since the compaction in `folder`
 /// (`data/observe`) started.
-#[cfg(feature = "client")]
 pub(crate) fn take_backlog(folder: &std::path::Path, settings: &Settings) -> bool {
     let Ok(file) = kernel::file::open_lock(&folder.join(BACKLOG)) else { return false };
     let large = load(&file).filter(|backlog| backlog.bytes >= bytes_max(settings));
@@ -67,7 +66,7 @@ fn save(file: &File, backlog: Backlog) {
     file.write_all_at(backlog.encode().as_flattened(), 0).ok();
 }
 
-#[cfg(all(test, feature = "client"))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use std::fs;
