@@ -11,9 +11,11 @@ mod inputs;
 mod locks;
 pub mod mesh;
 pub mod run;
+mod session;
 mod solve;
 pub mod solved;
 pub mod source;
+mod transfer;
 
 pub use builder::Builder;
 pub use export::Built;

@@ -2,18 +2,19 @@
 
 use crate::error::{BuildError, Diagnostic};
 use crate::graph::Graph;
-use crate::host::cache;
 use crate::host::cache::local::Local;
-use crate::host::export::{self, Built, Origin, Session};
+use crate::host::export::{self, Built, Origin};
 use crate::host::files::Contexts;
 use crate::host::inputs::Inputs;
 use crate::host::locks::{self, Locks};
 use crate::host::mesh::{Members, Peers};
-use crate::host::now;
 use crate::host::run::Runner;
+use crate::host::session::Session;
 use crate::host::solve::{self, Build};
 use crate::host::solved::RemoteCache;
-use crate::host::source::{Sources, Task};
+use crate::host::source::Sources;
+use crate::host::transfer::Task;
+use crate::host::{cache, now};
 use crate::plan::{self, Input, Outline, Target};
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
 use crate::request::Request;

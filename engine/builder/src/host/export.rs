@@ -6,18 +6,17 @@ mod compression;
 mod destination;
 mod import;
 mod sbom;
-mod session;
 mod tree;
 
 pub use crate::document::provenance::Origin;
 pub use import::import_caches;
-pub use session::Session;
 
 use crate::document::annotation::Annotations;
 use crate::document::attestation::Attestation;
 use crate::document::provenance::{self, Invocation};
 use crate::error::BuildError;
 use crate::host::now;
+use crate::host::session::{self, Session};
 use crate::host::solved::Solved;
 use crate::request::{Detail, Output, Request};
 use assemble::Attested;

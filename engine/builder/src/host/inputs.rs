@@ -3,9 +3,10 @@
 use crate::dockerfile::statement::DOCKERFILE_BYTES_MAX;
 use crate::error::BuildError;
 use crate::graph::{Graph, Op};
-use crate::host::export::Session;
 use crate::host::files::{self, Context, Contexts, View};
-use crate::host::source::{Opened, Sources, Task};
+use crate::host::session::Session;
+use crate::host::source::{Opened, Sources};
+use crate::host::transfer::Task;
 use crate::ignore::Ignore;
 use crate::progress::TaskId;
 use crate::request::{DockerfileSource, Source};

@@ -2,7 +2,7 @@
 
 use crate::error::BuildError;
 use crate::graph::Graph;
-use crate::host::source::Task;
+use crate::host::transfer::Task;
 use crate::record::Record;
 use oci::{Descriptor, Digest, Platform};
 use std::path::PathBuf;

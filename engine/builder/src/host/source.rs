@@ -7,15 +7,13 @@ mod archive;
 mod git;
 mod http;
 mod images;
-mod transfer;
 
 pub use images::BaseImages;
-pub use transfer::Task;
-pub(crate) use transfer::require_space;
 
 use crate::address::{GitAddress, redact};
 use crate::error::BuildError;
 use crate::graph::{Git, Http};
+use crate::host::transfer::{self, Task};
 use crate::progress::{Cancel, Progress, TaskId};
 use crate::request::{Request, Source};
 use archive::Content;

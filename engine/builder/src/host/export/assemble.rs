@@ -1,12 +1,12 @@
 //! Writes the configurations, manifests, attestations and the index of an image into the store.
 
-use super::session::{self, Session};
 use crate::document::annotation::{Annotations, Level};
 use crate::document::attestation::{self, Attestation};
 use crate::document::cache::{Cache, INLINE_FIELD};
 use crate::document::config::{self, MediaTypes};
 use crate::document::to_json;
 use crate::error::BuildError;
+use crate::host::session::{self, Session};
 use crate::host::solved::Solved;
 use image::{ImageRecord, Store};
 use oci::config::ImageConfig;

@@ -1,14 +1,14 @@
 //! Writes the caches of `--cache-to` to registries and directories.
 
 use super::assemble::put;
-use super::session::Session;
 use super::{compression, destination};
 use crate::document::cache::{CONFIG_TYPE, Cache};
 use crate::document::config::MediaTypes;
 use crate::document::to_json;
 use crate::error::BuildError;
+use crate::host::session::Session;
 use crate::host::solved::Solved;
-use crate::host::source::Task;
+use crate::host::transfer::Task;
 use crate::request::{CacheExport, CacheLocation, Detail};
 use image::store::Layout;
 use image::{ImageRecord, Store, StoreError};

@@ -1,8 +1,8 @@
 //! Compresses the layers that leave the store, as the request says.
 
-use super::session::Session;
 use crate::error::BuildError;
-use crate::host::source::Task;
+use crate::host::session::Session;
+use crate::host::transfer::Task;
 use crate::request::{ExportSettings, Request};
 use image::compress::{self, Choice, Codec};
 use image::layer::compression::Compression;

@@ -1,9 +1,9 @@
 //! Sends an assembled image to the store's index, an archive, a layout or registries.
 
 use super::compression;
-use super::session::Session;
 use crate::error::BuildError;
-use crate::host::source::Task;
+use crate::host::session::Session;
+use crate::host::transfer::Task;
 use crate::progress::Cancel;
 use crate::request::Output;
 use image::archive::{self, Format};

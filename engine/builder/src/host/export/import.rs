@@ -1,10 +1,10 @@
 //! Reads the caches of `--cache-from`. Records are read at once, and layers when a step needs them.
 
-use super::session::Session;
 use crate::document::cache::{self, Contents, Unusable};
 use crate::error::BuildError;
+use crate::host::session::Session;
 use crate::host::solved::RemoteCache;
-use crate::host::source::{Task, require_space};
+use crate::host::transfer::{Task, require_space};
 use crate::record::Record;
 use crate::request::CacheLocation;
 use image::Store;

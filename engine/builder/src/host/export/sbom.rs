@@ -1,13 +1,13 @@
 //! Finds the package databases in the result of a build and lists their packages.
 
 use super::assemble;
-use super::session::Session;
 use crate::document::attestation::Attestation;
 use crate::document::packages::{self, Corrupt, Distribution, Package};
 use crate::document::{spdx, timestamp};
 use crate::error::BuildError;
 use crate::host::files::View;
 use crate::host::now;
+use crate::host::session::Session;
 use crate::host::solved::Solved;
 use std::io;
 

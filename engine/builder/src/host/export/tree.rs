@@ -2,10 +2,10 @@
 
 use super::assemble::Attested;
 use super::destination::{self, action};
-use super::session::Session;
 use crate::document::attestation::subject;
 use crate::error::BuildError;
 use crate::host::files::{self, View};
+use crate::host::session::Session;
 use crate::request::Request;
 use image::layer::write::Writer;
 use kernel::file::{Durable, replace};

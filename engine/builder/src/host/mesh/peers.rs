@@ -3,10 +3,10 @@
 use super::wire::{self, Call, Job, Reply};
 use crate::error::BuildError;
 use crate::graph::{Mount, Network, Run};
-use crate::host::export::Session;
 use crate::host::run;
+use crate::host::session::Session;
 use crate::host::solved::RemoteCache;
-use crate::host::source::Task;
+use crate::host::transfer::Task;
 use crate::progress::{Cancel, Event};
 use crate::record::Record;
 use crate::request::RunSettings;

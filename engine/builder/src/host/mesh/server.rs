@@ -6,7 +6,7 @@ use crate::graph::{LAYERS_MAX, Network};
 use crate::host::cache::local::{Closed, Local};
 use crate::host::locks::{self, Locks};
 use crate::host::run::{Runner, Step, directories};
-use crate::host::source::require_space;
+use crate::host::transfer::require_space;
 use crate::host::{cache, now};
 use crate::progress::{Cancel, Event, Progress, TaskId};
 use crate::record::Record;

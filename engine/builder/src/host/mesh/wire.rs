@@ -3,7 +3,7 @@
 
 use crate::error::BuildError;
 use crate::graph::{Network, Run};
-use crate::host::source::require_space;
+use crate::host::transfer::require_space;
 use crate::record::Record;
 use container::Limits;
 use image::Store;

@@ -7,7 +7,7 @@ use crate::graph::{Copy, Mount, Node, NodeId, Op, Run};
 use crate::host::files::{self, Selection, Tally, Target, View};
 use crate::host::mesh::RemoteStep;
 use crate::host::run::Step;
-use crate::host::source::Task;
+use crate::host::transfer::Task;
 use crate::key::{self, Input};
 use image::store::built::{Draft, Layer};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Unpacks a context from a stream that holds a tar archive or a Dockerfile.
 
-use super::transfer::{CANCEL_INTERVAL, Meter, Task};
 use crate::dockerfile::statement::DOCKERFILE_BYTES_MAX;
 use crate::error::BuildError;
+use crate::host::transfer::{CANCEL_INTERVAL, Meter, Task};
 use crate::progress::Cancel;
 use image::layer::extract::{Extractor, Options, Whiteouts};
 use image::layer::{compression, tar};

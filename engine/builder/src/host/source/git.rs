@@ -2,9 +2,9 @@
 
 mod program;
 
-use super::transfer::{self, Task};
 use crate::address::GitAddress;
 use crate::error::BuildError;
+use crate::host::transfer::{self, Task};
 use crate::request::RunSettings;
 use image::Store;
 use oci::Digest;

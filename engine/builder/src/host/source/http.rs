@@ -3,10 +3,10 @@
 //! The build cache keeps the files. This module only keeps a record `data/build/downloads/HASH` for
 //! each address with an ETag, so that the next build can ask the server whether the file changed.
 
-use super::transfer::{self, Meter, Task};
 use crate::address::redact;
 use crate::error::BuildError;
 use crate::graph::Http;
+use crate::host::transfer::{self, Meter, Task};
 use crate::request::RunSettings;
 use image::Store;
 use image::remote::Limits;

@@ -1,8 +1,8 @@
 //! Finds base images in the store, in an OCI layout or at a registry.
 
-use super::transfer::Task;
 use crate::error::BuildError;
 use crate::graph::BaseImage;
+use crate::host::transfer::Task;
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
 use crate::request::{Request, Source};
 use image::policy::Local;

@@ -5,7 +5,7 @@
 
 use crate::address::{GitAddress, redact};
 use crate::error::BuildError;
-use crate::host::source::transfer::{self, Task};
+use crate::host::transfer::{self, Task};
 use crate::request::RunSettings;
 use image::store::TemporaryDir;
 use rustix::process::{Pid, Signal};

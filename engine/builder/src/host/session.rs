@@ -1,7 +1,7 @@
-//! The surroundings that all exporters share, and their tasks in the progress output.
+//! The surroundings that all parts of a build share, and their tasks in the progress output.
 
 use crate::error::{BuildError, Diagnostic, Location};
-use crate::host::source::Task;
+use crate::host::transfer::Task;
 use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
 use crate::request::{CacheLocation, Request};
 use engine::Engine;
@@ -32,7 +32,7 @@ impl std::fmt::Debug for Session<'_> {
 
 impl Session<'_> {
     /// Runs `work` as a task with the title `name`.
-    pub(in crate::host) fn task<T>(
+    pub(super) fn task<T>(
         self,
         name: &str,
         work: impl FnOnce(Task<'_>) -> Result<T, BuildError>,
@@ -41,7 +41,7 @@ impl Session<'_> {
     }
 
     /// Runs `work` as a task of a stage. It also returns the outcome and the id of its result.
-    pub(in crate::host) fn stage_task<T>(
+    pub(super) fn stage_task<T>(
         self,
         stage: &str,
         name: &str,
