@@ -96,11 +96,11 @@ impl Session {
     pub(crate) fn inspect<T>(
         &self,
         job: &Job,
-        call: impl FnOnce(&Builder, &Request, Arc<dyn Progress>, &Cancel) -> Result<T, BuildError>,
+        call: impl FnOnce(&Builder, &Request, &dyn Progress, &Cancel) -> Result<T, BuildError>,
     ) -> Result<(T, Vec<String>), Error> {
         let request = job.standalone();
         self.watched(|display, cancel| {
-            let answer = call(&self.builder, &request, Reporter::new(display, ""), cancel);
+            let answer = call(&self.builder, &request, &*Reporter::new(display, ""), cancel);
             Ok((answer.map_err(|error| job.failed(error))?, display.warnings()))
         })
     }

@@ -60,7 +60,7 @@ impl Builder {
         let store = engine.images().map_err(BuildError::failed("start the builder"))?;
         Ok(Self {
             jobs: jobs.filter(|jobs| *jobs > 0).unwrap_or_else(locks::default_jobs).min(JOBS_MAX),
-            sources: Sources::new(engine.roots().clone(), store.leased(), registry.clone()),
+            sources: Sources::new(engine.roots().clone(), store.leased(), registry.limits),
             contexts: Contexts::new(engine.roots().data.join("build/contexts")),
             mesh: None,
             tasks: AtomicUsize::new(0),
@@ -117,11 +117,11 @@ impl Builder {
     pub fn check(
         &self,
         request: &Request,
-        progress: Arc<dyn Progress>,
+        progress: &dyn Progress,
         cancel: &Cancel,
     ) -> Result<Vec<Diagnostic>, BuildError> {
-        self.in_session(self.store.leased(), request, &*progress, cancel, |session, inputs| {
-            let images = self.sources.images(request, session.progress, cancel, session.new_task);
+        self.in_session(self.store.leased(), request, progress, cancel, |session, inputs| {
+            let images = self.sources.images(session);
             let is_ignored = |path: &str| inputs.ignore.matches_all_below(path.as_bytes());
             let warnings = describe(request, &inputs, |input| plan::check(input, &images, &is_ignored))?;
             for diagnostic in &warnings {
@@ -132,13 +132,8 @@ impl Builder {
     }
 
     /// Describes the arguments, secrets and ssh agents of the request's target.
-    pub fn outline(
-        &self,
-        request: &Request,
-        progress: Arc<dyn Progress>,
-        cancel: &Cancel,
-    ) -> Result<Outline, BuildError> {
-        self.in_session(self.store.leased(), request, &*progress, cancel, |_, inputs| {
+    pub fn outline(&self, request: &Request, progress: &dyn Progress, cancel: &Cancel) -> Result<Outline, BuildError> {
+        self.in_session(self.store.leased(), request, progress, cancel, |_, inputs| {
             describe(request, &inputs, plan::outline)
         })
     }
@@ -147,10 +142,10 @@ impl Builder {
     pub fn targets(
         &self,
         request: &Request,
-        progress: Arc<dyn Progress>,
+        progress: &dyn Progress,
         cancel: &Cancel,
     ) -> Result<Vec<Target>, BuildError> {
-        self.in_session(self.store.leased(), request, &*progress, cancel, |_, inputs| {
+        self.in_session(self.store.leased(), request, progress, cancel, |_, inputs| {
             describe(request, &inputs, plan::targets)
         })
     }
@@ -207,7 +202,7 @@ impl Builder {
         remotes.extend(peers.iter().map(|peers| peers as &dyn RemoteCache));
         let stacker = session.store.stacker(&self.engine.roots().run.join("layers"));
         let stacker = stacker.map_err(BuildError::failed("prepare the layers"))?;
-        let origin = Origin { file: &inputs.file, text: &inputs.text, commit: inputs.main.commit(), started };
+        let origin = Origin { file: &inputs.file, text: &inputs.text, commit: inputs.main.commit.as_deref(), started };
         loop {
             // A failed step cancels the other steps, but not the caller's other builds.
             let cancel = &session.cancel.child();
@@ -240,8 +235,8 @@ impl Builder {
 
     /// Plans each platform, and reports the warnings and the stages that are skipped.
     fn plan(&self, session: Session<'_>, inputs: &Inputs) -> Result<Vec<(Platform, Graph)>, BuildError> {
-        let Session { request, progress, cancel, new_task, .. } = session;
-        let images = self.sources.images(request, progress, cancel, new_task);
+        let Session { request, progress, .. } = session;
+        let images = self.sources.images(session);
         let (file, text, host) = (&*inputs.file, &*inputs.text, Platform::base());
         let mut graphs: Vec<(Platform, Graph)> = Vec::new();
         for platform in if request.platforms.is_empty() { std::slice::from_ref(&host) } else { &request.platforms } {

@@ -9,7 +9,8 @@ pub use crate::host::run::cache::is_mount;
 use crate::budget::{self, Limit, SETTINGS_TABLE};
 use crate::error::BuildError;
 use crate::host::locks::{Lock, Locks};
-use crate::host::run::{self, cache::Measure};
+use crate::host::run;
+use crate::host::run::cache::Measure;
 use engine::Engine;
 use entries::{Cleanup, Entries, Entry, mount_key};
 use image::Store;
@@ -203,14 +204,14 @@ fn evict(engine: &Engine, entries: &Entries, items: &[Found]) -> Result<(), Buil
 /// Does the cleanup that killed or cancelled builds left undone. It costs two directory listings if
 /// there were none.
 pub(super) fn recover(engine: &Engine, store: &Store) -> Result<(), BuildError> {
-    run::sweep(engine);
+    engine.sweep_sandboxes();
     let is_tidy = Entries::new(engine.roots(), store.clone()).active().killed.is_empty();
     if is_tidy { Ok(()) } else { clean_up(engine, store, Cleanup::Collect) }
 }
 
 fn sweep(engine: &Engine, entries: &Entries) -> Result<(), BuildError> {
     let killed = entries.active().killed;
-    run::sweep(engine);
+    engine.sweep_sandboxes();
     Locks::new(engine.roots()).sweep();
     entries.sweep()?;
     let collected = image::gc::run(&entries.store, image::gc::Options::default());

@@ -8,8 +8,8 @@ mod import;
 mod sbom;
 mod tree;
 
-pub use crate::document::provenance::Origin;
-pub use import::import_caches;
+pub(crate) use crate::document::provenance::Origin;
+pub(crate) use import::import_caches;
 
 use crate::document::annotation::Annotations;
 use crate::document::attestation::Attestation;
@@ -41,7 +41,7 @@ pub struct Built {
 }
 
 /// Refuses a request that cannot be exported. Call it before any step runs.
-pub fn check(request: &Request) -> Result<(), BuildError> {
+pub(crate) fn check(request: &Request) -> Result<(), BuildError> {
     Annotations::parse(&request.annotations)?;
     request.epoch()?;
     let pushes = request.outputs.contains(&Output::Image { push: true });
@@ -67,24 +67,24 @@ pub fn check(request: &Request) -> Result<(), BuildError> {
 
 /// Returns true if the request needs [`Solved::layers`].
 #[must_use]
-pub fn needs_layers(request: &Request) -> bool {
+pub(crate) fn needs_layers(request: &Request) -> bool {
     request.makes_image() || needs_records(request)
 }
 
 /// Returns true if the request needs [`Solved::directories`].
 #[must_use]
-pub fn needs_directories(request: &Request) -> bool {
+pub(crate) fn needs_directories(request: &Request) -> bool {
     request.sbom || request.outputs.iter().any(|output| matches!(output, Output::Local { .. } | Output::Tar { .. }))
 }
 
 /// Returns true if the request needs [`Solved::records`]. `BUILDKIT_INLINE_CACHE=1` counts too.
 #[must_use]
-pub fn needs_records(request: &Request) -> bool {
+pub(crate) fn needs_records(request: &Request) -> bool {
     !request.cache_to.is_empty() || session::has_inline_cache(request)
 }
 
 /// Writes all outputs and caches of the request. `solved` has one entry for each platform.
-pub fn export(session: Session<'_>, origin: Origin<'_>, solved: &[Solved]) -> Result<Built, BuildError> {
+pub(crate) fn export(session: Session<'_>, origin: Origin<'_>, solved: &[Solved]) -> Result<Built, BuildError> {
     let request = session.request;
     if request.export.rewrite_timestamp == Some(true) && request.epoch()?.is_none() {
         session.warn("rewrite-timestamp=true has no effect", &BuildError::invalid("SOURCE_DATE_EPOCH is not set"));

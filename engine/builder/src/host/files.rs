@@ -6,7 +6,7 @@
 mod archive;
 mod content;
 mod context;
-mod entry;
+pub(super) mod entry;
 mod error;
 mod export;
 mod index;
@@ -23,11 +23,11 @@ mod view;
 mod walk;
 mod write;
 
-pub use context::{Context, Contexts, read_ignore};
-pub use error::is_changed;
-pub use export::{file_digests, paths, write_directory, write_tar};
-pub use manifest::Manifest;
-pub use select::Tree;
-pub use selection::{Selection, Tally};
-pub use step::{Target, bind_source, copy, workdir};
-pub use view::View;
+pub(crate) use context::{Context, Contexts, read_ignore};
+pub(crate) use error::is_changed;
+pub(crate) use export::{file_digests, paths, write_directory, write_tar};
+pub(crate) use manifest::Manifest;
+pub(crate) use select::Tree;
+pub(crate) use selection::{Selection, Tally};
+pub(crate) use step::{Target, bind_source, copy, workdir};
+pub(crate) use view::View;

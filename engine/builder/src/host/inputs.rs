@@ -16,6 +16,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use text::path::components;
 
 /// The names under which a context holds its Dockerfile, in the order in which they are tried.
 const DEFAULT_NAMES: [&str; 3] = ["Dockerfile", "dockerfile", "Containerfile"];
@@ -36,7 +37,7 @@ impl Inputs {
     /// Opens the main context and reads the Dockerfile and its ignore file.
     pub(super) fn open(session: Session<'_>, sources: &Sources) -> Result<Self, BuildError> {
         let main = open(session, sources, &session.request.context, "the context")?;
-        let (path, text) = match (&session.request.dockerfile, main.dockerfile()) {
+        let (path, text) = match (&session.request.dockerfile, main.dockerfile.as_deref()) {
             (DockerfileSource::Text(text), _) => (None, text.clone()),
             (DockerfileSource::Default, Some(text)) => (None, text.to_owned()),
             (DockerfileSource::Path(_), Some(_)) => {
@@ -44,7 +45,11 @@ impl Inputs {
             }
             (DockerfileSource::Default, None) => read_default(&main).map(|(path, text)| (Some(path), text))?,
             (DockerfileSource::Path(path), None) => {
-                let path = if main.is_temporary() { main.path().join(relative(path)) } else { path.clone() };
+                let path = if main.is_temporary() {
+                    main.path.join(components(&path.to_string_lossy()).join("/"))
+                } else {
+                    path.clone()
+                };
                 let missing = || BuildError::invalid(format!("the Dockerfile {} does not exist", shown(&main, &path)));
                 let text = read(&main, &path)?.ok_or_else(missing)?;
                 (Some(path), text)
@@ -78,8 +83,8 @@ impl Inputs {
                 }
             };
             let context = match opened.is_temporary() {
-                true => Context::temporary(opened.path(), ignore)?,
-                false => contexts.open(opened.path(), ignore)?,
+                true => Context::temporary(&opened.path, ignore)?,
+                false => contexts.open(&opened.path, ignore)?,
             };
             self.contexts.insert(name.clone(), (context, opened));
         }
@@ -107,9 +112,9 @@ fn open(session: Session<'_>, sources: &Sources, source: &Source, name: &str) ->
 /// file even if they match.
 fn read_ignore(opened: &Opened, dockerfile: Option<&Path>) -> Result<Ignore, BuildError> {
     if !opened.is_temporary() {
-        return files::read_ignore(opened.path(), dockerfile);
+        return files::read_ignore(&opened.path, dockerfile);
     }
-    let listed = if opened.is_received() { files::read_ignore(opened.path(), None)? } else { Ignore::default() };
+    let listed = if opened.is_received { files::read_ignore(&opened.path, None)? } else { Ignore::default() };
     let names = dockerfile.map(|path| shown(opened, path)).into_iter().chain([".dockerignore".to_owned()]);
     let literal = |name: String| {
         ["\\", "*", "?", "["].iter().fold(format!("/{name}"), |text, c| text.replace(c, &format!("\\{c}")))
@@ -119,12 +124,12 @@ fn read_ignore(opened: &Opened, dockerfile: Option<&Path>) -> Result<Ignore, Bui
 }
 
 fn read_default(main: &Opened) -> Result<(PathBuf, String), BuildError> {
-    for path in DEFAULT_NAMES.map(|name| main.path().join(name)) {
+    for path in DEFAULT_NAMES.map(|name| main.path.join(name)) {
         if let Some(text) = read(main, &path)? {
             return Ok((path, text));
         }
     }
-    let place = if main.is_temporary() { "the context".into() } else { main.path().display().to_string() };
+    let place = if main.is_temporary() { "the context".into() } else { main.path.display().to_string() };
     Err(BuildError::Invalid {
         message: format!("{place} has no Dockerfile"),
         hint: Some("name the file with --file".into()),
@@ -135,8 +140,8 @@ fn read_default(main: &Opened) -> Result<(PathBuf, String), BuildError> {
 /// provenance would show the lines of any file of this host.
 fn read(main: &Opened, path: &Path) -> Result<Option<String>, BuildError> {
     let bytes = if main.is_temporary() {
-        View::new(&[main.path().to_owned()]).read(&shown(main, path), DOCKERFILE_BYTES_MAX)
-    } else if leads_outside(main.path(), path) {
+        View::new(std::slice::from_ref(&main.path)).read(&shown(main, path), DOCKERFILE_BYTES_MAX)
+    } else if leads_outside(&main.path, path) {
         return Err(BuildError::Invalid {
             message: format!("the Dockerfile {} is a symbolic link that leads out of the context", shown(main, path)),
             hint: Some("name the target of the link with --file".into()),
@@ -164,22 +169,9 @@ fn read_host_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// Returns `path` as a path below the root of a context.
-fn relative(path: &Path) -> PathBuf {
-    let mut inside = PathBuf::new();
-    for component in path.components() {
-        match component {
-            std::path::Component::Normal(name) => inside.push(name),
-            std::path::Component::ParentDir => drop(inside.pop()),
-            _ => {}
-        }
-    }
-    inside
-}
-
 /// Returns the name of a Dockerfile for messages.
 fn shown(main: &Opened, path: &Path) -> String {
-    path.strip_prefix(main.path()).unwrap_or(path).display().to_string()
+    path.strip_prefix(&main.path).unwrap_or(path).display().to_string()
 }
 
 fn unknown(name: &str) -> BuildError {

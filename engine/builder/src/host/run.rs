@@ -3,7 +3,7 @@
 //! A step normally runs in namespaces over an overlay mount ([`isolated`]). Where this process may
 //! not mount, it runs in a copy of the files ([`chroot`]).
 
-pub mod cache;
+pub(crate) mod cache;
 mod chroot;
 mod environment;
 mod isolated;
@@ -17,7 +17,7 @@ mod volumes;
 mod watch;
 
 pub(super) use secret::check_files as check_secrets;
-pub use step::Step;
+pub(crate) use step::Step;
 pub(super) use step::directories;
 
 use crate::error::BuildError;
@@ -46,7 +46,7 @@ const CHROOT_WARNING: &str = "RUN steps use chroot instead of namespaces: they h
 
 /// Runs the RUN steps of one build. Several threads may call [`Runner::run`] at once. Dropping it
 /// releases the build's network namespaces.
-pub struct Runner {
+pub(crate) struct Runner {
     engine: Engine,
     settings: RunSettings,
     args: BTreeMap<String, String>,
@@ -66,7 +66,7 @@ pub struct Runner {
 impl Runner {
     /// Creates a runner for the settings and proxy arguments of `request`. It does no I/O.
     #[must_use]
-    pub fn new(engine: &Engine, request: &Request, progress: Arc<dyn Progress>, cancel: &Cancel) -> Self {
+    pub(crate) fn new(engine: &Engine, request: &Request, progress: Arc<dyn Progress>, cancel: &Cancel) -> Self {
         Self {
             engine: engine.clone(),
             settings: request.run.clone(),
@@ -83,7 +83,7 @@ impl Runner {
 
     /// Fails if a step needs a privilege that the request does not allow. Call it for cached steps
     /// too.
-    pub fn check(&self, run: &Run) -> Result<(), BuildError> {
+    pub(crate) fn check(&self, run: &Run) -> Result<(), BuildError> {
         let needs_host = run.network == Network::Host && self.settings.network != Network::Host;
         for (is_needed, entitlement, flag, name) in [
             (needs_host, Entitlement::NetworkHost, "--network=host", "network.host"),
@@ -100,13 +100,13 @@ impl Runner {
 
     /// Returns true if steps copy their layers instead of mounting them. [`Step::lower`] may then
     /// have layers that mark deletions with `.wh.` files.
-    pub fn copies_layers(&self) -> bool {
+    pub(crate) fn copies_layers(&self) -> bool {
         matches!(self.trees(), Ok(Some(_)))
     }
 
     /// Runs one step and blocks until all its processes have ended. Returns warnings for the user,
     /// such as a secret that was written to a file.
-    pub fn run(&self, step: &Step<'_>) -> Result<Vec<String>, BuildError> {
+    pub(crate) fn run(&self, step: &Step<'_>) -> Result<Vec<String>, BuildError> {
         self.check(step.run)?;
         let mut warnings = Vec::new();
         let trees = self.trees()?;
@@ -158,7 +158,7 @@ impl Runner {
 
     /// Releases the sandboxes in which no step runs, beside the rest of the build. Each takes a few
     /// milliseconds. A later step creates a new one.
-    pub fn release_idle(&self) {
+    pub(crate) fn release_idle(&self) {
         let idle = std::mem::take(&mut *locked(&self.idle));
         // If a thread cannot be started, its sandbox is dropped here.
         let release = |sandbox| std::thread::Builder::new().name("release".into()).spawn(move || drop(sandbox)).ok();
@@ -236,19 +236,7 @@ impl Drop for Runner {
     }
 }
 
-impl std::fmt::Debug for Runner {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Runner").finish_non_exhaustive()
-    }
-}
-
 /// Returns true for a build argument that affects steps without an ARG.
 pub(super) fn is_implicit_argument(name: &str) -> bool {
     name == HOSTNAME_ARGUMENT || environment::PROXIES.iter().any(|proxy| proxy.eq_ignore_ascii_case(name))
-}
-
-/// Releases the processes, cgroups and addresses that killed builds left behind. It costs one
-/// directory listing if there are none. Every build and `builder prune` call it.
-pub fn sweep(engine: &Engine) {
-    engine.sweep_sandboxes();
 }

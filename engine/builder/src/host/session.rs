@@ -12,22 +12,16 @@ use text::boolean;
 
 /// The surroundings of one build. The functions that take it start and finish their own tasks.
 #[derive(Clone, Copy)]
-pub struct Session<'a> {
-    pub engine: &'a Engine,
+pub(crate) struct Session<'a> {
+    pub(crate) engine: &'a Engine,
     /// The handle whose lease protects the layers of the build.
-    pub store: &'a Store,
-    pub registry: &'a PullOptions,
-    pub request: &'a Request,
-    pub progress: &'a dyn Progress,
-    pub cancel: &'a Cancel,
+    pub(crate) store: &'a Store,
+    pub(crate) registry: &'a PullOptions,
+    pub(crate) request: &'a Request,
+    pub(crate) progress: &'a dyn Progress,
+    pub(crate) cancel: &'a Cancel,
     /// Hands out unused task ids.
-    pub new_task: &'a (dyn Fn() -> TaskId + Sync),
-}
-
-impl std::fmt::Debug for Session<'_> {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Session").finish_non_exhaustive()
-    }
+    pub(crate) new_task: &'a (dyn Fn() -> TaskId + Sync),
 }
 
 impl Session<'_> {

@@ -324,11 +324,6 @@ impl Part {
     }
 }
 
-/// Shows `text` as the state of a task.
-fn status(task: Task<'_>, text: &str) {
-    task.progress.event(Event::Status { task: task.id, text, done: 0, total: None });
-}
-
 /// Returns a task without output, for lookups on behalf of steps that have not started.
 fn silent_task(cancel: &Cancel) -> Task<'_> {
     struct Silent;

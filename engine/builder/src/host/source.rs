@@ -8,18 +8,15 @@ mod git;
 mod http;
 mod images;
 
-pub use images::BaseImages;
-
 use crate::address::{GitAddress, redact};
 use crate::error::BuildError;
 use crate::graph::{Git, Http};
+use crate::host::session::Session;
 use crate::host::transfer::{self, Task};
-use crate::progress::{Cancel, Progress, TaskId};
 use crate::request::{Request, Source};
-use archive::Content;
 use image::Store;
-use image::pull::PullOptions;
 use image::store::TemporaryDir;
+use images::BaseImages;
 use kernel::sync::locked;
 use oci::Digest;
 use std::fs::File;
@@ -29,10 +26,10 @@ use std::sync::{Arc, Mutex};
 
 /// The inputs of all builds of one `Builder`. Creating it does no I/O.
 #[derive(Debug)]
-pub struct Sources {
+pub(crate) struct Sources {
     roots: engine::Roots,
     store: Store,
-    registry: PullOptions,
+    limits: image::remote::Limits,
     /// The temporary contexts, each with the value of [`keeps_git_dir`]. Their number is bounded by
     /// the requests.
     opened: Mutex<Vec<((Source, bool), Slot)>>,
@@ -43,40 +40,23 @@ type Slot = Arc<Mutex<Option<Arc<Opened>>>>;
 
 /// A context as a local directory. A temporary directory is removed on drop.
 #[derive(Debug)]
-pub struct Opened {
-    path: PathBuf,
+pub(crate) struct Opened {
+    /// The absolute path of the directory.
+    pub(crate) path: PathBuf,
     temporary: Option<TemporaryDir>,
-    dockerfile: Option<String>,
-    commit: Option<String>,
-    is_received: bool,
+    /// The Dockerfile that was given in place of an archive. The directory is empty in that case.
+    pub(crate) dockerfile: Option<String>,
+    /// The commit of a git context.
+    pub(crate) commit: Option<String>,
+    /// True if the context came from [`Sources::receive`].
+    pub(crate) is_received: bool,
 }
 
 impl Opened {
-    /// Returns the absolute path of the directory.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Returns true unless the source is a directory of the user. An index of hashes is useless for
     /// a temporary directory, and paths in it must be resolved without leaving it.
-    pub fn is_temporary(&self) -> bool {
+    pub(crate) fn is_temporary(&self) -> bool {
         self.temporary.is_some()
-    }
-
-    /// Returns true if the context came from [`Sources::receive`].
-    pub fn is_received(&self) -> bool {
-        self.is_received
-    }
-
-    /// Returns the Dockerfile, if the source was one instead of an archive. The directory is empty
-    /// in that case.
-    pub fn dockerfile(&self) -> Option<&str> {
-        self.dockerfile.as_deref()
-    }
-
-    /// Returns the commit of a git context.
-    pub fn commit(&self) -> Option<&str> {
-        self.commit.as_deref()
     }
 
     fn directory(path: &Path) -> Result<Self, BuildError> {
@@ -101,40 +81,37 @@ impl Opened {
 
 /// A download or a checkout whose content is known but may not have been transferred yet.
 #[derive(Debug)]
-pub struct Pinned(Remote);
-
-#[derive(Debug)]
-enum Remote {
+pub(crate) enum Pinned {
     File(Box<http::Pinned>),
     Commit(Box<git::Pinned>),
 }
 
 impl Pinned {
     /// Returns a digest that is equal for equal trees. Cache the tree as a layer under this key.
-    pub fn key(&self) -> Digest {
-        match &self.0 {
-            Remote::File(file) => file.key(),
-            Remote::Commit(commit) => commit.key(),
+    pub(crate) fn key(&self) -> Digest {
+        match self {
+            Self::File(file) => file.key(),
+            Self::Commit(commit) => commit.key(),
         }
     }
 
     /// Writes the tree into an empty directory on the file system of the store, such as a draft.
-    pub fn write(self, directory: &Path, task: Task<'_>) -> Result<(), BuildError> {
-        match self.0 {
-            Remote::File(file) => file.write(directory, task),
-            Remote::Commit(commit) => commit.write(directory, task),
+    pub(crate) fn write(self, directory: &Path, task: Task<'_>) -> Result<(), BuildError> {
+        match self {
+            Self::File(file) => file.write(directory, task),
+            Self::Commit(commit) => commit.write(directory, task),
         }
     }
 }
 
 impl Sources {
     /// Creates the sources. The lease of `store` protects every base image from garbage collection.
-    pub fn new(roots: engine::Roots, store: Store, registry: PullOptions) -> Self {
-        Self { roots, store, registry, opened: Mutex::default() }
+    pub(crate) fn new(roots: engine::Roots, store: Store, limits: image::remote::Limits) -> Self {
+        Self { roots, store, limits, opened: Mutex::default() }
     }
 
     /// Opens a context that is not an image. Builds that name the same source share the result.
-    pub fn open(&self, source: &Source, request: &Request, task: Task<'_>) -> Result<Arc<Opened>, BuildError> {
+    pub(crate) fn open(&self, source: &Source, request: &Request, task: Task<'_>) -> Result<Arc<Opened>, BuildError> {
         if let Source::Directory(path) = source {
             return Opened::directory(path).map(Arc::new);
         }
@@ -147,38 +124,31 @@ impl Sources {
     }
 
     /// Unpacks `stream`, which then stands for [`Source::Stdin`].
-    pub fn receive(&self, stream: impl Read + Send, task: Task<'_>) -> Result<(), BuildError> {
+    pub(crate) fn receive(&self, stream: impl Read + Send, task: Task<'_>) -> Result<(), BuildError> {
         let opened = Opened { is_received: true, ..self.unpack(stream, "the context", task)? };
         *locked(&self.slot(&Source::Stdin, false)) = Some(Arc::new(opened));
         Ok(())
     }
 
     /// Finds out what `ADD URL` would download, with as little transfer as possible.
-    pub fn pin_http(&self, http: &Http, request: &Request, task: Task<'_>) -> Result<Pinned, BuildError> {
-        Ok(Pinned(Remote::File(Box::new(self.downloader(&http.url, request)?.pin(http, task)?))))
+    pub(crate) fn pin_http(&self, http: &Http, request: &Request, task: Task<'_>) -> Result<Pinned, BuildError> {
+        Ok(Pinned::File(Box::new(self.downloader(&http.url, request)?.pin(http, task)?)))
     }
 
     /// Finds out which commit `ADD REPOSITORY` would check out.
-    pub fn pin_git(&self, git: &Git, request: &Request, task: Task<'_>) -> Result<Pinned, BuildError> {
+    pub(crate) fn pin_git(&self, git: &Git, request: &Request, task: Task<'_>) -> Result<Pinned, BuildError> {
         let mut address = GitAddress::parse(&git.url)?;
         if let Some(checksum) = &git.checksum {
             address.expect(checksum)?;
         }
         address.keep_git_dir = Some(git.keep_git_dir || address.keep_git_dir == Some(true));
         let pinned = git::Pinned::new(&self.store, address, &request.run, task)?;
-        Ok(Pinned(Remote::Commit(Box::new(pinned))))
+        Ok(Pinned::Commit(Box::new(pinned)))
     }
 
-    /// Returns the image lookup for the planner. `new_task` hands out unused task ids.
-    pub fn images<'a>(
-        &'a self,
-        request: &'a Request,
-        progress: &'a dyn Progress,
-        cancel: &'a Cancel,
-        new_task: &'a (dyn Fn() -> TaskId + Sync),
-    ) -> BaseImages<'a> {
-        let (roots, store, registry) = (&self.roots, &self.store, &self.registry);
-        BaseImages { roots, store, registry, request, progress, cancel, new_task, known: Mutex::default() }
+    /// Returns the resolver of one build's base images.
+    pub(crate) fn images<'a>(&'a self, session: Session<'a>) -> BaseImages<'a> {
+        BaseImages { store: &self.store, session, known: Mutex::default() }
     }
 
     fn slot(&self, source: &Source, keeps_git_dir: bool) -> Slot {
@@ -224,9 +194,7 @@ impl Sources {
 
     fn unpack(&self, stream: impl Read + Send, name: &str, task: Task<'_>) -> Result<Opened, BuildError> {
         let mut opened = Opened::empty(&self.store)?;
-        if let Content::Dockerfile(text) = archive::unpack(stream, &opened.path, name, task)? {
-            opened.dockerfile = Some(text);
-        }
+        opened.dockerfile = archive::unpack(stream, &opened.path, name, task)?;
         Ok(opened)
     }
 
@@ -249,7 +217,7 @@ impl Sources {
     fn downloader(&self, url: &str, request: &Request) -> Result<http::Downloader, BuildError> {
         let authorization = http::authorization(url, &request.run)?;
         let records = self.roots.data.join("build/downloads");
-        Ok(http::Downloader { store: self.store.clone(), records, limits: self.registry.limits, authorization })
+        Ok(http::Downloader { store: self.store.clone(), records, limits: self.limits, authorization })
     }
 }
 

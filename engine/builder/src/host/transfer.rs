@@ -10,11 +10,11 @@ use kernel::sync::locked;
 use oci::Digest;
 use std::collections::HashMap;
 use std::fs::Permissions;
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
-use std::{fmt, io};
 
 /// The longest wait between two checks for cancellation.
 pub(super) const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,16 +27,10 @@ const TRANSFER_BYTES_MAX: u64 = 256 << 30;
 
 /// The task that an operation reports its transfers to. The caller starts and finishes the task.
 #[derive(Clone, Copy)]
-pub struct Task<'a> {
-    pub id: TaskId,
-    pub progress: &'a dyn Progress,
-    pub cancel: &'a Cancel,
-}
-
-impl fmt::Debug for Task<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Task").field("id", &self.id).finish_non_exhaustive()
-    }
+pub(crate) struct Task<'a> {
+    pub(crate) id: TaskId,
+    pub(crate) progress: &'a dyn Progress,
+    pub(crate) cancel: &'a Cancel,
 }
 
 impl Task<'_> {

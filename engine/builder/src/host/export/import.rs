@@ -25,7 +25,7 @@ const COPY_BYTES: u64 = 4 << 20;
 
 /// Reads the caches of `--cache-from`. One that cannot be used causes a warning. Without
 /// `--cache-from` it does no I/O.
-pub fn import_caches(session: Session<'_>) -> Result<Vec<Box<dyn RemoteCache>>, BuildError> {
+pub(crate) fn import_caches(session: Session<'_>) -> Result<Vec<Box<dyn RemoteCache>>, BuildError> {
     let mut all: Vec<Box<dyn RemoteCache>> = Vec::new();
     for location in &session.request.cache_from {
         let name = match location {

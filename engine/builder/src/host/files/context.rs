@@ -22,14 +22,14 @@ const IGNORE_BYTES_MAX: u64 = 1 << 20;
 
 /// The contexts of one builder. Builds that overlap share hashes and walks.
 #[derive(Debug)]
-pub struct Contexts {
+pub(crate) struct Contexts {
     folder: PathBuf,
     open: Mutex<HashMap<String, Weak<Directory>>>,
 }
 
 /// A directory of the host with its ignore patterns. Clones are cheap.
 #[derive(Debug, Clone)]
-pub struct Context {
+pub(crate) struct Context {
     pub(super) directory: Arc<Directory>,
     pub(super) ignore: Arc<Ignore>,
     opened: Instant,
@@ -60,13 +60,13 @@ pub(super) enum Query {
 impl Contexts {
     /// `folder` holds the hash indexes and manifests. It is created on the first write.
     #[must_use]
-    pub fn new(folder: PathBuf) -> Self {
+    pub(crate) fn new(folder: PathBuf) -> Self {
         Self { folder, open: Mutex::default() }
     }
 
     /// Opens the directory `root` for one build. The hash index is saved when the last clone of
     /// the result is dropped.
-    pub fn open(&self, root: &Path, ignore: Ignore) -> Result<Context, BuildError> {
+    pub(crate) fn open(&self, root: &Path, ignore: Ignore) -> Result<Context, BuildError> {
         let view = plain(root)?;
         let id = blake3::hash(view.location(0, b"").as_os_str().as_bytes()).to_hex()[..32].to_owned();
         let mut open = locked(&self.open);
@@ -81,13 +81,13 @@ impl Contexts {
 
     /// Returns the manifest that [`remember`](Self::remember) stored for `step`, and its `layer`.
     #[must_use]
-    pub fn previous(&self, step: &graph::Copy, selections: &[Arc<Selection>]) -> Option<(Manifest, String)> {
+    pub(crate) fn previous(&self, step: &graph::Copy, selections: &[Arc<Selection>]) -> Option<(Manifest, String)> {
         stored::read(&self.folder.join(manifest::name(step, selections)?))
     }
 
     /// Stores the result of [`copy`](super::copy). `layer` is any text by which the caller finds
     /// the layer again.
-    pub fn remember(&self, manifest: &Manifest, layer: &str) {
+    pub(crate) fn remember(&self, manifest: &Manifest, layer: &str) {
         if let Some(name) = &manifest.name {
             stored::write(&self.folder.join(name), &(manifest, layer));
         }
@@ -96,7 +96,7 @@ impl Contexts {
 
 impl Context {
     /// Opens a short-lived directory, such as an unpacked archive, without a stored hash index.
-    pub fn temporary(root: &Path, ignore: Ignore) -> Result<Self, BuildError> {
+    pub(crate) fn temporary(root: &Path, ignore: Ignore) -> Result<Self, BuildError> {
         let directory =
             Directory { id: String::new(), view: plain(root)?, index: Index::default(), walks: Mutex::default() };
         Ok(Self { directory: Arc::new(directory), ignore: Arc::new(ignore), opened: Instant::now() })
@@ -132,7 +132,7 @@ impl Drop for Directory {
 
 /// Reads `DOCKERFILE.dockerignore` if it exists, and otherwise `.dockerignore` or
 /// `.containerignore` in `root`. A symlink is followed only inside the file's directory.
-pub fn read_ignore(root: &Path, dockerfile: Option<&Path>) -> Result<Ignore, BuildError> {
+pub(crate) fn read_ignore(root: &Path, dockerfile: Option<&Path>) -> Result<Ignore, BuildError> {
     let own = dockerfile.and_then(|file| {
         let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
         Some((folder, format!("{}.dockerignore", file.file_name()?.to_str()?)))

@@ -172,7 +172,7 @@ pub(super) fn depth(path: &[u8]) -> usize {
 }
 
 /// The result of looking up one name in [`resolve`].
-pub(super) enum Step<T> {
+pub(crate) enum Step<T> {
     Found(T),
     Symlink(Vec<u8>),
     Missing,
@@ -180,7 +180,7 @@ pub(super) enum Step<T> {
 
 /// Follows the symlinks in `path` as if `root` were `/`. Returns the resulting path, which may not
 /// exist, and the value that `child` found for it.
-pub(super) fn resolve<T>(
+pub(crate) fn resolve<T>(
     root: T,
     path: &[u8],
     mut child: impl FnMut(&T, &[u8]) -> io::Result<Step<T>>,

@@ -12,7 +12,7 @@ struct Changed;
 /// Returns true if `error` says that a file changed after it was selected. The caller may discard
 /// the layer, select again, and repeat the step under the new key.
 #[must_use]
-pub fn is_changed(error: &BuildError) -> bool {
+pub(crate) fn is_changed(error: &BuildError) -> bool {
     let BuildError::Failed { source, .. } = error else { return false };
     source.downcast_ref::<io::Error>().and_then(io::Error::get_ref).is_some_and(|cause| cause.is::<Changed>())
 }

@@ -21,7 +21,7 @@ const PIPE_BYTES: usize = 64 << 10;
 
 /// Writes the whole tree of `view` as a tar archive, with `prefix/` before each name unless
 /// `prefix` is empty. No time in it is later than `epoch`. The caller finishes `out`.
-pub fn write_tar<W: Write>(
+pub(crate) fn write_tar<W: Write>(
     view: &View,
     prefix: &str,
     epoch: Option<i64>,
@@ -60,7 +60,12 @@ fn write_entries<W: Write>(
 
 /// Copies the whole tree of `view` into the directory `destination`, which may have files already.
 /// The copies belong to the current user and grant no privileges, and devices are left out.
-pub fn write_directory(view: &View, destination: &Path, epoch: Option<i64>, cancel: &Cancel) -> Result<(), BuildError> {
+pub(crate) fn write_directory(
+    view: &View,
+    destination: &Path,
+    epoch: Option<i64>,
+    cancel: &Cancel,
+) -> Result<(), BuildError> {
     let mut entries = walk::everything(view, cancel)?;
     entries.iter_mut().for_each(drop_privileges);
     let action = format!("write to {}", destination.display());
@@ -96,7 +101,7 @@ fn drop_privileges(entry: &mut Entry) {
 }
 
 /// Returns the path and the SHA-256 of each regular file in `view`.
-pub fn file_digests(view: &View, cancel: &Cancel) -> Result<Vec<(String, Digest)>, BuildError> {
+pub(crate) fn file_digests(view: &View, cancel: &Cancel) -> Result<Vec<(String, Digest)>, BuildError> {
     let hash = |entry: Entry| {
         let mut hasher = Hasher::new(Algorithm::Sha256);
         let read = view.open_file(&entry).and_then(|file| io::copy(&mut Cancellable(file, cancel), &mut hasher));
@@ -107,7 +112,7 @@ pub fn file_digests(view: &View, cancel: &Cancel) -> Result<Vec<(String, Digest)
 }
 
 /// Returns each path in `view`, and whether it is a directory.
-pub fn paths(view: &View, cancel: &Cancel) -> Result<Vec<(Vec<u8>, bool)>, BuildError> {
+pub(crate) fn paths(view: &View, cancel: &Cancel) -> Result<Vec<(Vec<u8>, bool)>, BuildError> {
     Ok(walk::everything(view, cancel)?.iter().map(|entry| (entry.path.clone(), entry.is_directory())).collect())
 }
 

@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 /// A file must be older than this many seconds for its hash to be kept. File systems round times to
 /// as much as two seconds, so a younger file can change again without getting a new ctime.
@@ -82,7 +82,7 @@ impl Index {
 
     /// Writes the index if it has changed.
     pub(super) fn save(&self) {
-        if let (Some(file), Some(state)) = (&self.file, &mut *self.lock())
+        if let (Some(file), Some(state)) = (&self.file, &mut *locked(&self.state))
             && std::mem::take(&mut state.is_modified)
         {
             let oldest = now() / DAY_SECONDS - UNUSED_DAYS_MAX;
@@ -94,11 +94,7 @@ impl Index {
     fn with_state<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let load =
             || State { records: self.file.as_deref().and_then(stored::read).unwrap_or_default(), is_modified: false };
-        work(self.lock().get_or_insert_with(load))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<State>> {
-        locked(&self.state)
+        work(locked(&self.state).get_or_insert_with(load))
     }
 }
 

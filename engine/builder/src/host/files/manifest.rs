@@ -17,7 +17,7 @@ pub(super) type Fingerprint = [u8; 16];
 
 /// The list of files that a COPY wrote. The next version of the COPY links to unchanged ones.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     /// The name under which the manifest is stored, if it is worth storing.
     pub(super) name: Option<String>,
     /// The files that have a single name in the layer. A link keeps the path, so two files of the

@@ -24,7 +24,7 @@ const SIMILARITY_MIN: f64 = 0.6;
 
 /// A tree from which files are selected.
 #[derive(Debug, Clone)]
-pub enum Tree {
+pub(crate) enum Tree {
     /// Owners are dropped.
     Context(Context),
     Layers(View),
@@ -32,13 +32,18 @@ pub enum Tree {
 
 impl Tree {
     /// Selects the files of one source of `step`.
-    pub fn select(&self, pattern: &str, step: &graph::Copy, cancel: &Cancel) -> Result<Arc<Selection>, BuildError> {
+    pub(crate) fn select(
+        &self,
+        pattern: &str,
+        step: &graph::Copy,
+        cancel: &Cancel,
+    ) -> Result<Arc<Selection>, BuildError> {
         let query = Query::Copy { pattern: pattern.to_owned(), exclude: step.exclude.clone(), parents: step.parents };
         self.query(&query, cancel)
     }
 
     /// Selects the `source` of a bind mount, which has no wildcards.
-    pub fn select_path(&self, path: &str, cancel: &Cancel) -> Result<Arc<Selection>, BuildError> {
+    pub(crate) fn select_path(&self, path: &str, cancel: &Cancel) -> Result<Arc<Selection>, BuildError> {
         self.query(&Query::Mount { path: path.to_owned() }, cancel)
     }
 

@@ -16,11 +16,11 @@ const ENTRIES_MAX: usize = 4_000_000;
 
 /// Counts the files that one step reads.
 #[derive(Debug, Default)]
-pub struct Tally(usize);
+pub(crate) struct Tally(usize);
 
 impl Tally {
     /// Adds the files of a selection. Fails if the step has too many.
-    pub fn add(&mut self, selection: &Selection) -> Result<(), BuildError> {
+    pub(crate) fn add(&mut self, selection: &Selection) -> Result<(), BuildError> {
         selection.matches.iter().try_for_each(|found| self.add_entries(found.entries.len()))
     }
 
@@ -35,7 +35,7 @@ impl Tally {
 
 /// The files that one source selects.
 #[derive(Debug, Default)]
-pub struct Selection {
+pub(crate) struct Selection {
     pub(super) view: View,
     /// The name of the context's hash index, if it has one.
     pub(super) origin: String,
@@ -62,7 +62,7 @@ impl Selection {
     /// Returns a hexadecimal digest of names, types, modes, link targets, extended attributes and
     /// bytes, and of the owners in layers. It is ready for a context; for layers, the first call
     /// reads all selected files.
-    pub fn digest(&self, cancel: &Cancel) -> Result<String, BuildError> {
+    pub(crate) fn digest(&self, cancel: &Cancel) -> Result<String, BuildError> {
         if let Some(digest) = self.digest.get() {
             return Ok(digest.clone());
         }

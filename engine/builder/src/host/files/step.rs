@@ -25,18 +25,18 @@ const ACCOUNTS_BYTES_MAX: u64 = 16 << 20;
 
 /// The place at which a step writes its layer.
 #[derive(Debug, Clone, Copy)]
-pub struct Target<'a> {
+pub(crate) struct Target<'a> {
     /// The tree below the new layer. With `--link`, only names in `--chown` are read from it.
-    pub base: &'a View,
+    pub(crate) base: &'a View,
     /// The empty directory of the new layer.
-    pub directory: &'a Path,
-    pub cancel: &'a Cancel,
+    pub(crate) directory: &'a Path,
+    pub(crate) cancel: &'a Cancel,
 }
 
 /// Runs a COPY or ADD. `selections` has one item for each [`CopySource::Files`], in order.
 /// `previous` is a result of [`Contexts::previous`](super::Contexts::previous) with the directory
 /// of its layer. Returns the files of the new layer, and warnings.
-pub fn copy(
+pub(crate) fn copy(
     step: &graph::Copy,
     selections: &[Arc<Selection>],
     previous: Option<(&Manifest, &Path)>,
@@ -58,7 +58,7 @@ pub fn copy(
 }
 
 /// Runs a WORKDIR.
-pub fn workdir(step: &graph::Workdir, target: Target<'_>) -> Result<(), BuildError> {
+pub(crate) fn workdir(step: &graph::Workdir, target: Target<'_>) -> Result<(), BuildError> {
     let mut layout = Layout::new(target.base);
     let path = layout.resolve(step.path.as_bytes())?;
     let is_set = !step.user.is_empty();
@@ -70,7 +70,7 @@ pub fn workdir(step: &graph::Workdir, target: Target<'_>) -> Result<(), BuildErr
 /// Copies the result of [`Tree::select_path`](super::Tree::select_path) into the empty directory
 /// `scratch`, for a bind mount, and returns the path of the copy. The original could change while
 /// the step runs, whose result would then be cached under the wrong key.
-pub fn bind_source(selection: &Arc<Selection>, scratch: &Path, cancel: &Cancel) -> Result<PathBuf, BuildError> {
+pub(crate) fn bind_source(selection: &Arc<Selection>, scratch: &Path, cancel: &Cancel) -> Result<PathBuf, BuildError> {
     const NAME: &str = "source";
     let [found] = &selection.matches[..] else { return Err(BuildError::invalid("a bind mount needs one source")) };
     let top = &found.entries[0];

@@ -25,7 +25,7 @@ const LISTING_BYTES: usize = 32 << 10;
 
 /// The merged tree of layer directories, read without a mount. The default is an empty tree.
 #[derive(Debug, Clone, Default)]
-pub struct View {
+pub(crate) struct View {
     /// Top first.
     roots: Arc<[PathBuf]>,
     /// The only root is a directory that has no whiteouts, and that others may change.
@@ -35,13 +35,13 @@ pub struct View {
 impl View {
     /// `layers` are overlayfs lower directories, base first. They must outlive the view.
     #[must_use]
-    pub fn new(layers: &[PathBuf]) -> Self {
+    pub(crate) fn new(layers: &[PathBuf]) -> Self {
         Self { roots: layers.iter().rev().cloned().collect(), is_plain: false }
     }
 
     /// Returns the view of a stack of the store.
     #[must_use]
-    pub fn of(stack: &Stack) -> Self {
+    pub(crate) fn of(stack: &Stack) -> Self {
         Self { roots: stack.lower.as_slice().into(), is_plain: false }
     }
 
@@ -52,12 +52,12 @@ impl View {
     }
 
     /// Opens a regular file, following symlinks inside the tree. Returns `None` if there is none.
-    pub fn open(&self, path: &str) -> io::Result<Option<File>> {
+    pub(crate) fn open(&self, path: &str) -> io::Result<Option<File>> {
         self.find(path)?.filter(Entry::is_file).map(|entry| self.open_file(&entry)).transpose()
     }
 
     /// Reads a regular file like [`open`](Self::open). More than `bytes_max` bytes are an error.
-    pub fn read(&self, path: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) fn read(&self, path: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let Some(file) = self.open(path)? else { return Ok(None) };
         let mut bytes = Vec::new();
         if file.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)? as u64 > bytes_max {
@@ -67,7 +67,7 @@ impl View {
     }
 
     /// Returns the sorted names in a directory, or nothing if `path` is not a directory.
-    pub fn names(&self, path: &str) -> io::Result<Vec<String>> {
+    pub(crate) fn names(&self, path: &str) -> io::Result<Vec<String>> {
         let Some(directory) = self.find(path)?.filter(Entry::is_directory) else { return Ok(Vec::new()) };
         let name = |entry: &Entry| String::from_utf8_lossy(entry::split(&entry.path).1).into_owned();
         Ok(self.list(&directory)?.iter().map(name).collect())

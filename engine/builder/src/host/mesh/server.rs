@@ -21,7 +21,7 @@ use std::collections::HashMap;
 use std::io::{self, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 /// Answers the calls of another member's build until it closes the stream or has run a step.
 /// `platforms` returns the platforms whose steps this member takes.
@@ -53,12 +53,8 @@ struct Output {
 }
 
 impl Output {
-    fn lock(&self) -> MutexGuard<'_, Box<dyn Write + Send>> {
-        locked(&self.stream)
-    }
-
     fn send(&self, reply: &Reply) {
-        if wire::send(&mut *self.lock(), reply).is_err() {
+        if wire::send(&mut *locked(&self.stream), reply).is_err() {
             self.cancel.cancel();
         }
     }
@@ -132,7 +128,7 @@ impl Server<'_> {
     }
 
     fn send_layer(&self, layer: &Sealed) -> Result<(), BuildError> {
-        let mut stream = self.output.lock();
+        let mut stream = locked(&self.output.stream);
         wire::send(&mut *stream, &Reply::Layer(layer.clone().into())).map_err(BuildError::failed("send a layer"))?;
         wire::send_blob(&mut *stream, &self.store, &layer.blob.digest)
     }

@@ -13,20 +13,20 @@ const SIZE_NOTE: &str = "build-size";
 
 /// The volume of a cache mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CacheMount {
-    pub volume: String,
+pub(crate) struct CacheMount {
+    pub(crate) volume: String,
     /// The `id` of the mount.
-    pub id: String,
+    pub(crate) id: String,
     /// The disk usage in bytes.
-    pub size: u64,
-    pub last_used: SystemTime,
+    pub(crate) size: u64,
+    pub(crate) last_used: SystemTime,
     /// True while a step or a container uses the volume.
-    pub in_use: bool,
+    pub(crate) in_use: bool,
 }
 
 /// The way to find the size of a cache mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Measure {
+pub(crate) enum Measure {
     /// Walk all its files.
     Always,
     /// Walk them only if a step has used the mount since the last walk.
@@ -40,7 +40,7 @@ pub fn is_mount(volume: &Volume) -> bool {
 }
 
 /// Lists the cache mounts.
-pub fn list(engine: &Engine, measure: Measure) -> Result<Vec<CacheMount>, BuildError> {
+pub(crate) fn list(engine: &Engine, measure: Measure) -> Result<Vec<CacheMount>, BuildError> {
     let volumes = engine.volumes();
     let mut mounts = Vec::new();
     for volume in volumes.list().map_err(BuildError::failed("list the cache mounts"))? {
@@ -77,7 +77,7 @@ fn noted_size(note: &Path, last_used: SystemTime, walk: impl FnOnce() -> u64) ->
 }
 
 /// Removes the volume of a cache mount. Returns false, and keeps it, if it is in use.
-pub fn remove(engine: &Engine, volume: &str) -> Result<bool, BuildError> {
+pub(crate) fn remove(engine: &Engine, volume: &str) -> Result<bool, BuildError> {
     match engine.volumes().remove(volume) {
         Ok(_) | Err(Error::NotFound { .. }) => Ok(true),
         Err(Error::InUse { .. }) => Ok(false),

@@ -2,50 +2,32 @@
 //!
 //! No process runs in these trees meanwhile, so a path stays valid after it was resolved.
 
+use crate::host::files::entry::{self, Step};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
-/// Maximum number of symlinks in one path, as in the kernel.
-const LINKS_MAX: usize = 40;
 /// The kernel's size limit for an xattr value and for the list of xattr names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// Follows the symlinks of `path` as if `root` were `/`. The result is relative to `root`, and its
 /// last components may not exist.
 pub(super) fn resolve(root: &Path, path: impl AsRef<Path>) -> io::Result<PathBuf> {
-    let (mut resolved, mut links) = (PathBuf::new(), 0);
-    let mut pending = reversed(path.as_ref());
-    while let Some(name) = pending.pop() {
-        if name == ".." {
-            resolved.pop();
-            continue;
+    let (resolved, _) = entry::resolve(root.to_owned(), path.as_ref().as_os_str().as_bytes(), |parent, name| {
+        let path = parent.join(OsStr::from_bytes(name));
+        match fs::read_link(&path) {
+            Ok(target) => Ok(Step::Symlink(target.into_os_string().into_vec())),
+            Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::NotFound) => {
+                Ok(Step::Found(path))
+            }
+            Err(error) => Err(error),
         }
-        resolved.push(name);
-        let target = match fs::read_link(root.join(&resolved)) {
-            Ok(target) => target,
-            Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::NotFound) => continue,
-            Err(error) => return Err(error),
-        };
-        links += 1;
-        if links > LINKS_MAX {
-            return Err(rustix::io::Errno::LOOP.into());
-        }
-        resolved.pop();
-        if target.is_absolute() {
-            resolved.clear();
-        }
-        pending.extend(reversed(&target));
-    }
-    Ok(resolved)
-}
-
-fn reversed(path: &Path) -> Vec<OsString> {
-    let names = path.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
-    names.rev().map(|part| part.as_os_str().to_owned()).collect()
+    })?;
+    Ok(OsString::from_vec(resolved).into())
 }
 
 /// Fills the layer `stubs` with the mount points that the tree `base` lacks. Each target comes with

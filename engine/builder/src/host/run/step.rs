@@ -12,22 +12,22 @@ use std::path::{Path, PathBuf};
 
 /// A RUN step and its directories.
 #[derive(Debug, Clone, Copy)]
-pub struct Step<'a> {
-    pub run: &'a Run,
+pub(crate) struct Step<'a> {
+    pub(crate) run: &'a Run,
     /// The task that receives the command's output.
-    pub task: TaskId,
+    pub(crate) task: TaskId,
     /// The layer directories of `run.base`, base first.
-    pub lower: &'a [PathBuf],
+    pub(crate) lower: &'a [PathBuf],
     /// An empty directory that receives the changes, in the format of overlayfs. The caller gives
     /// it the owner, mode and time of the root directory of `run.base`.
-    pub upper: &'a Path,
+    pub(crate) upper: &'a Path,
     /// An empty directory on the file system of `upper`.
-    pub work: &'a Path,
+    pub(crate) work: &'a Path,
     /// One entry for each of `run.mounts`: the layer directories, base first, of the node that a
     /// bind mount or the seed of a cache mount names. Other mounts have an empty list. The mount's
     /// source path is resolved inside these layers. For a context, the caller passes a directory
     /// that has the selected files at their paths.
-    pub sources: &'a [Vec<PathBuf>],
+    pub(crate) sources: &'a [Vec<PathBuf>],
 }
 
 /// Returns the directories of a stack, base first.

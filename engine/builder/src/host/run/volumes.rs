@@ -9,6 +9,7 @@ use crate::graph::{Access, Mount, Sharing};
 use engine::Engine;
 use engine::host::volume::Volumes;
 use engine::volume::Volume;
+use kernel::file::open_lock;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
@@ -156,10 +157,6 @@ fn try_any(engine: &Engine, name: &str, sharing: Sharing) -> io::Result<Option<(
         }
     }
     Ok(None)
-}
-
-fn open_lock(path: &Path) -> io::Result<File> {
-    File::options().write(true).create(true).truncate(false).open(path)
 }
 
 /// Returns the name of a mount's volume. As in BuildKit, mounts with another owner, mode or seed do

@@ -1,6 +1,6 @@
 //! Solves one node: computes its key, looks it up, and runs it under its lock if it is not found.
 
-use super::{Hit, Part, Place, Solver, Tree, random_id, status};
+use super::{Hit, Part, Place, Solver, Tree, random_id};
 use crate::error::BuildError;
 use crate::graph::{BaseImage, Node, NodeId, Op};
 use crate::host::files::{self, Selection, Tally, View};
@@ -62,7 +62,7 @@ impl Solver<'_> {
         for _ in 1..ATTEMPTS_MAX {
             match self.attempt(id, task) {
                 Err(error) if files::is_changed(&error) => {
-                    status(task, "a file changed while it was read; trying again")
+                    task.status("a file changed while it was read; trying again", 0, None)
                 }
                 result => return result,
             }
@@ -87,11 +87,12 @@ impl Solver<'_> {
         }
         // A step without cache takes no result from other builds, so it need not wait for them.
         let lock_key = if node.no_cache { key::stacked_tree(&build.id, &key) } else { key };
-        let _lock = build.locks.step(&lock_key, task.cancel, || status(task, "waiting for the same step elsewhere"))?;
+        let _lock =
+            build.locks.step(&lock_key, task.cancel, || task.status("waiting for the same step elsewhere", 0, None))?;
         if let Some(hit) = self.find(node, &key) {
             return Ok((hit, Outcome::Cached));
         }
-        let slot = build.locks.slot(build.jobs, task.cancel, || status(task, "waiting for a job slot"))?;
+        let slot = build.locks.slot(build.jobs, task.cancel, || task.status("waiting for a job slot", 0, None))?;
         let layer = self.execute(id, contents, task)?;
         drop(slot);
         let record = Record { key, value: random_id(), created: now(), layer: None };

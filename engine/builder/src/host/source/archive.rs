@@ -13,19 +13,13 @@ use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::path::Path;
 
-/// The kind of an unpacked stream.
-pub(super) enum Content {
-    Files,
-    Dockerfile(String),
-}
-
-/// Unpacks an archive into `directory`, or reads a Dockerfile. `name` is for messages.
+/// Unpacks an archive into `directory`, or returns the text of a Dockerfile. `name` is for messages.
 pub(super) fn unpack(
     stream: impl Read + Send,
     directory: &Path,
     name: &str,
     task: Task<'_>,
-) -> Result<Content, BuildError> {
+) -> Result<Option<String>, BuildError> {
     read(stream, directory, task).map_err(|source| match task.cancel.is_cancelled() {
         true => BuildError::Cancelled,
         false => BuildError::Failed { action: format!("read {name}"), source },
@@ -36,7 +30,7 @@ fn read(
     stream: impl Read + Send,
     directory: &Path,
     task: Task<'_>,
-) -> Result<Content, Box<dyn std::error::Error + Send + Sync>> {
+) -> Result<Option<String>, Box<dyn std::error::Error + Send + Sync>> {
     let (mut stream, _) = compression::plain(stream)?;
     let mut head = Vec::new();
     stream.by_ref().take(tar::BLOCK).read_to_end(&mut head)?;
@@ -50,7 +44,7 @@ fn read(
             return Err("it is no tar archive, and too large for a Dockerfile".into());
         }
         let text = String::from_utf8(head).map_err(|_| "it is neither a tar archive nor a Dockerfile")?;
-        return Ok(Content::Dockerfile(text));
+        return Ok(Some(text));
     }
     let meter = Meter::new(task, "transferring context", directory, None);
     let mut reader = tar::Reader::new(Metered { stream: head.as_slice().chain(stream), meter });
@@ -60,7 +54,7 @@ fn read(
     // The checksum of a compressed stream comes after the end of the archive.
     reader.drain()?;
     reader.into_inner().meter.finish();
-    Ok(Content::Files)
+    Ok(None)
 }
 
 struct Metered<'a, R> {

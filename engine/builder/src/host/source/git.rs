@@ -14,7 +14,7 @@ use std::{fs, io};
 
 /// A commit of a repository.
 #[derive(Debug)]
-pub(super) struct Pinned {
+pub(crate) struct Pinned {
     git: Program,
     address: GitAddress,
     revision: Revision,

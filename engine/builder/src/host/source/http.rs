@@ -61,7 +61,7 @@ struct Download {
 
 /// A file whose digest is known.
 #[derive(Debug)]
-pub(super) struct Pinned {
+pub(crate) struct Pinned {
     downloader: Downloader,
     http: Http,
     digest: Digest,

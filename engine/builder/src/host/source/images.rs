@@ -2,9 +2,10 @@
 
 use crate::error::BuildError;
 use crate::graph::BaseImage;
+use crate::host::session::Session;
 use crate::host::transfer::Task;
-use crate::progress::{Cancel, Event, Outcome, Progress, TaskId};
-use crate::request::{Request, Source};
+use crate::progress::Outcome;
+use crate::request::Source;
 use image::policy::Local;
 use image::pull::{self, PullError, PullOptions};
 use image::store::Layout;
@@ -19,22 +20,12 @@ use std::sync::Mutex;
 type Resolved = (BaseImage, ImageConfig);
 
 /// The base images of one build. Each lookup is a task of its own in the progress output.
-pub struct BaseImages<'a> {
-    pub(super) roots: &'a engine::Roots,
+pub(crate) struct BaseImages<'a> {
+    pub(super) session: Session<'a>,
+    /// The handle whose lease lasts as long as the builder.
     pub(super) store: &'a Store,
-    pub(super) registry: &'a PullOptions,
-    pub(super) request: &'a Request,
-    pub(super) progress: &'a dyn Progress,
-    pub(super) cancel: &'a Cancel,
-    pub(super) new_task: &'a (dyn Fn() -> TaskId + Sync),
     /// The answers by name and platform, so that all stages get the same image.
     pub(super) known: Mutex<HashMap<(String, String), Resolved>>,
-}
-
-impl std::fmt::Debug for BaseImages<'_> {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("BaseImages").field("known", &self.known).finish_non_exhaustive()
-    }
 }
 
 impl crate::plan::Images for BaseImages<'_> {
@@ -44,21 +35,15 @@ impl crate::plan::Images for BaseImages<'_> {
         if let Some(resolved) = known.get(&key) {
             return Ok(resolved.clone());
         }
-        let task = Task { id: (self.new_task)(), progress: self.progress, cancel: self.cancel };
-        let title = format!("[internal] load metadata for {name}");
-        self.progress.event(Event::Started { task: task.id, stage: "", name: &title });
-        let resolved = match self.request.named_contexts.get(name) {
-            Some(Source::Layout(place)) => self.in_layout(place, platform),
-            Some(Source::Image(reference)) => self.by_name(reference, platform, task),
-            _ => self.by_name(name, platform, task),
-        };
-        let message = resolved.as_ref().err().map(ToString::to_string).unwrap_or_default();
-        let (outcome, result) = match &resolved {
-            Ok((image, _)) => (Outcome::Done, image.manifest.short()),
-            Err(BuildError::Cancelled) => (Outcome::Cancelled, String::new()),
-            Err(_) => (Outcome::Failed(&message), String::new()),
-        };
-        self.progress.event(Event::Finished { task: task.id, outcome, result: &result });
+        let resolved = self.session.stage_task("", &format!("[internal] load metadata for {name}"), |task| {
+            let resolved = match self.session.request.named_contexts.get(name) {
+                Some(Source::Layout(place)) => self.in_layout(place, platform),
+                Some(Source::Image(reference)) => self.by_name(reference, platform, task),
+                _ => self.by_name(name, platform, task),
+            }?;
+            let id = resolved.0.manifest.short();
+            Ok((resolved, Outcome::Done, id))
+        });
         Ok(known.entry(key).or_insert(resolved?).clone())
     }
 }
@@ -76,14 +61,14 @@ impl BaseImages<'_> {
         }
         let candidates = self.candidates(text)?;
         let is_current =
-            |reference: &Reference| reference.digest().is_some() || self.request.just_built.contains(reference);
-        for reference in candidates.iter().filter(|reference| !self.request.pull || is_current(reference)) {
+            |reference: &Reference| reference.digest().is_some() || self.session.request.just_built.contains(reference);
+        for reference in candidates.iter().filter(|reference| !self.session.request.pull || is_current(reference)) {
             if let Some(record) = self.stored(reference, platform)? {
                 return self.describe(reference.to_string(), &record, platform);
             }
         }
         let mut failure = BuildError::invalid(format!("{text} names no image"));
-        for reference in self.registry.config.qualify(text).map_err(invalid_name(text))? {
+        for reference in self.session.registry.config.qualify(text).map_err(invalid_name(text))? {
             match task.block_on(self.pull(&reference, platform, task)) {
                 Ok(record) => return self.describe(reference.to_string(), &record, platform),
                 Err(BuildError::Cancelled) => return Err(BuildError::Cancelled),
@@ -101,7 +86,7 @@ impl BaseImages<'_> {
         self.store.image(reference).ok()??;
         let name = reference.familiar();
         Some(match self.stored(reference, platform).ok()? {
-            Some(_) if self.request.pull => format!("this host has {name}: build without --pull to use it"),
+            Some(_) if self.session.request.pull => format!("this host has {name}: build without --pull to use it"),
             Some(_) => format!("another command has stored {name} meanwhile: build again to use it"),
             None => format!("this host has {name}, but not for {platform}"),
         })
@@ -122,7 +107,7 @@ impl BaseImages<'_> {
     /// Returns the names under which the store may have the image.
     fn candidates(&self, text: &str) -> Result<Vec<Reference>, BuildError> {
         let mut candidates = vec![text.parse().map_err(invalid_name(text))?];
-        candidates.extend(self.registry.config.qualify(text).map_err(invalid_name(text))?);
+        candidates.extend(self.session.registry.config.qualify(text).map_err(invalid_name(text))?);
         candidates.dedup();
         Ok(candidates)
     }
@@ -145,7 +130,8 @@ impl BaseImages<'_> {
         platform: &Platform,
         task: Task<'_>,
     ) -> Result<ImageRecord, BuildError> {
-        let options = PullOptions { platform: Some(platform.clone()), all_platforms: false, ..self.registry.clone() };
+        let options =
+            PullOptions { platform: Some(platform.clone()), all_platforms: false, ..self.session.registry.clone() };
         let mut reference = reference.clone();
         // A pull for another platform must not move a name that containers on this host use.
         if !fits(platform, &Platform::host()) && self.stored(&reference, &Platform::host())?.is_some() {
@@ -156,7 +142,12 @@ impl BaseImages<'_> {
         }
         let transfers = task.transfers();
         let record = pull::pull_ready(self.store, &reference, &options, &transfers).await.map_err(pull_error)?;
-        engine::host::events::image(self.roots, "pull", &reference.familiar(), &reference.familiar_name());
+        engine::host::events::image(
+            self.session.engine.roots(),
+            "pull",
+            &reference.familiar(),
+            &reference.familiar_name(),
+        );
         Ok(record)
     }
 
@@ -166,7 +157,7 @@ impl BaseImages<'_> {
         let name = format!("oci-layout://{place}");
         let action = || format!("read {name}");
         let (path, tag, digest) = split_layout(place);
-        if let Some(policy) = &self.registry.policy {
+        if let Some(policy) = &self.session.registry.policy {
             policy.check_local(Local::Layout(path, tag)).map_err(BuildError::failed(action()))?;
         }
         let layout = Layout::open(path).map_err(BuildError::failed(action()))?;
