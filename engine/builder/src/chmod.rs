@@ -27,9 +27,9 @@ impl Chmod {
         } else {
             text.split(',').map(clause).collect::<Option<Vec<_>>>().map(|clauses| Self::Symbolic(clauses.concat()))
         };
-        parsed.ok_or_else(|| BuildError::Invalid {
-            message: format!("invalid value `{text}` for --chmod"),
-            hint: Some("use an octal mode up to 7777, or a symbolic one such as u=rwX,go=rX".to_owned()),
+        parsed.ok_or_else(|| {
+            BuildError::invalid(format!("invalid value `{text}` for --chmod"))
+                .with_hint("use an octal mode up to 7777, or a symbolic one such as u=rwX,go=rX")
         })
     }
 

@@ -1,6 +1,6 @@
 //! Events of a running build, and its cancellation.
 
-use crate::error::Diagnostic;
+use crate::error::{BuildError, Diagnostic};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -77,6 +77,11 @@ impl Cancel {
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.flag.load(Ordering::Relaxed) || self.parent.as_ref().is_some_and(|parent| parent.is_cancelled())
+    }
+
+    /// Fails once [`cancel`](Self::cancel) was called.
+    pub(crate) fn check(&self) -> Result<(), BuildError> {
+        if self.is_cancelled() { Err(BuildError::Cancelled) } else { Ok(()) }
     }
 
     /// Returns a flag that is cancelled with this one, and can also be cancelled on its own.

@@ -131,23 +131,14 @@ pub struct RunSettings {
 }
 
 /// A privilege that a Dockerfile gets only if the user allows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display, strum_macros::EnumString)]
 pub enum Entitlement {
+    #[strum(serialize = "network.host")]
     NetworkHost,
+    #[strum(serialize = "security.insecure")]
     SecurityInsecure,
+    #[strum(serialize = "device")]
     Device,
-}
-
-impl Entitlement {
-    /// Returns the value of `--allow` that grants the entitlement.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::NetworkHost => "network.host",
-            Self::SecurityInsecure => "security.insecure",
-            Self::Device => "device",
-        }
-    }
 }
 
 /// The location of a secret's value.

@@ -68,7 +68,7 @@ impl Grants {
         };
         let mut missing = [outside("read", read, &self.read), outside("write", written, &self.written)].concat();
         let entitlements = needed(request).filter(|wanted| !self.entitlements.contains(wanted));
-        missing.extend(entitlements.map(|wanted| format!("--allow {}", wanted.name())));
+        missing.extend(entitlements.map(|wanted| format!("--allow {wanted}")));
         if !self.has_ssh && uses_agent(request) {
             missing.push("--allow ssh".to_owned());
         }

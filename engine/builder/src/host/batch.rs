@@ -140,9 +140,7 @@ impl<'a> Batch<'a> {
             let image = result.and_then(|(_, image)| image.clone()).ok_or(BuildError::Cancelled)?;
             request.named_contexts.insert(context.clone(), image);
         }
-        if cancel.is_cancelled() {
-            return Err(BuildError::Cancelled);
-        }
+        cancel.check()?;
         if !jobs.iter().any(|other| other.needs.values().any(|name| *name == job.name)) {
             return Ok((self.builder.build(&request, progress.clone(), cancel)?, None));
         }

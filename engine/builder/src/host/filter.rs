@@ -7,9 +7,9 @@ use std::time::Duration;
 impl Prune {
     /// Applies a value of `--filter`.
     pub fn add_filter(&mut self, text: &str) -> Result<(), BuildError> {
-        let refused = || BuildError::Invalid {
-            message: format!("invalid filter '{text}'"),
-            hint: Some("supported filters: until=DURATION, type=regular, type=exec.cachemount and id=PREFIX".into()),
+        let refused = || {
+            BuildError::invalid(format!("invalid filter '{text}'"))
+                .with_hint("supported filters: until=DURATION, type=regular, type=exec.cachemount and id=PREFIX")
         };
         match text.split_once('=').ok_or_else(refused)? {
             ("until" | "unused-for", time) => {

@@ -130,10 +130,7 @@ fn read_default(main: &Opened) -> Result<(PathBuf, String), BuildError> {
         }
     }
     let place = if main.is_temporary() { "the context".into() } else { main.path.display().to_string() };
-    Err(BuildError::Invalid {
-        message: format!("{place} has no Dockerfile"),
-        hint: Some("name the file with --file".into()),
-    })
+    Err(BuildError::invalid(format!("{place} has no Dockerfile")).with_hint("name the file with --file"))
 }
 
 /// Reads a Dockerfile. One in the context cannot be a link that leads out of it, because errors and
@@ -142,10 +139,11 @@ fn read(main: &Opened, path: &Path) -> Result<Option<String>, BuildError> {
     let bytes = if main.is_temporary() {
         View::new(std::slice::from_ref(&main.path)).read(&shown(main, path), DOCKERFILE_BYTES_MAX)
     } else if leads_outside(&main.path, path) {
-        return Err(BuildError::Invalid {
-            message: format!("the Dockerfile {} is a symbolic link that leads out of the context", shown(main, path)),
-            hint: Some("name the target of the link with --file".into()),
-        });
+        return Err(BuildError::invalid(format!(
+            "the Dockerfile {} is a symbolic link that leads out of the context",
+            shown(main, path)
+        ))
+        .with_hint("name the target of the link with --file"));
     } else {
         read_host_file(path)
     };

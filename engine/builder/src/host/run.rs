@@ -85,13 +85,13 @@ impl Runner {
     /// too.
     pub(crate) fn check(&self, run: &Run) -> Result<(), BuildError> {
         let needs_host = run.network == Network::Host && self.settings.network != Network::Host;
-        for (is_needed, entitlement, flag, name) in [
-            (needs_host, Entitlement::NetworkHost, "--network=host", "network.host"),
-            (run.insecure, Entitlement::SecurityInsecure, "--security=insecure", "security.insecure"),
-            (!run.devices.is_empty(), Entitlement::Device, "--device", "device"),
+        for (is_needed, entitlement, flag) in [
+            (needs_host, Entitlement::NetworkHost, "--network=host"),
+            (run.insecure, Entitlement::SecurityInsecure, "--security=insecure"),
+            (!run.devices.is_empty(), Entitlement::Device, "--device"),
         ] {
             if is_needed && !self.settings.entitlements.contains(&entitlement) {
-                let hint = Some(format!("if you trust this Dockerfile, build with --allow {name}"));
+                let hint = Some(format!("if you trust this Dockerfile, build with --allow {entitlement}"));
                 return Err(BuildError::Invalid { message: format!("RUN {flag} is not allowed"), hint });
             }
         }
@@ -170,7 +170,7 @@ impl Runner {
         let text = format!("waiting for the cache mount {id}");
         self.progress.event(Event::Status { task: step.task, text: &text, done: 0, total: None });
         std::thread::sleep(watch::TICK);
-        if self.cancel.is_cancelled() { Err(BuildError::Cancelled) } else { Ok(()) }
+        self.cancel.check()
     }
 
     /// Chooses the isolation at the first step.

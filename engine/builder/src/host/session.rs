@@ -42,9 +42,7 @@ impl Session<'_> {
         work: impl FnOnce(Task<'_>) -> Result<(T, Outcome<'static>, String), BuildError>,
     ) -> Result<T, BuildError> {
         let Self { progress, cancel, .. } = self;
-        if cancel.is_cancelled() {
-            return Err(BuildError::Cancelled);
-        }
+        cancel.check()?;
         let task = (self.new_task)();
         progress.event(Event::Started { task, stage, name });
         let finish = |outcome: Outcome<'_>, result: &str| progress.event(Event::Finished { task, outcome, result });

@@ -63,10 +63,8 @@ impl Opened {
         let absolute =
             path.canonicalize().map_err(BuildError::failed(format!("open the context {}", path.display())))?;
         if !absolute.is_dir() {
-            return Err(BuildError::Invalid {
-                message: format!("the context {} is not a directory", path.display()),
-                hint: Some("name a Dockerfile with -f, and its directory as the context".to_owned()),
-            });
+            return Err(BuildError::invalid(format!("the context {} is not a directory", path.display()))
+                .with_hint("name a Dockerfile with -f, and its directory as the context"));
         }
         Ok(Self { path: absolute, temporary: None, dockerfile: None, commit: None, is_received: false })
     }
@@ -172,10 +170,10 @@ impl Sources {
                 self.unpack(file, &format!("the context {}", redact(url)), task)
             }
             Source::Git(url) => self.check_out(url, request, task),
-            Source::Image(name) | Source::Layout(name) => Err(BuildError::Invalid {
-                message: format!("the image {name} cannot be the main context"),
-                hint: Some("pass it with --build-context NAME=…".to_owned()),
-            }),
+            Source::Image(name) | Source::Layout(name) => {
+                Err(BuildError::invalid(format!("the image {name} cannot be the main context"))
+                    .with_hint("pass it with --build-context NAME=…"))
+            }
         }
     }
 
@@ -184,10 +182,8 @@ impl Sources {
         let file = File::open(path).map_err(BuildError::failed(format!("open {name}")))?;
         let opened = self.unpack(file, &name, task)?;
         if opened.dockerfile.is_some() {
-            return Err(BuildError::Invalid {
-                message: format!("{name} is neither a directory nor a tar archive"),
-                hint: Some("name a Dockerfile with -f, and its directory as the context".to_owned()),
-            });
+            return Err(BuildError::invalid(format!("{name} is neither a directory nor a tar archive"))
+                .with_hint("name a Dockerfile with -f, and its directory as the context"));
         }
         Ok(opened)
     }

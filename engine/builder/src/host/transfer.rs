@@ -90,9 +90,7 @@ impl<'a> Meter<'a> {
 
     /// Counts more bytes. Fails if the transfer must stop.
     pub(super) fn add(&mut self, bytes: usize) -> io::Result<()> {
-        if self.task.cancel.is_cancelled() {
-            return Err(io::Error::other("the build was cancelled"));
-        }
+        self.task.cancel.check().map_err(io::Error::other)?;
         self.done += bytes as u64;
         if self.done - self.checked < CHECK_BYTES {
             return Ok(());

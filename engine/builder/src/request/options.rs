@@ -112,12 +112,9 @@ impl Request {
 
     /// Adds a value of `--allow`.
     pub fn allow(&mut self, text: &str) -> Result<(), BuildError> {
-        self.run.entitlements.push(match text {
-            "network.host" => Entitlement::NetworkHost,
-            "security.insecure" => Entitlement::SecurityInsecure,
-            "device" => Entitlement::Device,
-            _ => return Err(invalid("--allow", text, "expected network.host, security.insecure or device")),
-        });
+        let unknown =
+            |_: strum::ParseError| invalid("--allow", text, "expected network.host, security.insecure or device");
+        self.run.entitlements.push(text.parse().map_err(unknown)?);
         Ok(())
     }
 
@@ -358,10 +355,10 @@ fn cache_location(fields: &mut Fields<'_>, directory_key: &str) -> Result<CacheL
         "registry" => Ok(CacheLocation::Registry(reference(fields.flag, &fields.require("ref")?)?)),
         "local" => Ok(CacheLocation::Local(fields.require(directory_key)?.into())),
         "inline" => Ok(CacheLocation::Inline),
-        kind @ ("gha" | "s3" | "azblob") => Err(BuildError::Invalid {
-            message: format!("{}: caches of type {kind} are not supported", fields.flag),
-            hint: Some("use type=registry, or type=local with a directory that your CI system keeps".to_owned()),
-        }),
+        kind @ ("gha" | "s3" | "azblob") => {
+            Err(BuildError::invalid(format!("{}: caches of type {kind} are not supported", fields.flag))
+                .with_hint("use type=registry, or type=local with a directory that your CI system keeps"))
+        }
         _ => Err(fields.invalid("type must be registry, local or inline")),
     }
 }

@@ -103,12 +103,8 @@ impl Entries {
 
     /// Removes an entry. The next garbage collection frees its layer.
     pub(in crate::host) fn remove(&self, key: &Digest) -> Result<(), BuildError> {
-        match fs::remove_file(self.path(key)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(BuildError::failed("remove an entry of the build cache")(error))
-            }
-            _ => self.store.unpin(&pin_name(key)).map_err(BuildError::failed("release a cached layer")),
-        }
+        file::remove(&self.path(key)).map_err(BuildError::failed("remove an entry of the build cache"))?;
+        self.store.unpin(&pin_name(key)).map_err(BuildError::failed("release a cached layer"))
     }
 
     /// Removes damaged entries, and the pins that have no entry.

@@ -47,10 +47,7 @@ pub(super) fn check(output: &Output) -> Result<(), BuildError> {
         }
         _ => return Ok(()),
     };
-    Err(BuildError::Invalid {
-        message: format!("cannot write to {}: {problem}", path.display()),
-        hint: Some(hint.to_owned()),
-    })
+    Err(BuildError::invalid(format!("cannot write to {}: {problem}", path.display())).with_hint(hint.to_owned()))
 }
 
 /// Lists the image in the store under the request's tags, or without a name.

@@ -87,9 +87,7 @@ fn copy_blob(store: &Store, path: &Path, blob: &Descriptor, task: Task<'_>, acti
     let mut ingest = store.ingest(Some(blob.digest), Some(blob.size)).map_err(BuildError::failed(action))?;
     let mut part = Vec::new();
     while (&file).take(COPY_BYTES).read_to_end(&mut part).map_err(BuildError::failed(action))? > 0 {
-        if task.cancel.is_cancelled() {
-            return Err(BuildError::Cancelled);
-        }
+        task.cancel.check()?;
         require_space(store.path(), part.len() as u64)
             .and_then(|()| ingest.write_all(&part))
             .map_err(BuildError::failed(action))?;

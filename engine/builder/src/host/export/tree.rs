@@ -65,10 +65,11 @@ fn check_overlap(session: Session<'_>, results: &[Attested<'_>]) -> Result<(), B
             if let Some((other, was_directory)) = seen.insert(path.clone(), (platform, is_directory))
                 && !(is_directory && was_directory)
             {
-                return Err(BuildError::Invalid {
-                    message: format!("both {other} and {platform} have the file {:?}", String::from_utf8_lossy(&path)),
-                    hint: Some("put $TARGETARCH into its name, or leave out platform-split=false".to_owned()),
-                });
+                return Err(BuildError::invalid(format!(
+                    "both {other} and {platform} have the file {:?}",
+                    String::from_utf8_lossy(&path)
+                ))
+                .with_hint("put $TARGETARCH into its name, or leave out platform-split=false"));
             }
         }
     }

@@ -3,11 +3,10 @@
 //! An archive is unpacked into a directory of its own, which its names and links cannot leave. Its
 //! files are then moved to their places in the layer.
 
-use super::content;
 use super::entry::{Entry, join};
 use super::error::{Cancellable, changed, failed, show};
 use super::view::View;
-use super::walk;
+use super::{content, walk};
 use crate::error::BuildError;
 use crate::progress::Cancel;
 use image::layer::extract::{Extractor, Options, Whiteouts};
@@ -64,9 +63,7 @@ pub(super) fn unpack(
     };
     let ((file, is_copy), root, unpacked) = prepare().map_err(failed("unpack", &entry.path))?;
     let extracted = extract(&file, entry, root, cancel);
-    if cancel.is_cancelled() {
-        return Err(BuildError::Cancelled);
-    }
+    cancel.check()?;
     if !is_copy && !content::is_unchanged(&file, entry).map_err(failed("unpack", &entry.path))? {
         return Err(failed("unpack", &entry.path)(changed()));
     }

@@ -247,8 +247,7 @@ impl Search<'_> {
 }
 
 fn malformed(pattern: &str) -> impl FnOnce(Malformed) -> BuildError {
-    move |error| BuildError::Invalid {
-        message: format!("invalid pattern `{pattern}`: {error}"),
-        hint: Some("write `[[]` for a literal `[`".to_owned()),
+    move |error| {
+        BuildError::invalid(format!("invalid pattern `{pattern}`: {error}")).with_hint("write `[[]` for a literal `[`")
     }
 }

@@ -124,9 +124,7 @@ impl Trees {
             }
         };
         for layer in &lower[done..] {
-            if job.cancel.is_cancelled() {
-                return Err(BuildError::Cancelled);
-            }
+            job.cancel.check()?;
             changes::copy(layer, &draft.tree(), Whiteouts::Merge).map_err(failed())?;
         }
         paths::copy_attributes(job.step.upper, &draft.tree()).map_err(failed())?;

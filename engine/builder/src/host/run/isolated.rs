@@ -6,10 +6,9 @@ use super::step::Job;
 use super::{paths, watch};
 use crate::error::BuildError;
 use oci::spec::{Mount, Spec};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
 /// The runtime's log in the bundle.
 const LOG: &str = "log.json";
@@ -124,10 +123,7 @@ fn mount_error(error: io::Error) -> BuildError {
     }
     let hint = "overlayfs cannot keep its changes on overlayfs or NFS: put shoal's data on a volume, or set \
                 SHOAL_BUILD_ISOLATION=chroot";
-    BuildError::Invalid {
-        message: format!("failed to mount the layers of the step: {error}"),
-        hint: Some(hint.to_owned()),
-    }
+    BuildError::invalid(format!("failed to mount the layers of the step: {error}")).with_hint(hint.to_owned())
 }
 
 fn spec_mount(ready: &Ready<'_>) -> Mount {

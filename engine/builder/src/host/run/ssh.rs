@@ -39,9 +39,9 @@ impl Forwarder {
         let mut paths: Vec<PathBuf> = paths.iter().map(|path| base.join(path)).collect();
         if paths.is_empty() {
             let socket = std::env::var_os("SSH_AUTH_SOCK").filter(|path| !path.is_empty());
-            paths.push(base.join(socket.ok_or_else(|| BuildError::Invalid {
-                message: format!("--ssh {id}: SSH_AUTH_SOCK is not set"),
-                hint: Some(format!("start ssh-agent, or build with --ssh {id}=KEYFILE")),
+            paths.push(base.join(socket.ok_or_else(|| {
+                BuildError::invalid(format!("--ssh {id}: SSH_AUTH_SOCK is not set"))
+                    .with_hint(format!("start ssh-agent, or build with --ssh {id}=KEYFILE"))
             })?));
         }
         Self::listen(&paths, private).map_err(BuildError::failed(format!("forward the ssh agent {id}")))

@@ -70,10 +70,10 @@ impl Caches {
             };
             let labels = BTreeMap::from([(LABEL.to_owned(), id.to_owned())]);
             if mount_id(&caches.volumes.create(&name, &BTreeMap::new(), &labels).map_err(failed(id))?).is_none() {
-                return Err(BuildError::Invalid {
-                    message: format!("the cache mount {id} needs the volume {name}, which no build has made"),
-                    hint: Some(format!("give the mount another id, or run `shoal volume rm {name}`")),
-                });
+                return Err(BuildError::invalid(format!(
+                    "the cache mount {id} needs the volume {name}, which no build has made"
+                ))
+                .with_hint(format!("give the mount another id, or run `shoal volume rm {name}`")));
             }
             let volume = caches.volumes.obtain(&name, &BTreeMap::new(), user).map_err(failed(id))?;
             caches.held.push((volume, indexes, lock));

@@ -105,9 +105,7 @@ fn watch(job: &Job<'_>, child: &mut Child) -> Result<(), BuildError> {
                 _ => *pipe = None,
             }
         }
-        if job.cancel.is_cancelled() {
-            return Err(BuildError::Cancelled);
-        }
+        job.cancel.check()?;
         disk.check()?;
         if has_exited {
             last_reads += if readable.contains(&true) { 1 } else { LAST_READS_MAX };
@@ -165,10 +163,8 @@ impl<'a> Disk<'a> {
         self.checked = Instant::now();
         match space(self.path) {
             Some([(bytes, _), (inodes, _)]) if bytes < self.floor[0] || inodes < self.floor[1] => {
-                Err(BuildError::Invalid {
-                    message: "the step was stopped because the disk is nearly full".to_owned(),
-                    hint: Some("free space with `shoal builder prune` or `shoal system prune`".to_owned()),
-                })
+                Err(BuildError::invalid("the step was stopped because the disk is nearly full")
+                    .with_hint("free space with `shoal builder prune` or `shoal system prune`"))
             }
             _ => Ok(()),
         }

@@ -43,9 +43,9 @@ impl Pinned {
             Revision { name: None, object: wanted.to_owned(), commit: wanted.to_owned() }
         } else {
             let listing = git.run(git.home(), &["ls-remote", "--", remote, wanted, &format!("{wanted}^{{}}")], task)?;
-            choose(&listing, wanted).ok_or_else(|| BuildError::Invalid {
-                message: format!("{remote} has no branch or tag {wanted}"),
-                hint: Some("a commit needs its full hash".to_owned()),
+            choose(&listing, wanted).ok_or_else(|| {
+                BuildError::invalid(format!("{remote} has no branch or tag {wanted}"))
+                    .with_hint("a commit needs its full hash")
             })?
         };
         if let Some(checksum) = &address.checksum

@@ -85,10 +85,8 @@ impl Pinned {
                 return Err(BuildError::invalid(format!("{url} has the checksum {actual}, not {digest}")));
             }
             let _ = fs::remove_file(downloader.record_path(&http.url));
-            return Err(BuildError::Invalid {
-                message: format!("{url} has changed although its server reported no change"),
-                hint: Some("build again to use the new file".to_owned()),
-            });
+            return Err(BuildError::invalid(format!("{url} has changed although its server reported no change"))
+                .with_hint("build again to use the new file"));
         }
         fs::rename(download.scratch.path().join(FILE), directory.join(&http.file_name))
             .map_err(BuildError::failed(format!("store the download {}", http.file_name)))
@@ -157,10 +155,12 @@ impl Downloader {
     ) -> Result<Download, BuildError> {
         if response.status() == StatusCode::UNAUTHORIZED {
             let host = host(url)?;
-            return Err(BuildError::Invalid {
-                message: format!("failed to download {}: the server answered {}", redact(url), response.status()),
-                hint: Some(format!("pass a valid token with --secret id=HTTP_AUTH_TOKEN_{host},env=NAME")),
-            });
+            return Err(BuildError::invalid(format!(
+                "failed to download {}: the server answered {}",
+                redact(url),
+                response.status()
+            ))
+            .with_hint(format!("pass a valid token with --secret id=HTTP_AUTH_TOKEN_{host},env=NAME")));
         }
         if !response.status().is_success() || response.status() == StatusCode::PARTIAL_CONTENT {
             return Err(failed(url)(io::Error::other(format!("the server answered {}", response.status()))));

@@ -58,10 +58,8 @@ impl std::fmt::Debug for Program {
 impl Program {
     pub(super) fn new(home: TemporaryDir, address: &GitAddress, run: &RunSettings) -> Result<Self, BuildError> {
         if address.uses_ssh() && !run.ssh.contains_key("default") {
-            return Err(BuildError::Invalid {
-                message: format!("{} needs an ssh agent or key", address.remote),
-                hint: Some("pass --ssh default".to_owned()),
-            });
+            return Err(BuildError::invalid(format!("{} needs an ssh agent or key", address.remote))
+                .with_hint("pass --ssh default"));
         }
         let settings = [
             ("core.hooksPath", "/dev/null"),
@@ -87,10 +85,10 @@ impl Program {
     pub(super) fn run(&self, directory: &Path, arguments: &[&str], task: Task<'_>) -> Result<String, BuildError> {
         self.execute(directory, arguments, task).map_err(|source| match task.cancel.is_cancelled() {
             true => BuildError::Cancelled,
-            false if source.to_string().contains(NO_LOGIN) => BuildError::Invalid {
-                message: format!("failed to fetch {}: a server asks for a login", self.remote),
-                hint: Some("check the address, or pass a token with --secret id=GIT_AUTH_TOKEN,env=NAME".to_owned()),
-            },
+            false if source.to_string().contains(NO_LOGIN) => {
+                BuildError::invalid(format!("failed to fetch {}: a server asks for a login", self.remote))
+                    .with_hint("check the address, or pass a token with --secret id=GIT_AUTH_TOKEN,env=NAME")
+            }
             false => BuildError::Failed { action: format!("fetch {}", self.remote), source: source.into() },
         })
     }
