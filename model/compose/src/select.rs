@@ -2,7 +2,6 @@
 
 use crate::model::{MountType, Project};
 use crate::report::suggestion;
-use std::collections::BTreeSet;
 
 /// A service named on the command line is not in the project.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,15 +47,8 @@ impl Project {
         if names.is_empty() {
             return Ok(());
         }
-        let (mut kept, mut queue) = (BTreeSet::new(), names.to_vec());
-        while let Some(name) = queue.pop() {
-            if let Some(service) = self.services.get(&name)
-                && kept.insert(name)
-                && dependencies
-            {
-                queue.extend(service.depends_on.keys().cloned());
-            }
-        }
+        let graph = self.graph();
+        let kept = if dependencies { graph.with_dependencies(names) } else { graph.only(names) };
         self.disabled.extend(self.services.extract_if(.., |name, _| !kept.contains(name)));
         for service in self.services.values_mut() {
             service.depends_on.retain(|name, _| kept.contains(name));

@@ -1,13 +1,13 @@
 //! The `build` and `develop` sections of a service.
 
 use super::{Bytes, FileReference, Hook, Ulimit};
-use crate::read::{Item, Reader, append, forms, keywords, merge_keys, sections};
+use crate::read::{Item, Reader, append, forms, keywords, sections};
 use std::collections::BTreeMap;
 use yaml::Node;
 
 sections! {
     /// The instructions for building a service's image.
-    pub struct Build = build {
+    pub struct Build = forms::first_key_or_all {
         /// A folder on the host, or the URL of a repository.
         context: String = context,
         dockerfile: String,
@@ -66,14 +66,6 @@ keywords! {
 }
 
 impl Item for WatchRule {}
-
-/// Reads `build`. The short form is the context alone.
-fn build(build: &mut Build, node: &Node, reader: &mut Reader<'_>) {
-    match node.text() {
-        Some(_) => context(&mut build.context, node, reader),
-        None => merge_keys(build, node, reader),
-    }
-}
 
 fn context(context: &mut String, node: &Node, reader: &mut Reader<'_>) {
     if let Some(text) = reader.text(node) {

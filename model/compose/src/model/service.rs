@@ -1,7 +1,9 @@
 //! A service and its smaller sections.
 
-use super::{Balancing, Ready, RouteEntry};
-use super::{Build, Bytes, Cpus, Deploy, Develop, DeviceRequest, FileMode, Nanos, Port, ServiceVolume, deploy, port};
+use super::{
+    Balancing, Build, Bytes, Cpus, Deploy, Develop, DeviceRequest, FileMode, Nanos, Port, Ready, RouteEntry,
+    ServiceVolume, deploy, port,
+};
 use crate::read::{Item, Merge, Origin, Reader, append, forms, keywords, merge_entries, merge_keys, sections};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -130,7 +132,7 @@ sections! {
     }
 
     /// The `extends` key, which names the service whose settings this service inherits.
-    pub struct Extends = extends {
+    pub struct Extends = forms::first_key_or_all {
         service: String,
         file: String = forms::path,
     }
@@ -174,7 +176,7 @@ sections! {
 
     /// One entry of a service's `secrets` or `configs`. `source` names an entry of the top-level
     /// `secrets` or `configs`.
-    pub struct FileReference = file_reference {
+    pub struct FileReference = forms::first_key_or_all {
         source: String,
         target: String,
         uid: String,
@@ -190,7 +192,7 @@ sections! {
     }
 
     /// One entry of `env_file` or `label_file`.
-    pub struct EnvFile = env_file {
+    pub struct EnvFile = forms::first_key_or_all {
         path: String = forms::path,
         required: Option<bool>,
         format: String,
@@ -388,27 +390,6 @@ fn umask(umask: &mut Option<FileMode>, node: &Node, reader: &mut Reader<'_>) {
         _ => node.clone(),
     };
     *umask = reader.parse(&digits, parse).map(FileMode);
-}
-
-fn extends(extends: &mut Extends, node: &Node, reader: &mut Reader<'_>) {
-    match node.text() {
-        Some(service) => service.clone_into(&mut extends.service),
-        None => merge_keys(extends, node, reader),
-    }
-}
-
-fn file_reference(reference: &mut FileReference, node: &Node, reader: &mut Reader<'_>) {
-    match node.text() {
-        Some(source) => source.clone_into(&mut reference.source),
-        None => merge_keys(reference, node, reader),
-    }
-}
-
-fn env_file(file: &mut EnvFile, node: &Node, reader: &mut Reader<'_>) {
-    match node.text() {
-        Some(path) => file.path = reader.path(path),
-        None => merge_keys(file, node, reader),
-    }
 }
 
 /// Reads a device. The short form is `SOURCE[:TARGET[:PERMISSIONS]]`.

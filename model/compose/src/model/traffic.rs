@@ -30,7 +30,7 @@ sections! {
     }
 
     /// A check by an HTTP request. The short form is the path.
-    pub struct HttpProbe = http_probe {
+    pub struct HttpProbe = forms::first_key_or_all {
         path: String,
         port: Option<u16>,
         method: String,
@@ -119,13 +119,6 @@ impl Merge for RouteEntry {
         }
         self.has_errors = valid.len() < entries.len();
         self.options = serde_json::from_value(valid.into()).unwrap_or_default();
-    }
-}
-
-fn http_probe(probe: &mut HttpProbe, node: &Node, reader: &mut Reader<'_>) {
-    match node.text() {
-        Some(path) => path.clone_into(&mut probe.path),
-        None => merge_keys(probe, node, reader),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Functions that read keys with several allowed forms, such as a list or a mapping.
 
+use super::section::{Section, merge_keys};
 use super::{Entry, Item, Merge, Reader, append, is_reset, merge_entries, words};
 use std::collections::BTreeMap;
 use yaml::{Node, Value};
@@ -165,5 +166,13 @@ pub(crate) fn names_or_settings<T: Merge>(map: &mut BTreeMap<String, Option<T>>,
             map.entry(name.to_owned()).or_default();
         }),
         _ => merge_entries(map, node, reader, nullable),
+    }
+}
+
+/// Reads a section whose short form is the text of its first key.
+pub(crate) fn first_key_or_all<T: Section>(section: &mut T, node: &Node, reader: &mut Reader<'_>) {
+    match node.text() {
+        Some(_) => section.merge_key(T::KEYS[0], node, reader),
+        None => merge_keys(section, node, reader),
     }
 }
