@@ -100,11 +100,11 @@ pub fn inbox() -> (Inbox, impl Fn() -> bool + Send) {
     (Inbox { sender: sender.clone(), messages }, move || sender.send(Message::Interrupt).is_ok())
 }
 
-/// The receivers of the results of [`run`].
+/// A receiver of the output and the progress of [`run`].
 pub trait Observer: Sync {
     /// Returns the sink for a container's output.
     fn sink(&self, member: &Member) -> Sink;
-    /// Is called once all containers have started.
+    /// Handles the end of the start, when all containers have started.
     fn started(&self);
 }
 
@@ -350,7 +350,7 @@ impl Relay {
         let mut stdout = Lines::default();
         let mut stderr = Lines::default();
         while let Ok(Some(received)) = launch.client.receive() {
-            // Keep reading after a write error. The container would block if nobody read its output.
+            // Keep reading after a write error. A container blocks if nobody reads its output.
             let mut write = |text: &[u8]| drop((self.sink)(kernel::time::now(), text));
             match received {
                 Received::Output(Kind::Stderr, bytes) => stderr.push(&bytes, &mut write),

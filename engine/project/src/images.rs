@@ -120,15 +120,9 @@ fn not_stored(image: &ServiceImage) -> Error {
 
 /// Returns the images of the services in `graph`. `policy` overrides their pull policies.
 fn of_services(session: &Session, graph: &Graph, policy: Option<Policy>) -> Result<Vec<ServiceImage>, Error> {
-    graph
-        .services()
-        .map(|service| {
-            session
-                .files()?
-                .image(service)
-                .map(|image| ServiceImage { policy: policy.unwrap_or(image.policy), ..image })
-        })
-        .collect()
+    let source = session.files()?;
+    let images = graph.services().map(|service| source.image(service));
+    images.map(|image| image.map(|image| ServiceImage { policy: policy.unwrap_or(image.policy), ..image })).collect()
 }
 
 fn find(session: &Session, image: &ServiceImage) -> Result<Option<FoundImage>, Error> {

@@ -109,7 +109,9 @@ fn provide_network(session: &Session, graph: &Graph, key: &str, settings: &netwo
         attached.retain(|member| graph.contains(&member.service) && !member.is_one_off());
         check_replaceable(session, &found, &attached)?;
         session.each(&attached, |member| session.stop(member, None))?;
-        session.progress.step(Object::Network, name, ["Removing", "Removed"], || remove_network(session, name))?;
+        session
+            .progress
+            .step(Object::Network, name, ["Removing", "Removed"], || session.engine.remove_network(name).map(drop))?;
         effect = Effect::ContainersStopped;
     }
     let request =
@@ -165,16 +167,13 @@ fn provide_volume(
         }
         let mut users = session.members()?;
         users.retain(|member| {
-            member
-                .container
-                .record
-                .config
-                .mounts
-                .iter()
-                .any(|mount| mount.kind == MountKind::Volume && mount.source == name)
+            let mut mounts = member.container.record.config.mounts.iter();
+            mounts.any(|mount| mount.kind == MountKind::Volume && mount.source == name)
         });
         session.each(&users, |member| session.stop_and_remove(member, None, false))?;
-        session.progress.step(Object::Volume, name, ["Removing", "Removed"], || remove_volume(session, name))?;
+        session
+            .progress
+            .step(Object::Volume, name, ["Removing", "Removed"], || session.engine.remove_volume(name).map(drop))?;
         effect = Effect::ContainersStopped;
     }
     let labels = with_labels(session, labels, (labels::VOLUME, key), hash(&(options, labels))?);
@@ -222,9 +221,9 @@ pub(crate) fn remove_networks(session: &Session, only: Option<&Graph>) -> Result
             .map(|(_, network)| network.name.clone())
             .collect()
     });
-    remove_all(session, Object::Network, &owned, |name| match remove_network(session, name) {
+    remove_all(session, Object::Network, &owned, |name| match session.engine.remove_network(name) {
         Err(network::Error::InUse { .. }) => Ok(false),
-        Ok(()) | Err(network::Error::NotFound { .. }) => Ok(true),
+        Ok(_) | Err(network::Error::NotFound { .. }) => Ok(true),
         Err(error) => Err(error.into()),
     })
 }
@@ -240,9 +239,9 @@ pub(crate) fn remove_volumes(session: &Session, only: Option<&Graph>) -> Result<
     let owned = owned(session, volumes.iter().map(|volume| (&volume.name, &volume.labels)), |source| {
         source.volumes(only).filter(|(_, volume)| !volume.external).map(|(_, volume)| volume.name.clone()).collect()
     });
-    remove_all(session, Object::Volume, &owned, |name| match remove_volume(session, name) {
+    remove_all(session, Object::Volume, &owned, |name| match session.engine.remove_volume(name) {
         Err(volume::Error::InUse { .. }) => Ok(false),
-        Ok(()) | Err(volume::Error::NotFound { .. }) => Ok(true),
+        Ok(_) | Err(volume::Error::NotFound { .. }) => Ok(true),
         Err(error) => Err(error.into()),
     })
 }
@@ -273,14 +272,6 @@ fn remove_all(
         session.progress.report(object, name, if is_removed { "Removed" } else { "Resource is still in use" });
     }
     Ok(names.len())
-}
-
-fn remove_network(session: &Session, name: &str) -> Result<(), network::Error> {
-    session.engine.remove_network(name).map(drop)
-}
-
-fn remove_volume(session: &Session, name: &str) -> Result<(), volume::Error> {
-    session.engine.remove_volume(name).map(drop)
 }
 
 fn find_network(session: &Session, name: &str) -> Result<Option<network::Network>, Error> {

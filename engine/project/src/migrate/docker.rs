@@ -5,7 +5,6 @@
 
 use crate::error::Error;
 use compose::labels;
-use container::MountKind;
 use oci::{Digest, Reference};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -265,25 +264,14 @@ impl Container {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Mount {
-    r#type: String,
+    /// A word such as `volume` or `bind`.
+    pub(super) r#type: String,
     /// The name of the volume. It is empty for other kinds of mounts.
     pub(super) name: String,
     pub(super) source: PathBuf,
     pub(super) destination: String,
     #[serde(rename = "RW")]
     writable: bool,
-}
-
-impl Mount {
-    /// Returns the kind of the mount, or `None` for a kind that shoal does not have.
-    pub(super) fn kind(&self) -> Option<MountKind> {
-        match self.r#type.as_str() {
-            "volume" => Some(MountKind::Volume),
-            "bind" => Some(MountKind::Bind),
-            "tmpfs" => Some(MountKind::Tmpfs),
-            _ => None,
-        }
-    }
 }
 
 /// An entry of `GET /networks`.

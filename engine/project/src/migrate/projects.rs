@@ -189,17 +189,17 @@ pub(super) fn create(frontend: &dyn Frontend, docker: &Docker, inventory: &Inven
 fn differences(theirs: &Container, environment: &[String], ours: &Record) -> Vec<String> {
     let mut found = Vec::new();
     for mount in &theirs.mounts {
-        let (what, source) = match mount.kind() {
-            Some(MountKind::Volume) => ("volume", Path::new(&mount.name)),
-            Some(MountKind::Bind) => ("path", mount.source.as_path()),
-            Some(MountKind::Tmpfs) | None => continue,
+        let (what, source) = match mount.r#type.as_str() {
+            "volume" => ("volume", Path::new(&mount.name)),
+            "bind" => ("path", mount.source.as_path()),
+            _ => continue,
         };
         let target = Path::new(&mount.destination);
         if !ours.config.mounts.iter().any(|own| Path::new(&own.source) == source && Path::new(&own.target) == target) {
             found.push(format!("it lacks the {what} {} that Docker mounts at {}", source.display(), target.display()));
         }
     }
-    // Print only the names of the variables, because their values may be secret.
+    // Report only the names of the variables, because their values may be secret.
     let changed = ours.config.env.iter().filter(|entry| !environment.contains(entry));
     let names: Vec<&str> = changed.filter_map(|entry| Some(entry.split_once('=')?.0)).collect();
     if !names.is_empty() {

@@ -8,6 +8,7 @@ use super::plan::Row;
 use crate::error::Error;
 use crate::frontend::Frontend;
 use engine::{Engine, volume};
+use kernel::file::absent;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -92,7 +93,9 @@ impl Copier<'_> {
             };
         }
         check_readable(&inventory.info)?;
-        let usage = Usage::of(&volume.mountpoint).map_err(|error| unreadable(volume, error))?;
+        let folder = &volume.mountpoint;
+        let usage = Usage::of(folder)
+            .map_err(|error| Error::from(error).context(format!("failed to read {}", folder.display())))?;
         row.bytes = Some(usage.bytes);
         let Some(existing) = existing else {
             self.check_writers(&inventory.containers, volume)?;
@@ -197,10 +200,6 @@ fn check_readable(docker: &Info) -> Result<(), Error> {
     Err(Error::new(reason).hint("pack the content with tar in a Docker container, and use `shoal volume import`"))
 }
 
-fn unreadable(volume: &Volume, error: io::Error) -> Error {
-    Error::from(error).context(format!("failed to read {}", volume.mountpoint.display()))
-}
-
 /// Returns the names of the containers that can write to `volume`, separated by spaces.
 fn writers(containers: &[Container], volume: &Volume) -> String {
     let writers = containers.iter().filter(|container| container.can_write(volume));
@@ -249,9 +248,9 @@ impl Usage {
         usage.add(&fs::metadata(root)?);
         let mut folders = vec![root.to_owned()];
         while let Some(folder) = folders.pop() {
-            for entry in unless_removed(fs::read_dir(folder))?.into_iter().flatten() {
+            for entry in absent(fs::read_dir(folder))?.into_iter().flatten() {
                 let entry = entry?;
-                let Some(metadata) = unless_removed(entry.metadata())? else { continue };
+                let Some(metadata) = absent(entry.metadata())? else { continue };
                 usage.add(&metadata);
                 folders.extend(metadata.is_dir().then(|| entry.path()));
             }
@@ -265,14 +264,6 @@ impl Usage {
         if metadata.is_file() && (metadata.nlink() == 1 || self.linked.insert(metadata.ino())) {
             self.bytes = self.bytes.saturating_add(metadata.len());
         }
-    }
-}
-
-/// Returns `None` for a file that a running container has removed since it was listed.
-fn unless_removed<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        other => other.map(Some),
     }
 }
 
