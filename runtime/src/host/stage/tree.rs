@@ -644,7 +644,7 @@ impl Tree {
     }
 }
 
-/// Fails if `requested` would clear `ro`, `nosuid`, `nodev` or `noexec` on the bind mount's source, or
+/// Fails if `requested` would clear `ro`, `nosuid`, `nodev` or `noexec` on the mount's source, or
 /// would change its atime mode. A container in a user namespace must not change these flags.
 fn refuse_lifting_locked_flags(source: &OwnedFd, requested: Attr, wanted: &Mount) -> Result<()> {
     use nix::sys::statvfs::{FsFlags, fstatvfs};
