@@ -1,6 +1,6 @@
 //! Tests of the API through its sockets, on a real node with a fake engine.
 
-#[path = "../../../node/node/src/host/idle.rs"]
+// A link to the node's fake engine.
 mod idle;
 
 use client::remote::{Trust, connect_tls};
