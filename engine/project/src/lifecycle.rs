@@ -90,8 +90,11 @@ pub fn remove(session: &Session, members: &[Member], volumes: bool) -> Result<()
     })
 }
 
+/// An exit code, and the container that has exited.
+pub type Exit = (Result<i32, Error>, Member);
+
 /// Returns a channel that yields each active container of the services with its exit code.
-pub fn exits(session: &Session, services: &[String]) -> Result<mpsc::Receiver<(Result<i32, Error>, Member)>, Error> {
+pub fn exits(session: &Session, services: &[String]) -> Result<mpsc::Receiver<Exit>, Error> {
     let members = active(session, services, OneOffs::Include)?;
     if members.is_empty() {
         // The code of an exited container may be that of a run long ago.

@@ -95,29 +95,29 @@ pub(crate) fn stop(global: &Global, args: &Stop) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn restart(global: &Global, args: &Restart) -> Result<ExitCode, Error> {
+pub(crate) fn restart(global: &Global, args: &Restart) -> Result<(), Error> {
     let names = &args.names.services;
     lifecycle::restart(&console::open(global, names)?, names, args.no_deps, args.timeout.timeout)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn kill(global: &Global, args: &Kill) -> Result<ExitCode, Error> {
+pub(crate) fn kill(global: &Global, args: &Kill) -> Result<(), Error> {
     engine::container::stop::signal(&args.signal)?;
     let names = &args.names.services;
     if lifecycle::kill(&console::open(global, names)?, names, &args.signal, args.remove_orphans)? == 0 {
         eprintln!("no container to kill");
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn pause(global: &Global, args: &Services) -> Result<ExitCode, Error> {
+pub(crate) fn pause(global: &Global, args: &Services) -> Result<(), Error> {
     lifecycle::pause(&console::open(global, &args.services)?, &args.services)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub(crate) fn unpause(global: &Global, args: &Services) -> Result<ExitCode, Error> {
+pub(crate) fn unpause(global: &Global, args: &Services) -> Result<(), Error> {
     lifecycle::unpause(&console::open(global, &args.services)?, &args.services)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 pub(crate) fn rm(global: &Global, args: &Rm) -> Result<(), Error> {
@@ -137,7 +137,7 @@ pub(crate) fn rm(global: &Global, args: &Rm) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn wait(global: &Global, args: &Wait) -> Result<(), Error> {
+pub(crate) fn wait(global: &Global, args: &Wait) -> Result<ExitCode, Error> {
     let session = console::open(global, &args.services)?;
 
     let mut last = 0;

@@ -15,7 +15,6 @@ use oci::Reference;
 use project::Member;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 use text::quantity::{show_ago, show_size};
 
 /// The values of `--status`.

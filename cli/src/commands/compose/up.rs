@@ -18,6 +18,7 @@ use project::{Member, Session, logs, order};
 use routes::declared::Declared;
 use routes::traefik::{is_traefik, wants_routes};
 use std::collections::BTreeSet;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -160,7 +161,7 @@ pub(crate) fn scale(global: &Global, args: &Scale) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn up(global: &Global, args: &Up) -> Result<(), Error> {
+pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
     if args.menu {
         return Err(Error::new("--menu is not supported").hint("use Ctrl-C to stop the project, or -d to detach"));
     }
@@ -185,7 +186,7 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<(), Error> {
     let watch = args.watch.then(|| Watch::new(&session, &graph, options.pull, true)).transpose()?;
     let members = converge::run(&session, &graph, &options)?;
     if args.no_start {
-        return Ok(());
+        return Ok(ExitCode::SUCCESS);
     }
     warn_of_unserved_routes(global, &session, &members);
     let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
@@ -205,7 +206,7 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<(), Error> {
     if args.wait {
         order::await_project(&session, &graph, &members)?;
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the output of a foreground `up`.

@@ -26,7 +26,6 @@ mod write;
 pub(crate) use context::{Context, Contexts, read_ignore};
 pub(crate) use error::is_changed;
 pub(crate) use export::{file_digests, paths, write_directory, write_tar};
-pub(crate) use manifest::Manifest;
 pub(crate) use select::Tree;
 pub(crate) use selection::{Selection, Tally};
 pub(crate) use step::{Target, bind_source, copy, workdir};

@@ -2,6 +2,7 @@
 //! the resulting images with docker's.
 
 use super::context::Query;
+use super::manifest::Manifest;
 use super::*;
 use crate::error::BuildError;
 use crate::graph::{self, CopySource, NodeId};
