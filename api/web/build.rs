@@ -11,7 +11,8 @@ const NOT_EMBEDDED: [&str; 4] = [".d.ts", ".md", ".json", ".txt"];
 
 fn main() -> io::Result<()> {
     let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or_else(|| io::Error::other("OUT_DIR is not set"))?);
-    let (page, mut names) = (Path::new("page"), Vec::new());
+    let page = Path::new("page");
+    let mut names = Vec::new();
     if page.is_dir() {
         list(page, "", &mut names)?;
     }

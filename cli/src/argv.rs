@@ -29,7 +29,9 @@ pub(crate) fn names(words: &[OsString]) -> impl Iterator<Item = &str> {
 /// Returns the subcommands that `words` name, each with the index of the argument after its name.
 /// Unlike [`names`], this skips the values of flags between the names, as in `compose -f FILE up`.
 pub(crate) fn subcommands<'a>(definition: &'a Command, words: &[OsString]) -> Vec<(&'a Command, usize)> {
-    let (mut command, mut found, mut at) = (definition, Vec::new(), 0);
+    let mut command = definition;
+    let mut found = Vec::new();
+    let mut at = 0;
     while let Some(word) = words.get(at).and_then(|word| word.to_str()) {
         at += 1;
         if word.len() > 1 && word.starts_with('-') {
@@ -63,7 +65,8 @@ pub(crate) fn normalize(definition: &Command, words: Vec<OsString>) -> Vec<OsStr
 /// Rewrites Docker-style boolean flags for clap: `--rm=true` becomes `--rm`, and `--rm=false` is
 /// dropped. Earlier occurrences of the same flag are removed, so the last one wins.
 fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
-    let (mut command, mut out) = (definition, Vec::with_capacity(words.len()));
+    let mut command = definition;
+    let mut out = Vec::with_capacity(words.len());
     let mut words = words.into_iter();
     // The index in `out` of the first argument of `command`. Earlier flags have other meanings:
     // `-f` is `--file` before `compose logs` and `--follow` after it.
@@ -145,7 +148,8 @@ fn switch(definition: &Command, command: &Command, word: &str) -> Option<(String
 /// Returns the index of the first argument of the command to run in the container, such as `sh` in
 /// `run IMAGE sh`. Returns `None` if no `--` needs to be inserted before it.
 fn command_start(definition: &Command, words: &[OsString]) -> Option<usize> {
-    let (mut command, mut at) = (definition, 0);
+    let mut command = definition;
+    let mut at = 0;
     loop {
         let word = words.get(at)?.to_str()?;
         at += 1;

@@ -122,8 +122,10 @@ impl Config {
         definition: &Command,
         matches: &ArgMatches,
     ) -> Option<Vec<OsString>> {
-        let (mut path, mut matches) = (Vec::new(), matches);
-        let (mut out, mut copied) = (Vec::new(), 0);
+        let mut path = Vec::new();
+        let mut matches = matches;
+        let mut out = Vec::new();
+        let mut copied = 0;
         for (command, at) in crate::argv::subcommands(definition, words) {
             let Some((_, below)) = matches.subcommand() else { break };
             matches = below;

@@ -22,7 +22,8 @@ use std::process::{Command, ExitCode};
 /// Runs the command in this process's arguments, and returns its exit code.
 pub fn main() -> ExitCode {
     let mut words = std::env::args_os();
-    let (name, given): (_, Vec<_>) = (words.next().unwrap_or_else(|| "shoal".into()), words.collect());
+    let name = words.next().unwrap_or_else(|| "shoal".into());
+    let given: Vec<_> = words.collect();
     let result = match accept(&given) {
         Some(matches) => commands::run(&[IN_LAUNCHER], matches, None),
         None => Err(execute_full(name, &given)),

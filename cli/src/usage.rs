@@ -189,7 +189,8 @@ fn message(error: &clap::error::Error<Format>) -> String {
     let get = |kind| texts(error.get(kind));
     let text = |kind| get(kind).first().map_or("", String::as_str);
     let list = |texts: &[String]| texts.iter().map(|text| format!("\n  {text}")).collect::<String>();
-    let (argument, value) = (text(ContextKind::InvalidArg), text(ContextKind::InvalidValue));
+    let argument = text(ContextKind::InvalidArg);
+    let value = text(ContextKind::InvalidValue);
     let possible = match get(ContextKind::ValidValue) {
         [] => String::new(),
         values => format!("\n  [possible values: {}]", values.join(", ")),

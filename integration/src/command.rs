@@ -220,8 +220,10 @@ fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
     let ended = Arc::new(AtomicBool::new(false));
     let told = Arc::clone(&ended);
     let reader = std::thread::spawn(move || {
-        let (mut bytes, mut buffer) = (Vec::new(), [0; 64 * 1024]);
-        let (mut seen, mut left) = (None::<Instant>, PIPE_LEN_MAX);
+        let mut bytes = Vec::new();
+        let mut buffer = [0; 64 * 1024];
+        let mut seen = None::<Instant>;
+        let mut left = PIPE_LEN_MAX;
         loop {
             let is_over = seen.is_some_and(|seen| seen.elapsed() >= PIPE_GRACE);
             let ready = poll(&mut [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)], PollTimeout::from(POLL_INTERVAL_MS));

@@ -75,7 +75,9 @@ fn sweep() {
 /// Extracts the PID from a directory name of the form `shoal-WHAT-PID-NUMBER-RANDOM`.
 fn owner(name: &str) -> Option<&str> {
     let mut words = name.strip_prefix("shoal-")?.rsplit('-');
-    let (random, number, pid) = (words.next()?, words.next()?, words.next()?);
+    let random = words.next()?;
+    let number = words.next()?;
+    let pid = words.next()?;
     let digits = |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_digit());
     (random.len() == 6 && digits(number) && digits(pid)).then_some(pid)
 }

@@ -234,7 +234,8 @@ fn an_interrupt_stops_a_foreground_up_and_ends_logs_follow() {
         eventually(line, PATIENCE, || app.read(file).contains("web-1  | ready\n").then_some(()));
         child
     };
-    let (mut up, mut logs) = (spawn("up", "up.txt"), spawn("logs -f", "logs.txt"));
+    let mut up = spawn("up", "up.txt");
+    let mut logs = spawn("logs -f", "logs.txt");
     kill(Pid::from_raw(up.id().try_into().expect("a pid")), Signal::SIGINT).expect("it runs");
     assert_eq!(eventually("up exits", PATIENCE, || up.try_wait().expect("a child")).code(), Some(130));
     assert!(eventually("logs exits", PATIENCE, || logs.try_wait().expect("a child")).success());

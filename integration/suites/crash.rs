@@ -237,7 +237,8 @@ fn leftover_check_detects_a_live_container() {
 #[test]
 fn hook_deleting_its_own_container_fails_without_deadlock() {
     let mut attempt = Attempt::new(&STAYS);
-    let (root, id) = (attempt.root.path().to_owned(), attempt.bundle.id().to_owned());
+    let root = attempt.root.path().to_owned();
+    let id = attempt.bundle.id().to_owned();
     let args = serde_json::json!(["shoal-runtime", "--root", root, "delete", "--force", id]);
     let hook = serde_json::json!([{"path": binaries::runtime(), "args": args}]);
     attempt.bundle.config["hooks"] = serde_json::json!({"createRuntime": hook});

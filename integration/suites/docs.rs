@@ -77,7 +77,8 @@ fn read(name: &str) {
         let _ = lan.plug(host);
         let _ = writeln!(list, "n{} {} {}", number + 1, host.netns, host.root().display());
     }
-    let (work, own) = (scratch.join("work"), scratch.join("own"));
+    let work = scratch.join("work");
+    let own = scratch.join("own");
     for folder in [&work, &own] {
         std::fs::create_dir(folder).expect("writable");
     }

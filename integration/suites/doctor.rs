@@ -21,7 +21,8 @@ impl Drop for PortHolder {
 #[test]
 fn doctor_reports_every_misconfiguration() {
     let _ = binaries::tool("nc", "netcat-openbsd");
-    let (host, scratch) = (Host::new("doctor"), Scratch::new("doctor"));
+    let host = Host::new("doctor");
+    let scratch = Scratch::new("doctor");
     let _ = host.cmd("sysctl").args(["-qw", "net.ipv4.ip_forward=0"]).run();
     let port_holder = host.cmd("nc").args(["-l", "-k", "4700"]).command().spawn().expect("nc starts");
     let _port_holder = PortHolder(port_holder);
@@ -63,7 +64,8 @@ fn doctor_distinguishes_stopped_node_from_firewalled_node() {
     let hosts: Vec<Host> = (0..3).map(|_| Host::new("doctor")).collect();
     let addresses: Vec<_> = hosts.iter().map(|host| lan.plug(host)).collect();
     let up = |number: usize, token: Option<&str>| {
-        let (name, listen) = (format!("n{}", number + 1), format!("{}:4700", addresses[number]));
+        let name = format!("n{}", number + 1);
+        let listen = format!("{}:4700", addresses[number]);
         let mut args = vec!["mesh", "up", "--detach", "--name", &name, "--listen", &listen];
         args.extend(token.iter().flat_map(|token| ["--join", token]));
         let _ = hosts[number].shoal(args).deadline(PATIENCE).ok();

@@ -19,7 +19,8 @@ fn runtime() -> PathBuf {
 
 /// Creates an uncompressed tar of the test rootfs for the engines to import.
 fn rootfs_tar(scratch: &Scratch) -> PathBuf {
-    let (folder, tar) = (scratch.join("rootfs"), scratch.join("rootfs.tar"));
+    let folder = scratch.join("rootfs");
+    let tar = scratch.join("rootfs.tar");
     fill_rootfs(&folder);
     let _ = Cmd::new("tar").arg("-C").arg(&folder).arg("-cf").arg(&tar).arg(".").ok();
     tar
@@ -304,7 +305,8 @@ fn docker_runs_execs_logs_pauses_stops() {
 fn containerd_runs_execs_pauses_kills() {
     let _ = binaries::tool("containerd", "containerd");
     let scratch = Scratch::new("ctr");
-    let (config, socket) = (scratch.join("config.toml"), scratch.join("sock"));
+    let config = scratch.join("config.toml");
+    let socket = scratch.join("sock");
     let text = format!(
         "version = 2\nroot = \"{0}/root\"\nstate = \"{0}/state\"\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n[grpc]\naddress = \"{0}/sock\"\n[plugins.\"io.containerd.internal.v1.opt\"]\npath = \"{0}/opt\"\n",
         scratch.path().display()

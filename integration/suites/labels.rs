@@ -145,7 +145,8 @@ mod selinux {
                     .expect("writing to a String succeeds");
             }
             let folder = Scratch::new("policy");
-            let (source, policy) = (folder.join("policy.cil"), folder.join("policy"));
+            let source = folder.join("policy.cil");
+            let policy = folder.join("policy");
             fs::write(&source, text).expect("writable");
             let compiler =
                 Cmd::new(binaries::tool("secilc", "secilc")).args(["-M", "true", "-c", "33", "-f", "/dev/null"]);
@@ -178,7 +179,8 @@ mod selinux {
             let text = |key: &str| container[key].as_str().expect("text").to_owned();
             (text("ProcessLabel"), text("MountLabel"))
         };
-        let ((process, files), (other, _)) = (labels("one"), labels("two"));
+        let (process, files) = labels("one");
+        let (other, _) = labels("two");
         let level =
             process.strip_prefix("system_u:system_r:container_t:s0:c").expect("the default type, with categories");
         assert_eq!(files, format!("system_u:object_r:container_file_t:s0:c{level}"));

@@ -33,7 +33,8 @@ fn listing(root: &Path) -> BTreeMap<String, String> {
 }
 
 fn assert_same(ours: &Path, theirs: &Path) {
-    let (ours, theirs) = (listing(ours), listing(theirs));
+    let ours = listing(ours);
+    let theirs = listing(theirs);
     for (name, facts) in &theirs {
         assert_eq!(ours.get(name), Some(facts), "{name:?} differs");
     }

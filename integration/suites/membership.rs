@@ -191,7 +191,8 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
     let mesh = Mesh::new(2);
     let first = &mesh.nodes[0];
     let once = first.token(&["--uses", "1"]);
-    let (joiner, late) = (mesh.host(3, false), mesh.host(4, false));
+    let joiner = mesh.host(3, false);
+    let late = mesh.host(4, false);
     let _ = joiner.up_with(&["--join", &once]).ok();
     refused(&late.up_with(&["--join", &once]), "already used");
     let brief = first.token(&["--ttl", "1ms"]);
@@ -360,7 +361,8 @@ fn name_conflict_renames_the_claimant_which_can_still_rejoin() {
 fn cloned_node_key_is_detected_and_reported() {
     let mesh = Mesh::new(3);
     let clone = mesh.host(4, false);
-    let (from, to) = (mesh.nodes[2].host.root().join("data"), clone.host.root().join("data"));
+    let from = mesh.nodes[2].host.root().join("data");
+    let to = clone.host.root().join("data");
     let _ = Cmd::new("mkdir").arg("-p").arg(&to).ok();
     let _ = Cmd::new("cp").arg("-a").arg(from.join("mesh")).arg(to.join("mesh")).ok();
     let _ = clone.up_with(&[]).run();

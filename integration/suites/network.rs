@@ -124,8 +124,10 @@ fn ask_udp(netns: &Path, address: Ipv4Addr, port: u16) -> Option<String> {
 /// Creates a LAN with a host and a client. Also returns the host's and the client's address.
 fn with_client(what: &str, subnet: u8) -> (Lan, Host, Host, Ipv4Addr, Ipv4Addr) {
     let lan = Lan::new(77, subnet);
-    let (host, client) = (host(what), Host::new("client"));
-    let (address, other) = (lan.plug(&host), lan.plug(&client));
+    let host = host(what);
+    let client = Host::new("client");
+    let address = lan.plug(&host);
+    let other = lan.plug(&client);
     (lan, host, client, address, other)
 }
 
@@ -390,8 +392,10 @@ fn reload_restores_a_flushed_ruleset() {
 #[test]
 fn containers_do_not_turn_the_host_into_a_router() {
     let (_lan, host, client, address, other) = with_client("router", 7);
-    let (far_lan, far) = (Lan::new(77, 8), Host::new("far"));
-    let (inner, outer) = (Host::new("cable"), far_lan.plug(&far));
+    let far_lan = Lan::new(77, 8);
+    let far = Host::new("far");
+    let inner = Host::new("cable");
+    let outer = far_lan.plug(&far);
     // Give the host a second interface, `eth1`, and connect it to the switch of the second LAN.
     let _ = inner.cmd("ip").args(["link", "add", "eth1", "type", "veth", "peer", "name", "eth0"]).ok();
     let _ = inner.cmd("ip").args(["link", "set", "eth1", "netns", &host.netns]).ok();
@@ -433,7 +437,8 @@ fn machines_on_a_bridge_of_the_host_reach_each_other_as_before() {
     let _ = host.cmd("ip").args(["link", "add", "br0", "type", "bridge"]).ok();
     let _ = host.cmd("ip").args(["link", "set", "br0", "up"]).ok();
     let machines = ["1", "2"].map(|number| {
-        let (machine, port) = (Host::new("machine"), format!("tap{number}"));
+        let machine = Host::new("machine");
+        let port = format!("tap{number}");
         let link = ["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &machine.netns];
         let _ = host.cmd("ip").args(link).ok();
         let _ = host.cmd("ip").args(["link", "set", &port, "master", "br0", "up"]).ok();

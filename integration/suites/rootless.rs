@@ -88,7 +88,8 @@ fn a_single_id_needs_no_helper() {
 fn subordinate_ids_are_mapped_by_the_helpers() {
     let user = User::new("many");
     let mut place = Place::new(&user, &["probe", "pause"]);
-    let (uids, gids) = (user.subordinate("/etc/subuid"), user.subordinate("/etc/subgid"));
+    let uids = user.subordinate("/etc/subuid");
+    let gids = user.subordinate("/etc/subgid");
     let map = |own: u32, (first, count): (u32, u32)| json!([{"containerID": 0, "hostID": own, "size": 1}, {"containerID": 1, "hostID": first, "size": count}]);
     place.bundle.config["linux"]["uidMappings"] = map(user.uid, uids);
     place.bundle.config["linux"]["gidMappings"] = map(user.gid, gids);

@@ -56,7 +56,8 @@ impl Host {
     /// # Errors
     /// [`EngineError`] if the containers cannot be listed.
     pub fn exposition(&self) -> Result<Exposition, EngineError> {
-        let (files, mut page) = (Files::below("/"), Exposition::default());
+        let files = Files::below("/");
+        let mut page = Exposition::default();
         for (name, collect) in COLLECTORS {
             run_collector(name, &mut page, |page| collect(&files, page));
         }
@@ -81,7 +82,8 @@ impl Host {
 fn run_collector(name: &str, page: &mut Exposition, collect: impl FnOnce(&mut Exposition) -> Option<()>) {
     let began = Instant::now();
     let success = collect(page).map_or(0.0, |()| 1.0);
-    let (labels, seconds) = ([("collector", name)], began.elapsed().as_secs_f64());
+    let labels = [("collector", name)];
+    let seconds = began.elapsed().as_secs_f64();
     page.add("node_scrape_collector_success", "1 if the group of metrics could be read.", &labels, success);
     page.add("node_scrape_collector_duration_seconds", "Time to read the group of metrics.", &labels, seconds);
 }

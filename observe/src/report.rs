@@ -92,14 +92,16 @@ impl<'a, E: From<SelectorError>> Collector<'a, E> {
 
     /// Adds the curve of `panel` to each subject that has samples.
     fn add_panel(&mut self, panel: &Panel, filter: Option<&str>) -> Result<(), E> {
-        let (label, is_one) = (self.kind.label, self.report.subjects.len() == 1);
+        let label = self.kind.label;
+        let is_one = self.report.subjects.len() == 1;
         // A single subject may have several keys, whose series the store then adds.
         let by = if is_one && filter.is_some() { Vec::new() } else { vec![label.to_owned()] };
         let mut sums = |selector: &str| {
             let query = self.query(self.narrowed(selector.parse()?, filter)?, is_one);
             self.fetch(MetricsQuery { rate: panel.rate, aggregate: Some(Aggregate::Sum), by: by.clone(), ..query })
         };
-        let (whole, parts) = (sums(panel.selector)?, panel.minus.map(&mut sums).transpose()?);
+        let whole = sums(panel.selector)?;
+        let parts = panel.minus.map(&mut sums).transpose()?;
         for subject in &mut self.report.subjects {
             let is_own = |series: &&Series| {
                 by.is_empty() || series.labels.get(label).is_some_and(|key| subject.keys.contains(key))

@@ -35,10 +35,12 @@ impl Host {
     pub fn scrape(&self, id: &str, mut pause: impl FnMut(Duration) -> bool) -> Result<(), EngineError> {
         let interval = Duration::from_millis(self.engine().observe_settings()?.interval_ms);
         let id = self.engine().resolve(id)?;
-        let (mut writer, mut admitted) = (self.scrape_writer(&id), Admitted::default());
+        let mut writer = self.scrape_writer(&id);
+        let mut admitted = Admitted::default();
         loop {
             // The container may have been renamed or connected to a network since the last time.
-            let (began, container) = (Instant::now(), self.engine().load(&id)?);
+            let began = Instant::now();
+            let container = self.engine().load(&id)?;
             if container.state.status == Status::Running {
                 self.scrape_once(&container, &mut admitted, &mut writer);
             }
@@ -64,14 +66,16 @@ impl Host {
 
     fn scrape_once(&self, container: &Container, admitted: &mut Admitted, writer: &mut HeadWriter) {
         let Some(target) = Target::of(&container.record) else { return };
-        let (began, time) = (Instant::now(), Millis::try_from(kernel::time::now() / 1_000_000).unwrap_or(0));
+        let began = Instant::now();
+        let time = Millis::try_from(kernel::time::now() / 1_000_000).unwrap_or(0);
         let text = target.and_then(|target| {
             let addresses = self.addresses(container);
             fetch::follow(&target.path, began + FETCH_WITHIN, || {
                 fetch::connect(container.state.process, &addresses, target.port)
             })
         });
-        let (labels, duration) = (identity(container), began.elapsed());
+        let labels = identity(container);
+        let duration = began.elapsed();
         let scrape = Scrape { labels: &labels, time, duration };
         if let Err(error) = writer.append(&scrape.series(text.as_deref(), admitted, began)) {
             tracing::warn!("{error}");

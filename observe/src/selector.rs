@@ -57,7 +57,8 @@ impl Selector {
     /// Adds the condition that `label` equals `value`.
     #[must_use]
     pub fn with(mut self, label: &str, value: &str) -> Self {
-        let (label, value) = (label.to_owned(), value.to_owned());
+        let label = label.to_owned();
+        let value = value.to_owned();
         self.matchers.push(Matcher { label, operator: Operator::Equal, value, regex: None });
         self
     }

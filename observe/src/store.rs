@@ -207,11 +207,13 @@ impl Host {
     /// [`StoreError`] if a file cannot be deleted.
     pub fn prune_history(&self) -> Result<u64, StoreError> {
         let Some(_lock) = self.lock_compaction()? else { return Ok(0) };
-        let (engine, folder) = (self.engine(), self.store());
+        let engine = self.engine();
+        let folder = self.store();
         let kept = engine.prune_kept().map_err(io::Error::other).map_err(failed("prune", &engine.observe_folder()))?;
         let logs = Folder(crate::logs::archive_folder(engine)).clear(|_| false)?;
         let metrics = folder.clear(|name| name == rings::MARKS)?;
-        let (none, mut marks) = (Marks::new(), Marks::new());
+        let none = Marks::new();
+        let mut marks = Marks::new();
         let selection = Selection { wanted: &|_| true, range: (0, 0), marks: &none, interval: self.interval() };
         Ring::each(engine, refused, |ring| {
             let last = ring.read(engine, &selection, &mut Windows::new(Tier::Raw.window()));
@@ -227,7 +229,9 @@ impl Host {
     }
 
     fn store_rings(&self, folder: &Folder) -> Result<(), StoreError> {
-        let (before, mut after, mut finished) = (Marks::load(folder), Marks::new(), Vec::new());
+        let before = Marks::load(folder);
+        let mut after = Marks::new();
+        let mut finished = Vec::new();
         let selection =
             Selection { wanted: &|_| true, range: (0, END_OF_TIME), marks: &before, interval: self.interval() };
         let mut windows = Windows::new(Tier::Raw.window());
@@ -256,7 +260,9 @@ impl Host {
         start: impl Fn() -> T,
         add: impl Fn(&mut T, &Track) -> Result<(), QueryError>,
     ) -> Result<(T, Vec<String>), QueryError> {
-        let (folder, interval, started) = (&self.store(), self.interval(), Instant::now());
+        let folder = &self.store();
+        let interval = self.interval();
+        let started = Instant::now();
         let margin = longest_pause(interval.max(SUMMARY_RESOLUTION));
         let range = (since - margin, until + margin);
         for _ in 0..SCAN_ATTEMPTS {

@@ -21,7 +21,8 @@ impl Timeline {
     pub(crate) fn new(spans: impl Iterator<Item = (Millis, Millis)>, retention: Millis, now: Millis) -> Self {
         let mut spans: Vec<_> = spans.collect();
         spans.sort_by_key(|(_, last)| std::cmp::Reverse(*last));
-        let (mut covered_from, mut gaps) = (now, Vec::new());
+        let mut covered_from = now;
+        let mut gaps = Vec::new();
         for (first, last) in spans {
             let gap = covered_from.saturating_sub(last);
             if gap > DAY {

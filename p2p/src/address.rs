@@ -126,8 +126,10 @@ impl Bridges {
         let network = |line: &str| {
             let words: Vec<&str> = line.split_whitespace().collect();
             let number = |at: usize| u32::from_str_radix(words.get(at)?, 16).ok().map(u32::from_be);
-            let (link, gateway) = (words.first()?, number(2)?);
-            let (address, mask) = (number(1)?, number(7)?);
+            let link = words.first()?;
+            let gateway = number(2)?;
+            let address = number(1)?;
+            let mask = number(7)?;
             (gateway == 0 && mask != 0 && is_bridge(link)).then_some((address, mask))
         };
         Self(routes.lines().skip(1).filter_map(network).collect())

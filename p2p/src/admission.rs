@@ -522,7 +522,9 @@ mod tests {
 
     #[test]
     fn a_chain_leads_to_the_root_or_is_refused() {
-        let (root, first, second) = (key(1), key(2), key(3));
+        let root = key(1);
+        let first = key(2);
+        let second = key(3);
         let cluster = ClusterId::of_root(&root.public().to_bytes());
         let one = Certificate::issue(cluster, first.public().to_bytes(), Role::Operator, 0, 5, &root);
         let two = Certificate::issue(cluster, second.public().to_bytes(), Role::Member, 9, 6, &first);

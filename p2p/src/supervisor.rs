@@ -242,7 +242,8 @@ mod tests {
                 self.1.lock().unwrap().push(self.0);
             }
         }
-        let (mut tasks, order) = (Supervisor::default(), Arc::<Mutex<Vec<_>>>::default());
+        let mut tasks = Supervisor::default();
+        let order = Arc::<Mutex<Vec<_>>>::default();
         for name in ["core", "traffic", "api"] {
             let last = Last(name, Arc::clone(&order));
             tasks.spawn(name, async move {

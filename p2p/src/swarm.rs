@@ -368,7 +368,8 @@ impl Task {
         if self.node.linked().next().is_some() {
             return;
         }
-        let (addresses, events) = (self.bootstrap.clone(), self.events.clone());
+        let addresses = self.bootstrap.clone();
+        let events = self.events.clone();
         let own: BTreeSet<Multiaddr> = self.listening.clone();
         tokio::spawn(async move {
             for address in address::resolve(&addresses).await {
@@ -383,7 +384,8 @@ impl Task {
     /// Selects members to act as relays for this node if it cannot reach some live member directly.
     /// Releases the relays when they are no longer needed.
     fn discover_relays(&mut self) {
-        let (node, peers) = (&self.node, &self.peers);
+        let node = &self.node;
+        let peers = &self.peers;
         for listener in self.circuits.need(node.is_unreached(self.clock.now()), Instant::now()) {
             self.swarm.remove_listener(listener);
         }

@@ -173,7 +173,8 @@ fn claim(rows: &Rows, span: Span, their_count: u32, out: &mut Vec<(Span, Claim)>
 /// Groups key range summaries into `Spans` messages that stay below the frame size limit.
 fn spans(claims: Vec<(Span, Claim)>) -> Vec<Message> {
     let mut messages = Vec::new();
-    let (mut batch, mut size) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut size = 0;
     for (span, claim) in claims {
         size += 32 + if let Claim::Items(items) = &claim { items.len() * 16 } else { 0 };
         batch.push((span, claim));
@@ -193,7 +194,9 @@ fn spans(claims: Vec<(Span, Claim)>) -> Vec<Message> {
 /// rows, we send and request the rows that differ.
 #[must_use]
 pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], extent: Extent) -> Vec<Message> {
-    let (mut claims, mut send, mut want) = (Vec::new(), Vec::new(), Vec::new());
+    let mut claims = Vec::new();
+    let mut send = Vec::new();
+    let mut want = Vec::new();
     let mut walked = 0;
     for (span, claimed) in theirs {
         if walked > WALK_MAX || claims.len() > CLAIMS_MAX {
@@ -255,7 +258,9 @@ pub fn on_want(rows: &Rows, wants: &[(u16, u64)], extent: Extent) -> Vec<Message
 /// total exceeds [`ANSWER_MAX`] bytes.
 pub fn pack(rows: &Rows, positions: impl Iterator<Item = Position>) -> Vec<Message> {
     let mut messages = Vec::new();
-    let (mut batch, mut size, mut total) = (Vec::new(), 0, 0);
+    let mut batch = Vec::new();
+    let mut size = 0;
+    let mut total = 0;
     for at in positions {
         let Some(packed) = rows.packed(at) else { continue };
         if size > 0 && size + packed.len() > BATCH_MAX {
@@ -284,9 +289,11 @@ mod tests {
     /// Runs one complete table sync between two replicas. Returns the number of bytes sent and the
     /// number of one-way trips.
     fn run(a: &mut Replica, b: &mut Replica) -> (usize, usize) {
-        let (mut bytes, mut hops) = (0, 0);
+        let mut bytes = 0;
+        let mut hops = 0;
         let mut to_b = vec![root(a.rows(), Extent::ALL)];
-        let (mut from, mut to) = (a, b);
+        let mut from = a;
+        let mut to = b;
         while !to_b.is_empty() {
             hops += 1;
             let mut back = Vec::new();
@@ -321,7 +328,8 @@ mod tests {
 
     #[test]
     fn equal_copies_cost_one_small_message() {
-        let (mut a, mut b) = (filled(1, 1000), filled(1, 1000));
+        let mut a = filled(1, 1000);
+        let mut b = filled(1, 1000);
         let (bytes, hops) = run(&mut a, &mut b);
         assert!(bytes <= 100 && hops == 1, "{bytes} bytes, {hops} hops");
     }
@@ -331,7 +339,8 @@ mod tests {
         for (left, right, common) in
             [(0u64, 5u64, 0u64), (5, 0, 0), (1, 1, 2000), (300, 200, 0), (0, 3000, 10), (40, 40, 500)]
         {
-            let (mut a, mut b) = (filled(1, common), filled(1, common));
+            let mut a = filled(1, common);
+            let mut b = filled(1, common);
             for n in 0..left {
                 a.write(Key::global(Table::KV, format!("a-{n}")), Some(Body(vec![2; 9])), 2, 10_000 + n, 1).unwrap();
             }
@@ -346,7 +355,8 @@ mod tests {
 
     #[test]
     fn changes_on_both_sides_reconcile_in_few_rounds() {
-        let (mut a, mut b) = (filled(1, 20_000), filled(1, 20_000));
+        let mut a = filled(1, 20_000);
+        let mut b = filled(1, 20_000);
         let mut changed = 0;
         for n in 0..200u64 {
             for (side, at) in [(&mut a, n), (&mut b, 10_000 + n)] {
@@ -367,7 +377,8 @@ mod tests {
 
     #[test]
     fn an_almost_empty_node_catches_up_within_the_frame_limit() {
-        let (mut a, mut b) = (filled(1, 30_000), filled(1, 0));
+        let mut a = filled(1, 30_000);
+        let mut b = filled(1, 0);
         b.write(Key::global(Table::KV, "own"), Some(Body(vec![1])), 2, 90_000, 1).unwrap();
         for message in on_sums(a.rows(), &sums_of(b.rows()), Extent::ALL) {
             assert!(message.framed_len() <= FRAME_MAX, "{} bytes", message.framed_len());

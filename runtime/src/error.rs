@@ -197,7 +197,8 @@ mod tests {
     /// search for "error running prestart hook #1:".
     #[test]
     fn hook_errors_keep_runcs_wording() {
-        let (list, path) = ("prestart".to_owned(), "/bin/false".to_owned());
+        let list = "prestart".to_owned();
+        let path = "/bin/false".to_owned();
         let error = Error::Hook { list, index: 1, path, reason: "exit status: 1".into() };
         insta::assert_snapshot!(
             error.to_string(),

@@ -211,8 +211,10 @@ const MULTIPLEXED: [&str; 32] = [
 
 #[test]
 fn libseccomp_gives_the_same_verdicts() {
-    let (oracle, names) = (oracle(), names());
-    let (mut asked, mut differing) = (0u64, Vec::new());
+    let oracle = oracle();
+    let names = names();
+    let mut asked = 0u64;
+    let mut differing = Vec::new();
     for seed in 1..=PROFILES {
         let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         let profile = random_profile(&mut rng, &names);

@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn version_whose_writer_saw_more_members_wins_and_is_settled_once() {
-        let (deploy, alone) = (version("deploy", 2, 4), version("alone", 3, 1));
+        let deploy = version("deploy", 2, 4);
+        let alone = version("alone", 3, 1);
         let settled = settle(&alone, [lost("d", &deploy)].iter(), MEMBERS).unwrap();
         let next = settled.row;
         assert_eq!((next.spec.template.container.image.as_str(), settled.lost.as_deref()), ("deploy", Some("d")));
@@ -186,7 +187,8 @@ mod tests {
 
     #[test]
     fn tie_keeps_the_current_version_and_replaces_its_replicas() {
-        let (here, there) = (version("here", 2, 2), version("there", 3, 2));
+        let here = version("here", 2, 2);
+        let there = version("there", 3, 2);
         let settled = settle(&there, [lost("h", &here)].iter(), MEMBERS).unwrap();
         assert_eq!((settled.row.spec.template.container.image.as_str(), settled.lost), ("there", None));
         assert_eq!(settled.row.spec.template.force, 1);
@@ -195,7 +197,8 @@ mod tests {
 
     #[test]
     fn concurrent_edits_without_a_partition_restart_nothing() {
-        let (here, there) = (version("here", 2, 5), version("there", 3, 5));
+        let here = version("here", 2, 5);
+        let there = version("there", 3, 5);
         let settled = settle(&there, [lost("h", &here)].iter(), MEMBERS).unwrap();
         assert_eq!((settled.row.spec.clone(), settled.anew), (there.spec, false));
         assert_eq!(settle(&settled.row, [lost("h", &here)].iter(), MEMBERS), None);

@@ -604,7 +604,8 @@ impl Core {
     /// Stores an instance's record, and updates the lookup indexes and the local timestamps that
     /// refer to the instance.
     fn index(&mut self, row: InstanceRow) {
-        let (id, now) = (row.id.clone(), self.now);
+        let id = row.id.clone();
+        let now = self.now;
         self.pending.remove(&id);
         if row.works() {
             self.works_since.entry(id.clone()).or_insert(now);

@@ -164,7 +164,8 @@ mod tests {
         ];
         let bytes: Vec<u8> = sent.iter().flat_map(Frame::encode).collect();
         for step in [1, 7, bytes.len()] {
-            let (mut frames, mut received) = (Frames::default(), Vec::new());
+            let mut frames = Frames::default();
+            let mut received = Vec::new();
             for chunk in bytes.chunks(step) {
                 frames.push(chunk);
                 while let Some(frame) = frames.next_frame().unwrap() {

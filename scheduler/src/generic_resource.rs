@@ -93,7 +93,8 @@ mod tests {
     #[test]
     fn equal_counts_add_up() {
         let declared = declare(&["ssd=5".to_owned()]).unwrap();
-        let (wanted, mut reserved) = (BTreeMap::from([("ssd".to_owned(), 2)]), BTreeSet::new());
+        let wanted = BTreeMap::from([("ssd".to_owned(), 2)]);
+        let mut reserved = BTreeSet::new();
         for _ in 0..2 {
             reserved.extend(reserve(&wanted, &declared, &reserved).unwrap());
         }

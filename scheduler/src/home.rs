@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn the_first_node_becomes_the_home_and_no_other_takes_it() {
-        let (a, b) = (NodeId::from("a"), NodeId::from("b"));
+        let a = NodeId::from("a");
+        let b = NodeId::from("b");
         let Claim::Write(row) = claim(None, "data", 0, &a, 5) else { panic!("an unclaimed volume can be claimed") };
         assert_eq!(claim(Some(*row.clone()), "data", 0, &a, 6), Claim::Held);
         assert_eq!(claim(Some(*row.clone()), "data", 0, &b, 6), Claim::Refused);
@@ -181,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_removed_volume_has_no_home() {
-        let (a, b) = (NodeId::from("a"), NodeId::from("b"));
+        let a = NodeId::from("a");
+        let b = NodeId::from("b");
         let Claim::Write(row) = claim(None, "data", 0, &a, 5) else { panic!("an unclaimed volume can be claimed") };
         assert_eq!(without(&row, &a), None);
         assert_eq!(without(&row, &b).as_ref(), Some(&*row));

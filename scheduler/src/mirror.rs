@@ -338,7 +338,8 @@ mod tests {
 
     #[test]
     fn exactly_one_node_reacts_to_a_push() {
-        let (nodes, mut states) = (nodes(), BTreeMap::new());
+        let nodes = nodes();
+        let mut states = BTreeMap::new();
         let who = |states: &BTreeMap<NodeId, Seen>| -> Vec<NodeId> {
             let runs = |node: &&Node| runs_on_push(&policy(), &node.id, nodes.iter(), states);
             nodes.iter().filter(runs).map(|node| node.id.clone()).collect()

@@ -408,7 +408,8 @@ mod tests {
 
     fn place_all(spec: ServiceSpec, nodes: &[Node], count: usize) -> (Vec<NodeId>, Option<NoFit>) {
         let service = spec.accept().unwrap();
-        let (used, avoid) = (BTreeMap::new(), BTreeSet::new());
+        let used = BTreeMap::new();
+        let avoid = BTreeSet::new();
         let mut placer = Placer::new(&service, "sid", nodes.iter(), &used, &avoid);
         let mut out = Vec::new();
         for _ in 0..count {
@@ -447,7 +448,8 @@ mod tests {
     fn a_node_that_could_not_get_the_image_is_taken_last() {
         let nodes = nodes(3);
         let service = ServiceSpec::new("web", "a").accept().unwrap();
-        let (used, avoid) = (BTreeMap::new(), BTreeSet::new());
+        let used = BTreeMap::new();
+        let avoid = BTreeSet::new();
         let all = |failing: &[&str]| {
             let failing = failing.iter().map(|id| (*id).into()).collect();
             let mut placer = Placer::new(&service, "sid", nodes.iter(), &used, &avoid).without(failing);

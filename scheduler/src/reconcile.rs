@@ -213,9 +213,11 @@ mod tests {
 
     #[test]
     fn the_working_then_the_older_instance_survives() {
-        let (working, starting) = (row("9", "a", Phase::Running), row("1", "b", Phase::Starting));
+        let working = row("9", "a", Phase::Running);
+        let starting = row("1", "b", Phase::Starting);
         assert!(working.beats(&starting) && !starting.beats(&working));
-        let (older, newer) = (row("1", "a", Phase::Running), row("2", "b", Phase::Running));
+        let older = row("1", "a", Phase::Running);
+        let newer = row("2", "b", Phase::Running);
         assert!(older.beats(&newer) && !newer.beats(&older));
     }
 }

@@ -128,7 +128,9 @@ mod tests {
         let mut nodes = [node("old", 9), node("a", 7), node("b", 5), node("c", 3)];
         nodes[0].policy.availability = Availability::Drain;
         let service = |name: &str| ServiceSpec::new(name, "i").accept().unwrap();
-        let (db, backup, web) = (service("db"), service("backup"), service("web"));
+        let db = service("db");
+        let backup = service("backup");
+        let web = service("web");
         let tie = |service, service_id, volumes: &[&str]| SlotWithData {
             service,
             service_id,

@@ -225,8 +225,10 @@ mod tests {
                 }
                 rows.push(instance);
             }
-            let (state, hopeless) = (RolloutState::Updating, BTreeSet::new());
-            let (failed, resting) = (BTreeSet::new(), BTreeSet::new());
+            let state = RolloutState::Updating;
+            let hopeless = BTreeSet::new();
+            let failed = BTreeSet::new();
+            let resting = BTreeSet::new();
             Self { service, rows, state, failed, resting, rolled_back: false, hopeless }
         }
 

@@ -445,7 +445,8 @@ fn every_public_item_has_a_doc_comment() {
     let mut found = Vec::new();
     for (name, text) in sources().iter().filter(|(name, _)| is_shipped(name)) {
         let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
-        let (mut documented, mut in_attribute) = (false, false);
+        let mut documented = false;
+        let mut in_attribute = false;
         for (at, line) in text.lines().map(str::trim).enumerate() {
             // Exempt `pub mod` lines, because a module is documented in its own file. Also exempt
             // structs in macro definitions, because they are documented at the macro's call site.

@@ -168,7 +168,8 @@ fn npm(name: &str, args: &[&str]) -> Result<PathBuf> {
 /// Returns the folder.
 fn install_once(name: &str, packages: &[&str], installer: impl Fn(&Path) -> Command) -> Result<PathBuf> {
     let place = folder().join(name);
-    let (record, wanted) = (place.join("installed.txt"), packages.join("\n"));
+    let record = place.join("installed.txt");
+    let wanted = packages.join("\n");
     if fs::read_to_string(&record).is_ok_and(|installed| installed == wanted) {
         return Ok(place);
     }

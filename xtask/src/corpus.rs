@@ -25,10 +25,12 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     let mut files = Vec::new();
     collect(&folder, &mut files)?;
     files.sort();
-    let (docker, shoal) = (docker_compose()?, shell::bin_dir().join("shoal"));
+    let docker = docker_compose()?;
+    let shoal = shell::bin_dir().join("shoal");
     let mut reasons: BTreeMap<String, Vec<&Path>> = BTreeMap::new();
     for file in &files {
-        let (theirs, ours) = (config(&docker, &[], file)?, config(&shoal, &["compose"], file)?);
+        let theirs = config(&docker, &[], file)?;
+        let ours = config(&shoal, &["compose"], file)?;
         reasons.entry(reason(theirs, ours)).or_default().push(file);
     }
     println!("{:>5}  REASON", "FILES");

@@ -88,7 +88,8 @@ fn tarball(out: &Path, name: &str, time: &str, fast: bool) -> Result<PathBuf> {
 /// Builds the Debian package from the files that the tarball's `install.sh` installs.
 fn package(out: &Path, name: &str, time: &str, fast: bool) -> Result<PathBuf> {
     let architecture = shell::output("dpkg", &["--print-architecture"])?;
-    let (version, architecture) = (env!("CARGO_PKG_VERSION"), architecture.trim());
+    let version = env!("CARGO_PKG_VERSION");
+    let architecture = architecture.trim();
     let work = out.join(format!("{name}.staging"));
     remove(&work)?;
     let mut stage = Command::new(shell::top().join("xtask/dist/debian/stage.sh"));

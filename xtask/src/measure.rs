@@ -15,7 +15,11 @@ const MODELS: &[(&str, &str, &str)] = &[
 /// Prints the statistics of this workspace.
 pub(crate) fn run() -> Result<()> {
     let list = shell::output("git", &["-C", &shell::top().to_string_lossy(), "ls-files", "*.rs"])?;
-    let (mut files, mut functions, mut unsafes, mut public, mut documented) = (Vec::new(), Vec::new(), 0, 0, 0);
+    let mut files = Vec::new();
+    let mut functions = Vec::new();
+    let mut unsafes = 0;
+    let mut public = 0;
+    let mut documented = 0;
     for name in list.lines() {
         let Ok(text) = fs::read_to_string(shell::top().join(name)) else { continue };
         files.push((text.lines().count(), name.to_owned()));

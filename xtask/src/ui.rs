@@ -27,7 +27,8 @@ pub(crate) fn run() -> Result<()> {
     let vendor = shell::top().join("api/web/page/vendor");
     let mut notice = vec![HEADING.to_owned()];
     for (package, source, name) in FILES {
-        let (folder, copy) = (modules.join(package), vendor.join(name));
+        let folder = modules.join(package);
+        let copy = vendor.join(name);
         write(&copy, &adapted(name, &read(&folder.join(source))?))?;
         let checksum = shell::output("sha256sum", &[&copy.to_string_lossy()])?;
         let checksum = checksum.split(' ').next().unwrap_or_default();

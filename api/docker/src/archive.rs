@@ -35,9 +35,11 @@ fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiErro
 }
 
 fn download(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (engine, path) = (context.engine.clone(), path(request)?);
+    let engine = context.engine.clone();
+    let path = path(request)?;
     let header = stat_header(path, &stat(context, request, path)?);
-    let (container, path) = (engine.find(request.name())?, PathBuf::from(path));
+    let container = engine.find(request.name())?;
+    let path = PathBuf::from(path);
     let response = Response::stream(TAR, move |out| {
         engine.event(&container.record, "archive-path", &[]);
         let options = CopyOptions { archive: true, follow: false, absolute_root: true };
@@ -77,7 +79,8 @@ fn upload(context: &Context, request: &mut Request) -> Result<Response, ApiError
 }
 
 fn export(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (engine, id) = (context.engine.clone(), context.engine.resolve(request.name())?);
+    let engine = context.engine.clone();
+    let id = context.engine.resolve(request.name())?;
     let media_type = if request.version >= Version::v1(42) { TAR } else { "application/octet-stream" };
     Ok(Response::stream(media_type, move |out| Ok(engine.export(&id, out)?)))
 }
@@ -122,7 +125,9 @@ fn go_file_mode(mode: u32) -> u32 {
         _ => 0,
     };
     let moved = |unix: u32, go: u32| u32::from(mode & unix != 0) << go;
-    let (setuid, setgid, sticky) = (moved(0o4000, 23), moved(0o2000, 22), moved(0o1000, 20));
+    let setuid = moved(0o4000, 23);
+    let setgid = moved(0o2000, 22);
+    let sticky = moved(0o1000, 20);
     kind | setuid | setgid | sticky | (mode & 0o777)
 }
 

@@ -23,7 +23,8 @@ pub(crate) fn routes() -> Router {
 }
 
 fn stream(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (since, until) = (timestamp(request, "since")?, timestamp(request, "until")?);
+    let since = timestamp(request, "since")?;
+    let until = timestamp(request, "until")?;
     if since.zip(until).is_some_and(|(since, until)| since > until) {
         let [since, until] = ["since", "until"].map(|key| request.query(key).unwrap_or_default());
         return Err(ApiError::bad_request(format!("`since` time ({since}) cannot be after `until` time ({until})")));
@@ -31,7 +32,8 @@ fn stream(context: &Context, request: &mut Request) -> Result<Response, ApiError
     let period = since.unwrap_or(0)..=until.unwrap_or(Nanos::MAX);
     let filters = request.filters()?;
     let filter = Filter::new(filters.iter().filter_map(|text| text.split_once('=')));
-    let (engine, hangup) = (context.engine.clone(), request.hangup());
+    let engine = context.engine.clone();
+    let hangup = request.hangup();
     // Subscribe before answering, so that the client misses no event that follows the headers.
     let mut events = Subscription::new(&engine, since.is_some() || until.is_some())?;
     let mut changes = cluster::Changes::new(context, &filters);

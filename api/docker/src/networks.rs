@@ -125,7 +125,8 @@ fn connect(context: &Context, request: &mut Request) -> Result<Response, ApiErro
         Ok(_warnings) => Ok(Response::empty(StatusCode::OK)),
         // Clients recognize docker's wording for a container that is connected already.
         Err(EngineError::State { .. }) if is_on(&container, &network) => {
-            let (container, network) = (container.name(), network.name);
+            let container = container.name();
+            let network = network.name;
             Err(ApiError::forbidden(format!("endpoint with name {container} already exists in network {network}")))
         }
         Err(error) => Err(error.into()),

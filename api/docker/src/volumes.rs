@@ -64,7 +64,8 @@ fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError
 }
 
 fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (volumes, name) = (context.engine.volumes(), request.name());
+    let volumes = context.engine.volumes();
+    let name = request.name();
     match context.engine.remove_volume(name) {
         Ok(volume) => {
             if volume.is_kept()

@@ -101,7 +101,8 @@ impl Browsers {
         request: &mut Request<B>,
         credential: Option<Credential>,
     ) -> Result<Admission, Problem> {
-        let (method, path) = (request.method(), request.uri().path());
+        let method = request.method();
+        let path = request.uri().path();
         if web::files::is_page_path(path) {
             if method != Method::GET && method != Method::HEAD {
                 return Err(Problem::new(

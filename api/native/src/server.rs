@@ -81,7 +81,8 @@ pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request:
         }
     };
     // Do not log the query or the body, which may contain secrets.
-    let (status, ms) = (response.status().as_u16(), began.elapsed().as_millis());
+    let status = response.status().as_u16();
+    let ms = began.elapsed().as_millis();
     match method {
         hyper::Method::GET => debug!(%method, path, status, ms, who, request = id, "answered"),
         _ => info!(%method, path, status, ms, who, request = id, "answered"),

@@ -182,7 +182,8 @@ pub(crate) async fn serve(listener: Listener, arguments: Vec<std::ffi::OsString>
     let browsers = Arc::new(Browsers::new(Site::Tls(listener.names.clone())));
 
     let handler = move |mut request: Request<Incoming>, from| {
-        let (context, browsers) = (Arc::clone(&context), Arc::clone(&browsers));
+        let context = Arc::clone(&context);
+        let browsers = Arc::clone(&browsers);
         request.extensions_mut().insert(arguments.clone());
         async move { call(&context, &browsers, request, from).await }
     };
@@ -214,7 +215,8 @@ async fn call(
     from: SocketAddr,
 ) -> Response<Body> {
     let given = request.headers().get("x-request-id").and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let (credential, is_scrape) = (Credential::take(&mut request), browser::is_scrape(&request));
+    let credential = Credential::take(&mut request);
+    let is_scrape = browser::is_scrape(&request);
     let needs_no_session = web::files::is_page_path(request.uri().path()) || browser::is_login(&request);
     let is_browser = credential.is_some() || (needs_no_session && bearer(request.headers()).is_none());
     let answered = match is_browser {

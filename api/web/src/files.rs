@@ -172,7 +172,8 @@ mod tests {
 
     #[test]
     fn an_upgrade_changes_the_addresses_of_the_files() {
-        let (old, new) = (files("1"), files("2"));
+        let old = files("1");
+        let new = files("2");
         assert_ne!(visit(&old).1, visit(&old).1, "each document has its own nonce");
         assert_eq!(get(&new, &visit(&old).0, &[]).status(), 404);
         assert_eq!(get(&new, &visit(&new).0, &[]).body(), b"2");
@@ -181,7 +182,8 @@ mod tests {
     #[test]
     fn each_encoding_has_its_own_tag() {
         let files = files("1");
-        let (path, gzip) = (visit(&files).0, ("accept-encoding", "br, gzip;q=0.5"));
+        let path = visit(&files).0;
+        let gzip = ("accept-encoding", "br, gzip;q=0.5");
         let compressed = get(&files, &path, &[gzip]);
         assert_eq!(compressed.headers()["content-encoding"], "gzip");
         assert_eq!(get(&files, &path, &[("accept-encoding", "gzip;q=0")]).body(), b"1");

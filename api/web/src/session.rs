@@ -117,7 +117,8 @@ impl<T> Sessions<T> {
             let oldest = (0..self.0.len()).rev().max_by_key(count).unwrap_or(0);
             self.0.remove(oldest);
         }
-        let (cookie, proof) = (token::secret(), token::secret());
+        let cookie = token::secret();
+        let proof = token::secret();
         self.0.push(Session {
             cookie: Verifier::of(&cookie),
             proof: Verifier::of(&proof),
@@ -148,7 +149,9 @@ fn cookie_name(headers: &HeaderMap) -> String {
 }
 
 fn set_cookie(site: &Site, headers: &HeaderMap, value: &str, age: Duration) -> HeaderValue {
-    let (name, age, secure) = (cookie_name(headers), age.as_secs(), if site.is_tls() { "; Secure" } else { "" });
+    let name = cookie_name(headers);
+    let age = age.as_secs();
+    let secure = if site.is_tls() { "; Secure" } else { "" };
     let text = format!("{name}={value}; Path=/v1; Max-Age={age}; HttpOnly; SameSite=Strict{secure}");
     text.parse().expect("the cookie is ASCII")
 }
@@ -174,8 +177,10 @@ mod tests {
 
     #[test]
     fn a_key_works_once_and_expires() {
-        let (mut keys, now) = (Keys::default(), Instant::now());
-        let (first, second) = (keys.issue(now), keys.issue(now));
+        let mut keys = Keys::default();
+        let now = Instant::now();
+        let first = keys.issue(now);
+        let second = keys.issue(now);
         assert!(!keys.redeem("", now) && keys.redeem(&first, now) && !keys.redeem(&first, now));
         assert!(!keys.redeem(&second, now + LIFETIME));
         let many: Vec<String> = (0..=KEYS_MAX).map(|_| keys.issue(now)).collect();
@@ -184,8 +189,10 @@ mod tests {
 
     #[test]
     fn a_request_needs_the_cookie_and_the_proof_of_one_session() {
-        let (mut sessions, now) = (Sessions::default(), Instant::now());
-        let ((cookie, proof), (other, _)) = (open(&mut sessions, "a", now), open(&mut sessions, "a", now));
+        let mut sessions = Sessions::default();
+        let now = Instant::now();
+        let (cookie, proof) = open(&mut sessions, "a", now);
+        let (other, _) = open(&mut sessions, "a", now);
         let post = |cookie: &str, proof, now| passes(&sessions, request("POST", "/v1/a", cookie, proof), now);
         assert!(post(&cookie, Some(&proof), now) && post(&format!("ü=ü; shoal-1=x; {cookie}"), Some(&proof), now));
         assert!(!post(&cookie, None, now) && !post("", Some(&proof), now) && !post(&other, Some(&proof), now));
@@ -194,7 +201,8 @@ mod tests {
 
     #[test]
     fn a_proof_in_the_query_allows_no_change_and_is_removed() {
-        let (mut sessions, now) = (Sessions::default(), Instant::now());
+        let mut sessions = Sessions::default();
+        let now = Instant::now();
         let (cookie, proof) = open(&mut sessions, "a", now);
         let uri = format!("/v1/a?b=1&session={proof}&c=2");
         assert!(passes(&sessions, request("GET", &uri, &cookie, None), now));
@@ -206,7 +214,8 @@ mod tests {
 
     #[test]
     fn one_user_cannot_push_out_the_sessions_of_another() {
-        let (mut sessions, now) = (Sessions::default(), Instant::now());
+        let mut sessions = Sessions::default();
+        let now = Instant::now();
         let opened = [open(&mut sessions, "a", now), open(&mut sessions, "b", now)];
         (0..SESSIONS_MAX).for_each(|_| drop(open(&mut sessions, "b", now)));
         let left = opened.map(|(cookie, proof)| passes(&sessions, request("GET", "/", &cookie, Some(&proof)), now));

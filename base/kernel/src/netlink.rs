@@ -86,7 +86,8 @@ impl Socket {
     /// The kernel processes the remaining messages even if an earlier one fails.
     pub fn acknowledged(&mut self, buffer: &Buffer) -> io::Result<()> {
         self.send(buffer)?;
-        let (mut first, mut answered) = (Ok(()), 0);
+        let mut first = Ok(());
+        let mut answered = 0;
         while answered < buffer.count() {
             for message in self.receive()?.into_iter().filter(|message| message.kind == NLMSG_ERROR) {
                 let code = -(ne32(&message.payload, 0).cast_signed());
@@ -166,7 +167,8 @@ impl Socket {
     fn receive(&mut self) -> io::Result<Vec<Message>> {
         self.buffer.clear();
         loop {
-            let (start, capacity) = (self.buffer.as_mut_ptr().cast(), self.buffer.capacity());
+            let start = self.buffer.as_mut_ptr().cast();
+            let capacity = self.buffer.capacity();
             // SAFETY: the kernel writes at most `capacity` bytes to the vector's allocation.
             match Errno::result(unsafe { libc::recv(self.fd.as_raw_fd(), start, capacity, 0) }) {
                 Ok(length) => {

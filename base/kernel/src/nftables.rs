@@ -408,7 +408,8 @@ impl Rule {
     /// Matches if the address at `offset` in the network header is in `network`.
     pub fn within(self, offset: u32, network: IpNet) -> Self {
         let length = if network.addr().is_ipv4() { 4 } else { 16 };
-        let (mask, address) = (octets(network.netmask()), octets(network.network()));
+        let mask = octets(network.netmask());
+        let address = octets(network.network());
         self.network_header(offset, length, R1).mask(R1, &mask).equals(R1, &address)
     }
 

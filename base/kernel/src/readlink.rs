@@ -44,7 +44,9 @@ impl Listener {
         let (architecture, readlink) = NATIVE.ok_or(io::ErrorKind::Unsupported)?;
         let readlinkat = u32::try_from(libc::SYS_readlinkat).map_err(io::Error::other)?;
         let instruction = |code, k, jt, jf| libc::sock_filter { code, jt, jf, k };
-        let (load, jump_if_equal, finish) = (0x20, 0x15, 0x06);
+        let load = 0x20;
+        let jump_if_equal = 0x15;
+        let finish = 0x06;
         let mut filter = [
             instruction(load, 4, 0, 0),
             instruction(jump_if_equal, architecture, 0, 3),

@@ -244,7 +244,8 @@ fn level(architecture: &str, variant: &str) -> Option<u32> {
         Some((major, minor)) => (major, minor),
         None => (variant.strip_prefix('v')?, "0"),
     };
-    let (major, minor) = (major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?);
+    let major = major.parse::<u32>().ok()?;
+    let minor = minor.parse::<u32>().ok()?;
     (major < 100 && minor < 10).then_some(major * 10 + minor)
 }
 

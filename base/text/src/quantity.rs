@@ -124,7 +124,8 @@ pub fn show_duration(time: Duration) -> String {
 #[must_use]
 pub fn show_age(time: Duration) -> String {
     let seconds = time.as_secs();
-    let (minutes, hours) = (seconds / 60, (seconds + 1800) / 3600);
+    let minutes = seconds / 60;
+    let hours = (seconds + 1800) / 3600;
     match () {
         () if seconds < 1 => "Less than a second".to_owned(),
         () if seconds == 1 => "1 second".to_owned(),
@@ -151,7 +152,8 @@ const BINARY: &[&str] = &["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 
 /// Formats `bytes` in the largest suitable unit, with `digits` significant digits.
 fn with_unit(bytes: u64, base: f64, units: &[&str], digits: usize) -> String {
-    let (mut value, mut unit) = (bytes as f64, 0);
+    let mut value = bytes as f64;
+    let mut unit = 0;
     while value >= base && unit + 1 < units.len() {
         value /= base;
         unit += 1;
@@ -214,7 +216,8 @@ fn scaled(number: &str, scale: u64) -> Option<u128> {
     let after = after.get(..FRACTION_DIGITS_MAX).unwrap_or(after);
     let before = if before.is_empty() { 0 } else { before.parse::<u64>().ok()? };
     let fraction = if after.is_empty() { 0 } else { after.parse::<u64>().ok()? };
-    let (fraction, scale) = (u128::from(fraction), u128::from(scale));
+    let fraction = u128::from(fraction);
+    let scale = u128::from(scale);
     let units = u128::from(before) * scale + fraction * scale / 10u128.pow(u32::try_from(after.len()).ok()?);
     Some(units.max(u128::from(fraction > 0)))
 }

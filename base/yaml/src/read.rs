@@ -134,7 +134,9 @@ impl<'a> Reader<'a> {
     }
 
     fn map(&mut self, depth: usize) -> Result<Vec<(Node, Node)>, Failure> {
-        let (mut entries, mut merged, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut entries = Vec::new();
+        let mut merged = Vec::new();
+        let mut seen = BTreeSet::new();
         while let Some((event, place)) = self.next()? {
             let is_merge = matches!(event.scalar(), Some(("<<", ScalarStyle::Plain { .. })));
             let written = event.scalar().map(|(text, _)| text.to_owned());

@@ -34,7 +34,9 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), Box<dyn std::error::Error>> {
-    let (mut dir, mut workers, mut level) = (None, None, Level::INFO);
+    let mut dir = None;
+    let mut workers = None;
+    let mut level = Level::INFO;
     let mut parser = lexopt::Parser::from_env();
     while let Some(argument) = parser.next()? {
         match argument {

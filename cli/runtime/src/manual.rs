@@ -20,7 +20,8 @@ pub(crate) fn page() -> String {
     options(&mut text, &GLOBAL);
     text.push_str(".SH COMMANDS\n");
     for usage in COMMANDS {
-        let (name, words) = (roff(usage.name), roff(usage.words.0));
+        let name = roff(usage.name);
+        let words = roff(usage.words.0);
         let some = if usage.flags().next().is_some() { " [options]" } else { "" };
         let _ = write!(text, ".SS {name}{some} {words}\n{}.\n", roff(usage.about));
         options(&mut text, usage);

@@ -246,7 +246,9 @@ impl Usage {
 
     /// Returns the command's help text.
     pub(crate) fn help(&self) -> String {
-        let (name, about, words) = (self.name, self.about, self.words.0);
+        let name = self.name;
+        let about = self.about;
+        let words = self.words.0;
         let mut text = String::from("NAME:\n   shoal-runtime ");
         if name.is_empty() {
             text.push_str(&format!("- {about}\n\nUSAGE:\n   shoal-runtime [global options] {words}\n\nCOMMANDS:\n"));
@@ -273,7 +275,8 @@ impl Usage {
 
     /// Validates the command's arguments and rewrites each flag to its long form.
     pub(crate) fn check(&self, given: Vec<OsString>) -> Result<Vec<OsString>, ParseStop> {
-        let (mut plain, mut words) = (Vec::new(), 0);
+        let mut plain = Vec::new();
+        let mut words = 0;
         let mut given = given.into_iter();
         let mut flags_end = false;
         while let Some(word) = given.next() {

@@ -90,7 +90,8 @@ pub(crate) fn each_at_once(
         // Sending fails only when the command is already exiting.
         let work = move |at: usize| drop(done.send((at, act(&names[at]))));
         scope.spawn(move || kernel::parallel::for_each(0..names.len(), AT_ONCE_MAX, work));
-        let (mut waiting, mut printed) = (std::collections::BTreeMap::new(), 0);
+        let mut waiting = std::collections::BTreeMap::new();
+        let mut printed = 0;
         for (at, result) in results {
             waiting.insert(at, result);
             while let Some(result) = waiting.remove(&printed) {

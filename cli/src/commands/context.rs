@@ -141,7 +141,8 @@ pub(crate) fn update(_global: &Global, args: &Update) -> Result<(), Error> {
 }
 
 pub(crate) fn ls(global: &Global, args: &Ls) -> Result<(), Error> {
-    let (store, current) = (Store::of_user()?, current(global)?);
+    let store = Store::of_user()?;
+    let current = current(global)?;
     let names: Vec<String> = [DEFAULT.to_owned()].into_iter().chain(store.names()).collect();
     if args.quiet {
         names.iter().for_each(|name| println!("{name}"));
@@ -222,7 +223,8 @@ impl Settings {
     /// Returns `context` with the settings that the user gave.
     fn apply(&self, mut context: Context) -> Result<Context, Error> {
         let Self { description, host, docker, token_file, tls_pin, tls_ca } = self;
-        let (mut host, mut ca) = (host.as_deref(), tls_ca.as_deref());
+        let mut host = host.as_deref();
+        let mut ca = tls_ca.as_deref();
         for setting in docker {
             match setting.split_once('=') {
                 Some(("host", url)) => host = Some(url),

@@ -210,7 +210,8 @@ fn receive_copy(
     folder: &Path,
 ) -> Result<u8, Error> {
     let (archive, mut writer) = io::pipe()?;
-    let (source, folder) = (source.to_owned(), folder.join("copy"));
+    let source = source.to_owned();
+    let folder = folder.join("copy");
     let unpacking = std::thread::spawn(move || {
         let staged = StagedCopy::unpack(&archive, &source, folder, options);
         // Read to the end, so that the command does not fail and hide an error of unpacking.

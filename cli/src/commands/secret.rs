@@ -187,7 +187,8 @@ fn rm(kind: FileKind, client: &Client, rm: &Rm) -> Result<(), Error> {
 /// Reads a value from a file or stdin. An empty value is refused, as in docker, because it usually
 /// means that an earlier command in a pipeline has failed.
 fn read_value(kind: FileKind, file: &Path) -> Result<Vec<u8>, Error> {
-    let (limit, mut value) = (kind.bytes_max() as u64 + 1, Vec::new());
+    let limit = kind.bytes_max() as u64 + 1;
+    let mut value = Vec::new();
     let source = if file.as_os_str() == "-" { "stdin".to_owned() } else { file.display().to_string() };
     let read = caller::open_or_stdin(file).and_then(|opened| opened.take(limit).read_to_end(&mut value));
     read.map_err(|error| Error::new(format!("failed to read the {kind} from {source}: {error}")))?;

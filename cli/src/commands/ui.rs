@@ -68,8 +68,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let link = || format!("http://{address}/#{}", keys.issue());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let served = runtime.block_on(async {
-        let (listener, control) =
-            (tokio::net::TcpListener::from_std(listener)?, tokio::net::UnixListener::from_std(control)?);
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+        let control = tokio::net::UnixListener::from_std(control)?;
         println!("{}", link());
         if io::stdout().is_terminal() {
             eprintln!(

@@ -141,7 +141,8 @@ pub(crate) struct Adopt {
 }
 
 pub(crate) fn create(engine: &Engine, args: Create) -> Result<(), Error> {
-    let (options, labels) = (args.opt.into_iter().collect(), args.label.into_iter().collect());
+    let options = args.opt.into_iter().collect();
+    let labels = args.label.into_iter().collect();
     let volume = engine.create_volume(args.name.as_deref().unwrap_or_default(), &options, &labels)?;
     println!("{}", volume.name);
     Ok(())

@@ -55,7 +55,8 @@ mod tests {
     #[test]
     fn write_is_atomic_follows_symlinks_and_supports_pipes() {
         let folder = tempfile::tempdir().expect("writable");
-        let (file, link) = (folder.path().join("file"), folder.path().join("link"));
+        let file = folder.path().join("file");
+        let link = folder.path().join("link");
         std::os::unix::fs::symlink(&file, &link).expect("writable");
         fs::write(&file, "before").expect("writable");
         let cut = write_file(&link, FOR_OWNER, |out| {

@@ -84,7 +84,8 @@ impl Connection {
         SigSet::from_iter(FROM_KEYBOARD).thread_block()?;
         let carrier = match endpoint {
             Endpoint::Ssh(ssh) => {
-                let (input, output) = (OwnedFd::from(far.try_clone()?), OwnedFd::from(far));
+                let input = OwnedFd::from(far.try_clone()?);
+                let output = OwnedFd::from(far);
                 let child = Command::new("ssh").args(ssh.arguments()).stdin(input).stdout(output).spawn();
                 signals.thread_block()?;
                 Carrier::Ssh(child.map_err(|error| Error::from(error).context("failed to start ssh"))?)

@@ -107,7 +107,8 @@ impl Store {
     /// Checks a context and writes it with mode 0600.
     pub(crate) fn save(&self, name: &str, context: &Context) -> Result<(), Error> {
         context.endpoint()?;
-        let (path, text) = (self.path(name)?, serde_json::to_vec_pretty(context)?);
+        let path = self.path(name)?;
+        let text = serde_json::to_vec_pretty(context)?;
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join("contexts"));
         created
             .and_then(|()| kernel::file::replace_private(&path, &text, Durable::Named))

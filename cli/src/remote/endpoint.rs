@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn https_needs_a_token_and_a_way_to_verify_the_node() {
-        let (token, pin) = (Some("t".to_owned()), Some(Trust::Pin("sha256//x".to_owned())));
+        let token = Some("t".to_owned());
+        let pin = Some(Trust::Pin("sha256//x".to_owned()));
         assert!(Endpoint::new("https://a:1", token.clone(), pin.clone()).is_ok());
         assert!(Endpoint::new("https://a:1", token.clone(), None).is_err());
         assert!(Endpoint::new("https://a:1", None, pin.clone()).is_err());

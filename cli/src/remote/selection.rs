@@ -19,7 +19,8 @@ impl Selection {
     /// Removes `--host` or `--context` from the flags before the command's name. As in docker, they
     /// are not global flags, because commands use `-H` and `-c` for other purposes.
     pub(crate) fn take(words: &mut Vec<OsString>) -> Result<Option<Self>, Error> {
-        let (mut found, mut at) = (None, 0);
+        let mut found = None;
+        let mut at = 0;
         while let Some(word) = words.get(at).and_then(|word| word.to_str()).filter(|word| word.starts_with('-')) {
             let (flag, attached) = split_flag(word);
             let make = match flag {

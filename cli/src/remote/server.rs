@@ -119,7 +119,9 @@ fn run(request: &Request, shared: &Arc<Shared>, input: File, connected: SyncSend
         let master = || terminal.as_ref().map(File::try_clone).transpose();
         let stdin = child.stdin.take().map_or_else(master, |pipe| Ok(Some(OwnedFd::from(pipe).into())))?;
         let (queue, queued) = mpsc::sync_channel(STDIN_WINDOW);
-        let (for_input, for_frames, resized) = (Arc::clone(shared), Arc::clone(shared), master()?);
+        let for_input = Arc::clone(shared);
+        let for_frames = Arc::clone(shared);
+        let resized = master()?;
         std::thread::spawn(move || write_input(&queued, stdin, &for_input));
         std::thread::spawn(move || {
             receive(input, &queue, resized.as_ref(), &for_frames);
@@ -192,7 +194,8 @@ fn receive(mut input: File, queue: &SyncSender<Vec<u8>>, terminal: Option<&File>
                 }
             }
             (Kind::Resize, &[a, b, c, d]) => {
-                let (rows, columns) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
+                let rows = u16::from_be_bytes([a, b]);
+                let columns = u16::from_be_bytes([c, d]);
                 terminal.and_then(|master| kernel::terminal::set_window_size(master.as_fd(), rows, columns).ok());
             }
             (Kind::Signal, name) => match String::from_utf8_lossy(name).parse() {
@@ -223,7 +226,9 @@ fn send_output(
     id_file: Option<&PathBuf>,
     shared: &Shared,
 ) -> io::Result<()> {
-    let (mut block, mut sent_id, mut pinged) = (vec![0; BODY_BYTES_MAX], Vec::new(), Instant::now());
+    let mut block = vec![0; BODY_BYTES_MAX];
+    let mut sent_id = Vec::new();
+    let mut pinged = Instant::now();
     let mut last_reads = 0;
     loop {
         let wait = if id_file.is_some() && sent_id.is_empty() { ID_FILE_EVERY } else { PING_AFTER };
@@ -236,7 +241,8 @@ fn send_output(
             result => result?,
         };
         let ready: Vec<bool> = polled.iter().map(|fd| fd.any().unwrap_or(true)).collect();
-        let (has_exited, mut readable) = (ready[0], ready[1..].iter());
+        let has_exited = ready[0];
+        let mut readable = ready[1..].iter();
         streams.retain_mut(|(kind, file)| {
             let is_readable = readable.next() == Some(&true);
             if *kind == Kind::Stdout && shared.is_stdout_closed.load(Ordering::Relaxed) {

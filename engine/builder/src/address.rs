@@ -69,7 +69,8 @@ impl GitAddress {
         if !matches!(url.scheme(), "http" | "https" | "ssh" | "git") {
             return Err(TRANSPORTS.to_owned());
         }
-        let (user, password) = (decode(url.username())?, decode(url.password().unwrap_or_default())?);
+        let user = decode(url.username())?;
+        let password = decode(url.password().unwrap_or_default())?;
         if user.starts_with('-') || url.host_str().is_none_or(|host| host.starts_with('-')) {
             return Err("it has no valid host".to_owned());
         }
@@ -174,7 +175,8 @@ fn decode(text: &str) -> Result<String, String> {
 /// secret and stays.
 #[must_use]
 pub fn redact(text: &str) -> String {
-    let (mut shown, mut rest) = (String::new(), text);
+    let mut shown = String::new();
+    let mut rest = text;
     while let Some(at) = rest.find("://") {
         let (head, tail) = rest.split_at(at + 3);
         shown.push_str(head);

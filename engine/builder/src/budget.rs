@@ -68,8 +68,8 @@ pub fn evictions(items: &[(u64, bool)], limit: u64) -> Vec<usize> {
     if bytes <= limit && items.len() <= ITEMS_MAX {
         return evicted;
     }
-    let (bytes_max, count_max) =
-        (limit - limit / u64::from(SLACK_PARTS), ITEMS_MAX - ITEMS_MAX / usize::from(SLACK_PARTS));
+    let bytes_max = limit - limit / u64::from(SLACK_PARTS);
+    let count_max = ITEMS_MAX - ITEMS_MAX / usize::from(SLACK_PARTS);
     for (index, (size, _)) in items.iter().enumerate().filter(|(_, (_, in_use))| !in_use) {
         if bytes <= bytes_max && items.len() - evicted.len() <= count_max {
             break;

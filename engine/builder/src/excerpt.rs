@@ -68,7 +68,8 @@ pub fn harmless(line: &str) -> String {
 }
 
 fn without_controls(text: &str, keeps_style: bool) -> String {
-    let (mut out, mut rest) = (String::with_capacity(text.len()), text.chars());
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text.chars();
     while let Some(character) = rest.next() {
         match character {
             '\x1b' => match rest.next() {

@@ -178,7 +178,8 @@ mod tests {
 
     #[test]
     fn a_key_depends_on_base_and_content_but_not_on_positions() {
-        let (one, two) = (Digest::sha256(b"1"), Digest::sha256(b"2"));
+        let one = Digest::sha256(b"1");
+        let two = Digest::sha256(b"2");
         let key = step(&copy(1, 2, false, None), Some(&one), &[one]);
         assert_eq!(key, step(&copy(7, 9, false, None), Some(&one), &[one]));
         assert_ne!(key, step(&copy(1, 2, false, None), Some(&two), &[one]));

@@ -130,7 +130,8 @@ impl<'a> Input<'a> {
     }
 
     fn error(self, diagnostic: Diagnostic) -> BuildError {
-        let (file, text) = (self.file.to_owned(), self.text.to_owned());
+        let file = self.file.to_owned();
+        let text = self.text.to_owned();
         BuildError::Dockerfile { file, text, diagnostic: Box::new(diagnostic) }
     }
 }

@@ -23,7 +23,8 @@ impl Queue {
     /// Creates the queue. Every node must come after its inputs.
     #[must_use]
     pub fn new(nodes: &[Node]) -> Self {
-        let (mut waiting, mut readers) = (vec![0; nodes.len()], vec![Vec::new(); nodes.len()]);
+        let mut waiting = vec![0; nodes.len()];
+        let mut readers = vec![Vec::new(); nodes.len()];
         for (index, node) in nodes.iter().enumerate() {
             for input in key::inputs(&node.op).iter().map(|input| input.from).chain(key::base(&node.op)) {
                 waiting[index] += 1;

@@ -53,7 +53,8 @@ pub fn resume(engine: &Engine, containers: &[Container], on_start: OnStart<'_>) 
 fn start_all(engine: &Engine, mut pending: Vec<&Container>, on_start: OnStart<'_>) -> Vec<EngineError> {
     let mut errors = Vec::new();
     loop {
-        let (count, mut blocked) = (pending.len(), Vec::new());
+        let count = pending.len();
+        let mut blocked = Vec::new();
         for container in pending {
             match engine.start(container.id()) {
                 Ok(warnings) => on_start(container, &warnings),
@@ -94,7 +95,8 @@ pub fn container_unit(container: &Container, program: &Path, root: &str, data: &
 /// Returns a systemd unit that runs this host's mesh node. The unit runs `mesh up` without flags,
 /// because the node reuses the settings that it saved on an earlier start.
 pub fn node_unit(program: &Path, root: &str, data: &Path) -> String {
-    let (program, data) = (program.display(), data.display());
+    let program = program.display();
+    let data = data.display();
     format!(
         "# shoal-node.service\n[Unit]\nDescription=Node of a shoal mesh\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={data}\n\n[Service]\nType=simple\nExecStart={program}{root} mesh up\n# Keep service containers running while the node restarts.\nKillMode=process\nRestart=on-failure\nRestartSec=1\nLimitNOFILE=65536\n\n[Install]\nWantedBy=multi-user.target\n"
     )

@@ -116,7 +116,9 @@ impl Registry {
             .catalog()
             .select(requests, &BTreeSet::new())
             .map_err(|shortage| CdiError::Shortage { shortage, skipped: self.skipped.clone() })?;
-        let (mut edits, mut files, mut devices) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let mut edits = Vec::new();
+        let mut files = BTreeSet::new();
+        let mut devices = BTreeSet::new();
         for &(file, index) in named.iter().chain(&counted).filter_map(|name| self.devices.get(name)) {
             if files.insert(file) {
                 edits.push(&self.files[file].container_edits);

@@ -168,8 +168,11 @@ impl Foreground<'_> {
         let mut stage = Stage::Starting;
         // `code` is set by the first Ctrl-C or container exit that stops the project. `chosen_code`
         // is the exit code of the `--exit-code-from` service, and takes precedence.
-        let (mut code, mut chosen_code, mut interrupts) = (None, None, 0);
-        let (mut awaits_start, mut started) = (false, Ok(()));
+        let mut code = None;
+        let mut chosen_code = None;
+        let mut interrupts = 0;
+        let mut awaits_start = false;
+        let mut started = Ok(());
         loop {
             let mut rescan = starts.any()? | std::mem::take(&mut awaits_start);
             match messages.recv_timeout(RESCAN) {

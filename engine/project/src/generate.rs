@@ -12,7 +12,9 @@ use text::quantity::{parse_bytes, show_cpus, show_duration};
 
 /// Returns the compose document, and a warning for each container with settings that were omitted.
 pub fn document(records: &[Record]) -> (Value, Vec<String>) {
-    let (mut services, mut volumes, mut left) = (Map::new(), Map::new(), Vec::new());
+    let mut services = Map::new();
+    let mut volumes = Map::new();
+    let mut left = Vec::new();
     for record in records {
         for mount in record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.anonymous) {
             volumes.insert(mount.source.clone(), json!({"external": true, "name": mount.source}));
@@ -196,7 +198,8 @@ fn health(check: &HealthCheck) -> Value {
 }
 
 fn deploy(resources: &Resources, restart_policy: &RestartPolicy) -> Value {
-    let (limits, mut out) = (&resources.limits, Map::new());
+    let limits = &resources.limits;
+    let mut out = Map::new();
     let mut maxima = Map::new();
     if let Some(nanos) = Some(limits.cpu_nanos).filter(|nanos| *nanos > 0) {
         maxima.insert("cpus".into(), show_cpus(nanos).into());
@@ -269,7 +272,8 @@ fn omitted_settings(config: &ContainerConfig) -> Vec<String> {
 
 /// Returns the names of the fields that differ between two values.
 fn differing<T: serde::Serialize>(here: &T, there: &T) -> impl Iterator<Item = String> {
-    let (here, there) = (json!(here), json!(there));
+    let here = json!(here);
+    let there = json!(there);
     let fields = here.as_object().cloned().unwrap_or_default().into_iter();
     fields.filter(move |(name, value)| there[name.as_str()] != *value).map(|(name, _)| name)
 }

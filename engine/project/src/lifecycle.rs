@@ -103,7 +103,8 @@ pub fn exits(session: &Session, services: &[String]) -> Result<mpsc::Receiver<Ex
     }
     let (sender, exits) = mpsc::sync_channel(members.len());
     for member in members {
-        let (engine, sender) = (session.engine.clone(), sender.clone());
+        let engine = session.engine.clone();
+        let sender = sender.clone();
         std::thread::spawn(move || sender.send((engine.wait(member.id()).map_err(Error::from), member)).ok());
     }
     Ok(exits)

@@ -24,7 +24,8 @@ impl Member {
     /// inherited from the image are ignored, because an image could name any project in them.
     pub(crate) fn of(container: Container) -> Option<Self> {
         let label = |key: &str| container.record.config.labels.get(key).cloned();
-        let (project, service) = (label(labels::PROJECT)?, label(labels::SERVICE)?);
+        let project = label(labels::PROJECT)?;
+        let service = label(labels::SERVICE)?;
         let number = match label(labels::ONE_OFF).as_deref() {
             Some("True") => None,
             _ => Some(label(labels::NUMBER)?.parse().ok()?),

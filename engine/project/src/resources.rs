@@ -31,7 +31,8 @@ impl Needed {
     /// Collects the networks and volumes of the services in `graph` and of their dependencies.
     pub(crate) fn of(session: &Session, graph: &Graph) -> Result<Self, Error> {
         let graph = &session.graph.with_dependencies(&graph.services().map(str::to_owned).collect::<Vec<_>>());
-        let (source, only) = (session.files()?, Some(graph).filter(|_| !session.all_resources));
+        let source = session.files()?;
+        let only = Some(graph).filter(|_| !session.all_resources);
         let networks = source.networks(only).map(source::network).collect::<Result<_, _>>()?;
         Ok(Self { networks, volumes: source.volumes(only).map(source::volume).collect::<Result<_, _>>()? })
     }

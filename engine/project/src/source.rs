@@ -168,7 +168,8 @@ impl Source {
 
     /// Returns the secrets and configs of a service that are not files on the host.
     pub(crate) fn inline_files(&self, name: &str) -> Result<Vec<InlineFile>, Error> {
-        let (project, service) = (&self.project, self.service(name)?);
+        let project = &self.project;
+        let service = self.service(name)?;
         let secrets = service.secrets.iter().map(|file| (file, project.secrets.get(&file.source), true));
         let configs = service.configs.iter().map(|file| (file, project.configs.get(&file.source), false));
         let inline = secrets.chain(configs).filter_map(|(file, source, is_secret)| {
@@ -185,7 +186,9 @@ impl Source {
             })?,
         };
         let id = |key, text: &str| if text.is_empty() { Ok(0) } else { parse(key, text) };
-        let (uid, gid, mode) = (id("uid", &file.uid)?, id("gid", &file.gid)?, file.mode.map_or(0o444, |mode| mode.0));
+        let uid = id("uid", &file.uid)?;
+        let gid = id("gid", &file.gid)?;
+        let mode = file.mode.map_or(0o444, |mode| mode.0);
         Ok(InlineFile { path: file.path(is_secret), content: content.clone(), uid, gid, mode })
     }
 

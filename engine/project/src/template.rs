@@ -76,7 +76,8 @@ impl<'a> Template<'a> {
         first_ids: &BTreeMap<String, String>,
     ) -> Result<Self, Error> {
         let source = session.files()?;
-        let (mut config, files) = (source.container(service, first_ids)?, source.inline_files(service)?);
+        let mut config = source.container(service, first_ids)?;
+        let files = source.inline_files(service)?;
         let hash = service_hash(source.service(service)?, config.clone(), &files)?;
         Self::locate_api_socket(session, service, &mut config)?;
         let image = images.get(service).cloned().unwrap_or_default();

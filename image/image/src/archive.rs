@@ -80,7 +80,8 @@ mod tests {
         let (_dir, store) = scratch();
         let config =
             |cpu| format!(r#"{{"architecture":"{cpu}","os":"linux","rootfs":{{"type":"layers","diff_ids":[]}}}}"#);
-        let (first, second) = (config("amd64"), config("arm64"));
+        let first = config("amd64");
+        let second = config("arm64");
         let config = store.put(media::OCI_CONFIG, first.as_bytes()).unwrap();
         let manifest = serde_json::to_vec(&oci::manifest::ImageManifest::new(config, Vec::new())).unwrap();
         let index = oci::manifest::ImageIndex::new(vec![store.put(media::OCI_MANIFEST, &manifest).unwrap()]);

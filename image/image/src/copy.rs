@@ -266,7 +266,8 @@ impl<'a> Transfer<'a> {
         options: &'a CopyOptions,
         progress: &'a dyn Progress,
     ) -> Self {
-        let (store, copied) = (store.leased(), Copied::default());
+        let store = store.leased();
+        let copied = Copied::default();
         Self { store, from, to, options, progress, dry_run: false, copied, followed: Vec::new() }
     }
 
@@ -452,7 +453,8 @@ mod tests {
             assert!(error.to_string().contains("another digest"), "{place}: {error}");
         }
         assert_eq!(std::fs::read_dir(dir.path().join("tmp")).unwrap().count(), 0);
-        let (place, options) = (format!("127.0.0.1:1/{lie}").parse().unwrap(), PushOptions::default());
+        let place = format!("127.0.0.1:1/{lie}").parse().unwrap();
+        let options = PushOptions::default();
         let push = crate::push::push(&store, &target, &place, &options, &crate::progress::Silent);
         assert!(push.await.unwrap_err().to_string().contains("another digest"));
     }
@@ -478,7 +480,8 @@ mod tests {
         let tar = dir.path().join("a.tar");
         let archive = crate::archive::save(&store, &[(record, Vec::new())], crate::archive::Format::Docker, Vec::new());
         std::fs::write(&tar, archive.unwrap()).unwrap();
-        let (layout, tar) = (layout.display().to_string(), tar.display().to_string());
+        let layout = layout.display().to_string();
+        let tar = tar.display().to_string();
         let sources = [
             "store:t/base:1".to_owned(),
             format!("oci:{layout}:1"),

@@ -91,7 +91,8 @@ pub fn missing(size: u64, have: &[Range<u64>]) -> Vec<Range<u64>> {
 pub fn cut(gaps: &[Range<u64>], bytes: u64) -> impl Iterator<Item = Range<u64>> {
     let bytes = bytes.max(1);
     gaps.iter().flat_map(move |gap| {
-        let (mut at, end) = (gap.start, gap.end);
+        let mut at = gap.start;
+        let end = gap.end;
         std::iter::from_fn(move || {
             let piece = at..end.min(at.saturating_add(bytes));
             at = piece.end;
@@ -130,7 +131,8 @@ fn content(media_type: &str) -> Content {
 pub fn content_range(value: &str) -> Option<(u64, u64, Option<u64>)> {
     let (range, total) = value.trim().strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
-    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    let first = first.parse().ok()?;
+    let last = last.parse().ok()?;
     let total = if total == "*" { None } else { Some(total.parse().ok()?) };
     (first <= last && total.is_none_or(|total| last < total)).then_some((first, last, total))
 }

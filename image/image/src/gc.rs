@@ -148,7 +148,8 @@ impl Store {
     /// Measures pinned layers as if their pins were removed in this order, each followed by a
     /// collection. Everything that only pins protect counts as free.
     pub fn pinned_usage(&self, layers: &[built::Layer]) -> Result<Vec<PinnedUsage>, StoreError> {
-        let (others, mut paths) = (self.reachable()?, content_paths(self)?);
+        let others = self.reachable()?;
+        let mut paths = content_paths(self)?;
         let mut usages = vec![PinnedUsage::default(); layers.len()];
         let mut owned = vec![Vec::new(); layers.len()];
         // A layer with several pins is freed with the last one.
@@ -158,7 +159,8 @@ impl Store {
             usages[index].is_shared = digests.iter().any(|digest| others.contains(digest));
             owned[index] = digests.iter().filter_map(|digest| paths.remove(digest)).flatten().collect();
         }
-        let (mut freed, mut shared) = (usage::Links::new(), usage::Links::new());
+        let mut freed = usage::Links::new();
+        let mut shared = usage::Links::new();
         for (usage, paths) in usages.iter_mut().zip(owned) {
             usage.bytes = if usage.is_shared {
                 usage::after(paths, &mut shared).total
@@ -181,7 +183,8 @@ impl Store {
     /// `used` and the built-in registry do not need. Both include blobs, unpacked layers and
     /// compressed copies.
     pub fn images_usage(&self, used: &[&ImageRecord]) -> Result<(u64, u64), StoreError> {
-        let (mut needed, mut known) = (HashSet::new(), Known::default());
+        let mut needed = HashSet::new();
+        let mut known = Known::default();
         for image in used {
             let diff_ids = known.diff_ids(self, &image.id)?;
             needed.extend(oci::config::chain_ids(&diff_ids));
@@ -191,11 +194,13 @@ impl Store {
         }
         add_pushed(self, &mut known, &mut needed)?;
         add_derived(self, Options::default(), &mut needed)?;
-        let (mut paths, mut links) = (content_paths(self)?, usage::Links::new());
+        let mut paths = content_paths(self)?;
+        let mut links = usage::Links::new();
         let mut measure = |digests: HashSet<Digest>| {
             usage::after(digests.iter().filter_map(|digest| paths.remove(digest)).flatten(), &mut links).total
         };
-        let (used, idle) = (measure(needed), measure(self.reachable()?));
+        let used = measure(needed);
+        let idle = measure(self.reachable()?);
         Ok((used + idle, idle))
     }
 }

@@ -54,8 +54,10 @@ pub async fn mirror(
             reason: "each side of a mirror must be a repository, oci:DIRECTORY or dir:DIRECTORY".to_owned(),
         })
     };
-    let (source, target) = (open(from, false)?, open(to, true)?);
-    let (mut outcomes, mut followed) = (Vec::new(), HashSet::<String>::new());
+    let source = open(from, false)?;
+    let target = open(to, true)?;
+    let mut outcomes = Vec::new();
+    let mut followed = HashSet::<String>::new();
     let mut tags = source.tags().await?;
     // Images come first, because they may bring the tags of their signatures along.
     tags.sort_by_key(|tag| subject_tag(tag).is_some());
@@ -87,14 +89,16 @@ async fn one(
     (source, target): (&Collection, &Collection),
     options: &MirrorOptions,
 ) -> Result<Outcome, CopyError> {
-    let (theirs, ours) = (source.digest(tag).await?, target.digest(tag).await?);
+    let theirs = source.digest(tag).await?;
+    let ours = target.digest(tag).await?;
     if let (Some(theirs), Some(ours)) = (theirs, ours)
         && theirs == ours
         && !options.copy.referrers
     {
         return Ok(Outcome::Equal(ours));
     }
-    let (from, to) = (source.place(tag)?, target.place(tag)?);
+    let from = source.place(tag)?;
+    let to = target.place(tag)?;
     let digest = transfer.image(&from, &to, Some(tag)).await?;
     let copied = transfer.copied;
     let equal = ours == Some(digest) && copied.bytes == 0;

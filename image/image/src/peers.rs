@@ -112,13 +112,16 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_interrupted_fetch_continues_where_it_stopped() {
-        let ((_here, store), (_there, holder)) = (scratch(), scratch());
+        let (_here, store) = scratch();
+        let (_there, holder) = scratch();
         let target = image(&holder, b"shared");
         let reference: Reference = "localhost/a:1".parse().unwrap();
-        let (sent, limit) = (AtomicU64::new(0), AtomicU64::new(100));
+        let sent = AtomicU64::new(0);
+        let limit = AtomicU64::new(100);
         let read = |digest: Digest, range: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, Error>> {
             let file = holder.open_blob(&digest).unwrap();
-            let (sent, limit) = (&sent, &limit);
+            let sent = &sent;
+            let limit = &limit;
             Box::pin(async move {
                 if sent.load(Ordering::SeqCst) >= limit.load(Ordering::SeqCst) {
                     return Err(Error::Gone);
@@ -142,7 +145,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn bytes_with_another_digest_are_refused() {
-        let ((_here, store), (_there, holder)) = (scratch(), scratch());
+        let (_here, store) = scratch();
+        let (_there, holder) = scratch();
         let target = image(&holder, b"shared");
         let read = |_: Digest, range: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, Error>> {
             Box::pin(async move { Ok(vec![0; usize::try_from(range.end - range.start).unwrap()]) })

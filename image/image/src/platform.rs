@@ -47,7 +47,8 @@ mod tests {
     #[test]
     fn the_32_bit_fallback_comes_last_and_applies_only_to_the_host() {
         let host = Platform::host();
-        let (own, narrower) = (Platform::base().to_string(), host.narrower().map(|platform| platform.to_string()));
+        let own = Platform::base().to_string();
+        let narrower = host.narrower().map(|platform| platform.to_string());
         let Some(narrower) = narrower else { return testkit::skip("32-bit-platform") };
         assert_eq!(chosen(&[&narrower, &own], &host), Some(own.clone()));
         assert_eq!(chosen(&[&narrower], &host), kernel::machine::runs_32_bit().then(|| narrower.clone()));

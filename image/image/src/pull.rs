@@ -238,7 +238,8 @@ pub(crate) async fn collect(
     reference: &Reference,
     platform: Option<&Platform>,
 ) -> Result<Vec<Manifest>, PullError> {
-    let (mut all, mut bytes) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut bytes = 0;
     let mut seen = HashSet::new();
     let mut queue = VecDeque::from([(top, 0)]);
     let unusable = |reason: &str| PullError::Image { reference: reference.to_string(), reason: reason.to_owned() };
@@ -379,7 +380,8 @@ pub(crate) async fn obtain<E: From<StoreError>>(
     progress: &dyn Progress,
     fill: impl AsyncFn(&Arc<Partial>, usize) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (mut round, began) = (0, Instant::now());
+    let mut round = 0;
+    let began = Instant::now();
     loop {
         let partial = match store.claim(&blob.digest, blob.size)? {
             Claim::Present(_) => {
@@ -484,7 +486,8 @@ impl Download<'_> {
     async fn piece(&self, piece: std::ops::Range<u64>) -> Result<(), Failure> {
         let mut at = piece.start;
         let mut failures = 0;
-        let (mut source, mut last_resort) = (self.first_source, false);
+        let mut source = self.first_source;
+        let mut last_resort = false;
         while at < piece.end {
             // If the server does not support range requests, every response contains the whole
             // blob. In that case, take a lock so that the parallel workers do not all download it.
@@ -494,7 +497,8 @@ impl Download<'_> {
             let Some(gap) = self.partial.missing().into_iter().find(|gap| gap.end > at && gap.start < piece.end) else {
                 return Ok(());
             };
-            let (first, end) = (gap.start.max(at), gap.end.min(piece.end));
+            let first = gap.start.max(at);
+            let end = gap.end.min(piece.end);
             let before = self.partial.received();
             source = self.usable(source, last_resort);
             let in_part = !self.whole.load(Ordering::Relaxed);

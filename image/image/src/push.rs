@@ -101,7 +101,8 @@ pub async fn push_compressed(
     if choice.codec.is_none() && reference.digest() == Some(&target.digest) {
         return send(store, target, reference, options, progress).await;
     }
-    let (own, plain) = (store.clone(), target.clone());
+    let own = store.clone();
+    let plain = target.clone();
     let compressed = tokio::task::spawn_blocking(move || compress::image(&own, &plain, choice)).await;
     let compressed = compressed.expect("compressing does not panic").map_err(kept)?;
     let pushed = send(store, &compressed, reference, options, progress).await?;
@@ -164,7 +165,8 @@ async fn send_blob(
     reference: &Reference,
     progress: &dyn Progress,
 ) -> Result<(), PushError> {
-    let (own, digest) = (store.clone(), blob.digest);
+    let own = store.clone();
+    let digest = blob.digest;
     let opened = tokio::task::spawn_blocking(move || own.transient_blob(&digest)).await;
     let file = match opened.expect("opening a blob does not panic") {
         Ok(Some(file)) => Arc::new(file),

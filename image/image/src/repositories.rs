@@ -657,7 +657,8 @@ mod tests {
         let tags = ["v1".to_owned(), "v2".to_owned()];
         std::thread::scope(|scope| {
             for (target, raw) in targets.iter().zip(&raw) {
-                let (storage, tags) = (&storage, &tags);
+                let storage = &storage;
+                let tags = &tags;
                 scope.spawn(move || {
                     for _ in 0..12 {
                         storage.put_tagged("a", target, raw, None, tags, true).unwrap();

@@ -214,7 +214,8 @@ mod tests {
     #[test]
     fn links_are_removed_and_not_followed() {
         let temp = tempfile::tempdir().unwrap();
-        let (tree, outside) = (temp.path().join("tree"), temp.path().join("outside"));
+        let tree = temp.path().join("tree");
+        let outside = temp.path().join("outside");
         std::fs::create_dir_all(tree.join("sub/closed")).unwrap();
         std::fs::create_dir_all(&outside).unwrap();
         std::fs::write(outside.join("kept"), "x").unwrap();

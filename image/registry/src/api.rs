@@ -164,8 +164,10 @@ impl Registry {
     {
         let head = request.method() == Method::HEAD;
         let client = request.extensions().get::<Client>().map_or_else(|| "-".to_owned(), |client| client.0.to_string());
-        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-        let (mut user, began) = (None, Instant::now());
+        let method = request.method().clone();
+        let path = request.uri().path().to_owned();
+        let mut user = None;
+        let began = Instant::now();
         let mut answer = match self.dispatch(request, &client, &mut user).await {
             Ok(answer) => answer,
             Err(refusal) => {
@@ -204,7 +206,8 @@ impl Registry {
             return Ok(user);
         }
         let _turn = self.verifying.acquire().await.map_err(io::Error::other)?;
-        let (users, client) = (Arc::clone(users), client.to_owned());
+        let users = Arc::clone(users);
+        let client = client.to_owned();
         let judged = tokio::task::spawn_blocking(move || users.check(authorization.as_deref(), &client));
         judged.await.map_err(|error| Refusal::from(io::Error::other(error)))?
     }

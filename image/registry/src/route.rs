@@ -225,7 +225,8 @@ pub fn chunk_range(text: &str) -> Option<(u64, u64)> {
     if !digits(first) || !digits(last) {
         return None;
     }
-    let (first, last) = (first.parse().ok()?, last.parse::<u64>().ok()?);
+    let first = first.parse().ok()?;
+    let last = last.parse::<u64>().ok()?;
     (first <= last && last < u64::MAX).then_some((first, last))
 }
 

@@ -657,7 +657,8 @@ async fn gc_never_removes_acknowledged_pushes() {
     let store = Store::open(&fixture.folder.path().join("images")).unwrap();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let collector = std::thread::spawn({
-        let (store, stop) = (store.clone(), Arc::clone(&stop));
+        let store = store.clone();
+        let stop = Arc::clone(&stop);
         move || {
             let mut rounds = 0;
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {

@@ -273,7 +273,8 @@ fn devices() -> Value {
             let data = entry.metadata().ok()?;
             let kind = data.file_type();
             let kind = if kind.is_char_device() { "c" } else if kind.is_block_device() { "b" } else { return None };
-            let (major, minor) = (libc::major(data.rdev()), libc::minor(data.rdev()));
+            let major = libc::major(data.rdev());
+            let minor = libc::minor(data.rdev());
             let value = json!({"kind": kind, "major": major, "minor": minor, "mode": data.mode() & 0o7777, "uid": data.uid(), "gid": data.gid()});
             Some((entry.file_name().to_string_lossy().into_owned(), value))
         })

@@ -93,7 +93,8 @@ fn a_running_container_can_be_copied_from_its_inspect_document() {
     let mounts = json!([{"Type": "tmpfs", "Target": "/m", "TmpfsOptions": {"SizeBytes": 4096}}]);
     let host =
         json!({"Binds": ["data:/b:ro"], "Mounts": mounts, "Tmpfs": {"/t": ""}, "PortBindings": {"80/tcp": [{}]}});
-    let (volumes, ports) = (json!({"/a": {}, "/b": {}}), json!({"80/tcp": {}}));
+    let volumes = json!({"/a": {}, "/b": {}});
+    let ports = json!({"80/tcp": {}});
     create(&api, "old", json!({"Volumes": volumes, "ExposedPorts": ports, "Labels": {"a": "b"}, "HostConfig": host}));
     assert_eq!(act(&api, "old/start"), 204);
     let old = inspect(&api, "old");

@@ -52,7 +52,8 @@ fn labels(project: &str, folder: &Path) -> Vec<String> {
 
 #[test]
 fn images_volumes_and_projects_are_copied_and_nothing_is_overwritten() {
-    let (api, host) = (Api::start_dockerd(), Host::new("migrate"));
+    let api = Api::start_dockerd();
+    let host = Host::new("migrate");
     let from = format!("unix://{}", api.socket.display());
     let migrate = |flags: &[&str]| host.shoal(["migrate", "docker", "--from", &from]).args(flags).run();
     let docker = |line: &str| api.docker(line.split(' ')).ok().trim_end().to_owned();

@@ -72,7 +72,8 @@ fn the_docker_cli_deploys_updates_and_removes_a_stack() {
     let api = &swarm.api;
     assert_eq!(swarm.docker("node ls --format {{.Hostname}}:{{.Self}}"), "n1:true");
 
-    let (file, secret) = (api.host.root().join("stack.json"), api.host.root().join("key"));
+    let file = api.host.root().join("stack.json");
+    let secret = api.host.root().join("key");
     let web = json!({
         "image": IMAGE,
         "command": ["sh", "-c", "cat /run/secrets/key; echo warning >&2; exec sleep 1000"],

@@ -376,7 +376,8 @@ fn prune_frees_the_bytes_that_df_counts() {
         let size = table.lines().find_map(|line| line.strip_prefix("Build Cache=")).unwrap();
         size.split(' ').next().unwrap().to_owned()
     };
-    let (counted, before) = (reclaimable(), kilobytes_on_disk(&project));
+    let counted = reclaimable();
+    let before = kilobytes_on_disk(&project);
     let report = project.shoal("builder prune -f").ok();
     assert!(report.ends_with(&format!("Total:\t{counted}\n")), "{counted}\n{report}");
     let freed = u32::try_from((before - kilobytes_on_disk(&project)) * 1024).unwrap();

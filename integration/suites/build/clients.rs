@@ -20,7 +20,8 @@ fn server_with(files: &[(&str, &str)]) -> Api {
 
 /// Returns a shell command that runs in `shop` and finds the clients.
 fn shell(api: &Api, line: &str) -> Cmd {
-    let (root, clients) = (api.host.root(), binaries::clients());
+    let root = api.host.root();
+    let clients = binaries::clients();
     let path = format!("{}:{}", clients.join("bin").display(), std::env::var("PATH").unwrap());
     let command = api.client("sh").args(["-ec", line]).folder(&root.join("shop")).deadline(3 * PATIENCE);
     let command = command.env("PATH", path).env("PYTHONPATH", clients.join("python"));

@@ -158,7 +158,9 @@ fn a_stage_is_copied_with_its_owners_and_hard_links_and_without_its_deleted_file
 #[test]
 fn a_user_without_root_copies_with_owners_from_contexts_archives_and_stages() {
     let project = project(STAGES, &format!("{TREE}; chmod 555 d; tar -cf d.tar d"));
-    let (root, user, mut shoal) = (project.host.root(), User::new("copy"), binaries::shoal());
+    let root = project.host.root();
+    let user = User::new("copy");
+    let mut shoal = binaries::shoal();
     let home = root.join("home");
     fs::create_dir(&home).unwrap();
     if !user.can_execute(&shoal) {
@@ -171,7 +173,8 @@ fn a_user_without_root_copies_with_owners_from_contexts_archives_and_stages() {
     fs::set_permissions(root, fs::Permissions::from_mode(0o755)).unwrap();
     user.own(&home);
     user.own(&project.context);
-    let (home, shoal) = (home.display(), shoal.display());
+    let home = home.display();
+    let shoal = shoal.display();
     let words = user.words(&["PATH=/usr/sbin:/usr/bin:/bin", &format!("SHOAL_ROOT={home}"), &format!("HOME={home}")]);
     let script =
         format!("{shoal} load -q -i ~/base.tar; {shoal} build --network none -t app .; {shoal} save app -o ~/app.tar");

@@ -23,7 +23,8 @@ struct Registry(Child);
 
 impl Registry {
     fn start(project: &Project) -> Self {
-        let (config, data) = (project.host.root().join("registry.yml"), project.host.root().join("registry"));
+        let config = project.host.root().join("registry.yml");
+        let data = project.host.root().join("registry");
         let text =
             json!({"version": "0.1", "storage": {"filesystem": {"rootdirectory": data}}, "http": {"addr": REGISTRY}});
         fs::write(&config, text.to_string()).unwrap();
@@ -103,7 +104,8 @@ fn one_build_writes_files_archives_and_metadata_that_other_tools_read() {
     let outputs = "-o out -o type=tar,dest=files.tar -o type=oci,dest=oci.tar -o type=docker,dest=docker.tar \
                    -o type=oci,dest=layout,tar=false";
     built(&project, "", &format!("-t app:1 {outputs} --iidfile iid --metadata-file metadata"));
-    let (id, metadata) = (text(&project, "iid"), read_json(project.context.join("metadata")));
+    let id = text(&project, "iid");
+    let metadata = read_json(project.context.join("metadata"));
     assert_eq!(text(&project, "out/file"), "content");
     assert_eq!(tool(&project, "tar -xOf files.tar file").ok(), "content");
     assert_eq!(metadata["containerimage.config.digest"], id);
@@ -179,12 +181,14 @@ fn a_pushed_index_has_platforms_annotations_and_attestations() {
     let _ =
         tool(&project, &format!("skopeo copy -q --all --src-tls-verify=false docker://{REGISTRY}/app oci:copy")).ok();
     let copy = &project.context.join("copy");
-    let (index, metadata) = (top(copy), read_json(project.context.join("m")));
+    let index = top(copy);
+    let metadata = read_json(project.context.join("m"));
     assert_eq!(read_json(copy.join("index.json"))["manifests"][0]["digest"], metadata["containerimage.digest"]);
     assert_eq!(metadata["containerimage.digest"], text(&project, "iid"));
     assert_eq!(index["annotations"]["a"], "b");
     for (at, architecture) in ["amd64", "arm64"].into_iter().enumerate() {
-        let (entry, attestations) = (&index["manifests"][at], &index["manifests"][at + 2]);
+        let entry = &index["manifests"][at];
+        let attestations = &index["manifests"][at + 2];
         let manifest = blob(copy, entry);
         assert_eq!(blob(copy, &manifest["config"])["architecture"], architecture);
         assert_eq!(manifest["annotations"]["a"] == "b", architecture == "arm64");
@@ -328,7 +332,8 @@ fn a_missing_damaged_or_lying_cache_is_only_a_warning() {
     let project = small("export-hostile");
     built(&project, "", "--cache-to type=local,dest=../good");
     let rewrite = |cache: &Path, change: &dyn Fn(&mut Value)| {
-        let (mut index, mut manifest) = (read_json(cache.join("index.json")), top(cache));
+        let mut index = read_json(cache.join("index.json"));
+        let mut manifest = top(cache);
         change(&mut manifest);
         put(cache, &mut index["manifests"][0], manifest.to_string().as_bytes());
         fs::write(cache.join("index.json"), index.to_string()).unwrap();

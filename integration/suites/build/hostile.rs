@@ -7,7 +7,8 @@ use std::os::unix::fs::{MetadataExt, symlink};
 #[test]
 fn a_step_cannot_change_the_null_device_of_the_host() {
     let null = fs::metadata("/dev/null").unwrap();
-    let (mode, device) = (null.mode() & 0o777, null.dev());
+    let mode = null.mode() & 0o777;
+    let device = null.dev();
     let text = format!(
         "FROM base\nRUN --mount=type=cache,target=/dev \
          ! chmod {mode:o} /proc/keys && test $(stat -Lc %d /proc/self/fd/0) != {device}\n"

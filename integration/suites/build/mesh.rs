@@ -106,8 +106,11 @@ fn start_step(node: &Node, context: &Scratch) -> Running {
 /// Both builds must succeed without the member.
 fn lose_member(fault: impl FnOnce(&Mesh)) -> Mesh {
     let mesh = Mesh::with(&[&[], TAKES_ARM64]);
-    let (first, second, cached) = (&mesh.nodes[0], &mesh.nodes[1], Scratch::new("mesh-layer"));
-    let (step, content) = (step_context(first, "while echo begun; do usleep 500000; done"), vec![7; 4 << 20]);
+    let first = &mesh.nodes[0];
+    let second = &mesh.nodes[1];
+    let cached = Scratch::new("mesh-layer");
+    let step = step_context(first, "while echo begun; do usleep 500000; done");
+    let content = vec![7; 4 << 20];
     fs::write(cached.join("Dockerfile"), "FROM scratch\nCOPY big /\n").unwrap();
     fs::write(cached.join("big"), &content).unwrap();
     let _ = build(second, cached.path(), "-t cached").env("SHOAL_BUILD_MESH", "off").ok();
@@ -185,7 +188,9 @@ fn answer(member: &Node, architecture: &str, layers: usize) -> String {
 #[test]
 fn members_share_cached_steps_and_take_steps_for_their_processor() {
     let mesh = Mesh::with(&[&[], TAKES_ARM64]);
-    let (first, second, context) = (&mesh.nodes[0], &mesh.nodes[1], Scratch::new("mesh-build"));
+    let first = &mesh.nodes[0];
+    let second = &mesh.nodes[1];
+    let context = Scratch::new("mesh-build");
     let _ = second.shoal(["load", "-i"]).arg(archive()).ok();
     await_label(&mesh);
 

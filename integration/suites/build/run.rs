@@ -130,7 +130,8 @@ RUN --mount=type=ssh,uid=1000 --mount=from=host,target=/host \\
 
 #[test]
 fn a_step_reaches_other_hosts_unless_its_network_is_none() {
-    let (lan, server) = (Lan::new(23, 1), Host::new("run-server"));
+    let lan = Lan::new(23, 1);
+    let server = Host::new("run-server");
     let project = Project::new(
         "run-network",
         "FROM base
@@ -138,7 +139,8 @@ RUN wget -Y off -qO /page http://server/page && cp /etc/resolv.conf /resolver &&
 RUN --network=none test $(ls /sys/class/net) = lo && ping -c 1 $(hostname)
 RUN --network=host ip address | grep 10.23.1.",
     );
-    let (address, _) = (lan.plug(&server), lan.plug(&project.host));
+    let address = lan.plug(&server);
+    let _ = lan.plug(&project.host);
     fs::write(server.root().join("page"), "served\n").unwrap();
     let _ = server.cmd("busybox").args(["httpd", "-h"]).arg(server.root()).ok();
     let fetch = project.host.cmd("busybox").args(["wget", "-Y", "off", "-qO-", &format!("http://{address}/page")]);

@@ -20,7 +20,8 @@ impl Running {
     /// Starts a command that writes its progress to stderr.
     pub(crate) fn start(command: &Cmd) -> Self {
         let mut child = command.command().stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        let (stderr, (sender, lines)) = (BufReader::new(child.stderr.take().unwrap()), mpsc::channel());
+        let stderr = BufReader::new(child.stderr.take().unwrap());
+        let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || stderr.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
         Self { child, lines, progress: String::new() }
     }

@@ -19,7 +19,8 @@ const LOGIN: &str = "dXNlcjpzZWNyZXQ=";
 /// Serves the folder `www` on the project's host, and returns that folder.
 fn serve(project: &Project) -> PathBuf {
     let www = project.host.root().join("www");
-    let (listener, folder) = (listen(project, SERVER), www.clone());
+    let listener = listen(project, SERVER);
+    let folder = www.clone();
     std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| answer(&stream, &folder)));
     fs::create_dir(&www).unwrap();
     www
@@ -62,7 +63,8 @@ fn sha256(bytes: &[u8]) -> String {
 fn archive(entries: &[(&str, &str)]) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for (name, content) in entries {
-        let (mut header, mut content) = (tar::Header::new_ustar(), *content);
+        let mut header = tar::Header::new_ustar();
+        let mut content = *content;
         header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
         if let Some(target) = content.strip_prefix("-> ") {
             header.set_entry_type(tar::EntryType::Symlink);
@@ -221,7 +223,8 @@ fn a_registry_that_speaks_plain_http_is_not_asked_again() {
     // Only loopback addresses may fall back to HTTP.
     let project = Project::new("plain", "FROM 10.0.0.1:8000/base\n");
     let _ = project.host.cmd("ip").args(["address", "add", "10.0.0.1/32", "dev", "lo"]).ok();
-    let (listener, connections) = (listen(&project, "10.0.0.1:8000"), Arc::new(AtomicUsize::new(0)));
+    let listener = listen(&project, "10.0.0.1:8000");
+    let connections = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&connections);
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {

@@ -173,7 +173,8 @@ fn an_image_with_more_than_200_layers_is_built_and_runs() {
 #[test]
 fn a_commit_writes_no_blob_and_leaves_nothing_on_a_full_disk() {
     let project = Project::new("store-commit", "");
-    let (images, small) = (store(&project), project.host.root().join("small"));
+    let images = store(&project);
+    let small = project.host.root().join("small");
     fs::create_dir(&small).unwrap();
     let _ = Cmd::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(&small).ok();
     let _ = Cmd::new("cp").arg("-a").arg(images.join(".")).arg(&small).ok();

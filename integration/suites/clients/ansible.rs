@@ -7,7 +7,8 @@ use integration::binaries;
 use integration::host::Lan;
 
 fn run_twice(api: &Api, playbook: &str, containers: usize) {
-    let (clients, root) = (binaries::clients(), api.host.root());
+    let clients = binaries::clients();
+    let root = api.host.root();
     let libraries = std::env::join_paths([clients.join("ansible"), clients.join("python")]).expect("no colons");
     let command =
         api.client("python3").args(["-m", "ansible", "playbook", "--diff", "-e", &format!("count={containers}")]);
@@ -18,7 +19,8 @@ fn run_twice(api: &Api, playbook: &str, containers: usize) {
         .env("ANSIBLE_REMOTE_TMP", root)
         .env("ANSIBLE_PIPELINING", "1")
         .env("LC_ALL", "C.UTF-8");
-    let (first, second) = (command.ok(), command.ok());
+    let first = command.ok();
+    let second = command.ok();
     assert!(first.contains("changed: "), "{first}");
     assert!(second.contains(" changed=0 "), "{second}");
 }
@@ -37,7 +39,8 @@ fn a_second_run_keeps_containers_of_every_kind() {
 #[test]
 #[ignore = "takes a minute; run by `cargo xtask soak api`"]
 fn a_second_run_keeps_services() {
-    let (lan, api) = (Lan::new(78, 2), Api::start());
+    let lan = Lan::new(78, 2);
+    let api = Api::start();
     let address = lan.plug(&api.host).to_string();
     let (join, leave) = if rig::is_dockerd() {
         (api.docker(["swarm", "init", "--advertise-addr", &address]), api.docker(["swarm", "leave", "--force"]))

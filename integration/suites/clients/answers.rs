@@ -23,14 +23,16 @@ const MACHINE_DEPENDENT: &[&str] = &[
 
 #[test]
 fn answers_have_the_status_message_and_shape_of_dockerd() {
-    let (mut expected, mut observed) = (String::new(), String::new());
+    let mut expected = String::new();
+    let mut observed = String::new();
     for version in ["1.41", "1.50"] {
         let api = Api::start();
         let answers = send_requests(&api, version);
         expected += &snapshot::expected(&api, &format!("answers-{version}"), &answers);
         observed += &answers;
     }
-    let (expected, observed) = (sections(&expected), sections(&observed));
+    let expected = sections(&expected);
+    let observed = sections(&observed);
     assert!(expected.iter().map(|(request, _)| request).eq(observed.iter().map(|(request, _)| request)));
 
     let known = fs::read_to_string(snapshot::suite_file("files/differences.txt")).expect("the file exists");
@@ -82,7 +84,8 @@ fn send_requests(api: &Api, version: &str) -> String {
     fs::write(folder.join("note"), "text").expect("the scratch folder is writable");
     let _ = Cmd::new("tar").args(["-cf", "note.tar", "note"]).folder(folder).ok();
     let requests = fs::read_to_string(snapshot::suite_file("files/requests.txt")).expect("the file exists");
-    let (mut text, mut id) = (String::new(), String::new());
+    let mut text = String::new();
+    let mut id = String::new();
     for (request, _) in sections(&requests) {
         let now = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set");
         let now = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());

@@ -31,7 +31,8 @@ const WITH_OWN_DEFAULT: &[&str] = &["CgroupnsMode", "MacAddress", "MaskedPaths",
 fn inspect_returns_the_values_that_dockerd_returns() {
     let api = Api::start();
     let requests = fs::read_to_string(snapshot::suite_file("files/sent.txt")).expect("the file exists");
-    let (mut observed, mut sent) = (String::new(), String::new());
+    let mut observed = String::new();
+    let mut sent = String::new();
     for (request, lines) in sections(&requests) {
         let whole = format!("{request} {}", lines.concat());
         let (status, _, body) = send(&api, "1.50", whole.trim_end());

@@ -120,7 +120,8 @@ impl Sequence {
     fn recorded(&self) -> Option<(String, Vec<Facts>)> {
         let text = std::fs::read_to_string(&self.path).ok()?;
         let mut paragraphs = text.split("\n\n");
-        let (version, script) = (paragraphs.next()?, paragraphs.next()?);
+        let version = paragraphs.next()?;
+        let script = paragraphs.next()?;
         let fact = |line: &str| line.split_once(": ").map(|(key, value)| (key.to_owned(), value.to_owned()));
         let results: Vec<Facts> = paragraphs.map(|lines| lines.lines().filter_map(fact).collect()).collect();
         let is_current = script == generate::script(&self.steps) && results.len() == self.steps.len();
@@ -131,7 +132,8 @@ impl Sequence {
     /// different objects, because further differences would only be consequences.
     fn compare(&self, results: &[Facts]) -> Verdict {
         let (_, recorded) = self.recorded().unwrap_or_else(|| panic!("{} is outdated", self.path.display()));
-        let (mut verdict, mut before) = (Verdict::default(), &Facts::new());
+        let mut verdict = Verdict::default();
+        let mut before = &Facts::new();
         for ((step, theirs), ours) in self.steps.iter().zip(&recorded).zip(results) {
             verdict.compared += 1;
             let mut keys: BTreeSet<&str> = theirs.keys().chain(ours.keys()).map(String::as_str).collect();
@@ -145,7 +147,8 @@ impl Sequence {
             }
             if !report.is_empty() {
                 verdict.differs = true;
-                let (Self { seed, number, .. }, script) = (self, generate::script(&self.steps[..verdict.compared]));
+                let Self { seed, number, .. } = self;
+                let script = generate::script(&self.steps[..verdict.compared]);
                 println!("{script}\n{report}repeat: cargo xtask soak compose --seed {seed} --only {number}\n");
             }
             if keys.iter().any(|key| *key != "exit" && !key.ends_with(" is")) {

@@ -64,7 +64,8 @@ fn a_hash_moves_only_the_clients_of_a_replica_that_leaves() {
             };
             (0..20).map(|n| ask(n).header("x-backend").unwrap().to_owned()).collect()
         };
-        let (before, after) = (place(&backends), place(&backends[..2]));
+        let before = place(&backends);
+        let after = place(&backends[..2]);
         assert!(["a", "b", "c"].iter().all(|name| before.iter().any(|used| used == name)), "{key}: {before:?}");
         assert!(before.iter().zip(&after).all(|(old, new)| old == new || old == "c"), "{key}: {before:?} {after:?}");
     }
@@ -107,7 +108,8 @@ fn least_connections_and_latency_avoid_a_backend_with_an_open_request() {
     for algorithm in ["least_conn", "latency"] {
         let (slow, requests) = holding();
         let proxy = Proxy::start(&balanced(json!({"algorithm": algorithm}), &[slow]));
-        let (_client, _held) = (begin(&proxy), requests.recv_timeout(integration::scaled(PATIENCE)).unwrap());
+        let _client = begin(&proxy);
+        let _held = requests.recv_timeout(integration::scaled(PATIENCE)).unwrap();
         proxy.apply(&balanced(json!({"algorithm": algorithm}), &[slow, echo("b")]));
         assert_eq!(names(&proxy, 4, &[]), "bbbb");
     }
@@ -119,7 +121,8 @@ fn a_request_above_the_limit_waits_in_the_queue_or_gets_503() {
     let limited =
         |length: u32| balanced(json!({"max_requests": 1, "queue_length": length, "queue_ms": 600_000}), &[slow]);
     let proxy = Proxy::start(&limited(0));
-    let (first, held) = (begin(&proxy), requests.recv_timeout(integration::scaled(PATIENCE)).unwrap());
+    let first = begin(&proxy);
+    let held = requests.recv_timeout(integration::scaled(PATIENCE)).unwrap();
     assert_eq!(proxy.get("/", &[]).status(), 503);
     proxy.apply(&limited(1));
     let second = begin(&proxy);

@@ -112,7 +112,8 @@ pub(crate) fn setting(id: u16, value: u32) -> Vec<u8> {
 
 impl Peer {
     pub(crate) fn new(stream: impl Transport + 'static) -> Self {
-        let (stream, decoder) = (Box::new(stream), loona_hpack::Decoder::new());
+        let stream = Box::new(stream);
+        let decoder = loona_hpack::Decoder::new();
         Self { stream, decoder, settings: Frame::default(), client: None, held: Vec::new() }
     }
 

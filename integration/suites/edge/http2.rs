@@ -76,7 +76,8 @@ fn status(client: &mut Peer, stream: u32) -> String {
 #[test]
 fn bodies_larger_than_every_window_pass_in_both_directions() {
     let proxy = Proxy::standard(rig::echo("a"));
-    let (upload, content) = (proxy.dir().join("upload"), "0123456789".repeat(500_000));
+    let upload = proxy.dir().join("upload");
+    let content = "0123456789".repeat(500_000);
     std::fs::write(&upload, &content).unwrap();
     let mut curl = std::process::Command::new("curl");
     curl.args(["-s", "--noproxy", "*", "--http2-prior-knowledge", "-H", &format!("Host: {HOST}"), "-T"]);

@@ -158,7 +158,8 @@ fn bad_requests_are_refused_and_the_connection_stays() {
 
 #[test]
 fn a_route_with_a_client_authority_admits_only_its_clients() {
-    let (trusted, stranger) = (Certificate::new("trusted"), Certificate::new("stranger"));
+    let trusted = Certificate::new("trusted");
+    let stranger = Certificate::new("stranger");
     let route = rig::route(json!({"tls": {"mode": "optional", "client_ca": trusted.chain}}));
     let _proxy = Proxy::start(&rig::snapshot(&[route], &[rig::echo("a")]));
     let presenting = |certificate: &Certificate| {

@@ -138,7 +138,8 @@ fn forward_auth_can_show_the_body_to_its_server_and_redirect_to_a_sign_in_page()
 fn forward_auth_sends_each_body_on_a_connection_of_its_own() {
     // The server ignores `Connection: close`, and reports how many requests the connection has had.
     let server = backend(|stream| {
-        let (mut stream, mut count) = (BufReader::new(stream), 0);
+        let mut stream = BufReader::new(stream);
+        let mut count = 0;
         while let Some(request) = Message::read(&mut stream) {
             count += 1;
             let seen = format!("X-Count: {count}\r\nX-Connection: {}", request.header("connection").unwrap_or("-"));
@@ -150,7 +151,8 @@ fn forward_auth_sends_each_body_on_a_connection_of_its_own() {
     let proxy = Proxy::start(&with(json!([{"forward_auth": auth}]), echo("a")));
     // One client connection stays with one worker, and so with one pool.
     let mut client = BufReader::new(proxy.connect(80));
-    let (post, plain) = (crate::edge::manual::post("Content-Length: 4") + "body", get("/", &[]));
+    let post = crate::edge::manual::post("Content-Length: 4") + "body";
+    let plain = get("/", &[]);
     let answers = [&post, &post, &plain, &post].map(|request| exchange(&mut client, request).unwrap());
     let seen = answers.each_ref().map(|answer| values(answer, ["x-count", "x-connection"]));
     assert_eq!(seen, [["1", "close"], ["1", "close"], ["1", "-"], ["1", "close"]]);
@@ -206,7 +208,8 @@ fn statuses_beside_a_held_body<const N: usize>(bytes: usize, holder: &str, clien
 #[test]
 fn forward_auth_trusts_only_the_authority_that_it_names() {
     let [own, other] = ["127.0.0.1"; 2].map(Certificate::new);
-    let (address, app) = (format!("https://{}/", tls_backend(&own)), echo("a"));
+    let address = format!("https://{}/", tls_backend(&own));
+    let app = echo("a");
     let trusting = |ca: Option<&str>| with(json!([{"forward_auth": {"address": address, "ca": ca}}]), app);
     let proxy = Proxy::start(&trusting(Some(&own.chain)));
     assert_eq!(proxy.get("/", &[]).status(), 200);
@@ -362,7 +365,8 @@ fn buffering_passes_whole_bodies_up_to_its_limits() {
     let chunks = |count: usize| (0..count).map(|n| format!("64\r\n{n:0100}\r\n")).collect::<String>() + "0\r\n\r\n";
     let post = |count| proxy.send(format!("{start}\r\n{}", chunks(count)));
     for count in [1, 2000] {
-        let (answer, body) = (post(count), (0..count).map(|n| format!("{n:0100}")).collect::<String>());
+        let answer = post(count);
+        let body = (0..count).map(|n| format!("{n:0100}")).collect::<String>();
         assert_eq!(answer.echoed().header("content-length").unwrap(), body.len().to_string());
         assert!(answer.body.ends_with(body.as_bytes()));
     }

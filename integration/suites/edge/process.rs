@@ -24,7 +24,8 @@ fn an_upgrade_under_load_ends_no_connection() {
     let mut idle = BufReader::new(proxy.connect(80));
     assert_eq!(backend_of(exchange(&mut idle, get("/", &[]))), "old");
 
-    let (stop, answers) = (AtomicBool::new(false), AtomicU32::new(0));
+    let stop = AtomicBool::new(false);
+    let answers = AtomicU32::new(0);
     let load = |reconnect: bool| {
         let connect = || BufReader::new(TcpStream::connect("127.0.0.1:80").expect("no connection is refused"));
         let mut stream = connect();

@@ -480,7 +480,8 @@ fn backend() -> SocketAddr {
     rig::backend(|stream| {
         let mut stream = BufReader::new(stream);
         while let Some(request) = Message::read(&mut stream) {
-            let (mut hints, mut body) = ("", request.head.clone() + &String::from_utf8_lossy(&request.body));
+            let mut hints = "";
+            let mut body = request.head.clone() + &String::from_utf8_lossy(&request.body);
             body += &request.trailers;
             match request.head.split(' ').nth(1).and_then(|target| target.rsplit('/').next()) {
                 Some("hold") => return drop(stream.read(&mut [0])),

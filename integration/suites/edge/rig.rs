@@ -268,7 +268,8 @@ impl Proxy {
 
     fn peer(program: &str, backend: &str) -> Self {
         let proxy = Self::empty();
-        let (pem, config) = (proxy.dir().join("site.pem"), proxy.dir().join("config"));
+        let pem = proxy.dir().join("site.pem");
+        let config = proxy.dir().join("config");
         std::fs::write(&pem, format!("{}{}", CERTIFICATE.chain, CERTIFICATE.key)).expect("a file");
         let (text, flag) = match program {
             "haproxy" => (include_str!("haproxy.cfg"), "-f"),

@@ -106,7 +106,8 @@ fn authority_and_client(name: &str) -> (String, rustls::ClientConfig) {
 
 #[test]
 fn a_client_certificate_opens_only_the_routes_that_it_was_verified_for() {
-    let ((first, ann), (second, _)) = (authority_and_client("ann"), authority_and_client("bob"));
+    let (first, ann) = authority_and_client("ann");
+    let (second, _) = authority_and_client("bob");
     let protected = |name: &str, rule: &str, authority: &str| {
         route(json!({"name": name, "rule": rule, "tls": {"mode": "optional", "client_ca": authority}}))
     };

@@ -31,7 +31,8 @@ fn counters_survive_a_new_snapshot_and_promtool_accepts_the_metrics() {
     lines(&proxy, 4);
 
     let stats = proxy.control(&json!("stats"));
-    let (app, counts) = (&stats["routes"][0], &stats["routes"][0]["counts"]);
+    let app = &stats["routes"][0];
+    let counts = &stats["routes"][0]["counts"];
     assert_eq!((&counts["statuses"], &counts["active"]), (&json!([0, 3, 0, 0, 0]), &json!(0)), "{stats}");
     assert_eq!((&counts["received_bytes"], &counts["sent_bytes"]), (&json!(5), &json!(sent)), "{stats}");
     assert_eq!(stats["unrouted"]["statuses"], json!([0, 0, 0, 1, 0]));

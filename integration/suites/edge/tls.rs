@@ -101,7 +101,8 @@ fn tls_passes_through_by_name_beside_http_routes() {
     assert_eq!(ping(proxy.connect_tls("db.test", database.client(&[]))), Some(*b"pong"));
     assert_eq!(curl(HOST, "/", &[]), "200");
 
-    let (mut stream, mut answer) = (proxy.connect(443), [0]);
+    let mut stream = proxy.connect(443);
+    let mut answer = [0];
     stream.write_all(&POSTGRES_TLS_REQUEST).and_then(|()| stream.read_exact(&mut answer)).expect("an answer");
     assert_eq!(&answer, b"S");
     assert_eq!(ping(rig::tls_over(stream, "db.test", database.client(&[]))), Some(*b"psql"));
@@ -126,7 +127,9 @@ fn a_tcp_route_lets_the_server_speak_first_and_carries_a_half_close() {
     push(&mut routes["pools"], rig::pool("mail", &[mail]));
     let proxy = Proxy::start(&routes);
 
-    let (mut stream, mut greeting, mut rest) = (proxy.connect(25), [0; 4], String::new());
+    let mut stream = proxy.connect(25);
+    let mut greeting = [0; 4];
+    let mut rest = String::new();
     stream.read_exact(&mut greeting).expect("a greeting");
     stream.write_all(b"quit").and_then(|()| stream.shutdown(Shutdown::Write)).expect("a write");
     stream.read_to_string(&mut rest).expect("an answer");

@@ -137,7 +137,8 @@ impl Place {
         let text = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid(name))).expect("a running process");
         for line in text.lines() {
             let mut fields = line.splitn(3, ':').skip(1);
-            let (controllers, path) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+            let controllers = fields.next().unwrap_or_default();
+            let path = fields.next().unwrap_or_default();
             let named = controllers.split(',').any(|own| own == v1.0);
             let file = match named {
                 true => format!("/sys/fs/cgroup/{}{path}/{}", v1.0, v1.1),
@@ -161,7 +162,8 @@ impl Place {
 
     /// Writes an executable shell script below the root folder and returns its path.
     pub(crate) fn script(&self, name: &str, commands: &str) -> PathBuf {
-        let (text, path) = (self.file("script", &format!("#!/bin/sh\n{commands}")), self.host.root().join(name));
+        let text = self.file("script", &format!("#!/bin/sh\n{commands}"));
+        let path = self.host.root().join(name);
         // A child of another test may have inherited the descriptor that wrote `text`. Executing
         // that file would then fail with ETXTBSY.
         let _ = Cmd::new("install").arg(text).arg(&path).ok();
@@ -216,7 +218,10 @@ impl Drop for Place {
 }
 
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quoted, mut begun) = (Vec::new(), String::new(), false, false);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quoted = false;
+    let mut begun = false;
     for letter in line.chars() {
         match letter {
             '\'' => (quoted, begun) = (!quoted, true),

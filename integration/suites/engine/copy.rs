@@ -85,7 +85,8 @@ fn cp_sees_the_volumes_of_a_stopped_container() {
 #[test]
 fn a_device_of_the_host_is_not_replaced() {
     let place = Place::new("cp-device");
-    let (kind, mode) = (nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::from_bits_truncate(0o666));
+    let kind = nix::sys::stat::SFlag::S_IFCHR;
+    let mode = nix::sys::stat::Mode::from_bits_truncate(0o666);
     // Create a private device node equivalent to `/dev/null` as the target of `cp`. If `cp` wrongly
     // replaced it, the host's real `/dev/null` would be unharmed.
     let device = place.host.root().join("null");

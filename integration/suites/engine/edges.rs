@@ -192,7 +192,8 @@ fn one_off_container_whose_files_a_power_failure_emptied_is_gone() {
     fs::write(data.join("containers").join(id).join("state.json"), "").expect("the test has permission");
     let _ = place.ok("boot");
     let id = place.ok("create --rm --name job BB true");
-    let (folder, layers) = (data.join("containers").join(&id), data.join("images/uses").join(&id));
+    let folder = data.join("containers").join(&id);
+    let layers = data.join("images/uses").join(&id);
     for file in [&folder.join("state.json"), &layers, &folder.join("record.json")] {
         fs::write(file, "").expect("the test has permission");
         assert_eq!(place.run("ps -a").stderr, "");

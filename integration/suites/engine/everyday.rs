@@ -257,7 +257,8 @@ fn inspect_shows_limits_labels_and_times() {
     assert_eq!(place.ok("inspect -f '{{.HostConfig.Memory}}' box"), "67108864");
     assert!(place.ok("inspect -f '{{json .Config.Labels}}' box").contains("\"a\":\"b\""));
     let seen = place.inspect("box");
-    let (started, finished) = (&seen["State"]["StartedAt"], &seen["State"]["FinishedAt"]);
+    let started = &seen["State"]["StartedAt"];
+    let finished = &seen["State"]["FinishedAt"];
     assert!(started.as_str() < finished.as_str(), "{started} {finished}");
 }
 

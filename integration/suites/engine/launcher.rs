@@ -7,7 +7,8 @@ use std::fs;
 #[test]
 fn each_program_works_alone_or_names_the_missing_one() {
     let place = Place::new("launcher");
-    let (shoal, full) = (place.host.root().join("shoal"), place.host.root().join("shoal-full"));
+    let full = place.host.root().join("shoal-full");
+    let shoal = place.host.root().join("shoal");
     let install = |name: &str| Cmd::new("install").arg(binaries::built(name)).arg(&shoal).ok();
     let run = |words: &[&str]| place.host.cmd(&shoal).env("SHOAL_ROOT", place.host.root()).args(words).run();
     let _ = install("shoal");

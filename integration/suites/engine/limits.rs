@@ -64,7 +64,8 @@ fn parent_cgroups_are_removed_with_the_last_container() {
         .lines()
         .filter_map(|line| {
             let mut fields = line.splitn(3, ':').skip(1);
-            let (controllers, path) = (fields.next()?, fields.next()?);
+            let controllers = fields.next()?;
+            let path = fields.next()?;
             let parent = std::path::Path::new(path).parent()?.to_str()?.trim_start_matches('/').to_owned();
             let mount = std::path::Path::new("/sys/fs/cgroup");
             let below = mount.join(controllers.trim_start_matches("name=")).join(&parent);

@@ -30,7 +30,8 @@ fn commit_succeeds_if_the_container_exits_before_it_is_paused() {
     let place = Place::new("commit-race");
     let _ = place.ok("run -d --name box --network none BB sleep 1000");
     let _ = place.ok("exec box touch /made");
-    let (pid, runtime) = (place.pid("box"), binaries::built("shoal-runtime"));
+    let pid = place.pid("box");
+    let runtime = binaries::built("shoal-runtime");
     let script = format!("kill -9 {pid}; while [ -e /proc/{pid} ]; do :; done; exec {} \"$@\"", runtime.display());
     // dockerd 28.5.2 commits a container that exits at once.
     let _ = place.cmd("commit box saved").env("SHOAL_RUNTIME", place.script("runtime.sh", &script)).ok();

@@ -47,7 +47,8 @@ impl Place {
         let root = host.root().display();
         let env = vec!["PATH=/usr/sbin:/usr/bin:/bin".to_owned(), format!("SHOAL_ROOT={root}"), format!("HOME={root}")];
         let device = nix::sys::stat::makedev(10, 200);
-        let (kind, mode) = (nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::from_bits_truncate(0o666));
+        let kind = nix::sys::stat::SFlag::S_IFCHR;
+        let mode = nix::sys::stat::Mode::from_bits_truncate(0o666);
         nix::sys::stat::mknod(&host.root().join("tun"), kind, mode, device).expect("root may make devices");
         std::fs::set_permissions(host.root().join("tun"), std::os::unix::fs::PermissionsExt::from_mode(0o666))
             .expect("the test has permission");
@@ -144,13 +145,16 @@ fn containers_start_without_subordinate_ids_and_for_root_of_a_user_namespace() {
 #[test]
 fn answers_of_the_hosts_dns_server_reach_a_container_through_pasta() {
     let place = Place::with_files("rl-dns", &[("resolv.conf", "nameserver 10.79.2.2\n")]);
-    let (lan, server) = (Lan::new(79, 2), Host::new("rl-server"));
-    let (_, address) = (lan.plug(&place.host), lan.plug(&server).to_string());
+    let lan = Lan::new(79, 2);
+    let server = Host::new("rl-server");
+    let _ = lan.plug(&place.host);
+    let address = lan.plug(&server).to_string();
     let _ = place.host.cmd("ip").args(["route", "add", "default", "via", &address]).ok();
     let namespace = std::fs::File::open(server.netns_path()).expect("the host exists");
     std::thread::spawn(move || {
         nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).expect("root may enter");
-        let (socket, mut message) = (UdpSocket::bind("0.0.0.0:53").expect("the port is free"), [0; 512]);
+        let socket = UdpSocket::bind("0.0.0.0:53").expect("the port is free");
+        let mut message = [0; 512];
         while let Ok((length, client)) = socket.recv_from(&mut message) {
             // The question comes back as an answer with the code NXDOMAIN.
             message[2..4].copy_from_slice(&[0x81, 0x83]);
@@ -183,7 +187,8 @@ fn killed_rootless_monitor_is_detected_by_another_monitor() {
         let flags = ["--network", "none", "--restart", "always", "--stop-signal", "KILL"];
         place.ok(&[&["run", "-d", "--name", name][..], &flags, &[IMAGE, "sleep", "1000"]].concat())
     };
-    let (id, _) = (run("box"), run("other"));
+    let id = run("box");
+    let _ = run("other");
     let monitor = crate::engine::faults::monitor_below(place.host.root(), &id);
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(monitor), nix::sys::signal::Signal::SIGKILL)
         .expect("the process is running");
@@ -241,8 +246,10 @@ fn greet(host: &Host, port: u16, word: &'static str) {
 #[test]
 fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
     let place = Place::new("rl-net");
-    let (lan, client) = (Lan::new(79, 1), Host::new("rl-client"));
-    let (own, other) = (lan.plug(&place.host), lan.plug(&client).to_string());
+    let lan = Lan::new(79, 1);
+    let client = Host::new("rl-client");
+    let own = lan.plug(&place.host);
+    let other = lan.plug(&client).to_string();
     greet(&client, 7000, "hello");
     for program in ["pasta", "slirp4netns"] {
         let ports =
@@ -340,7 +347,8 @@ fn keep_id_preserves_the_users_ids() {
     place.user.own(&shared);
     let bind = format!("{}:/s", shared.display());
     let script = "id -u; id -g; touch /s/file; stat -c %u /bin/busybox";
-    let (uid, gid) = (place.user.uid.to_string(), place.user.gid.to_string());
+    let uid = place.user.uid.to_string();
+    let gid = place.user.gid.to_string();
     for network in ["host", "default"] {
         let run = ["run", "--rm", "--userns", "keep-id", "--network", network, "-v", &bind, IMAGE, "sh", "-c", script];
         assert_eq!(place.ok(&run).lines().collect::<Vec<_>>(), [uid.as_str(), gid.as_str(), "0"], "{network}");

@@ -83,7 +83,8 @@ fn allowed(profile: &Value, held: &BTreeSet<String>) -> BTreeMap<String, Conditi
     };
     let mut calls: BTreeMap<String, Conditions> = BTreeMap::new();
     for rule in profile["syscalls"].as_array().expect("a profile has rules") {
-        let (arches, caps) = (texts(&rule["includes"]["arches"]), texts(&rule["includes"]["caps"]));
+        let arches = texts(&rule["includes"]["arches"]);
+        let caps = texts(&rule["includes"]["caps"]);
         let here = arches.is_empty() || arches.iter().any(|arch| arch == "amd64");
         let fits = here
             && caps.iter().all(|name| held.contains(name))
@@ -130,7 +131,8 @@ fn default_seccomp_profile_differs_from_podmans_only_as_listed() {
         .iter()
         .filter_map(|name| name.as_str().map(str::to_owned))
         .collect();
-    let (ours, theirs) = (allowed(ours, &held), allowed(&theirs, &held));
+    let ours = allowed(ours, &held);
+    let theirs = allowed(&theirs, &held);
     let only = |one: &BTreeMap<String, Conditions>, other: &BTreeMap<String, Conditions>| -> BTreeSet<String> {
         one.keys().filter(|name| !other.contains_key(*name)).cloned().collect()
     };

@@ -285,7 +285,8 @@ fn lost_output_is_an_error_and_a_closed_pipe_is_not() {
                 command.command().stdout(stdout).stderr(std::process::Stdio::piped()).output().expect("it starts");
             (out.status.code(), String::from_utf8_lossy(&out.stderr).into_owned())
         };
-        let (line, (code, text)) = (command.line(), run(std::fs::File::create("/dev/full").expect("it exists").into()));
+        let line = command.line();
+        let (code, text) = run(std::fs::File::create("/dev/full").expect("it exists").into());
         assert!(
             code == Some(1 + i32::from(line.contains("grep"))) && text.contains("No space"),
             "{line}: {code:?} {text}"

@@ -101,7 +101,8 @@ fn node_recovers_containers_when_all_monitors_are_killed() {
     let place = Place::new("watch-node");
     let _ = place.ok("mesh up --detach --listen 127.0.0.1:4700");
     let run = |name: &str| place.ok(&format!("run -d --name {name} --restart always --stop-signal KILL BB sleep 1000"));
-    let (one, two) = (run("one"), run("two"));
+    let one = run("one");
+    let two = run("two");
     kill_monitors(&place, &[&one, &two]);
     let _ = (await_restarts(&place, "one", 1), await_restarts(&place, "two", 1));
     let _ = place.ok("mesh down");

@@ -23,14 +23,16 @@ fn api_token(node: &Node, more: &[&str]) -> String {
 #[test]
 fn tls_api_requires_a_token_and_enforces_its_role() {
     let mesh = Mesh::new(2);
-    let (one, two) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let one = &mesh.nodes[0];
+    let two = &mesh.nodes[1];
     assert!(one.status()["api"].is_null(), "off unless asked for");
     let _ = two.shoal(["mesh", "down"]).ok();
     eventually("the second node has ended", PATIENCE, || two.agent().is_none().then_some(()));
     let host = two.address.rsplit_once(':').expect("HOST:PORT").0;
     let _ = two.up_with(&["--api", &format!("{host}:4702")]).ok();
     let told = two.status()["api"].clone();
-    let (url, pin) = (told["url"].as_str().expect("an address"), told["pin"].as_str().expect("a pin"));
+    let url = told["url"].as_str().expect("an address");
+    let pin = told["pin"].as_str().expect("a pin");
     assert_eq!(url, format!("https://{host}:4702"));
     assert!(two.shoal(["mesh", "status"]).ok().contains(pin), "mesh status must show the pin");
 

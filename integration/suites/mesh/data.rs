@@ -196,7 +196,9 @@ fn no_acknowledged_write_is_ever_missing() {
     let seed = number("SHOAL_DATA_SEED", u64::from(std::process::id()));
     let rounds = number("SHOAL_DATA_ROUNDS", 4);
     println!("seed {seed}: SHOAL_DATA_SEED={seed} SHOAL_DATA_ROUNDS={rounds} repeats the order of events");
-    let (log, client, began) = (Log::default(), mesh.client.netns_path(), Instant::now());
+    let log = Log::default();
+    let client = mesh.client.netns_path();
+    let began = Instant::now();
     std::thread::scope(|scope| {
         // This guard stops the writer threads on drop. Without it, a failed assertion would leave
         // `thread::scope` waiting for them forever.
@@ -208,7 +210,9 @@ fn no_acknowledged_write_is_ever_missing() {
         }
         let _stop = Stop(&log);
         for node in &mesh.nodes {
-            let (log, client, address) = (&log, client.clone(), node.address);
+            let log = &log;
+            let client = client.clone();
+            let address = node.address;
             scope.spawn(move || {
                 crate::mesh::rig::enter(&client);
                 log.write(address);
@@ -240,7 +244,8 @@ fn no_acknowledged_write_is_ever_missing() {
             eventually("writes go on", PATIENCE, || (log.acknowledged().len() > wanted.len()).then_some(()));
         }
     });
-    let (acknowledged, last) = (log.acknowledged(), began.elapsed());
+    let acknowledged = log.acknowledged();
+    let last = began.elapsed();
     let held = eventually("all is read", SLOW, || read(&mesh, &mesh.nodes[0]));
     let missing = acknowledged.difference(&held).count();
     println!("{rounds} events in {last:?}: {missing} of {} acknowledged writes are missing", acknowledged.len());

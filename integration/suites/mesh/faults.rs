@@ -415,7 +415,8 @@ fn traffic_reaches_only_listening_instances_and_templates_expand() {
         mesh.nodes.iter().flat_map(of).collect()
     };
     let one_of_each = || ids().into_iter().collect::<BTreeSet<_>>();
-    let (pinned, before) = (image(first), one_of_each());
+    let pinned = image(first);
+    let before = one_of_each();
     assert!(pinned.starts_with(&format!("{IMAGE}@sha256:")) && before.len() == 1, "{pinned} {before:?}");
     let shown = first.shoal(["service", "ls"]).ok() + &first.shoal(["service", "ps", "web"]).ok();
     assert!(shown.contains(IMAGE) && !shown.contains("sha256"), "{shown}");

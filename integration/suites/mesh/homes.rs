@@ -31,7 +31,8 @@ impl Store {
         let rest = ["--stop-grace-period", "1s", "--wait", "--wait-timeout", "60s", IMAGE, "sleep", "10000"];
         let _ = mesh.nodes[0].shoal(create.iter().chain(&rest)).deadline(SLOW).ok();
         let home = mesh.nodes.iter().position(|node| container(node).is_some()).expect("it runs somewhere");
-        let (node, write) = (&mesh.nodes[home], format!("echo {ROW} > /data/row"));
+        let node = &mesh.nodes[home];
+        let write = format!("echo {ROW} > /data/row");
         let _ = node.shoal(["exec", &container(node).expect("the process is running"), "sh", "-c", &write]).ok();
         Self { home }
     }
@@ -53,7 +54,8 @@ impl Store {
     }
 
     pub(crate) fn outlives_updates_crashes_and_its_host(&self, mesh: &Mesh) {
-        let (home, other) = (&mesh.nodes[self.home], &mesh.nodes[(self.home + 1) % mesh.nodes.len()]);
+        let home = &mesh.nodes[self.home];
+        let other = &mesh.nodes[(self.home + 1) % mesh.nodes.len()];
         for round in 0..3 {
             let _ = other.shoal(["service", "update", "--force", "--wait", NAME]).deadline(SLOW).ok();
             self.is_kept(mesh, &format!("after update {round}"));

@@ -124,7 +124,8 @@ fn outsiders_reach_only_published_ports() {
         std::thread::spawn(move || listener.incoming().for_each(drop));
     }
     let _ = first.shoal(["network", "create", "own"]).ok();
-    let (plain, private) = (run(first, &[]), run(first, &["--network", "own"]));
+    let plain = run(first, &[]);
+    let private = run(first, &["--network", "own"]);
     for (subnet, node) in [(here, first), (there, second)] {
         let subnet = format!("{}/24", device(subnet));
         let _ = mesh.client.cmd("ip").args(["route", "add", &subnet, "via", &node.address.to_string()]).ok();

@@ -17,7 +17,8 @@ fn replicas(node: &Node, name: &str) -> String {
 #[test]
 fn jobs_run_to_completion_and_replicas_get_distinct_gpus() {
     let mesh = Mesh::with(&[&[], &[]]);
-    let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let first = &mesh.nodes[0];
+    let second = &mesh.nodes[1];
     let gpu = |name: &str| json!({"name": name, "containerEdits": {"env": [format!("GPU={name}")]}});
     let file = json!({"cdiVersion": "0.5.0", "kind": "acme.com/gpu", "devices": [gpu("0"), gpu("1")]});
     std::fs::create_dir(first.host.root().join("cdi")).expect("the scratch folder is writable");

@@ -163,7 +163,9 @@ fn under_load<T>(
             // covers requests that are routed back to a container on the client's own host.
             let inside = nodes[(at + 1) % nodes.len()].host.netns_path();
             for (client, keep) in [(&outside, false), (&outside, true), (&inside, at % 2 == 0)] {
-                let (seen, client, address) = (&seen, client.clone(), node.address);
+                let seen = &seen;
+                let client = client.clone();
+                let address = node.address;
                 scope.spawn(move || {
                     crate::mesh::rig::enter(&client);
                     seen.ask(address, keep, give_up);
@@ -236,7 +238,8 @@ fn updates_drains_and_restarts_lose_no_request() {
         // and the restarted process must take them over rather than recreate them.
         let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let before = nodes[1].shoal(["ps", "-q"]).ok();
-            let (agent, killed) = (nodes[1].agent(), Instant::now());
+            let agent = nodes[1].agent();
+            let killed = Instant::now();
             kill(Pid::from_raw(agent), Signal::SIGKILL).expect("the process exists");
             eventually("the node's process is gone", PATIENCE, || {
                 (!std::path::Path::new(&format!("/proc/{agent}")).exists()).then_some(())
@@ -289,7 +292,8 @@ fn updates_drains_and_restarts_lose_no_request() {
         // Before sending requests, wait until the hosts can reach each other again. After the
         // network partition, they first have to rediscover each other's MAC addresses with ARP.
         for (node, other) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
-            let (from, to) = (nodes[node].host.netns_path(), nodes[other].address);
+            let from = nodes[node].host.netns_path();
+            let to = nodes[other].address;
             eventually("the machines reach each other", PATIENCE, || crate::mesh::rig::ask(&from, to, PORT));
         }
         let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
@@ -355,7 +359,8 @@ fn connections_from_one_source_port_to_several_nodes_stay_separate() {
     let nodes: Vec<Ipv4Addr> = mesh.nodes.iter().map(|node| node.address).collect();
     let client = mesh.client_address;
     let (failed, late) = crate::mesh::rig::at(&mesh.client.netns_path(), move || {
-        let (mut failed, mut late) = (Vec::new(), Vec::new());
+        let mut failed = Vec::new();
+        let mut late = Vec::new();
         for own in 40_000..40_020 {
             for keep in [true, false] {
                 let mut standing = Vec::new();
@@ -406,7 +411,8 @@ fn killed_nodes_are_replaced_under_load() {
         took.push(kill_one(&mesh, 1 + round % 2));
     }
     took.sort();
-    let (p50, p95) = (took[(took.len() - 1) / 2], took[(took.len() * 95).div_ceil(100) - 1]);
+    let p50 = took[(took.len() - 1) / 2];
+    let p95 = took[(took.len() * 95).div_ceil(100) - 1];
     println!("node killed, replaced and routed: p50 {p50:?}, p95 {p95:?} of {} kills: {took:?}", took.len());
     if took.len() >= 10 {
         assert!(p50 <= Duration::from_secs(4) && p95 <= Duration::from_secs(8), "{took:?}");

@@ -58,7 +58,8 @@ fn deploy_is_traceable_in_logs_and_secrets_are_not_logged() {
     let mut texts = vec![log(first), log(second), first.shoal(run).run().expect_success().stderr];
     assert!(texts[2].contains(" DEBUG engine"), "{}", texts[2]);
     let (registry, passwords) = closed_registry(&first.host.netns_path());
-    let (image, creds) = (format!("{registry}/app:1"), format!("me:{PASSWORD}"));
+    let image = format!("{registry}/app:1");
+    let creds = format!("me:{PASSWORD}");
     texts.push(first.shoal(["--log-level", "trace", "pull", "--creds", &creds, &image]).run().stderr);
     assert!(passwords.try_recv().is_ok(), "the password was used: {}", texts[3]);
     for text in &texts {
@@ -78,7 +79,8 @@ fn deploy_is_traceable_in_logs_and_secrets_are_not_logged() {
         let mut stream = std::os::unix::net::UnixStream::connect(socket).expect("the node serves");
         stream.set_read_timeout(Some(std::time::Duration::from_secs(2))).expect("the timeout can be set");
         let _ = stream.write_all(b"GET /v1/events HTTP/1.1\r\nhost: x\r\nlast-event-id: 0\r\n\r\n");
-        let (mut text, mut part) = (String::new(), [0; 65_536]);
+        let mut text = String::new();
+        let mut part = [0; 65_536];
         while let Ok(read @ 1..) = stream.read(&mut part) {
             text.push_str(&String::from_utf8_lossy(&part[..read]));
         }

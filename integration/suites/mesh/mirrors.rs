@@ -113,7 +113,8 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
 
     // Check that the mirror copies both the tags that already exist and those pushed later.
     let one = push(first, &near, "v1", 1);
-    let (from, to) = (near.name(), far.name());
+    let from = near.name();
+    let to = far.name();
     let add = ["image", "mirror", "add", "web", &from, &to, "--every", "1s", "--site", "b"];
     let _ = first.shoal(add).ok();
     let again = first.shoal(add).run().expect_code(5);
@@ -202,7 +203,8 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
         &format!("http://{source}/v2/"),
     ]);
     let _ = listed.deadline(PATIENCE).ok();
-    let (reads, writes) = (format!("{source}/shop/web"), format!("{}:5000/shop/told", near.address));
+    let reads = format!("{source}/shop/web");
+    let writes = format!("{}:5000/shop/told", near.address);
     let add = ["image", "mirror", "add", "told", &reads, &writes, "--every", "1h", "--tls-verify=false"];
     let _ = first.shoal(add).ok();
     let told = |tag: &str| {

@@ -33,7 +33,8 @@ fn await_answer(node: &Node, address: impl Into<IpAddr>, port: u16, service: &st
 fn a_port_with_an_address_is_open_only_there() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-    let (local, other) = (Ipv4Addr::LOCALHOST, Ipv4Addr::new(127, 0, 0, 2));
+    let local = Ipv4Addr::LOCALHOST;
+    let other = Ipv4Addr::new(127, 0, 0, 2);
     let six: IpAddr = "fd00:78::2".parse().expect("an address");
     let _ = second.host.cmd("ip").args(["address", "add", "fd00:78::2/64", "dev", "eth0", "nodad"]).ok();
     let ports =
@@ -79,7 +80,8 @@ fn a_port_with_an_address_is_open_only_there() {
 #[test]
 fn containers_get_the_options_of_their_service() {
     let mesh = Mesh::with(&[&[]]);
-    let (node, shared) = (&mesh.nodes[0], Scratch::new("options"));
+    let node = &mesh.nodes[0];
+    let shared = Scratch::new("options");
     std::fs::create_dir(shared.join("part")).expect("the scratch folder is writable");
     std::fs::write(shared.join("part/file"), "from the subpath").expect("the scratch folder is writable");
     let folder = shared.path().display();

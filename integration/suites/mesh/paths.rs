@@ -66,7 +66,8 @@ fn requests_are_routed_only_to_reachable_nodes() {
     // Change the IP addresses of all three hosts at once. The first and third hosts end up on
     // different subnets, and only the second host is on both.
     let subnet = first.address.octets()[2];
-    let (near, far) = (|last| Ipv4Addr::new(10, 78, subnet, last), |last| Ipv4Addr::new(10, 79, subnet, last));
+    let near = |last| Ipv4Addr::new(10, 78, subnet, last);
+    let far = |last| Ipv4Addr::new(10, 79, subnet, last);
     let moved = [(first, vec![near(101)]), (second, vec![near(102), far(102)]), (third, vec![far(103)])];
     for (node, addresses) in &moved {
         let _ = node.shoal(["mesh", "down"]).ok();
@@ -89,7 +90,8 @@ fn requests_are_routed_only_to_reachable_nodes() {
     }
     mesh.all_alive();
     for (node, through) in [(first, near(101)), (second, near(102)), (second, far(102)), (third, far(103))] {
-        let (client, what) = (mesh.client.netns_path(), format!("{} answers at {through}", node.name));
+        let client = mesh.client.netns_path();
+        let what = format!("{} answers at {through}", node.name);
         // Wait for 12 consecutive successful requests, as a sign that routing has switched to the
         // new host addresses. After that, no request may fail.
         eventually(&what, PATIENCE, || (0..12).all(|_| ask(&client, through, PORT).is_some()).then_some(()));

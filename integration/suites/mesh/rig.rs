@@ -211,7 +211,8 @@ impl Mesh {
 
     /// Creates an HTTP service that is published on `port`, and waits until it is healthy.
     pub(crate) fn serve(&self, name: &str, port: u16, replicas: u32) {
-        let (publish, replicas) = (format!("{port}:8000"), replicas.to_string());
+        let publish = format!("{port}:8000");
+        let replicas = replicas.to_string();
         let mut args = vec!["service", "create", "--name", name, "--replicas", &replicas, "-p", &publish];
         args.extend(["-e", "VERSION=one", "--hostname", "{{.Node.ID}}-{{.Task.Slot}}", "--stop-grace-period", "1s"]);
         args.extend(["--health-cmd", "wget -q -O /dev/null http://127.0.0.1:8000/", "--health-interval", "1s"]);

@@ -107,7 +107,8 @@ fn secrets_reach_containers_in_memory_and_follow_updates_and_rollbacks() {
 
 #[test]
 fn a_backup_and_its_passphrase_restore_secrets_in_a_new_mesh() {
-    let (old, new) = (Mesh::with(&[&[]]), Mesh::with(&[&[], &[]]));
+    let old = Mesh::with(&[&[]]);
+    let new = Mesh::with(&[&[], &[]]);
     let (old, [first, second]) = (&old.nodes[0], &new.nodes[..]) else { panic!("two nodes") };
     let _ = shoal(old, "secret create pw -").input(FIRST).ok();
     let largest = "0123456789".repeat(100 * 1024);

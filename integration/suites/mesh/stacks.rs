@@ -180,7 +180,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
                 let count = if container.is_some() && !name.starts_with("tasks.") { 1 } else { 3 };
                 let found = eventually(&format!("{name} is known on {} {container:?}", node.name), PATIENCE, || {
                     let said = lookup(node, container, name, gateway.trim());
-                    let (four, six) = (addresses_in(&said, false), addresses_in(&said, true));
+                    let four = addresses_in(&said, false);
+                    let six = addresses_in(&said, true);
                     let all = four.len() == count && six.len() == count;
                     all.then(|| four.into_iter().chain(six).collect::<Vec<_>>())
                 });
@@ -262,7 +263,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
 
     // The container's MTU must be 1450, leaving 50 bytes for VXLAN encapsulation. Larger packets
     // must still reach other nodes, through fragmentation.
-    let (here, there) = (&mesh.nodes[0], &mesh.nodes[2]);
+    let here = &mesh.nodes[0];
+    let there = &mesh.nodes[2];
     let id = containers(here, "shop_web").pop().expect("one instance per node");
     let link = here.shoal(["exec", &id, "ip", "link", "show", "eth0"]).ok();
     assert!(link.contains("mtu 1450"), "{link}");
@@ -280,7 +282,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let format = "{{range .NetworkSettings.Networks}}{{.GlobalIPv6Address}}{{end}}";
         node.shoal(["inspect", "--format", format, id]).ok().trim().to_owned()
     };
-    let (from, to) = (six(here, &id), six(there, &other));
+    let from = six(here, &id);
+    let to = six(there, &other);
     assert!(from.starts_with("fd") && to.starts_with("fd") && from != to, "{from} {to}");
     for size in ["1402", "4000"] {
         let _ = here.shoal(["exec", &id, "ping", "-6", "-c", "3", "-W", "5", "-s", size, &to]).ok();

@@ -23,8 +23,11 @@ pub(crate) fn names_of_1860() -> BTreeSet<String> {
 /// Returns the queries without a result, each with its dashboard and panel. Prometheus listens on
 /// port 9090 of `host`.
 pub(crate) fn empty_queries(host: &Host) -> Vec<String> {
-    let (mut places, mut queries, mut edits) = (Vec::new(), Vec::new(), Vec::<(String, String)>::new());
-    let (mut dashboard, mut panel) = ("", "");
+    let mut places = Vec::new();
+    let mut queries = Vec::new();
+    let mut edits = Vec::<(String, String)>::new();
+    let mut dashboard = "";
+    let mut panel = "";
     for line in QUERIES.lines() {
         let edit = |text: &str| edits.iter().fold(text.to_owned(), |text, (old, new)| text.replace(old, new));
         match line.split_once(' ').unwrap_or(("#", "")) {

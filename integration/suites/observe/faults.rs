@@ -72,7 +72,8 @@ fn a_full_disk_stops_neither_containers_nor_sampling_and_loses_no_history() {
     let host = Host::new("full");
     let data = host.root().join("data");
     let _ = Cmd::new("mount").args(["--mkdir", "-t", "tmpfs", "-o", "size=96m", "tmpfs"]).arg(&data).ok();
-    let (host, began) = (prepared(host), now_ms());
+    let host = prepared(host);
+    let began = now_ms();
     let beats = host.root().join("beats");
     let mount = format!("{}:/beats", beats.display());
     fs::write(&beats, "").expect("writable");
@@ -104,7 +105,8 @@ fn a_full_disk_stops_neither_containers_nor_sampling_and_loses_no_history() {
 
 #[test]
 fn a_flood_of_lines_can_be_searched_and_followed_and_waits_for_no_reader() {
-    let (host, seconds) = (prepared(Host::new("flood")), rounds());
+    let host = prepared(Host::new("flood"));
+    let seconds = rounds();
     let script = format!(
         "echo marker-first; until [ -e /go ]; do sleep 0.05; done
          for round in $(seq {seconds}); do sleep 1 & seq 100000; echo marker-$round; wait; done; echo marker-last"
@@ -135,9 +137,12 @@ fn a_flood_of_lines_can_be_searched_and_followed_and_waits_for_no_reader() {
 #[test]
 fn a_killed_compaction_neither_loses_nor_repeats_samples_and_lines() {
     const CALLS: [&str; 3] = ["/^rename", "/^unlink", "/^p?write"];
-    let (host, strace) = (prepared(Host::new("killed")), binaries::tool("strace", "strace"));
+    let host = prepared(Host::new("killed"));
+    let strace = binaries::tool("strace", "strace");
     for round in 0..rounds() {
-        let (name, word, began) = (format!("job{round}"), format!("line-of-{round}-"), now_ms());
+        let name = format!("job{round}");
+        let word = format!("line-of-{round}-");
+        let began = now_ms();
         start(&host, &["--name", &name], &format!("seq 50 | sed s/^/{word}/; exec sleep 1000"));
         await_sample(&host, &name);
         eventually("the lines are written", PATIENCE, || (found(&host, &word) == 50).then_some(()));
@@ -162,13 +167,15 @@ fn a_killed_compaction_neither_loses_nor_repeats_samples_and_lines() {
 #[test]
 fn a_frozen_node_is_named_and_its_containers_are_still_sampled() {
     let mesh = Mesh::of(vec![(prepared(Host::new("node")), &[]), (prepared(Host::new("node")), &[])]);
-    let (asking, frozen) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let asking = &mesh.nodes[0];
+    let frozen = &mesh.nodes[1];
     let create = ["service", "create", "--name", "web", "--mode", "global", "-d", "--stop-grace-period", "0s"];
     let _ = asking.shoal(create).args([IMAGE, "sleep", "1000"]).ok();
     start(&frozen.host, &["--name", "alone"], "exec sleep 1000");
     let await_graphs = || {
         eventually("graphs of both nodes and the service", 2 * PATIENCE, || {
-            let (nodes, services) = (asking.json(&["node", "stats"]), asking.json(&["service", "stats", "web"]));
+            let nodes = asking.json(&["node", "stats"]);
+            let services = asking.json(&["service", "stats", "web"]);
             let subjects = [&nodes["subjects"][0], &nodes["subjects"][1], &services["subjects"][0]];
             let is_drawn = |subject: &&Value| ["cpu", "memory"].iter().all(|key| subject["metrics"][key].is_object());
             (subjects.iter().all(is_drawn) && nodes["warnings"] == Value::Array(Vec::new())).then_some(())

@@ -76,7 +76,8 @@ fn any_node_answers_for_all_nodes_and_names_the_silent_ones() {
     };
     let api = ["--api", &format!("127.0.0.1:{PORT}")];
     let mesh = Mesh::of(vec![(host(), &api), (host(), &[]), (host(), &[])]);
-    let (reader, operator) = (Client::new(&mesh.nodes[0], "reader"), Client::new(&mesh.nodes[0], "operator"));
+    let reader = Client::new(&mesh.nodes[0], "reader");
+    let operator = Client::new(&mesh.nodes[0], "operator");
     let create = ["service", "create", "--name", "web", "--mode", "global", "--stop-grace-period", "0s", "--wait"];
     let _ = mesh.nodes[0].shoal(create).args([IMAGE, "sh", "-c", "echo hello; exec sleep 1000"]).ok();
 
@@ -200,7 +201,8 @@ fn a_frozen_node_is_named_and_followed_again(mesh: &Mesh, reader: &Client) {
 
 fn a_dead_node_keeps_its_graph_and_its_place_on_the_map(mesh: &Mesh, reader: &Client) {
     mesh.all_alive();
-    let (host, service) = ("match=node_memory_MemTotal_bytes", "match=container_memory_working_set_bytes");
+    let host = "match=node_memory_MemTotal_bytes";
+    let service = "match=container_memory_working_set_bytes";
     let query = |what: &str| format!("observe/metrics?{what}&since=10m&step=1s&aggregate=sum&by=node");
     let all = |answer: &Value| each(&answer["series"], "/labels/node") == ["n1", "n2", "n3"];
     let memory = reader.until(&query(host), all)["series"][2]["samples"][0][1].as_f64().expect("a value");

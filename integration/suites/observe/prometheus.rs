@@ -120,7 +120,9 @@ fn a_host_without_a_node_exports_the_metrics_of_node_exporter_and_cadvisor() {
     let theirs = || samples(&eventually("node_exporter answers", PATIENCE, || get(&host, "127.0.0.1:9100/metrics")));
     let mut differences = Vec::new();
     let agree = soon(PATIENCE, || {
-        let (before, ours, after) = (theirs(), samples(&ours()?), theirs());
+        let before = theirs();
+        let ours = samples(&ours()?);
+        let after = theirs();
         differences = compare(&before, &ours, &after);
         differences.is_empty().then_some(())
     });

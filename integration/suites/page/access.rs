@@ -89,7 +89,8 @@ fn is_audited(node: &Node, who: &str, what: &str) {
 #[test]
 fn the_page_needs_the_one_time_key_and_refuses_other_origins() {
     let host = Host::new("keys");
-    let (ui, second) = (Ui::start(&host, &[]), Ui::start(&host, &[]));
+    let ui = Ui::start(&host, &[]);
+    let second = Ui::start(&host, &[]);
     assert_eq!((ui.port, second.port), (4780, 4781));
     let _ = host.shoal(["ui", "--listen", "0.0.0.0"]).run().expect_code(2);
     the_files_are_public_and_run_no_inline_script(&ui.visitor);
@@ -114,7 +115,8 @@ fn the_page_needs_the_one_time_key_and_refuses_other_origins() {
 
     // Servers on other ports get the cookie from the browser, so it is not enough. Nor is the
     // proof, and a change needs the proof as a header.
-    let (only_cookie, proof) = (user.with(&[("shoal-session", "")]), user.header("shoal-session"));
+    let only_cookie = user.with(&[("shoal-session", "")]);
+    let proof = user.header("shoal-session");
     only_cookie.get("/v1/containers").expect(401);
     user.with(&[("cookie", "")]).get("/v1/containers").expect(401);
     only_cookie.get(&format!("/v1/containers?session={proof}")).expect(200);
@@ -169,8 +171,10 @@ fn the_files_are_public_and_run_no_inline_script(visitor: &Client) {
 fn a_terminal_needs_an_operator_and_ends_with_its_socket() {
     let host = Host::new("terminal");
     run_box(&host);
-    let (ui, read_only) = (Ui::start(&host, &[]), Ui::start(&host, &["--read-only"]));
-    let (user, reader) = (ui.log_in(), read_only.log_in());
+    let ui = Ui::start(&host, &[]);
+    let read_only = Ui::start(&host, &["--read-only"]);
+    let user = ui.log_in();
+    let reader = read_only.log_in();
     reader.get("/v1/containers/box").expect(200);
     reader.websocket(TERMINAL).expect(403);
     reader.send("POST", "/v1/containers/box/stop", "").expect(403);
@@ -189,7 +193,8 @@ fn a_terminal_needs_an_operator_and_ends_with_its_socket() {
 
     // One terminal loses its socket, and another its session.
     let second = ui.visitor.log_in(&ui.new_key(&host)).0;
-    let (closed, logged_out) = (stubborn_terminal(&user, TERMINAL), stubborn_terminal(&second, TERMINAL));
+    let closed = stubborn_terminal(&user, TERMINAL);
+    let logged_out = stubborn_terminal(&second, TERMINAL);
     drop(closed);
     second.send("DELETE", "/v1/session", "").expect(200);
     assert_eq!(logged_out.outcome()["type"], "error");
@@ -233,12 +238,15 @@ fn readers_only_look_and_data_stays_data(user: &Client, reader: &Client) {
 #[test]
 fn tokens_guard_the_page_over_tls_and_another_member_takes_over() {
     let mesh = Mesh::with(&[&["--api", &format!("127.0.0.1:{TLS_PORT}"), "--api-name", "shoal.example"], &[]]);
-    let (n1, n2) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let n1 = &mesh.nodes[0];
+    let n2 = &mesh.nodes[1];
     run_box(&n2.host);
-    let (ui, read_only) = (Ui::start(&n1.host, &[]), Ui::start(&n1.host, &["--read-only"]));
+    let ui = Ui::start(&n1.host, &[]);
+    let read_only = Ui::start(&n1.host, &["--read-only"]);
     over_tls_everything_needs_a_token(n1, n2);
 
-    let (user, reader) = (ui.log_in(), read_only.log_in());
+    let user = ui.log_in();
+    let reader = read_only.log_in();
     for client in [&user, &reader] {
         session_where(client, "standbys", &json!(["n2"]));
     }
@@ -281,7 +289,8 @@ fn tokens_guard_the_page_over_tls_and_another_member_takes_over() {
 fn over_tls_everything_needs_a_token(n1: &Node, n2: &Node) {
     let visitor = Client::tls(&n1.host, TLS_PORT, &n1.host.root().join("data/api/certificate.pem"));
     let token = |role| n1.shoal(["mesh", "token", "create", "--api", "--role", role]).ok().trim().to_owned();
-    let (operator, viewer) = (token("operator"), token("reader"));
+    let operator = token("operator");
+    let viewer = token("reader");
 
     for path in ["/metrics", "/metrics/cluster", "/v1/observe/targets", "/v1/containers", "/v1/session"] {
         visitor.get(path).expect(401);
@@ -299,16 +308,18 @@ fn over_tls_everything_needs_a_token(n1: &Node, n2: &Node) {
         visitor.with(&[("host", name)]).get("/").expect(status);
     }
     visitor.send("POST", "/v1/session", r#"{"token":"wrong"}"#).expect(401);
-    let ((user, reply), reader) =
-        (visitor.log_in(&json!({"token": operator})), visitor.log_in(&json!({"token": viewer})).0);
+    let (user, reply) = visitor.log_in(&json!({"token": operator}));
+    let reader = visitor.log_in(&json!({"token": viewer})).0;
     assert!(reply.header("set-cookie").ends_with("; HttpOnly; SameSite=Strict; Secure"));
-    let (who, path) = (reply.json()["user"].as_str().unwrap().to_owned(), format!("{TERMINAL}?node=n2"));
+    let who = reply.json()["user"].as_str().unwrap().to_owned();
+    let path = format!("{TERMINAL}?node=n2");
     user.with(&[("origin", "https://127.0.0.1:8443")]).websocket(&path).expect(403);
     reader.websocket(&path).expect(403);
     user.send("POST", "/v1/api-tokens", "").expect(403);
 
     // Revoking the token ends its session, its streams and its terminal on another node.
-    let (stream, terminal) = (user.get("/v1/observe/logs?follow=1").expect(200), stubborn_terminal(&user, &path));
+    let stream = user.get("/v1/observe/logs?follow=1").expect(200);
+    let terminal = stubborn_terminal(&user, &path);
     is_audited(n1, &who, "open a terminal in container box on n2");
     n1.shoal(["mesh", "token", "revoke", "--api", who.rsplit(' ').next().unwrap()]).ok();
     assert_eq!(terminal.outcome()["type"], "error");

@@ -52,7 +52,8 @@ fn the_page_works_on_a_host_without_a_node() {
     if !integration::binaries::has_client("node") {
         return integration::skip("node");
     }
-    let (host, client) = (host(), Host::new("client"));
+    let host = host();
+    let client = Host::new("client");
     let _ = host.shoal(["load", "-i"]).arg(archive()).ok();
     print!("{}", Page::open(&host, &client).script("host.mjs").ok());
 }

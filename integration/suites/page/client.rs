@@ -82,7 +82,8 @@ impl Client {
     /// Logs in, and returns a client with the session and the answer to the login.
     pub(crate) fn log_in(&self, login: &Value) -> (Self, Reply) {
         let reply = self.send("POST", "/v1/session", &login.to_string()).expect(201);
-        let (cookie, session) = (reply.header("set-cookie").split(';').next().unwrap(), reply.json());
+        let cookie = reply.header("set-cookie").split(';').next().unwrap();
+        let session = reply.json();
         (self.with(&[("cookie", cookie), ("shoal-session", session["proof"].as_str().unwrap())]), reply)
     }
 
@@ -131,7 +132,8 @@ impl Reply {
     /// Reads an event stream or a WebSocket until the server ends it.
     #[track_caller]
     pub(crate) fn ends(mut self) {
-        let (deadline, mut line) = (std::time::Instant::now() + PATIENCE, Vec::new());
+        let deadline = std::time::Instant::now() + PATIENCE;
+        let mut line = Vec::new();
         loop {
             line.clear();
             match self.stream.read_until(b'\n', &mut line) {
@@ -157,7 +159,8 @@ impl Reply {
     /// Reads a terminal's output until it contains `text`.
     #[track_caller]
     pub(crate) fn shows(&mut self, text: &str) {
-        let (deadline, mut screen) = (std::time::Instant::now() + PATIENCE, String::new());
+        let deadline = std::time::Instant::now() + PATIENCE;
+        let mut screen = String::new();
         while !screen.contains(text) {
             let (opcode, message) = self.read_message();
             screen += &message;

@@ -50,7 +50,8 @@ fn skopeo_pushes_and_pulls() {
 fn shoal_pushes_and_pulls() {
     with_every_registry("team/ours", |registry, scratch, name| {
         let (archive, digest) = busybox(scratch.path());
-        let (from, to) = (scratch.join("from"), scratch.join("to"));
+        let from = scratch.join("from");
+        let to = scratch.join("to");
         let _ = shoal(&from, &["load", "-i"]).arg(archive).ok();
         let _ = shoal(&from, &["tag", "box:1", name]).ok();
         let _ = shoal(&from, &["push"]).args(registry.own_flags()).arg(name).ok();
@@ -206,7 +207,8 @@ fn ctr_pushes_and_pulls() {
             let hosts = scratch.join("hosts");
             let folder = hosts.join(&registry.address);
             std::fs::create_dir_all(&folder).expect("writable");
-            let (server, authority) = (format!("https://{}", registry.address), registry.authority.join("ca.crt"));
+            let server = format!("https://{}", registry.address);
+            let authority = registry.authority.join("ca.crt");
             let text = format!(
                 "server = \"{server}\"\n[host.\"{server}\"]\ncapabilities = [\"pull\", \"resolve\", \"push\"]\nca = \"{}\"\n",
                 authority.display()

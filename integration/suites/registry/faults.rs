@@ -148,10 +148,13 @@ fn many_processes_that_pull_one_image_download_it_once() {
     let (archive, digest) = noise(scratch.path(), 3, 8 * MEBIBYTE);
     upload(&registry, &archive, "noise:1");
     let proxy = Proxy::new(&registry.address, None);
-    let (client, name) = (scratch.join("client"), format!("{}/noise:1", proxy.address));
+    let client = scratch.join("client");
+    let name = format!("{}/noise:1", proxy.address);
     std::thread::scope(|scope| {
         for _ in 0..6 {
-            let (client, name, digest) = (&client, &name, &digest);
+            let client = &client;
+            let name = &name;
+            let digest = &digest;
             scope.spawn(move || assert_eq!(&pulled(&pull(client, name).run().expect_success()), digest));
         }
     });
@@ -244,7 +247,8 @@ fn nothing_that_is_pushed_while_gc_runs_is_lost() {
         });
         let pushed: Vec<(String, String)> = std::thread::scope(|inner| {
             let push = |thread: usize| {
-                let (scratch, registry) = (&scratch, &registry);
+                let scratch = &scratch;
+                let registry = &registry;
                 move || -> Vec<(String, String)> {
                     let turn = |n: usize| {
                         let folder = scratch.join(&format!("push-{thread}-{n}"));
@@ -278,7 +282,8 @@ fn mirror_writes_tags_last_and_resumes_after_a_kill() {
     let source = Served::theirs(&scratch);
     let second = Scratch::new("mirrored");
     let target = Served::ours(&second, &second.join("server"), false);
-    let (mut digests, mut bytes) = (Vec::new(), 0);
+    let mut digests = Vec::new();
+    let mut bytes = 0;
     for tag in ["v1", "v2"] {
         let folder = scratch.join(tag);
         std::fs::create_dir(&folder).expect("writable");
@@ -289,7 +294,8 @@ fn mirror_writes_tags_last_and_resumes_after_a_kill() {
         bytes += bytes_of(&archive);
         digests.push((tag, digest));
     }
-    let (from, to) = (Proxy::new(&source.address, None), Proxy::slow(&target.address));
+    let from = Proxy::new(&source.address, None);
+    let to = Proxy::slow(&target.address);
     let root = scratch.join("client");
     let mirror = shoal(&root, &["image", "mirror", "-q"])
         .arg(format!("{}/a/noise", from.address))
@@ -346,7 +352,8 @@ fn mirror_round_trips_through_directories() {
     }
     // Check that a tag such as `../escaped`, which would lead out of the destination directory, is
     // rejected.
-    let (hostile, out) = (scratch.join("hostile"), scratch.join("out"));
+    let hostile = scratch.join("hostile");
+    let out = scratch.join("out");
     let place = format!("oci:{}:../escaped", hostile.display());
     let _ =
         shoal(&scratch.join("client"), &["image", "copy", "-q", &format!("oci-archive:{}", archive.display()), &place])

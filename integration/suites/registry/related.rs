@@ -42,13 +42,17 @@ fn attach(registry: &Served, repository: &str, tag: &str) {
 #[test]
 fn signatures_and_referrers_are_followed_and_merged_on_every_path() {
     let scratch = Scratch::new("related");
-    let (registry, ours) = (Served::theirs(&scratch), Served::ours(&scratch, &scratch.join("server"), false));
+    let registry = Served::theirs(&scratch);
+    let ours = Served::ours(&scratch, &scratch.join("server"), false);
     let (archive, digest) = noise(scratch.path(), 1, 100);
-    let (tag, host) = (digest.replace(':', "-"), &registry.address);
+    let tag = digest.replace(':', "-");
+    let host = &registry.address;
     let image = |line: &str| shoal(&scratch.join("root"), &["image"]).args(line.split(' ')).folder(scratch.path());
     upload(&registry, &archive, "src:v1");
     attach(&registry, "src", &tag);
-    let (mirror, copy, own) = ("mirror --all --include v*", "copy --referrers", ours.name("own"));
+    let mirror = "mirror --all --include v*";
+    let copy = "copy --referrers";
+    let own = ours.name("own");
     let paths = [
         format!("{mirror} {host}/src TO"),
         format!("mirror {host}/src TO"),

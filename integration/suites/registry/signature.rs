@@ -58,7 +58,8 @@ fn a_keyed_signature_decides_whether_an_image_is_pulled() {
     {
         let folder = scratch.join(turn);
         std::fs::create_dir(&folder).expect("writable");
-        let (good, other) = (key(&folder, "good"), key(&folder, "other"));
+        let good = key(&folder, "good");
+        let other = key(&folder, "other");
         let image = |name: &str| {
             let at = folder.join(name.replace('/', "-"));
             std::fs::create_dir(&at).expect("writable");

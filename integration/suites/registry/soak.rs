@@ -447,7 +447,8 @@ fn random_pushes_pulls_deletions_and_collections_with_kills_lose_nothing_and_lea
     let scratch = Scratch::new("soak");
     let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let images = images(scratch.path(), &mut random);
-    let (server, client) = (scratch.join("server"), scratch.join("client"));
+    let server = scratch.join("server");
+    let client = scratch.join("client");
     let (process, address) = serve(&server, "127.0.0.1:0");
     let rig = Rig {
         server,

@@ -26,12 +26,14 @@ impl Rig {
     /// Starts an sshd. The client finds a wrapper of `ssh` that adds the test's keys.
     pub(crate) fn ssh() -> Self {
         let mut rig = Self::new("ssh://root@127.0.0.1:2222");
-        let (root, keys) = (rig.server.root().display().to_string(), rig.client.path().display().to_string());
+        let root = rig.server.root().display().to_string();
+        let keys = rig.client.path().display().to_string();
         for key in ["host", "user"] {
             let _ = Cmd::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(rig.client.join(key)).ok();
         }
         let public = std::fs::read_to_string(rig.client.join("host.pub")).expect("ssh-keygen wrote it");
-        let (ssh, path) = (binaries::tool("ssh", "openssh-client"), rig.path());
+        let ssh = binaries::tool("ssh", "openssh-client");
+        let path = rig.path();
         let options = format!("-F none -i {keys}/user -oUserKnownHostsFile={keys}/known -oBatchMode=yes");
         // With `UsePAM`, sshd accepts a key even if root's password is locked.
         let settings = format!(

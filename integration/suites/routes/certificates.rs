@@ -30,7 +30,8 @@ struct Pebble<'a> {
 
 impl<'a> Pebble<'a> {
     fn start(mesh: &'a Mesh) -> Self {
-        let (mut pebble, address) = (Self { mesh, processes: Vec::new() }, mesh.client_address.to_string());
+        let mut pebble = Self { mesh, processes: Vec::new() };
+        let address = mesh.client_address.to_string();
         let (certificate, key) = self_signed(mesh, "pebble", &address);
         let config = json!({"pebble": {
             "listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80, "tlsPort": 443,
@@ -133,7 +134,8 @@ fn curl(mesh: &Mesh) -> Cmd {
 
 /// Adds a route to a service that does not exist. It answers 503, which needs no container.
 fn add_route(node: &Node, host: &str) {
-    let (name, target) = (host.replace("*.", "").replace('.', "-"), json!({"service": "none", "port": 80}));
+    let name = host.replace("*.", "").replace('.', "-");
+    let target = json!({"service": "none", "port": 80});
     let route =
         json!({"name": name, "rule": format!("Host(`{host}`)"), "targets": [{"endpoint": target, "weight": 1}]});
     let _ = api(node, &format!("http-routes/{name}")).args(["-X", "PUT", "-d", &route.to_string()]).ok();
@@ -153,7 +155,8 @@ fn listed(node: &Node, name: &str) -> Option<Value> {
 #[test]
 fn two_nodes_order_each_certificate_once_with_every_challenge_and_do_not_repeat_a_failure() {
     let mesh = Mesh::with(&[&[], &[]]);
-    let (pebble, root) = (Pebble::start(&mesh), file(&mesh, "root.pem"));
+    let pebble = Pebble::start(&mesh);
+    let root = file(&mesh, "root.pem");
     let [first, second] = &mesh.nodes[..] else { unreachable!() };
     let all_serve = |name| mesh.nodes.iter().for_each(|node| serves(&mesh, node, name, &root));
     pebble.configure("http-01");
@@ -196,7 +199,8 @@ client.sendall(b'HTTP/1.1 503 Busy\r\nRetry-After: 10800\r\nContent-Length: 0\r\
 #[test]
 fn the_delay_after_a_failed_order_follows_its_cause_and_a_command_ends_it() {
     let mesh = Mesh::with(&[&[]]);
-    let (node, mut pebble) = (&mesh.nodes[0], Pebble::start(&mesh));
+    let node = &mesh.nodes[0];
+    let mut pebble = Pebble::start(&mesh);
     let cert = |verb| node.shoal(["route", "cert", verb, "shop.test"]);
     let minutes_after = |cause: &str| {
         let has_cause = |view: &Value| view["error"].to_string().contains(cause);
@@ -246,7 +250,8 @@ fn a_key_rotation_replaces_the_account_and_the_certificate() {
 #[test]
 fn the_next_node_completes_the_order_of_a_node_that_died() {
     let mesh = Mesh::with(&[&[], &[]]);
-    let (pebble, pause) = (Pebble::start(&mesh), write(&mesh, "pause", ""));
+    let pebble = Pebble::start(&mesh);
+    let pause = write(&mesh, "pause", "");
     pebble.configure("dns-01");
     add_route(&mesh.nodes[0], "shop.test");
     let is_ordering = |node: &Node| pebble.log("hook.log").contains(&format!("{}\n", node.host.root().display()));
@@ -265,8 +270,8 @@ fn own_and_internal_certificates_are_served_by_every_node_and_their_keys_stay_hi
     let mesh = Mesh::with(&[&[], &[]]);
     let first = &mesh.nodes[0];
     let root = write(&mesh, "root.pem", &first.shoal(["route", "cert", "ca"]).ok());
-    let ((chain, key), (_, other_key)) =
-        (self_signed(&mesh, "own", "own.test"), self_signed(&mesh, "other", "own.test"));
+    let (chain, key) = self_signed(&mesh, "own", "own.test");
+    let (_, other_key) = self_signed(&mesh, "other", "own.test");
     let add = |key| first.shoal(["route", "cert", "add"]).arg(&chain).arg(key);
     assert!(add(&other_key).run().expect_failure().stderr.contains("does not belong"));
     assert_eq!(add(&key).ok().trim(), "own.test");

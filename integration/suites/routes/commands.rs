@@ -8,8 +8,8 @@ use std::net::TcpStream;
 
 /// Requests a path of `shop.test` through `node`, and returns the status.
 fn status(mesh: &Mesh, node: &Node, path: &str) -> Option<u16> {
-    let (address, request) =
-        (node.address, format!("GET {path} HTTP/1.1\r\nHost: shop.test\r\nConnection: close\r\n\r\n"));
+    let address = node.address;
+    let request = format!("GET {path} HTTP/1.1\r\nHost: shop.test\r\nConnection: close\r\n\r\n");
     at(&mesh.client.netns_path(), move || {
         let mut stream = TcpStream::connect_timeout(&(address, 80).into(), PATIENCE).ok()?;
         stream.set_read_timeout(Some(integration::scaled(PATIENCE))).ok()?;

@@ -38,7 +38,8 @@ fn containers(node: &Node) -> Vec<String> {
 #[test]
 fn a_replica_that_fails_its_check_leaves_all_proxies_and_keeps_running() {
     let mesh = Mesh::with(&[&[], &[]]);
-    let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let first = &mesh.nodes[0];
+    let second = &mesh.nodes[1];
     let deploy = |route: &str| {
         let keys = format!("ports: ['8080:80'], x-mesh: {{routes: [{{host: {route}, tls: 'off'}}], {READY}}}");
         let _ = first.shoal(["stack", "deploy", "--wait", "-c"]).arg(write(first, &keys)).deadline(3 * PATIENCE).ok();

@@ -54,7 +54,8 @@ fn has_ended(pid: Pid) -> bool {
 fn get(mesh: &Mesh, node: &Node) -> String {
     let address = node.address;
     let exchange = move || {
-        let (mut stream, mut response) = (TcpStream::connect((address, 80))?, String::new());
+        let mut stream = TcpStream::connect((address, 80))?;
+        let mut response = String::new();
         stream.set_read_timeout(Some(integration::scaled(PATIENCE)))?;
         stream.write_all(format!("GET / HTTP/1.0\r\nHost: {HOST}\r\n\r\n").as_bytes())?;
         stream.read_to_string(&mut response).map(|_| response)
@@ -75,7 +76,8 @@ fn await_warning(node: &Node, text: &str) {
 #[test]
 fn a_route_survives_an_update_and_the_death_of_resolver_node_and_proxy() {
     let mesh = Mesh::with(&[&[], &[]]);
-    let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let first = &mesh.nodes[0];
+    let second = &mesh.nodes[1];
     assert!(list(second)["proxy"]["pid"].is_null(), "no proxy runs without a route");
     let create = ["service", "create", "--name", "web", "--constraint", "node.name==n1", "-e", "VERSION=one"];
     let _ = first.shoal(create).args(["--stop-grace-period", "30s", IMAGE]).args(SERVE).ok();
@@ -133,7 +135,8 @@ fn a_route_survives_an_update_and_the_death_of_resolver_node_and_proxy() {
 #[test]
 fn labels_are_served_unless_traefik_runs_or_another_container_wants_the_port() {
     let mesh = Mesh::with(&[&[], &[]]);
-    let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let first = &mesh.nodes[0];
+    let second = &mesh.nodes[1];
     let labels = format!("{{traefik.http.routers.shop.rule: 'Host(`{HOST}`)'}}");
     let web = format!("image: '{IMAGE}', command: {SERVE:?}, environment: [VERSION=labelled], expose: [8000]");
     let file = first.host.root().join("compose.yaml");

@@ -31,7 +31,9 @@ fn folder(pid: &Value, controller: &str) -> PathBuf {
     let membership = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).expect("the process lives");
     for line in membership.lines() {
         let mut parts = line.splitn(3, ':');
-        let (_, names, path) = (parts.next(), parts.next().expect("controllers"), parts.next().expect("a path"));
+        let _ = parts.next();
+        let names = parts.next().expect("controllers");
+        let path = parts.next().expect("a path");
         let here = PathBuf::from(format!("/sys/fs/cgroup/{controller}{path}"));
         // Use a cgroup v1 directory only if it exists. `/proc/PID/cgroup` also lists hierarchies
         // that are not mounted in this mount namespace.

@@ -154,7 +154,9 @@ fn pids_limit(container: &Container<'_>) -> String {
         std::fs::read_to_string(format!("/proc/{}/cgroup", container.state()["pid"])).expect("the process is running");
     let place = |line: &str| {
         let mut fields = line.splitn(3, ':');
-        let (_, names, path) = (fields.next()?, fields.next()?, fields.next()?);
+        let _ = fields.next()?;
+        let names = fields.next()?;
+        let path = fields.next()?;
         let top = match names {
             "" => "/sys/fs/cgroup".to_owned(),
             names if names.split(',').any(|name| name == "pids") => format!("/sys/fs/cgroup/{names}"),
@@ -182,7 +184,8 @@ fn a_refused_update_changes_nothing(subject: &Subject) {
 }
 
 fn a_pid_file_follows_no_planted_link(subject: &Subject) {
-    let (folder, canary) = (Scratch::new("pid"), Scratch::new("canary"));
+    let folder = Scratch::new("pid");
+    let canary = Scratch::new("canary");
     let victim = canary.join("victim");
     std::fs::write(&victim, "untouched").expect("writable");
     let file = folder.join("pid");

@@ -124,7 +124,8 @@ impl Drop for Link {
 /// `checkpoint` must not write through a symlink that an attacker has planted as `descriptors.json`
 /// in the checkpoint directory (`--image-path`).
 fn checkpoint_does_not_follow_a_planted_symlink(subject: &Subject) {
-    let (images, victim) = (Scratch::new("images"), Scratch::new("victim"));
+    let images = Scratch::new("images");
+    let victim = Scratch::new("victim");
     std::fs::write(victim.join("file"), "mine").expect("writable");
     std::os::unix::fs::symlink(victim.join("file"), images.join("descriptors.json"))
         .expect("the name or port is unused");

@@ -170,7 +170,8 @@ fn with_leak(line: &str) -> integration::Outcome {
 
 fn a_program_is_never_found_through_a_descriptor_of_the_host(subject: &Subject) {
     let probe = binaries::probe();
-    let (folder, probe) = (probe.parent().expect("a folder").display().to_string(), probe.display().to_string());
+    let folder = probe.parent().expect("a folder").display().to_string();
+    let probe = probe.display().to_string();
     let attempt = |change: &dyn Fn(&mut Value)| {
         let mut bundle = Bundle::new(&["none", "report", "cwd"]);
         change(&mut bundle.config["process"]);
@@ -547,7 +548,8 @@ fn unread_terminal_input_does_not_block_exit(subject: &Subject) {
     let run = subject.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id());
     let mut child = run.command().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("the runtime starts");
     let mut input = child.stdin.take().expect("stdin is piped");
-    let (raw, id) = (bundle.rootfs().join("tmp/raw"), bundle.id().to_owned());
+    let raw = bundle.rootfs().join("tmp/raw");
+    let id = bundle.id().to_owned();
     eventually("the terminal is raw", SOON, || raw.exists().then_some(()));
     let typist = std::thread::spawn(move || std::io::Write::write_all(&mut input, &vec![b'x'; 100_000]));
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {

@@ -73,7 +73,8 @@ fn names(folder: &Path) -> Vec<String> {
 fn cve_2021_30465_a_swapped_mount_point_makes_nothing_on_the_host(subject: &Subject) {
     // In a shared volume, the attacker keeps swapping `point` between a directory and a symlink to
     // the host.
-    let (canary, volume) = (Scratch::new("canary"), Scratch::new("volume"));
+    let canary = Scratch::new("canary");
+    let volume = Scratch::new("volume");
     std::fs::create_dir(volume.join("point")).expect("writable");
     symlink(canary.path(), volume.join("link")).expect("the name or port is unused");
     let mut racer = Racer::new(&volume.join("point"), &volume.join("link"));
@@ -91,7 +92,8 @@ fn cve_2021_30465_a_swapped_mount_point_makes_nothing_on_the_host(subject: &Subj
 }
 
 fn cve_2024_45310_a_swapped_parent_makes_no_file_on_the_host(subject: &Subject) {
-    let (canary, volume) = (Scratch::new("canary"), Scratch::new("volume"));
+    let canary = Scratch::new("canary");
+    let volume = Scratch::new("volume");
     std::fs::create_dir(volume.join("parent")).expect("writable");
     symlink(canary.path(), volume.join("link")).expect("the name or port is unused");
     let mut racer = Racer::new(&volume.join("parent"), &volume.join("link"));
@@ -182,7 +184,8 @@ fn cve_2025_52565_a_swapped_console_cannot_cover_procfs(subject: &Subject) {
 
 fn cve_2025_52881_a_swapped_mount_over_procfs_takes_no_write(subject: &Subject) {
     let fake = Scratch::new("fake");
-    let (value, attr) = (fake.join("ip_forward"), fake.join("exec"));
+    let value = fake.join("ip_forward");
+    let attr = fake.join("exec");
     // The attacker keeps swapping the mount point `place` with a symlink into `/proc`, to trick the
     // runtime into mounting a volume over part of the container's procfs.
     for (place, over) in

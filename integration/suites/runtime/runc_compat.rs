@@ -128,7 +128,8 @@ fn hooks_without_env_inherit_the_host_or_container_environment(subject: &Subject
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("the test has permission");
         path
     };
-    let (host, pwd) = (bundle.path().join("host"), bundle.path().join("pwd"));
+    let host = bundle.path().join("host");
+    let pwd = bundle.path().join("pwd");
     let on_host = script(bundle.path(), "on-host", &format!("echo $PATH > {}", host.display()));
     let created = script(bundle.path(), "created", &format!("pwd > {}", pwd.display()));
     let _ = script(&bundle.rootfs().join("bin"), "inside", "echo $OF > /tmp/inside");

@@ -147,7 +147,8 @@ mod tests {
     use super::*;
 
     fn parsed(text: &str) -> (Vec<String>, Vec<String>) {
-        let (mut variables, mut report) = (Environment::new(), Report::default());
+        let mut variables = Environment::new();
+        let mut report = Report::default();
         parse("f", text, &|name| (name == "OS").then(|| "os".to_owned()), &mut variables, &mut report);
         let variables = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
         (variables, report.errors.iter().map(ToString::to_string).collect())

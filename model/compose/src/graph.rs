@@ -167,7 +167,8 @@ pub(crate) fn to_label(dependencies: &Dependencies) -> String {
 pub fn from_label(label: &str) -> Dependencies {
     let entry = |text: &str| {
         let mut parts = text.split(':');
-        let (name, condition) = (parts.next().unwrap_or_default().to_owned(), parts.next());
+        let name = parts.next().unwrap_or_default().to_owned();
+        let condition = parts.next();
         let condition = [Condition::Healthy, Condition::CompletedSuccessfully]
             .into_iter()
             .find(|known| Some(known.as_str()) == condition);

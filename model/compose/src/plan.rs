@@ -60,7 +60,8 @@ pub fn actions(wanted: &Wanted<'_>, existing: &[Existing<'_>]) -> Vec<Action> {
     };
     let mut by_preference: Vec<(usize, &Existing<'_>)> = existing.iter().enumerate().collect();
     by_preference.sort_by_key(|(_, container)| (container.is_incomplete, is_outdated(container), container.number));
-    let (mut numbers, mut actions) = (BTreeSet::new(), Vec::new());
+    let mut numbers = BTreeSet::new();
+    let mut actions = Vec::new();
     for (index, container) in by_preference {
         let stays = numbers.len() < replicas as usize && numbers.insert(container.number);
         actions.push(match (stays, is_outdated(container)) {

@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn each_goal_is_reached_awaited_or_missed() {
-        let (young, old) = (Phase::Running(Duration::ZERO), Phase::Running(STABLE_AFTER));
+        let young = Phase::Running(Duration::ZERO);
+        let old = Phase::Running(STABLE_AFTER);
         for (goal, phase, health, expected) in [
             (Goal::Healthy, young, Some(HealthStatus::Healthy), Reached),
             (Goal::Healthy, old, Some(HealthStatus::Starting), Pending),

@@ -116,7 +116,8 @@ fn braced(text: &str) -> Option<(Part<'_>, &str)> {
 /// To get docker compose's results, the search skips the character after each `{`, and takes the
 /// last `}` of the line if the braces do not balance.
 fn closing_brace(text: &str) -> Option<usize> {
-    let (mut open, mut last) = (1, None);
+    let mut open = 1;
+    let mut last = None;
     let mut bytes = text.bytes().enumerate().take_while(|(_, byte)| *byte != b'\n');
     while let Some((offset, byte)) = bytes.next() {
         match byte {

@@ -160,7 +160,8 @@ impl FromStr for DeviceRequest {
 
 /// Splits `text` at the commas that are outside double quotes, and removes the quotes.
 fn fields(text: &str) -> Result<Vec<&str>, ParseError> {
-    let (mut fields, mut rest) = (Vec::new(), Some(text));
+    let mut fields = Vec::new();
+    let mut rest = Some(text);
     while let Some(next) = rest {
         let (field, after) = match next.strip_prefix('"') {
             Some(quoted) => quoted.split_once('"').ok_or_else(|| ParseError::new(text, "a quote is not closed"))?,
@@ -187,7 +188,8 @@ pub enum DeviceOption {
 impl DeviceOption {
     /// Sorts `options` into the `devices` and the `device_requests` of a container.
     pub fn split(options: impl IntoIterator<Item = Self>) -> (Vec<Device>, Vec<DeviceRequest>) {
-        let (mut devices, mut requests) = (Vec::new(), Vec::new());
+        let mut devices = Vec::new();
+        let mut requests = Vec::new();
         for option in options {
             match option {
                 Self::Path(device) => devices.push(device),

@@ -180,7 +180,8 @@ pub struct LogNames<'a> {
 /// unknown or its braces are not closed.
 fn expand(template: &str, named: &LogNames<'_>) -> Option<String> {
     let short = |id: &str| id.trim_start_matches("sha256:").chars().take(12).collect::<String>();
-    let (mut text, mut rest) = (String::new(), template);
+    let mut text = String::new();
+    let mut rest = template;
     while let Some((before, after)) = rest.split_once("{{") {
         let (field, behind) = after.split_once("}}")?;
         text.push_str(before);

@@ -194,7 +194,8 @@ pub fn parse_volume(text: &str, folder: &Path) -> Result<Mount, ParseError> {
 /// closed.
 #[must_use]
 pub fn csv_fields(text: &str) -> Option<Vec<String>> {
-    let (mut all, mut rest) = (Vec::new(), text);
+    let mut all = Vec::new();
+    let mut rest = text;
     loop {
         let mut field = String::new();
         if let Some(mut quoted) = rest.strip_prefix('"') {

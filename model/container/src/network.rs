@@ -29,7 +29,8 @@ impl FromStr for NetworkAttachment {
             return Ok(Self { name: text.to_owned(), endpoint: None });
         }
         let refuse = |reason: String| ParseError::new(text, reason);
-        let (mut name, mut endpoint) = (String::new(), Endpoint::default());
+        let mut name = String::new();
+        let mut endpoint = Endpoint::default();
         for part in csv_fields(text).ok_or_else(|| refuse("a quote is not closed".to_owned()))? {
             let (key, value) = part.split_once('=').unwrap_or((part.as_str(), ""));
             if value.is_empty() {

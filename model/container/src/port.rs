@@ -176,7 +176,8 @@ fn range(text: &str) -> Option<(u16, u16)> {
     match text.split_once('-') {
         None => port(text).map(|port| (port, port)),
         Some((low, high)) => {
-            let (low, high) = (port(low)?, port(high)?);
+            let low = port(low)?;
+            let high = port(high)?;
             (low <= high).then_some((low, high))
         }
     }

@@ -59,7 +59,8 @@ impl FromStr for Ulimit {
                 .ok_or_else(|| ParseError::new(text, "expected a number, -1 or unlimited")),
         };
         let (soft, hard) = values.split_once(':').unwrap_or((values, values));
-        let (soft, hard) = (number(soft)?, number(hard)?);
+        let soft = number(soft)?;
+        let hard = number(hard)?;
         if hard != -1 && (soft == -1 || soft > hard) {
             return Err(ParseError::new(text, "the soft limit is above the hard limit"));
         }

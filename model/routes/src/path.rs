@@ -86,7 +86,8 @@ pub(crate) fn other_readings(decoded: &str) -> Vec<String> {
 }
 
 fn readings(decoded: &str) -> [String; 4] {
-    let (slashes, parameters) = (with_slashes(decoded), without_parameters(decoded));
+    let slashes = with_slashes(decoded);
+    let parameters = without_parameters(decoded);
     [without_parameters(&slashes), with_slashes(&parameters), slashes, parameters]
 }
 

@@ -71,7 +71,8 @@ impl Table {
                 Kind::Http => table.http.insert(rank, hosts),
                 Kind::Tcp => table.tcp.insert(rank, hosts),
             }
-            let (rule, ports) = (route.rule.clone(), route.ports(entry_points));
+            let rule = route.rule.clone();
+            let ports = route.ports(entry_points);
             let guarded = guarded_ports(route, &ports, entry_points);
             table.entries.push(Entry { position, kind: route.kind, rule, ports, guarded, mode: route.tls.mode });
         }

@@ -368,7 +368,8 @@ impl ServiceSpec {
             .map_err(|reason| self.error("placement.constraints", reason))?;
         let preferences = parse_all::<Preference>(&self.placement.preferences)
             .map_err(|reason| self.error("placement.preferences", reason))?;
-        let (revision, features) = (self.revision(), self.required_features());
+        let revision = self.revision();
+        let features = self.required_features();
         Ok(Service { spec: self, constraints, preferences, revision, features })
     }
 
@@ -575,7 +576,8 @@ impl ServiceSpec {
                 return Err(("healthcheck.test", "the first element must be CMD, CMD-SHELL or NONE".to_owned()));
             }
         }
-        let (reserved, limit) = (&container.resources.reservations, &container.resources.limits);
+        let reserved = &container.resources.reservations;
+        let limit = &container.resources.limits;
         if limit.memory_bytes != 0 && reserved.memory_bytes > limit.memory_bytes {
             return Err(("resources", "more memory is reserved than the limit allows".to_owned()));
         }

@@ -74,7 +74,8 @@ mod tests {
     #[test]
     fn the_subnets_of_ipv6_follow_from_those_of_ipv4() {
         let net = |text: &str| -> Ipv4Net { text.parse().unwrap() };
-        let (a, b) = (subnet6("mesh", net("10.208.1.0/24")), subnet6("mesh", net("10.223.255.0/24")));
+        let a = subnet6("mesh", net("10.208.1.0/24"));
+        let b = subnet6("mesh", net("10.223.255.0/24"));
         assert!(a.network().is_unique_local() && a.network().octets()[0] == 0xfd, "{a}");
         assert_eq!(a.network().octets()[..6], b.network().octets()[..6], "one prefix for one mesh");
         assert_eq!((a.network().segments()[3], b.network().segments()[3]), (1, 0xfff));

@@ -143,7 +143,8 @@ mod tests {
     fn a_worker_drops_lines_while_the_writer_is_stuck() {
         let dir = tempfile::tempdir().unwrap();
         let log = AccessLog::open(dir.path());
-        let (buffer, _stuck) = (log.buffer(), locked(&log.batch));
+        let buffer = log.buffer();
+        let _stuck = locked(&log.batch);
         (0..6).for_each(|_| buffer.append(|out| out.extend_from_slice(&vec![b'x'; BUFFER_BYTES_MAX / 4])));
         assert_eq!(log.dropped(), 2);
     }

@@ -116,7 +116,8 @@ impl Balancer {
 
     /// Returns the current state.
     pub(crate) fn view(&self) -> View {
-        let (shared, now) = (locked(&self.shared), Instant::now());
+        let shared = locked(&self.shared);
+        let now = Instant::now();
         let backends = shared.state.members().map(|(endpoint, member)| BackendView {
             endpoint: endpoint.clone(),
             backend: member.backend.clone(),

@@ -113,7 +113,9 @@ impl Listener {
         let mut settings = self.base.clone();
         settings.crypto = crypto;
         let Ok(connecting) = incoming.accept_with(Arc::new(settings)) else { return };
-        let (proxy, local, handshake) = (self.proxy.clone(), self.local, self.handshakes.open());
+        let proxy = self.proxy.clone();
+        let local = self.local;
+        let handshake = self.handshakes.open();
         let counted = OpenConnection::new(proxy.totals.clone());
         self.clients.spawn(move |activity| async move {
             let connected = timeout(proxy.timeouts().header, connecting).await;
@@ -150,7 +152,8 @@ async fn serve_connection<H: Handler>(
     let mut builder = h3::server::builder();
     builder.max_field_section_size(SECTION_BYTES_MAX.into()).send_grease(false);
     let Ok(Ok(mut h3)) = timeout(handler.timeouts().header, builder.build::<_, Bytes>(adapter)).await else { return };
-    let (mut next_check, mut is_draining) = (Instant::now() + CLOSING_CHECK, false);
+    let mut next_check = Instant::now() + CLOSING_CHECK;
+    let mut is_draining = false;
     while !activity.is_flooded() {
         // This task does not see the traffic of requests, so they never count as silent.
         activity.touch();

@@ -233,7 +233,8 @@ impl Process {
 
     async fn answer(&mut self, request: Request, mut stream: UnixStream) {
         let is_watch = request == Request::Watch;
-        let (config, totals) = (self.workers.first.config(), self.workers.first.totals.clone());
+        let config = self.workers.first.config();
+        let totals = self.workers.first.totals.clone();
         let line = match request {
             Request::Stats => control::line_of(&Ok(report::stats(&config, &totals, &self.log))),
             Request::Metrics => control::line_of(&Ok(report::metrics(&config, &totals, &self.log))),

@@ -34,7 +34,8 @@ pub(crate) struct Proxy {
 impl Proxy {
     /// Creates the state. The caller is inside the worker's runtime.
     pub(crate) fn new(config: Arc<Config>, totals: Arc<Totals>, log: Arc<AccessLog>) -> Rc<Self> {
-        let (config, recorder) = (RefCell::new(config), Recorder::new(totals.clone(), &log));
+        let config = RefCell::new(config);
+        let recorder = Recorder::new(totals.clone(), &log);
         Rc::new(Self {
             config,
             connections: Connections::default(),

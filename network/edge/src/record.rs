@@ -82,7 +82,8 @@ impl Recorder {
     fn record(self: &Rc<Self>, format: Format, arrival: &Arrival<'_>) -> Box<Record> {
         let began = Instant::now();
         let line = Line::begin(format, &mut self.clock.borrow_mut(), began, arrival);
-        let (attempts, transfer) = (Attempts::default(), Transfer::default());
+        let attempts = Attempts::default();
+        let transfer = Transfer::default();
         Box::new(Record { attempts, recorder: self.clone(), route: None, line, began, answer: None, transfer })
     }
 }
@@ -135,7 +136,8 @@ impl Drop for Record {
         let (status, latency_us) = self.answer.unwrap_or_else(|| (CLIENT_LEFT, self.elapsed_us()));
         let retries =
             u8::try_from(self.attempts.failed.len() + usize::from(self.attempts.is_repeated)).unwrap_or(u8::MAX);
-        let (transfer, error) = (self.transfer, self.attempts.error);
+        let transfer = self.transfer;
+        let error = self.attempts.error;
         let sample = Sample { status, transfer, latency_us, retries, failed: error.is_some() && status >= 500 };
         let route = self.route.as_ref();
         let backend = route.zip(self.attempts.backend.as_ref()).and_then(|(route, used)| route.backend(used.address));
@@ -160,6 +162,7 @@ impl Drop for Record {
 }
 
 fn without_request(client: &Client) -> Arrival<'static> {
-    let (client, tls) = (client.peer.ip(), client.tls.is_some());
+    let tls = client.tls.is_some();
+    let client = client.peer.ip();
     Arrival { client, tls, method: "", host: b"", target: "", protocol: "", referer: b"", user_agent: b"" }
 }

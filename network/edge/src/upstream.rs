@@ -112,7 +112,8 @@ impl Connections {
             if own_host && let Ok(host) = HeaderValue::try_from(address.to_string()) {
                 request.head.headers.insert(HOST, host);
             }
-            let (pool, destination) = (&self.pool, Destination::of_route(route, address, request));
+            let pool = &self.pool;
+            let destination = Destination::of_route(route, address, request);
             let mut attempt = Attempt {
                 pool,
                 destination,
@@ -153,10 +154,12 @@ impl Connections {
         let source = Source::take(&mut request, None).map_err(|error| upload_refusal(&error).1)?;
         let defaults = Limits::default();
         let limits = Limits { idle_ms: defaults.response_ms, ..defaults };
-        let (mut reason, mut is_repeated) = ("no backend", false);
+        let mut reason = "no backend";
+        let mut is_repeated = false;
         for &address in addresses {
             let tls = tls.map(|(name, trust)| tls::Peer::new(name, address, trust.clone(), false));
-            let (pool, destination) = (&self.pool, Destination::new(address, tls));
+            let pool = &self.pool;
+            let destination = Destination::new(address, tls);
             let mut attempt = Attempt {
                 pool,
                 destination,
@@ -230,7 +233,8 @@ pub(crate) async fn connect_tcp(
             }
         };
         attempts.begin(lease.backend());
-        let (address, limit) = (lease.backend().address, Duration::from_millis(route.limits.connect_ms));
+        let address = lease.backend().address;
+        let limit = Duration::from_millis(route.limits.connect_ms);
         let result = connect::within(limit, connect::tcp(address, preamble.as_deref())).await;
         attempts.error = result.as_ref().err().map(|cause| cause.reason());
         match result {

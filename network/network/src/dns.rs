@@ -83,7 +83,8 @@ pub fn parse(message: &[u8]) -> Result<Query, Option<Code>> {
         return Err(Some(Code::FormErr));
     }
     let (name, at) = name(message).ok_or(Some(Code::FormErr))?;
-    let (kind, class) = (word(at).ok_or(Some(Code::FormErr))?, word(at + 2).ok_or(Some(Code::FormErr))?);
+    let kind = word(at).ok_or(Some(Code::FormErr))?;
+    let class = word(at + 2).ok_or(Some(Code::FormErr))?;
     Ok(Query {
         id,
         name,
@@ -184,7 +185,9 @@ pub fn reply(message: &[u8], query: &Query, answer: &Answer, bytes: usize) -> Ve
     out.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
     out.extend_from_slice(&message[HEADER_BYTES..query.question_end]);
     let limit = bytes.saturating_sub(if query.edns.is_some() { 11 } else { 0 });
-    let (mut records, mut truncated, mut authority) = (0u16, false, 0u8);
+    let mut records = 0u16;
+    let mut truncated = false;
+    let mut authority = 0u8;
     match answer {
         Answer::Addresses(addresses) => {
             for address in addresses {

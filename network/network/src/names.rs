@@ -548,7 +548,9 @@ mod tests {
     #[test]
     fn only_names_that_spell_out_their_stack_resolve_in_other_stacks() {
         let names = stacks();
-        let (shop, blog, tool) = ("10.0.0.2", "10.0.0.3", "10.0.0.4");
+        let shop = "10.0.0.2";
+        let blog = "10.0.0.3";
+        let tool = "10.0.0.4";
         for (client, name, address) in [
             (shop, "db", "10.9.0.2"),
             (shop, "shop_db", "10.9.0.2"),

@@ -275,7 +275,8 @@ mod tests {
             published: BTreeSet::new(),
             services: Services::default(),
         };
-        let (both, after) = (wanted(&[old, new]), wanted(&[new]));
+        let both = wanted(&[old, new]);
+        let after = wanted(&[new]);
         assert!(!both.has_lost(Some(&both), 80, old), "a stopping container keeps its connections");
         assert!(after.has_lost(Some(&both), 80, old));
         assert!(!after.has_lost(Some(&both), 80, new) && !after.has_lost(Some(&both), 81, plain));

@@ -113,7 +113,8 @@ pub fn candidates(
         IpAddr::V4(address) => u128::from(u32::from(address)),
         IpAddr::V6(address) => u128::from(address),
     };
-    let (low, high) = (number(range.network()), number(range.broadcast()));
+    let low = number(range.network());
+    let high = number(range.broadcast());
     let size = (high - low).saturating_add(1);
     let start = last.map_or(low, |last| {
         let next = number(last).saturating_add(1);

@@ -151,7 +151,8 @@ fn program_of(attachment: &Attachment) -> Option<Program> {
 /// The container's monitor process must proxy them. For a container on a bridge network, this
 /// includes all of its TCP and UDP ports.
 pub fn forwards(attachment: &Attachment) -> Vec<Forward> {
-    let (ipv4, ipv6) = (attachment.ipv4(), attachment.ipv6());
+    let ipv4 = attachment.ipv4();
+    let ipv6 = attachment.ipv6();
     let Some(target) = ipv4.map(IpAddr::V4).or_else(|| ipv6.map(IpAddr::V6)) else { return Vec::new() };
     match program_of(attachment) {
         None => publish::forwards_of_all(&attachment.ports, target),
@@ -201,7 +202,8 @@ pub(crate) fn share(
     ipv6: bool,
 ) -> (Vec<&PublishedPort>, Vec<(SocketAddr, &PublishedPort)>) {
     let has = |address: &IpAddr| if address.is_ipv4() { ipv4 } else { ipv6 };
-    let (mut taken, mut left) = (Vec::new(), Vec::new());
+    let mut taken = Vec::new();
+    let mut left = Vec::new();
     let mut numbers = HashSet::new();
     for port in ports {
         let addresses = port.host_addresses();

@@ -229,7 +229,8 @@ mod tests {
 
     #[test]
     fn causes_are_printed_once_and_a_permanent_failure_stops_waiting() {
-        let (mut progress, begun) = (Progress::new("web"), Instant::now());
+        let mut progress = Progress::new("web");
+        let begun = Instant::now();
         let at = |ms| begun + Duration::from_millis(ms);
         // Keep waiting after an instance has crashed, because its next start may succeed.
         let crash = view(1, None, json!([cause("exit code 3", false)]));
@@ -259,7 +260,8 @@ mod tests {
 
     #[test]
     fn paused_or_rolled_back_update_is_an_error() {
-        let (mut progress, begun) = (Progress::new("web"), Instant::now());
+        let mut progress = Progress::new("web");
+        let begun = Instant::now();
         let at = |ms| begun + Duration::from_millis(ms);
         let failing = json!([cause("unhealthy: its health check failed", false)]);
         assert!(progress.update(&view(1, Some("updating"), failing.clone()), at(0)).1.is_ok());

@@ -136,7 +136,9 @@ fn cgroups(mounts: &str) -> Check {
         .lines()
         .filter_map(|line| {
             let mut words = line.split(' ').skip(1);
-            let (point, kind, options) = (words.next()?, words.next()?, words.next()?);
+            let point = words.next()?;
+            let kind = words.next()?;
+            let options = words.next()?;
             let named = options.split(',').any(|word| word.starts_with("name="));
             (kind.starts_with("cgroup") && !named).then_some(point)
         })
@@ -193,7 +195,9 @@ fn disk_space(data: &Path) -> Option<Check> {
             .ok()?;
         String::from_utf8_lossy(&output.stdout).lines().nth(1)?.trim().parse().ok()
     };
-    let (bytes, inodes, files) = (ask("avail")?, ask("iavail")?, ask("itotal")?);
+    let bytes = ask("avail")?;
+    let inodes = ask("iavail")?;
+    let files = ask("itotal")?;
     Some(check_disk_space(&data.display().to_string(), bytes, inodes, files))
 }
 
@@ -328,7 +332,10 @@ fn silence(address: SocketAddr, answer: Result<(), std::io::ErrorKind>) -> Strin
 /// Parses a multiaddr that starts with `/ip4/ADDR/tcp/PORT` or `/ip6/ADDR/tcp/PORT`.
 fn dialled(address: &str) -> Option<SocketAddr> {
     let mut words = address.split('/').skip(1);
-    let (family, ip, transport, port) = (words.next()?, words.next()?, words.next()?, words.next()?);
+    let family = words.next()?;
+    let ip = words.next()?;
+    let transport = words.next()?;
+    let port = words.next()?;
     (matches!(family, "ip4" | "ip6") && transport == "tcp")
         .then(|| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?)))
         .flatten()

@@ -165,7 +165,8 @@ impl Merge {
         }
         for (index, line) in task.lines.iter().enumerate() {
             let (time, text) = timed(line);
-            let (time, text) = (time.to_owned(), text.to_owned());
+            let time = time.to_owned();
+            let text = text.to_owned();
             let is_stderr = task.stderr.binary_search(&index).is_ok();
             self.held.push(Line { time, task: task.task.clone(), node: task.node.clone(), is_stderr, text });
         }
@@ -221,7 +222,8 @@ mod tests {
 
     #[test]
     fn merge_orders_by_time_and_keeps_identical_lines() {
-        let (mut merge, mut places) = (Merge::default(), BTreeMap::new());
+        let mut merge = Merge::default();
+        let mut places = BTreeMap::new();
         merge.take(
             task("web.1.a", Some("1.2.3"), &["01.000000001Z one", "03.000000001Z again", "03.000000001Z again"]),
             &mut places,

@@ -189,7 +189,8 @@ impl Fleet {
     /// Creates a fleet. `host` is `None` if the node has no container engine, as in tests.
     pub(crate) fn new(host: Option<Host>, process: Option<NodeProcess>) -> Self {
         let threads = THREADS.map(|count| Arc::new(Semaphore::new(count)));
-        let (questions, followers) = (Semaphore::new(QUESTIONS_MAX), Arc::new(Semaphore::new(FOLLOWERS_MAX)));
+        let questions = Semaphore::new(QUESTIONS_MAX);
+        let followers = Arc::new(Semaphore::new(FOLLOWERS_MAX));
         Self(Arc::new(Shared {
             host: host.map(Arc::new),
             process,

@@ -252,7 +252,8 @@ impl Secrets {
     /// the service's row can reach this node before they do.
     async fn contents(&self, files: &[FileRef]) -> Result<Vec<FileContent>, SecretError> {
         let deadline = tokio::time::Instant::now() + ARRIVE_WITHIN;
-        let (mut contents, mut delay) = (Vec::new(), RETRY_MIN);
+        let mut contents = Vec::new();
+        let mut delay = RETRY_MIN;
         while let Some(file) = files.get(contents.len()) {
             // The check refuses the names of internal secrets.
             file.kind.check_name(&file.source)?;
@@ -282,7 +283,8 @@ impl Secrets {
         mut record: Record,
         actor: &Actor,
     ) -> Result<(Record, Durability), SecretError> {
-        let (kind, name) = (edit.kind, edit.name);
+        let kind = edit.kind;
+        let name = edit.name;
         let mut parts = Vec::new();
         if let Some(value) = edit.value {
             let key = self.keyring.current().await?;
@@ -316,7 +318,8 @@ impl Secrets {
             is_replicated &= self.mesh.put(key, body).await?.durability == Durability::Replicated;
         }
         let key = rows::record_key(edit.kind, edit.name);
-        let (checked, before) = (key.clone(), edit.before.cloned());
+        let checked = key.clone();
+        let before = edit.before.cloned();
         let is_unchanged =
             move |get: &dyn Fn(&Key) -> Option<Row>| get(&checked).map(|row| Record::parse(&row)) == before.map(Some);
         let body = Body::json(record).expect("the value serializes to JSON");

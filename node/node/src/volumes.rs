@@ -147,8 +147,10 @@ impl Copies {
         let begun = Instant::now();
         copies.insert(copy.id.clone(), Entry { state: state.clone(), begun, since: begun, task: None });
         drop(copies);
-        let (copies, id) = (Arc::clone(self), copy.id.clone());
-        let (mesh, port) = (volumes.mesh.clone(), Arc::clone(&volumes.port));
+        let copies = Arc::clone(self);
+        let id = copy.id.clone();
+        let mesh = volumes.mesh.clone();
+        let port = Arc::clone(&volumes.port);
         let task = volumes.tasks.spawn("volume copy", async move {
             let shared = Arc::clone(&copies);
             let id = copy.id.clone();
@@ -275,7 +277,8 @@ async fn send(
     copy: &Copy,
     progress: impl Fn(u64, u64) + Send + 'static,
 ) -> Result<(), VolumeError> {
-    let (sent, sender) = (copy.clone(), Arc::clone(&port));
+    let sent = copy.clone();
+    let sender = Arc::clone(&port);
     let work = move |stream| sender.send_volume(&sent.volume, &sent.new, &sent.id, stream, &progress);
     if copy.to == NodeId::new(mesh.id()) {
         let (near, far) = tokio::io::duplex(BETWEEN_BYTES);
@@ -298,7 +301,9 @@ const COPIED_TO: &str = "volume ";
 /// Locks a volume for a transfer to the destination `to`, so that no new container can start with
 /// it. If `to` is `None`, unlocks the volume. Returns true if the locked volume is still in use.
 async fn hold(port: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
-    let (port, volume, to) = (Arc::clone(port), volume.to_owned(), to.map(str::to_owned));
+    let port = Arc::clone(port);
+    let volume = volume.to_owned();
+    let to = to.map(str::to_owned);
     blocking(move || port.hold_volume(&volume, to.as_deref())).await
 }
 
@@ -326,7 +331,8 @@ async fn with_thread<T: Send + 'static>(
 async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let permits = Arc::new(Semaphore::new(TALKS_MAX));
     let mut streams = volumes.mesh.accept(PROTOCOL).await?;
-    let (served, places) = (volumes.clone(), Arc::clone(&permits));
+    let served = volumes.clone();
+    let places = Arc::clone(&permits);
     tasks.spawn("volume server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             if served.mesh.role(peer).await.is_ok_and(|role| role >= Role::Member) {

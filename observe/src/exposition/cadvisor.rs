@@ -114,7 +114,8 @@ pub(super) fn machine(files: &Files, mounts: &[Mount], page: &mut Exposition) {
 pub(super) fn containers(engine: &Engine, files: &Files, containers: &[Container], page: &mut Exposition) {
     let disks = disks::disks(files).unwrap_or_default();
     for container in containers {
-        let (state, earlier_kills) = (&container.state, container.state.earlier_oom_kills);
+        let state = &container.state;
+        let earlier_kills = container.state.earlier_oom_kills;
         let reading = matches!(state.status, Status::Running | Status::Paused).then(|| engine.reading(container));
         // The counters of a container that has just exited read as zero, which looks like a reset.
         let has_just_exited = reading.is_some() && !state.process.alive();

@@ -137,7 +137,9 @@ pub(super) fn mounts(files: &Files, roots: &Roots) -> Option<Vec<Mount>> {
 fn parse_mounts(text: &str, roots: &Roots) -> Vec<Mount> {
     let mount = |line: &str| {
         let mut words = line.split(' ').map(unescape);
-        let (device, point, kind) = (words.next()?, words.next()?, words.next()?);
+        let device = words.next()?;
+        let point = words.next()?;
+        let kind = words.next()?;
         Some(Mount { device, point, kind, is_read_only: words.next()?.split(',').any(|o| o == "ro"), space: None })
     };
     let is_reported = |mount: &Mount| {
@@ -181,7 +183,8 @@ impl Probes {
     fn measure(&mut self, mounts: &mut [Mount], probe: fn(&str) -> Option<Space>, within: Duration) {
         self.hanging.retain(|_, answer| answer.try_recv() == Err(TryRecvError::Empty));
         let start = |mount: &Mount| {
-            let ((sender, answer), point) = (sync_channel(1), mount.point.clone());
+            let (sender, answer) = sync_channel(1);
+            let point = mount.point.clone();
             let thread = std::thread::Builder::new().name("statvfs".to_owned()).stack_size(128 << 10);
             thread.spawn(move || sender.send(probe(&point))).ok().map(|_| answer)
         };
@@ -223,7 +226,8 @@ mod tests {
                 std::thread::park();
             }
         }
-        let (mut probes, mut mounts) = (Probes::default(), parse("n:/ /nfs nfs rw"));
+        let mut probes = Probes::default();
+        let mut mounts = parse("n:/ /nfs nfs rw");
         probes.measure(&mut mounts, hang, Duration::from_millis(10));
         mounts.extend(parse("/dev/a / xfs rw"));
         probes.measure(&mut mounts, |_| Some(Space::default()), Duration::from_secs(600));

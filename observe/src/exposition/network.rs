@@ -132,7 +132,8 @@ pub(super) fn softnet(files: &Files, page: &mut Exposition) -> Option<()> {
 }
 
 pub(super) fn arp(files: &Files, page: &mut Exposition) -> Option<()> {
-    let (text, mut counts) = (read(files, "arp")?, BTreeMap::new());
+    let text = read(files, "arp")?;
+    let mut counts = BTreeMap::new();
     for device in text.lines().skip(1).filter_map(|line| line.split_whitespace().last()) {
         *counts.entry(device).or_insert(0.0) += 1.0;
     }

@@ -86,7 +86,9 @@ mod tests {
     fn only_the_reports_of_living_processes_are_read() {
         let root = tempfile::tempdir().unwrap();
         let roots = Roots::below(root.path());
-        let (mut own, mut page, mut report) = (Exposition::default(), Exposition::default(), Report::new(&roots));
+        let mut own = Exposition::default();
+        let mut page = Exposition::default();
+        let mut report = Report::new(&roots);
         own.add("a_total", "Help.", &[], 1.0);
         report.write(&own).unwrap();
         std::fs::write(folder(&roots).join("0-0.prom"), "b 1\n").unwrap();

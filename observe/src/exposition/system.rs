@@ -36,7 +36,8 @@ pub(super) fn kernel_counters(files: &Files, page: &mut Exposition) -> Option<()
 
 pub(super) fn scheduler(files: &Files, page: &mut Exposition) -> Option<()> {
     for (cpu, columns) in processors(&files.text("proc/schedstat")?) {
-        let (labels, &[running, waiting, slices]) = ([("cpu", cpu)], columns.get(6..)?.first_chunk()?);
+        let labels = [("cpu", cpu)];
+        let &[running, waiting, slices] = columns.get(6..)?.first_chunk()?;
         page.add("node_schedstat_running_seconds_total", "Time that threads ran.", &labels, running / 1e9);
         page.add("node_schedstat_waiting_seconds_total", "Time that threads waited to run.", &labels, waiting / 1e9);
         page.add("node_schedstat_timeslices_total", "Time slices that the processor ran.", &labels, slices);
@@ -65,7 +66,8 @@ pub(super) fn processes(files: &Files, page: &mut Exposition) -> Option<()> {
 /// Adds the metrics that every Prometheus client library has about its own process.
 pub(super) fn own_process(files: &Files, page: &mut Exposition) -> Option<()> {
     let [stat, status, limits] = ["stat", "status", "limits"].map(|name| files.text(&format!("proc/self/{name}")));
-    let (stat, status) = (stat?, status?);
+    let stat = stat?;
+    let status = status?;
     // Fields are counted as in `proc_pid_stat(5)`. The second, the name, may hold spaces.
     let seconds = |field: usize| Some(numbers(stat.rsplit_once(") ")?.1).nth(field - 4)? / TICKS_PER_SECOND);
     let limit = numbers(limits?.split_once("Max open files")?.1).next()?;
@@ -136,7 +138,8 @@ pub(super) fn time(files: &Files, page: &mut Exposition) -> Option<()> {
     for (file, state) in [("available_clocksource", "available"), ("current_clocksource", "current")] {
         let names = files.text(&format!("sys/devices/system/clocksource/clocksource0/{file}")).unwrap_or_default();
         for name in names.split_whitespace() {
-            let (labels, help) = ([("clocksource", name), ("device", "0")], format!("1 for each {state} clock."));
+            let labels = [("clocksource", name), ("device", "0")];
+            let help = format!("1 for each {state} clock.");
             page.add(&format!("node_time_clocksource_{state}_info"), &help, &labels, 1.0);
         }
     }

@@ -75,7 +75,8 @@ pub struct Truncation {
 impl Answer {
     /// Combines the answers of several nodes to `search`.
     pub fn merge(search: &Search, answers: impl IntoIterator<Item = Self>) -> Self {
-        let (mut all, mut oldest) = (Self::default(), None);
+        let mut all = Self::default();
+        let mut oldest = None;
         for answer in answers {
             let Self { lines, more, total, histogram, fields: _, truncated, bytes_read, containers, warnings, cursors } =
                 answer;

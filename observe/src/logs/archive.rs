@@ -59,7 +59,8 @@ pub(super) fn run(engine: &Engine, budget: Budget, now: Nanos) -> io::Result<Arc
         archive.count(segment.path(&archive.folder), owner, segment.newest);
     }
     archive.enforce();
-    let (mut failure, mut stuck) = (None, Vec::new());
+    let mut failure = None;
+    let mut stuck = Vec::new();
     for kept in engine.rotated_logs().iter().chain(removed.iter().rev()) {
         let origin = catalog::origin(kept);
         for path in kept.log_files() {

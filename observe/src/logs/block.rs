@@ -46,7 +46,9 @@ fn next_long(block: &[u8], from: usize) -> Option<usize> {
 
 /// Returns the lines of a block that begin with a long record without a newline, in order.
 fn joined_lines(block: &[u8]) -> Vec<Joined> {
-    let (mut lines, mut entry, mut at) = (Vec::new(), Entry::default(), 0);
+    let mut lines = Vec::new();
+    let mut entry = Entry::default();
+    let mut at = 0;
     let mut open: [Option<Joined>; 2] = [None, None];
     loop {
         lines.extend(open.iter_mut().filter_map(|line| line.take_if(|line| line.deadline < at)));
@@ -119,7 +121,8 @@ pub(super) fn scan(
         joined.extend(line.records);
     }
     joined.sort_unstable();
-    let (mut entry, mut at) = (Entry::default(), 0);
+    let mut entry = Entry::default();
+    let mut at = 0;
     let mut candidates = prefilter.map(|prefilter| prefilter.candidates(block));
     let mut next = |at: usize| match &mut candidates {
         Some(candidate) => record_at(block, candidate(at)?),

@@ -144,7 +144,8 @@ impl Listing<'_> {
     }
 
     fn add_kept(&mut self, kept: &Kept) {
-        let (paths, lost_until) = (kept.log_files(), kept.description.lost_until);
+        let paths = kept.log_files();
+        let lost_until = kept.description.lost_until;
         if (!paths.is_empty() || lost_until > 0)
             && let Some(log) = self.log(origin(kept))
         {

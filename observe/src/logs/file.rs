@@ -102,7 +102,9 @@ impl LogFile {
     pub(super) fn plain(path: &Path, is_sorted: bool, buffer: &mut [u8]) -> io::Result<Option<Self>> {
         let Some(file) = absent(File::open(path))? else { return Ok(None) };
         let metadata = file.metadata()?;
-        let (size, mut first, mut last) = (metadata.len(), None, None);
+        let size = metadata.len();
+        let mut first = None;
+        let mut last = None;
         for bytes in PEEK_BYTES.map(|bytes| size.min(bytes as u64)) {
             if first.is_none() {
                 first = block::first_time(block::records(read(&file, 0..bytes, buffer)?));
@@ -125,7 +127,8 @@ impl LogFile {
 
     /// Describes the segments of one file.
     pub(super) fn archived(folder: &Path, segments: &[Segment]) -> Option<Self> {
-        let (last, newest) = (segments.last()?, segments.iter().map(|segment| segment.newest).max()?);
+        let last = segments.last()?;
+        let newest = segments.iter().map(|segment| segment.newest).max()?;
         let place = Place::Archived { folder: folder.to_owned(), segments: segments.to_vec() };
         Some(Self { id: last.file, end: last.end, newest, place })
     }
@@ -191,7 +194,8 @@ impl LogFile {
     pub(super) fn read_from(&self, start: u64, size: usize, buffer: &mut [u8]) -> io::Result<(u64, Range<usize>)> {
         let (start, range) = match &self.place {
             Place::Plain { path, .. } => {
-                let (file, mut length) = (self.open(path)?, 0);
+                let file = self.open(path)?;
+                let mut length = 0;
                 for size in sizes(size) {
                     let bytes = read(&file, start..self.end.min(start + size as u64), buffer)?;
                     length = cut(bytes, start + bytes.len() as u64 == self.end);
@@ -203,7 +207,8 @@ impl LogFile {
             }
             Place::Archived { folder, segments } => {
                 let segment = segments.iter().find(|segment| segment.end > start).ok_or(io::ErrorKind::NotFound)?;
-                let (file, start) = (File::open(segment.path(folder))?, start.max(segment.start));
+                let file = File::open(segment.path(folder))?;
+                let start = start.max(segment.start);
                 let frames = Index::read(&file)?.frames;
                 let frame = frames.iter().rfind(|frame| frame.start <= start).ok_or(io::ErrorKind::InvalidData)?;
                 let end = frame.unpack(&file, buffer)?;

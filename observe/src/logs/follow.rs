@@ -60,7 +60,8 @@ fn settle(log: &mut Log, buffer: &mut [u8]) {
 
 /// Returns the cursor behind the last complete line of each log, and ends the logs there.
 pub(super) fn cursor_at_end(logs: &mut [Log], now: Nanos) -> Cursor {
-    let (mut cursor, mut buffer) = (Cursor { horizon: horizon(now), positions: BTreeMap::new() }, file::buffer());
+    let mut cursor = Cursor { horizon: horizon(now), positions: BTreeMap::new() };
+    let mut buffer = file::buffer();
     for log in logs.iter_mut().filter(|log| is_recent(log, cursor.horizon)) {
         settle(log, &mut buffer);
         let end = log.files.last().map(|file| position(file, file.end));
@@ -93,7 +94,8 @@ impl Reader {
     }
 
     fn backlog(&self) -> u64 {
-        let (current, later) = (&self.log.files[self.file], &self.log.files[self.file + 1..]);
+        let current = &self.log.files[self.file];
+        let later = &self.log.files[self.file + 1..];
         current.end.saturating_sub(self.offset) + later.iter().map(|file| file.end).sum::<u64>()
     }
 
@@ -153,7 +155,8 @@ impl Run<'_> {
         self.take_turns(&mut readers);
         for mut reader in readers {
             if reader.backlog() > BACKLOG_BYTES_MAX {
-                let (name, size) = (&reader.log.origin.name, show_size(reader.backlog()));
+                let name = &reader.log.origin.name;
+                let size = show_size(reader.backlog());
                 self.warnings.push(format!(
                     "{name} writes faster than it can be followed: skipped {size} of its log; use a search to see them"
                 ));
@@ -219,7 +222,8 @@ impl Run<'_> {
             self.warn_of_gap(log);
         }
         *offset = start + bytes.len() as u64;
-        let (file, began) = (collect::file_id(&log.origin, log.rank(*file)), Instant::now());
+        let file = collect::file_id(&log.origin, log.rank(*file));
+        let began = Instant::now();
         let flow = block::scan(&self.buffer[bytes], self.query.prefilter(), &mut |offset, entry| {
             if self.search.includes_time(entry.time) && self.query.matches(&log.origin, entry.stream, &entry.text) {
                 let line = collect::line(

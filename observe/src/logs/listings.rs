@@ -66,7 +66,8 @@ impl Listings {
         let read = || {
             let container = engine.load(id)?;
             let config = &container.record.config;
-            let (origin, max_file) = (Origin::new(id, container.name(), &config.labels), config.logging.max_file());
+            let origin = Origin::new(id, container.name(), &config.labels);
+            let max_file = config.logging.max_file();
             Ok(engine::log::file(&config.logging, &container.data).map(|path| Current { origin, path, max_file }))
         };
         let record = engine.roots().container_data(id).join("record.json");
@@ -99,7 +100,8 @@ mod tests {
 
     #[test]
     fn a_directory_is_read_again_only_if_it_may_have_changed() {
-        let (folder, mut cached) = (tempfile::tempdir().unwrap(), Cached::default());
+        let folder = tempfile::tempdir().unwrap();
+        let mut cached = Cached::default();
         let mut get = |new: u8| *cached.get(&[folder.path()], || Ok::<_, Infallible>(new)).unwrap();
         File::open(folder.path()).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
         assert_eq!([get(1), get(2)], [1, 1]);

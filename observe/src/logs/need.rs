@@ -139,8 +139,10 @@ fn may_be_escaped(character: char) -> bool {
 /// Returns the needs of each top-level alternative of a regular expression.
 fn literals(pattern: &str, fold: bool) -> Option<Vec<Need>> {
     // NUL separates the literal runs of a branch.
-    let (mut branches, mut runs) = (Vec::new(), String::new());
-    let (mut rest, mut depth) = (pattern.chars(), 0_usize);
+    let mut branches = Vec::new();
+    let mut runs = String::new();
+    let mut rest = pattern.chars();
+    let mut depth = 0_usize;
     let finish = |runs: &str| Need::All(runs.split('\0').map(|run| Need::text(run, fold)).collect());
     while let Some(next) = rest.next() {
         let literal = match next {

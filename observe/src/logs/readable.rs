@@ -29,7 +29,8 @@ pub(super) fn unescaped(text: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the offset in `text` of each byte of [`unescaped`], and of its end.
 pub(super) fn unescaped_offsets(text: &[u8]) -> Vec<usize> {
-    let (mut decoded, mut offsets) = (Vec::new(), Vec::new());
+    let mut decoded = Vec::new();
+    let mut offsets = Vec::new();
     let bytes = replace(text, b'\\', escape, |at| decoded.push(at));
     replace(&bytes, ESC, sequence, |at| offsets.push(decoded[at]));
     offsets.push(text.len());
@@ -47,7 +48,8 @@ fn replace(
     parse: impl Fn(&[u8]) -> Option<Replacement>,
     mut origin: impl FnMut(usize),
 ) -> Vec<u8> {
-    let (mut out, mut at) = (Vec::with_capacity(text.len()), 0);
+    let mut out = Vec::with_capacity(text.len());
+    let mut at = 0;
     loop {
         let start = memchr(first, &text[at..]).map_or(text.len(), |length| at + length);
         out.extend_from_slice(&text[at..start]);

@@ -51,7 +51,8 @@ struct Run<'a> {
 
 pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, now: Nanos) -> Answer {
     let deadline = Instant::now() + Duration::from_millis(search.timeout_ms);
-    let (mut warnings, (since, until)) = (Warnings::default(), search.range());
+    let mut warnings = Warnings::default();
+    let (since, until) = search.range();
     let selection = Selection {
         node,
         container: &|origin| search.selects(origin) && query.may_match(origin),
@@ -61,13 +62,15 @@ pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, n
     };
     let mut logs = catalog::list(engine, &selection, &mut warnings);
     for log in logs.iter().filter(|log| log.lost_until > since) {
-        let (name, time) = (&log.origin.name, rfc3339(log.lost_until));
+        let name = &log.origin.name;
+        let time = rfc3339(log.lost_until);
         warnings.push(format!(
             "some lines of {name} before {time} are lost: it wrote faster than they were archived, or the disk was full"
         ));
     }
     let cursor = search.follow.then(|| (node.to_owned(), follow::cursor_at_end(&mut logs, now)));
-    let (wanted, collector) = (Wanted { since, until, need: query.need() }, Collector::new(search));
+    let wanted = Wanted { since, until, need: query.need() };
+    let collector = Collector::new(search);
     let mut run = Run { engine, search, query, wanted, deadline, collector, bytes_read: 0, buffer: file::buffer() };
     let truncated = run.all(&mut logs, &mut warnings).map(|newest| run.truncation(node, newest));
     let answer = run.collector.finish(now);
@@ -114,7 +117,8 @@ impl Run<'_> {
             file.read_before(end, task.block_bytes, &self.wanted, &mut self.buffer)
         })?;
         self.bytes_read += block.bytes.len() as u64;
-        let (file, mut tested) = (collect::file_id(&log.origin, log.rank(task.file)), 0);
+        let file = collect::file_id(&log.origin, log.rank(task.file));
+        let mut tested = 0;
         let flow = block::scan(&self.buffer[block.bytes], self.query.prefilter(), &mut |offset, entry| {
             let id = LineId { time: entry.time, offset: block.start + offset as u64, ..file };
             if self.search.includes(id) && self.query.matches(&log.origin, entry.stream, &entry.text) {
@@ -125,7 +129,8 @@ impl Run<'_> {
             tested %= CLOCK_BYTES;
             if is_late { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        let (newest, block_bytes) = (task.newest.min(block.newest_before), BLOCK_BYTES_MAX.min(task.block_bytes * 2));
+        let newest = task.newest.min(block.newest_before);
+        let block_bytes = BLOCK_BYTES_MAX.min(task.block_bytes * 2);
         // After the deadline, the unchanged task ends the search.
         Ok(if flow.is_break() { task } else { Task { newest, end: Some(block.start), block_bytes, ..task } })
     }

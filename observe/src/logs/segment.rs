@@ -179,7 +179,8 @@ pub(super) fn write(folder: &Path, origin: &Origin, raw: &File, previous: &Segme
         draft.file.write_all(&skippable(&filter)?)?;
         let at = draft.file.metadata()?.len() - filter.len() as u64;
         draft.file.write_all(&packed)?;
-        let (filter_bytes, packed_bytes) = (filter.len(), packed.len());
+        let filter_bytes = filter.len();
+        let packed_bytes = packed.len();
         frames.push(Frame {
             start: segment.end,
             oldest,
@@ -201,7 +202,9 @@ pub(super) fn write(folder: &Path, origin: &Origin, raw: &File, previous: &Segme
 
 /// Returns the word filter of a block, and the earliest and the latest time of its lines.
 fn summarize(bytes: &[u8]) -> (Vec<u8>, Nanos, Nanos) {
-    let (mut filter, mut oldest, mut newest) = (words::empty(bytes.len()), Nanos::MAX, 0);
+    let mut filter = words::empty(bytes.len());
+    let mut oldest = Nanos::MAX;
+    let mut newest = 0;
     let _ = block::scan(bytes, None, &mut |_, entry| {
         let text = readable::visible(&entry.text);
         words::insert(&mut filter, &text);

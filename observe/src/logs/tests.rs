@@ -42,7 +42,8 @@ fn pages_of_several_containers_and_files_have_each_line_once_in_order() {
         sources[usize::from(number % 20 >= 10)]
             .say(rig.start + number / 20, &format!(r#"{{"n":{number},"odd":{}}}"#, number % 2));
     }
-    let (mut search, mut numbers) = (Search { limit: 7, buckets: 10, ..Search::default() }, Vec::new());
+    let mut search = Search { limit: 7, buckets: 10, ..Search::default() };
+    let mut numbers = Vec::new();
     let first = rig.search(&search);
     assert_eq!((first.total, first.histogram.unwrap().counts.iter().sum()), (Some(40), 40_u64));
     assert_eq!(first.fields[1].values, [("1".to_owned(), 4), ("0".to_owned(), 3)]);
@@ -63,7 +64,8 @@ fn pages_of_several_containers_and_files_have_each_line_once_in_order() {
 #[test]
 fn a_search_reads_only_the_blocks_that_it_needs() {
     let rig = Rig::new();
-    let (mut source, start) = (rig.container("app", "json-file", "1g", 1), rig.start - 4000 * SECOND);
+    let mut source = rig.container("app", "json-file", "1g", 1);
+    let start = rig.start - 4000 * SECOND;
     fill(&mut source, start, 3000);
     let raw = size(&source.path());
     assert!(rig.search(&Search { limit: 5, ..Search::default() }).bytes_read < raw / 10);
@@ -122,7 +124,8 @@ fn an_interrupted_or_failed_archiving_loses_and_repeats_no_line() {
     let mut source = rig.container("app", "json-file", "100", 5);
     source.say(rig.start, "one");
     source.say(rig.start, "two");
-    let (files, folder) = (source.remove(), rig.host.engine().observe_folder());
+    let files = source.remove();
+    let folder = rig.host.engine().observe_folder();
     // A link to nowhere makes every write fail, as a full disk does.
     std::os::unix::fs::symlink("missing", folder.join("logs")).unwrap();
     assert!(rig.host.archive_logs(rig.start).unwrap_err().to_string().starts_with("failed to archive"));

@@ -11,7 +11,8 @@ pub(super) const BYTES_MAX: usize = 16 << 10;
 
 /// The lower-case form of each byte that belongs to words, and 0 for all others.
 const FOLDED: [u8; 256] = {
-    let (mut table, mut byte) = ([0; 256], 0_u8);
+    let mut table = [0; 256];
+    let mut byte = 0_u8;
     while byte < 128 {
         if byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'/') {
             table[byte as usize] = byte.to_ascii_lowercase();
@@ -41,7 +42,8 @@ pub(super) fn may_contain(filter: &[u8], text: &str) -> bool {
 }
 
 fn for_each_bit(text: &[u8], filter_bytes: usize, mut visit: impl FnMut(usize, u8)) {
-    let (mut run, mut rest) = (0_u32, text);
+    let mut run = 0_u32;
+    let mut rest = text;
     while let [first, after @ ..] = rest {
         let folded;
         (folded, rest) = match rest {

@@ -117,7 +117,8 @@ impl Merged {
     /// Adds one node's series, up to the limits of an answer. Series with equal labels are joined
     /// first, so that a part cannot make the merge sort the same points again and again.
     fn add_part(&mut self, groups: impl Iterator<Item = Group>) {
-        let (mut part, mut count) = (BTreeMap::<Labels, Vec<Point>>::new(), 0);
+        let mut part = BTreeMap::<Labels, Vec<Point>>::new();
+        let mut count = 0;
         for (index, Group { labels, points }) in groups.enumerate() {
             if index >= MAX_SERIES || count + points.len() > MAX_POINTS {
                 self.omitted += 1;

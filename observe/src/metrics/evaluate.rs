@@ -61,7 +61,8 @@ impl<'a> Evaluation<'a> {
 
     /// Adds a track of a matching series. The tracks of each series must come in order of time.
     pub(crate) fn add(&mut self, track: &Track) -> Result<(), QueryError> {
-        let ((since, until), pause) = (self.range(), longest_pause(track.resolution));
+        let (since, until) = self.range();
+        let pause = longest_pause(track.resolution);
         let first = track.samples.partition_point(|sample| sample.time < since - pause);
         let end = track.samples.partition_point(|sample| sample.time <= until + pause);
         let samples = &track.samples[first..end];
@@ -74,7 +75,8 @@ impl<'a> Evaluation<'a> {
                 return Err(QueryError::Limit { exceeded, advice: "narrow the selector or shorten the range" });
             }
             Entry::Vacant(new) => {
-                let (group, counter) = (self.output.group(&track.key, self.scope)?, track.key.is_counter());
+                let group = self.output.group(&track.key, self.scope)?;
+                let counter = track.key.is_counter();
                 new.insert(Cursor { group, counter, resolution: track.resolution, last: None, rate: None, open: None })
             }
         };
@@ -142,7 +144,8 @@ impl Cursor {
         let is_max = output.query.aggregate == Some(Aggregate::Max);
         let value = if output.query.rate { self.rate } else { Some(if is_max { sample.peak } else { sample.value }) };
         let Some(value) = value.filter(|value| value.is_finite()) else { return };
-        let (mut from, end) = (sample.time.max(output.start), end.min(output.query.until + 1));
+        let mut from = sample.time.max(output.start);
+        let end = end.min(output.query.until + 1);
         while from < end {
             let step_start = from - from % output.step;
             let to = end.min(step_start + output.step);

@@ -134,7 +134,8 @@ impl Track {
             return self;
         }
         let pause = longest_pause(self.resolution);
-        let (counter, digits) = (self.key.is_counter(), decimal_places(&self.samples));
+        let counter = self.key.is_counter();
+        let digits = decimal_places(&self.samples);
         let mut samples = Vec::new();
         let continues = |a: &Sample, b: &Sample| b.time - a.time <= pause && !(counter && b.value < a.value);
         for run in self.samples.chunk_by(continues) {

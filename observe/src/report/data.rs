@@ -68,7 +68,8 @@ impl Curve {
     pub(super) fn new(samples: Vec<(Millis, f64)>) -> Option<Self> {
         let last = samples.last()?.1;
         let values = || samples.iter().map(|(_, value)| *value);
-        let (average, max) = (values().sum::<f64>() / samples.len() as f64, values().fold(last, f64::max));
+        let average = values().sum::<f64>() / samples.len() as f64;
+        let max = values().fold(last, f64::max);
         Some(Self { last, average, max, samples })
     }
 }

@@ -243,7 +243,8 @@ impl Period {
 
     /// Describes the period in local time: `2026-01-02 15:04:05 to 16:04:05 UTC+02:00`.
     pub(crate) fn describe(self) -> String {
-        let (since, until) = (self.local(self.since), self.local(self.until));
+        let since = self.local(self.since);
+        let until = self.local(self.until);
         let until = if since[..10] == until[..10] { &until[11..] } else { &until };
         let minutes = self.zone_offset.abs() / MINUTE;
         let sign = if self.zone_offset < 0 { '-' } else { '+' };

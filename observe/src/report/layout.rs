@@ -34,7 +34,8 @@ pub(super) fn graphs(report: &Report, subject: &Subject, panels: &[Panel], scree
     let mut follows_graph = true;
     for (index, panel) in panels.iter().enumerate() {
         let Some(curve) = subject.metrics.get(panel.key) else { continue };
-        let (title, unit) = (screen.paint(BOLD, panel.title), panel.unit);
+        let title = screen.paint(BOLD, panel.title);
+        let unit = panel.unit;
         let is_drawn = index == 0 || curve.max != 0.0;
         text.extend((is_drawn || follows_graph).then_some('\n'));
         follows_graph = is_drawn;
@@ -90,7 +91,8 @@ impl Layout {
             if widest == 0 { 0 } else { widest.max(heading.len()) }
         };
         let name = widest(|subject| &subject.name, heading).max(heading.len());
-        let (id, status) = (widest(|subject| &subject.id, "ID"), widest(|subject| &subject.status, "STATUS"));
+        let id = widest(|subject| &subject.id, "ID");
+        let status = widest(|subject| &subject.status, "STATUS");
         let spaced = |width: usize| if width == 0 { 0 } else { width + GAP };
         let (shortest, longest) = SPARKLINE_RANGE;
         let free = width.saturating_sub(panels * (GAP + 2 * NUMBER));
@@ -140,7 +142,9 @@ mod tests {
                 Curve::new(minutes.clone().map(sample).collect())
             };
             let curves = CONTAINER.iter().zip([0.02, 4e6, 0.0]).filter_map(|(panel, by)| Some((panel.key, curve(by)?)));
-            let (name, id, status) = (name.to_owned(), "0123456789ab".to_owned(), status.to_owned());
+            let name = name.to_owned();
+            let id = "0123456789ab".to_owned();
+            let status = status.to_owned();
             Subject { name, id, status, metrics: curves.collect(), ..Subject::default() }
         };
         let subjects = vec![
@@ -153,7 +157,8 @@ mod tests {
 
     #[test]
     fn one_subject_gets_graphs_and_several_get_a_table() {
-        let (report, screen) = (report(), Screen { width: 100, is_unicode: true, has_colours: false });
+        let report = report();
+        let screen = Screen { width: 100, is_unicode: true, has_colours: false };
         let table = table(&report, "NAME", table_panels(CONTAINER, screen), screen);
         let ascii = Screen { width: 71, is_unicode: false, ..screen };
         insta::assert_snapshot!(table + "\n" + &graphs(&report, &report.subjects[1], CONTAINER, ascii));

@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn series_count_towards_the_limit_for_a_while_after_they_leave_the_page() {
-        let (mut admitted, now) = (Admitted::default(), Instant::now());
+        let mut admitted = Admitted::default();
+        let now = Instant::now();
         let many: String = (0..MAX_HEAD_SERIES).map(|number| format!("a{number} 1\n")).collect();
         let series = scrape(&many, &mut admitted, now);
         assert!(series.len() <= MAX_HEAD_SERIES && series.contains(&"scrape_samples_dropped name=web 10".to_owned()));

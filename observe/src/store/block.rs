@@ -146,7 +146,8 @@ fn encode_times(samples: &[Sample]) -> Vec<u8> {
 }
 
 fn decode_times(mut column: Bytes<'_>) -> Option<Vec<Millis>> {
-    let (count, tokens) = (column.size()?, Bytes(column.bytes()?));
+    let count = column.size()?;
+    let tokens = Bytes(column.bytes()?);
     let times = Decoder { tokens, low_bits: column }.integers(count)?;
     let valid = *times.first()? >= 0 && *times.last()? < END_OF_TIME && times.is_sorted_by(|a, b| a < b);
     valid.then_some(times)
@@ -204,7 +205,8 @@ impl Reader {
     fn with_index(file: File, index: Vec<u8>) -> Option<Self> {
         let [symbols, times, chunk_sizes, entries] = items(&index, 0..index.len())?.try_into().ok()?;
         let symbols = items(&index, symbols)?.into_iter().map(|at| Some(str::from_utf8(&index[at]).ok()?.into()));
-        let (symbols, times) = (symbols.collect::<Option<_>>()?, items(&index, times)?);
+        let symbols = symbols.collect::<Option<_>>()?;
+        let times = items(&index, times)?;
         let chunk = Chunk { offset: MAGIC.len() as u64, ..Chunk::default() };
         Some(Self { file, symbols, work: index.len(), index, times, chunk_sizes, entries, entry: Vec::new(), chunk })
     }
@@ -242,7 +244,8 @@ impl Reader {
             let mut sizes = Bytes(&self.index[self.chunk_sizes.clone()]);
             let offset =
                 self.chunk.frame_sizes.iter().try_fold(self.chunk.offset, |at, &size| at.checked_add(size as u64))?;
-            let (series_left, frame_sizes) = (sizes.size()?, [sizes.size()?, sizes.size()?]);
+            let series_left = sizes.size()?;
+            let frame_sizes = [sizes.size()?, sizes.size()?];
             self.chunk = Chunk { offset, frame_sizes, series_left, skipped: Vec::new(), streams: None };
             self.chunk_sizes.start = self.chunk_sizes.end - sizes.0.len();
         }
@@ -286,7 +289,8 @@ impl Reader {
             self.work += count;
         }
         *unread = [decoder.tokens.0.len(), decoder.low_bits.0.len()];
-        let (values, peaks) = (&columns.0, columns.1.as_ref().unwrap_or(&columns.0));
+        let values = &columns.0;
+        let peaks = columns.1.as_ref().unwrap_or(&columns.0);
         let samples = (0..times.len()).map(|at| Sample { time: times[at], value: values[at], peak: peaks[at] });
         let resolution = Some(self.entry[0]).filter(|resolution| (1..END_OF_TIME).contains(resolution))?;
         Some(Track { key, resolution, samples: samples.collect() })
@@ -295,7 +299,8 @@ impl Reader {
 
 /// Returns the places of the byte strings that fill the part `within` of `index`.
 fn items(index: &[u8], within: Range<usize>) -> Option<Vec<Range<usize>>> {
-    let (mut rest, mut items) = (Bytes(&index[within.clone()]), Vec::new());
+    let mut rest = Bytes(&index[within.clone()]);
+    let mut items = Vec::new();
     while !rest.0.is_empty() {
         let length = rest.bytes()?.len();
         let end = within.end - rest.0.len();

@@ -57,7 +57,8 @@ impl Encoder {
         let follows = cost(true) < cost(false);
         put_signed(&mut self.tokens, typical);
         self.tokens.push(u8::from(follows));
-        let (mut pending, mut count) = (0u128, 0);
+        let mut pending = 0u128;
+        let mut count = 0;
         for remainder in remainders(&deltas, typical, follows) {
             let (token, width) = token(remainder);
             self.tokens.push(token);
@@ -88,13 +89,16 @@ impl Decoder<'_> {
         if count == 0 || count > MAX_VALUES {
             return (count == 0).then(Vec::new);
         }
-        let (mut value, divisor) = (self.tokens.signed()?, self.tokens.signed()?);
+        let mut value = self.tokens.signed()?;
+        let divisor = self.tokens.signed()?;
         let mut values = vec![value; count];
         if divisor == 0 {
             return Some(values);
         }
-        let (mut predicted, follows) = (self.tokens.signed()?, self.tokens.byte()? == 1);
-        let (mut pending, mut available) = (0u128, 0);
+        let mut predicted = self.tokens.signed()?;
+        let follows = self.tokens.byte()? == 1;
+        let mut pending = 0u128;
+        let mut available = 0;
         for (slot, &token) in values[1..].iter_mut().zip(self.tokens.take(count - 1)?) {
             let mut remainder = u64::from(token);
             if let Some(class) = token.checked_sub(DIRECT_TOKENS) {

@@ -212,7 +212,9 @@ impl Content<'_> {
 
 /// Returns the two parts of a record: the labels and the samples.
 fn encode(series: &[Series], resolution: Millis) -> (Vec<u8>, Vec<u8>) {
-    let (mut labels, mut samples, mut previous) = (Vec::new(), Vec::new(), 0);
+    let mut labels = Vec::new();
+    let mut samples = Vec::new();
+    let mut previous = 0;
     put_signed(&mut labels, resolution);
     for series in series {
         put_bytes(&mut labels, Key::new(&series.labels).text().as_bytes());
@@ -243,7 +245,9 @@ fn write_record(file: &File, end: u64, labels: &[u8], samples: &[u8], weight: us
 
 /// Lists the records up to the first that is incomplete or has another version.
 fn records(file: &File) -> io::Result<Vec<Record>> {
-    let (size, mut at, mut records) = (file.metadata()?.len(), 0, Vec::new());
+    let size = file.metadata()?.len();
+    let mut at = 0;
+    let mut records = Vec::new();
     while at + HEADER_BYTES <= size && records.len() <= MAX_WEIGHT / RECORD_WEIGHT {
         let mut header = [[0; 4]; 3];
         if file.read_at(header.as_flattened_mut(), at)? < size_of_val(&header) {

@@ -23,7 +23,8 @@ pub(super) fn import(
     resolution: Millis,
 ) -> Result<u64, StoreError> {
     let mut series: HashMap<Key, Vec<Sample>> = HashMap::new();
-    let (mut line, mut count) = (String::new(), 0u64);
+    let mut line = String::new();
+    let mut count = 0u64;
     for number in 1u64.. {
         let refused =
             |reason: &str| StoreError::Refused { name: name.to_owned(), reason: format!("line {number}: {reason}") };

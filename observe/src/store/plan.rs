@@ -102,7 +102,8 @@ impl Block {
         let source = Source::of(Path::new(name));
         let mut parts = stem.strip_prefix(source.prefix())?.split('-');
         let tier = parts.next().and_then(|name| Tier::ALL.into_iter().find(|tier| tier.name() == name))?;
-        let (first, last) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let first = parts.next()?.parse().ok()?;
+        let last = parts.next()?.parse().ok()?;
         Some(Self { name: name.to_owned(), source, tier, first, last, state, bytes })
     }
 }
@@ -138,7 +139,8 @@ pub(super) struct Job<'a> {
 /// The budget takes the oldest blocks first. Blocks from the future count as the oldest, since they
 /// were written before the clock was set back.
 pub(super) fn deletions<'a>(blocks: &'a [Block], heads: [u64; 2], policy: &Policy, now: Millis) -> Vec<&'a Block> {
-    let (mut doomed, mut kept) = (Vec::new(), Vec::new());
+    let mut doomed = Vec::new();
+    let mut kept = Vec::new();
     for (block, age) in ages(blocks, policy, now) {
         if age > policy.retention[Tier::QuarterHour as usize] { &mut doomed } else { &mut kept }.push(block);
     }

@@ -73,7 +73,8 @@ impl Scan<'_> {
     /// Passes the wanted tracks to `visit`, in order of time within a series. Returns warnings.
     pub(super) fn run(mut self, visit: &mut dyn FnMut(&Track) -> Result<(), QueryError>) -> Result<Vec<String>, Stop> {
         self.read_heads()?;
-        let (recent_memory, mut work) = (self.recent.bytes(), 0);
+        let recent_memory = self.recent.bytes();
+        let mut work = 0;
         let mut pieces = self.pieces()?.into_iter().peekable();
         while let Some(((_, mut end), piece)) = pieces.next() {
             // Pieces that overlap in time are read side by side.

@@ -56,7 +56,8 @@ fn block(tier: Tier, first: Millis, last: Millis) -> Block {
 
 #[test]
 fn no_sample_is_lost_or_doubled_wherever_compaction_is_killed() {
-    let (store, mut expected) = (Store::new(), Vec::new());
+    let store = Store::new();
+    let mut expected = Vec::new();
     let folder = store.host.store();
     for round in 0..7 {
         expected.extend(store.append(START + round * 1_500_000, 150));
@@ -103,7 +104,8 @@ fn a_ring_is_read_from_its_mark_unless_the_clock_was_set_back() {
     let own = [("shoal.service".into(), "web".into()), ("shoal.instance".into(), "x1".into())].into();
     let labels = container_labels("c", "web.2.x1", "nginx", &own);
     for (mark, expected) in [(1000, 2), (3000, 0), (9000, 3)] {
-        let (mut marks, mut windows) = (Marks::new(), Windows::new(HOUR));
+        let mut marks = Marks::new();
+        let mut windows = Windows::new(HOUR);
         marks.rings.insert("c".into(), mark);
         let selection = Selection { wanted: &|_| true, range: (0, END_OF_TIME), marks: &marks, interval: 1000 };
         let points = || [1000, 2000, 3000].map(point).to_vec();
@@ -188,7 +190,8 @@ fn a_damaged_block_is_skipped_with_a_warning() {
     let store = Store::new();
     store.append(START, 4);
     let path = store.host.store().0.join(&store.compact(START + HOUR)[0].name);
-    let (intact, original) = (fs::read(&path).unwrap(), store.samples());
+    let intact = fs::read(&path).unwrap();
+    let original = store.samples();
     let query = MetricsQuery::new(Selector::metric("m"), START, START + HOUR);
     for at in 0..intact.len() {
         let mut bytes = intact.clone();
@@ -280,7 +283,8 @@ fn a_busy_container_takes_less_than_a_byte_for_a_sample() {
         }
         points.push(point);
     }
-    let (store, mut windows) = (Store::new(), Windows::new(Tier::Raw.window()));
+    let store = Store::new();
+    let mut windows = Windows::new(Tier::Raw.window());
     let selection =
         Selection { wanted: &|_| true, range: (0, START + 2 * HOUR - 1), marks: &Marks::new(), interval: 10_000 };
     selection.add(
@@ -318,7 +322,8 @@ fn scraped_programs_fill_at_most_half_of_the_budget() {
 fn pruning_hides_the_samples_in_rings_and_leaves_the_history_of_tasks() {
     let store = Store::new();
     store.append(START, 3);
-    let (engine, load) = (store.host.engine(), Selector::metric("node_load1"));
+    let engine = store.host.engine();
+    let load = Selector::metric("node_load1");
     let tasks = engine.observe_folder().join("tasks");
     fs::create_dir(&tasks).unwrap();
     fs::create_dir_all(&engine.roots().run).unwrap();

@@ -190,7 +190,8 @@ impl Rings {
         let is_wide = |length: usize| length > 2 * (OBSERVERS + 2) + 1;
         let ring = Some(self.site(site)).filter(|ring| is_wide(ring.len()));
         let site = ring.and_then(|ring| Some((around(ring, me, -steps)?.0, around(ring, me, steps)?.0)));
-        let (own, ring) = ((scatter(me), me), Some(&self.world).filter(|ring| is_wide(ring.len())));
+        let own = (scatter(me), me);
+        let ring = Some(&self.world).filter(|ring| is_wide(ring.len()));
         let world = ring.and_then(|ring| Some((around(ring, own, -steps)?.0, around(ring, own, steps)?.0)));
         Reach { site, world }
     }
@@ -327,7 +328,9 @@ mod tests {
         for count in [1u64, 2, 3, 7, 50, 333] {
             let (rings, members) = rings(&[("a", count)]);
             let start = members[0].0;
-            let (mut seen, mut queue, mut depth) = (BTreeSet::from([start]), vec![(start, start, 0)], 0);
+            let mut seen = BTreeSet::from([start]);
+            let mut queue = vec![(start, start, 0)];
+            let mut depth = 0;
             while let Some((node, until, hops)) = queue.pop() {
                 depth = depth.max(hops);
                 let arc = rings.arc("a", node, until);

@@ -188,7 +188,8 @@ struct Watched {
 
 impl Watched {
     fn new(heard_ms: u64, beat_ms: u64) -> Self {
-        let (reported, found) = (Verdict::Fine, Verdict::Fine);
+        let reported = Verdict::Fine;
+        let found = Verdict::Fine;
         Self { heard_ms, beat_ms, refused: false, reported, found, refuted: false, renewed: false, repeat: (0, 0) }
     }
 
@@ -702,7 +703,8 @@ mod tests {
         ] {
             let mut view = view(nodes);
             assert_eq!(view.beat_ms(), if nodes == 5 { 1_000 } else { 500 });
-            let (mut reported, mut now) = (Vec::new(), 0);
+            let mut reported = Vec::new();
+            let mut now = 0;
             while now < 6_000 {
                 now = view.due_ms().unwrap();
                 let written = view.tick(now).write.into_iter().filter(|(node, ..)| *node == NodeId(1));
@@ -710,7 +712,8 @@ mod tests {
             }
             assert_eq!(reported, verdicts, "{nodes} nodes");
         }
-        let (mut view, now) = (view(2), 9_000);
+        let mut view = view(2);
+        let now = 9_000;
         view.tick(TICK_MS);
         view.watched.get_mut(&NodeId(1)).unwrap().reported = Verdict::Missing;
         assert_eq!(view.heard(NodeId(1), now), Some((NodeId(1), Verdict::Fine, (1, 1))));
@@ -792,8 +795,11 @@ mod tests {
     #[test]
     fn refuted_verdicts_are_repeated_with_backoff() {
         let mut view = view(3);
-        let (subject, third) = (NodeId(1), NodeId(2));
-        let (mut now, mut reported, mut seq) = (0, Vec::new(), 1);
+        let subject = NodeId(1);
+        let third = NodeId(2);
+        let mut now = 0;
+        let mut reported = Vec::new();
+        let mut seq = 1;
         while now < 600_000 {
             now = view.due_ms().unwrap();
             view.heard(third, now);

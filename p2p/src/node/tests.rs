@@ -211,7 +211,8 @@ fn certificates_issued_after_eviction_are_rejected_and_earlier_ones_stay_valid()
     let mut node = node(1, Role::Operator);
     let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     let issuer = certificate(2, Role::Member, 200);
-    let (before, after) = (certificate(3, Role::Member, 2), certificate(4, Role::Member, 2));
+    let before = certificate(3, Role::Member, 2);
+    let after = certificate(4, Role::Member, 2);
     for bytes in [&issuer, &before] {
         let _ = node.absorb(now, id(9), &certificate_row(bytes.clone())).unwrap();
     }
@@ -661,7 +662,8 @@ fn a_peer_cannot_force_an_epoch_near_overflow() {
 #[test]
 fn the_alarm_names_the_epoch_that_is_impossible() {
     let mut lab = Lab::new(&[1, 2]);
-    let (now, chain) = (lab.now, vec![certificate(2, Role::Operator, 200)]);
+    let now = lab.now;
+    let chain = vec![certificate(2, Role::Operator, 200)];
     let hello =
         Hello { cluster: cluster(), chain, instance: 2, epoch: u64::MAX, your_epoch: 1, site: "s".into(), level: 1 };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
@@ -846,7 +848,8 @@ fn frequent_alarms_do_not_displace_other_kinds() {
 fn a_reader_cannot_raise_a_nodes_epoch() {
     let mut lab = with_a_reader();
     let now = lab.now;
-    let (cluster, chain) = (cluster(), vec![certificate(2, Role::Reader, 200)]);
+    let cluster = cluster();
+    let chain = vec![certificate(2, Role::Reader, 200)];
     let hello = Hello { cluster, chain, instance: 2, epoch: 1, your_epoch: 7, site: "s".into(), level: 1 };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
     assert_eq!(lab.of(1).replica().epoch(), 1);
@@ -906,7 +909,8 @@ fn audit_rows_of_other_nodes_are_persisted() {
 #[test]
 fn obsolete_verdict_rows_are_deleted() {
     let mut lab = Lab::new(&[1, 2]);
-    let (now, key) = (lab.now, Key::owned(Table::WATCH, id(1), &id(2).to_string()));
+    let now = lab.now;
+    let key = Key::owned(Table::WATCH, id(1), &id(2).to_string());
     let body = |verdict| Some(crate::membership::view::watch_body(verdict, (1, 1)));
     lab.of(1).put(now, key.clone(), body(crate::membership::view::Verdict::Fine)).unwrap();
     for _ in 0..4 {

@@ -86,7 +86,8 @@ impl Node {
         if self.role(self.setup.id) == Role::Reader {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
-        let (level, hot) = (self.view.level().max(1), key.table.is_hot());
+        let level = self.view.level().max(1);
+        let hot = key.table.is_hot();
         let stand = self.replica.settle(key, body, lost, level)?;
         self.spread(now, &stand, hot)
     }

@@ -214,7 +214,8 @@ impl Task {
         if self.node.replica().is_evicted(subject) {
             return Err(admission::AdmissionError::Revoked(subject).to_string());
         }
-        let (me, own) = (self.node.id(), self.node.role(self.node.id()));
+        let me = self.node.id();
+        let own = self.node.role(self.node.id());
         if own < Role::Member {
             return Err(admission::AdmissionError::MayNotAdmit(me).to_string());
         }

@@ -133,7 +133,8 @@ pub(crate) fn serve(
     // Use `spawn_finite`, so that the supervisor does not treat a normal exit of this task as a
     // failure. The task exits normally when the receiver of the incoming streams is dropped.
     acceptors.spawn_finite(&name, async move {
-        let (slots, readers) = (Arc::new(Semaphore::new(CALLS_MAX)), Arc::new(Semaphore::new(READERS_CALLS_MAX)));
+        let slots = Arc::new(Semaphore::new(CALLS_MAX));
+        let readers = Arc::new(Semaphore::new(READERS_CALLS_MAX));
         while let Some((peer, stream)) = streams.recv().await {
             let Some((node, _)) = node_of(&peer) else { continue };
             if let Serve::Streams(sender) = &*serve
@@ -144,8 +145,10 @@ pub(crate) fn serve(
             // Drop the stream if the peer already has too many open. Waiting for a permit here
             // would block the accept loop for all peers.
             let Some(permit) = limiter.try_acquire(node) else { continue };
-            let (admitted, serve) = (admitted.clone(), Arc::clone(&serve));
-            let (slots, readers) = (Arc::clone(&slots), Arc::clone(&readers));
+            let admitted = admitted.clone();
+            let serve = Arc::clone(&serve);
+            let slots = Arc::clone(&slots);
+            let readers = Arc::clone(&readers);
             tokio::spawn(async move {
                 // Acquire the concurrency semaphore only after the peer has authenticated, so that
                 // non-members cannot exhaust it.

@@ -25,7 +25,8 @@ pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
 fn refused(key: &Key, reason: impl std::fmt::Display) -> Error {
     // Avoid repeating the key if the reason already starts with it.
-    let (key, reason) = (key.to_string(), reason.to_string());
+    let key = key.to_string();
+    let reason = reason.to_string();
     let reason = reason.strip_prefix(&format!("write {key}: ")).unwrap_or(&reason).to_owned();
     Error::Refused { key, reason }
 }
@@ -137,7 +138,8 @@ impl Task {
         match named.and_then(|named| self.reach(peer).map(|id| (named, id))) {
             Err(reason) => drop(answer.send(Err(failed(&protocol, reason)))),
             Ok((named, id)) => {
-                let (control, admitted) = (self.control.clone(), self.admitted.clone());
+                let control = self.control.clone();
+                let admitted = self.admitted.clone();
                 tokio::spawn(async move {
                     let work = async {
                         match calls::role_of(&admitted, peer).await {
@@ -165,7 +167,8 @@ impl Task {
         match named.and_then(|named| self.reach(peer).map(|id| (named, id))) {
             Err(reason) => drop(answer.send(Err(failed(&protocol, reason)))),
             Ok((named, id)) => {
-                let (mut control, admitted) = (self.control.clone(), self.admitted.clone());
+                let mut control = self.control.clone();
+                let admitted = self.admitted.clone();
                 tokio::spawn(async move {
                     let result = if calls::role_of(&admitted, peer).await.is_some() {
                         let opened = tokio::time::timeout(calls::CALL_TIME, control.open_stream(id, named)).await;

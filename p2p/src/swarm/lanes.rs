@@ -92,7 +92,8 @@ impl Lanes {
             let waiting = Arc::new(AtomicUsize::new(0));
             let (_gone, gone) = oneshot::channel();
             let outlet = Outlet { number: *next, queue, waiting: Arc::clone(&waiting), _gone };
-            let (number, work) = (*next, write(control.clone(), peer, lane, (frames, waiting)));
+            let number = *next;
+            let work = write(control.clone(), peer, lane, (frames, waiting));
             let events = events.clone();
             tokio::spawn(async move {
                 tokio::select! {
@@ -228,7 +229,8 @@ pub(crate) fn listen(
         while let Some((peer, stream)) = streams.next().await {
             let Some((node, _)) = node_of(&peer) else { continue };
             let Some(permit) = acceptor_limiter.acquire_replacing_oldest(node) else { continue };
-            let (messages, events) = (messages.clone(), events.clone());
+            let messages = messages.clone();
+            let events = events.clone();
             tokio::spawn(async move {
                 if let Err(reason) = read(stream, node, lane, permit, &messages).await {
                     let _ = events.send(Event::Bad(node, reason)).await;

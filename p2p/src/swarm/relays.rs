@@ -212,7 +212,8 @@ mod tests {
 
     #[test]
     fn ineffective_relays_are_replaced() {
-        let (peer, mut now) = (PeerId::random(), Instant::now());
+        let peer = PeerId::random();
+        let mut now = Instant::now();
         let mut circuits = Circuits::default();
         for node in 2..6 {
             circuits.connected(NodeId(node), &dialled(&format!("/ip4/203.0.113.{node}/tcp/4700")));
@@ -230,7 +231,8 @@ mod tests {
 
     #[test]
     fn automatic_relays_are_dropped_when_no_longer_needed() {
-        let (peer, began) = (PeerId::random(), Instant::now());
+        let peer = PeerId::random();
+        let began = Instant::now();
         let relayed = format!("/ip4/203.0.113.1/tcp/4700/p2p/{peer}/p2p-circuit/p2p/{peer}");
         let mut circuits = Circuits::configured(vec!["/ip4/198.51.100.9/tcp/1/p2p-circuit".parse().unwrap()]);
         circuits.connected(NodeId(3), &dialled("/ip4/203.0.113.1/tcp/4700"));

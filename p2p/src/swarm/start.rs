@@ -64,7 +64,8 @@ impl Mesh {
 
 /// Spawns the mesh's task.
 pub(super) fn launch(task: Task, inbox: Inbox, joined: bool) -> Mesh {
-    let (id, cluster) = (task.node.id(), task.cluster.cluster);
+    let id = task.node.id();
+    let cluster = task.cluster.cluster;
     info!(node = %id, %cluster, joined, "member of the mesh");
     let (commands, command_inbox) = mpsc::channel(COMMANDS_MAX);
     let (ended_tx, ended) = latest::channel(None);
@@ -181,7 +182,8 @@ fn create(public: [u8; 32]) -> ClusterFile {
 
 /// Splits listen addresses into direct and relayed ones. Relays can be used only after joining.
 fn circuits_apart(wanted: &[String]) -> Result<(Vec<String>, Vec<Multiaddr>), Error> {
-    let (mut plain, mut circuits) = (Vec::new(), Vec::new());
+    let mut plain = Vec::new();
+    let mut circuits = Vec::new();
     for text in wanted {
         let address = address::parse(text).map_err(wrong)?;
         if address::is_circuit(&address) {
@@ -358,7 +360,8 @@ async fn ask_round(
 ) -> JoinOutcome {
     let control = swarm.behaviour().streams.new_control();
     let mut probes = probe(address::resolve(&token.addresses).await);
-    let (mut listens, mut tried) = (false, Vec::new());
+    let mut listens = false;
+    let mut tried = Vec::new();
     let mut refusals: Vec<String> = Vec::new();
     while let Some((address, why)) = probes.next().await {
         if let Some(why) = why {
@@ -441,7 +444,8 @@ async fn task(
     let disk = |reason: String| Error::Disk { step: "open", path: path.display().to_string(), reason };
     let (progress, stored) = latest::channel(Progress::default());
     let open = {
-        let (path, progress) = (path.clone(), progress.clone());
+        let path = path.clone();
+        let progress = progress.clone();
         let last_epoch = cluster.epoch;
         move || {
             let (store, mut found) = Store::open(&path, move |it| Progress::record(&progress, it))?;
@@ -511,7 +515,8 @@ async fn task(
     let (events, event_inbox) = mpsc::channel(super::EVENTS_MAX);
     let (beats, beat_inbox) = mpsc::channel(super::BEATS_MAX);
     let (messages, message_inbox) = mpsc::channel(super::EVENTS_MAX);
-    let (mut limiters, mut acceptors) = (Vec::new(), Supervisor::default());
+    let mut limiters = Vec::new();
+    let mut acceptors = Supervisor::default();
     for lane in wire::LANES {
         let messages = if lane == wire::Lane::Member { &beats } else { &messages };
         let senders = (messages.clone(), events.clone());

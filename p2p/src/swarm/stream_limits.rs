@@ -120,7 +120,8 @@ impl StreamLimiter {
             }
         }
         state.next += 1;
-        let (number, revoke) = (state.next, Arc::new(Notify::new()));
+        let number = state.next;
+        let revoke = Arc::new(Notify::new());
         state.slots.entry(node).or_default().push(Slot { number, stranger, revoke: Arc::clone(&revoke) });
         Some(Permit { limiter: Arc::clone(self), node, number, stranger, revoke })
     }

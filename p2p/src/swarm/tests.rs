@@ -265,7 +265,8 @@ async fn readers_cannot_exhaust_the_call_slots_of_members() {
     let token = a.token_create(token_options(), actor()).await.unwrap();
     let b = Mesh::start(config(dir.path(), "b", Intent::Join(token))).await.unwrap();
     let reads = a.token_create(TokenOptions { role: Role::Reader, ..token_options() }, actor()).await.unwrap();
-    let (mut begun, mut readers) = (Vec::new(), Vec::new());
+    let mut begun = Vec::new();
+    let mut readers = Vec::new();
     for name in ["c", "d"] {
         let reader = Mesh::start(config(dir.path(), name, Intent::Join(reads.clone()))).await.unwrap();
         // Together, the two read-only nodes open more requests than the concurrency limit

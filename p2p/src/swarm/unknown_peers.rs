@@ -214,7 +214,8 @@ mod tests {
         let admitted = Admitted::default();
         let mut limits = UnknownPeerLimits::new(Admitted::clone(&admitted));
         for number in 0..=STRANGERS_MAX {
-            let (connection, peer) = (ConnectionId::new_unchecked(number), key());
+            let connection = ConnectionId::new_unchecked(number);
+            let peer = key();
             assert!(limits.handle_established_inbound_connection(connection, peer, &from(0), &from(1)).is_ok());
             admitted.write().unwrap().certified.insert(node_of(&peer).unwrap().0);
         }

@@ -252,13 +252,18 @@ fn read_head<'a>(reader: &mut Reader<'a>) -> Result<Head<'a>, RowError> {
         return Err(RowError::Malformed("key"));
     }
     let version = if first & SHARED == 0 {
-        let (owner, epoch, seq) = (NodeId(reader.word()?), reader.varint()?, reader.varint()?);
+        let owner = NodeId(reader.word()?);
+        let epoch = reader.varint()?;
+        let seq = reader.varint()?;
         if epoch > EPOCH_MAX || seq > COUNT_MAX {
             return Err(RowError::Malformed("version"));
         }
         VersionHead::Owned(owner, epoch, seq)
     } else {
-        let (generation, time, writer, id) = (reader.varint()?, reader.varint()?, reader.word()?, reader.word()?);
+        let generation = reader.varint()?;
+        let time = reader.varint()?;
+        let writer = reader.word()?;
+        let id = reader.word()?;
         if generation > COUNT_MAX {
             return Err(RowError::Malformed("version"));
         }

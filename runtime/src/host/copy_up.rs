@@ -35,10 +35,8 @@ fn directory(from: &OwnedFd, to: &OwnedFd, depth: usize) -> nix::Result<()> {
         match found.st_mode & libc::S_IFMT {
             libc::S_IFDIR => {
                 mkdirat(to, name, Mode::from_bits_truncate(0o700))?;
-                let (below, copy) = (
-                    open(from, libc::O_RDONLY | libc::O_DIRECTORY, 0)?,
-                    open(to, libc::O_RDONLY | libc::O_DIRECTORY, 0)?,
-                );
+                let below = open(from, libc::O_RDONLY | libc::O_DIRECTORY, 0)?;
+                let copy = open(to, libc::O_RDONLY | libc::O_DIRECTORY, 0)?;
                 directory(&below, &copy, left)?;
             }
             libc::S_IFREG => {
@@ -57,7 +55,8 @@ fn directory(from: &OwnedFd, to: &OwnedFd, depth: usize) -> nix::Result<()> {
 
 fn attributes<P: nix::NixPath + ?Sized>(from: &OwnedFd, name: &P, to: &OwnedFd, copy: &P) -> nix::Result<()> {
     let found = fstatat(from, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-    let (uid, gid) = (Uid::from_raw(found.st_uid), Gid::from_raw(found.st_gid));
+    let uid = Uid::from_raw(found.st_uid);
+    let gid = Gid::from_raw(found.st_gid);
     fchownat(to, copy, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW)?;
     if found.st_mode & libc::S_IFMT != libc::S_IFLNK {
         fchmodat(to, copy, Mode::from_bits_truncate(found.st_mode & 0o7777), FchmodatFlags::FollowSymlink)?;

@@ -71,7 +71,8 @@ mod tests {
         save(images.as_fd(), &streams[..1]).expect("saved again");
         assert_eq!(load(images.as_fd()), streams[..1]);
 
-        let (planted, victim) = (folder.join(NAME), base.join("victim"));
+        let planted = folder.join(NAME);
+        let victim = base.join("victim");
         std::fs::write(&victim, "[\"mine\"]").expect("writable");
         std::fs::remove_file(&planted).expect("ours");
         std::os::unix::fs::symlink(&victim, &planted).expect("free");

@@ -161,8 +161,10 @@ pub fn supervise(
         };
         let ready = |index: usize| waited.get(index).and_then(PollFd::revents).is_some_and(|events| !events.is_empty());
         let is_notify = |index: usize| notify.is_some() && index == notified;
-        let (ended, signalled) = (ready(0), ready(1));
-        let (output, input) = (ready(2) && !is_notify(2), ready(3) && !is_notify(3));
+        let ended = ready(0);
+        let signalled = ready(1);
+        let output = ready(2) && !is_notify(2);
+        let input = ready(3) && !is_notify(3);
         if let Some(notify) = notify.filter(|_| ended || ready(notified)) {
             // Ignore errors from forwarding sd_notify messages, so that the container keeps running
             // even if systemd is unreachable.

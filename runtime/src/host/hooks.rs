@@ -167,7 +167,9 @@ fn supervise(child: &mut Child, deadline: Option<Instant>, streams: &mut Streams
             Err(errno) => return Err(errno.desc().to_owned()),
         }
         let ready = |index: usize| waited.get(index).and_then(PollFd::any).unwrap_or(false);
-        let (ended, writable, readable) = (ready(0), writes && ready(1), ready(1 + usize::from(writes)));
+        let ended = ready(0);
+        let writable = writes && ready(1);
+        let readable = ready(1 + usize::from(writes));
         if ended {
             // The hook has exited, so collect the rest of its stderr. Read only what is already in
             // the pipe. Waiting for EOF could block forever if a child of the hook still has the

@@ -10,7 +10,8 @@ use crate::namespaces::{Namespaces, Range};
 
 /// Writes the `uid_map` and `gid_map` of process `pid`.
 pub fn write(procfs: &Procfs, pid: i32, namespaces: &Namespaces, facts: &HostFacts) -> Result<()> {
-    let (uids, gids) = (&namespaces.uid_mappings, &namespaces.gid_mappings);
+    let uids = &namespaces.uid_mappings;
+    let gids = &namespaces.gid_mappings;
     if facts.euid == 0 {
         procfs.write(&format!("{pid}/gid_map"), &lines(gids))?;
         return procfs.write(&format!("{pid}/uid_map"), &lines(uids));

@@ -392,7 +392,8 @@ enum Start {
 /// parent. This is possible only if the parent has no work to do in between, such as running hooks,
 /// setting rlimits or writing a pid file.
 fn can_exec_immediately(request: &Request, prepared: &Prepared) -> bool {
-    let (plan, facts) = (&prepared.plan, &prepared.facts);
+    let plan = &prepared.plan;
+    let facts = &prepared.facts;
     let files = request.pid_file.is_none() && request.pidfd_socket.is_none() && request.notify.is_none();
     let hooks = prepared.container.spec.hooks.as_ref().is_some_and(|hooks| *hooks != oci::spec::Hooks::default());
     let asks = plan.namespaces.has(Kind::User) || facts.rootless || facts.in_user_namespace;

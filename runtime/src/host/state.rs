@@ -262,7 +262,8 @@ impl Directory {
 
     /// Returns `true` if the container was deleted by force, and a new one has taken its id.
     pub fn is_replaced(&self) -> bool {
-        let (own, named) = (nix::sys::stat::fstat(&self.fd), nix::sys::stat::lstat(&self.path));
+        let own = nix::sys::stat::fstat(&self.fd);
+        let named = nix::sys::stat::lstat(&self.path);
         matches!((own, named), (Ok(own), Ok(named)) if own.st_ino != named.st_ino)
     }
 

@@ -192,7 +192,8 @@ pub fn former(current: &LinuxResources, change: &LinuxResources) -> LinuxResourc
     let lifted = |changed: Option<i64>| changed.map(|_| -1);
     let mut neutral = LinuxResources::default();
     if let Some(change) = &change.memory {
-        let (limit, swap) = (lifted(change.limit), lifted(change.swap));
+        let limit = lifted(change.limit);
+        let swap = lifted(change.swap);
         let reservation = lifted(change.reservation);
         neutral.memory = Some(LinuxMemory { limit, swap, reservation, ..LinuxMemory::default() });
     }
@@ -275,7 +276,8 @@ mod tests {
 
     #[test]
     fn rollback_restores_old_limits_and_removes_new_ones() {
-        let (mut current, mut change) = (Change::default(), Change::default());
+        let mut current = Change::default();
+        let mut change = Change::default();
         current.flag("memory", "100").unwrap();
         for (flag, value) in [("memory", "200"), ("memory-reservation", "50"), ("pids-limit", "7"), ("cpu-share", "1")]
         {

@@ -195,7 +195,8 @@ fn rule(index: usize, device: &LinuxDeviceCgroup) -> Result<Vec<Rule>, DeviceErr
             u32::try_from(value).map(Some).map_err(|_| wrong(field, &value.to_string(), "not a device number"))
         }
     };
-    let (major, minor) = (number("major", device.major)?, number("minor", device.minor)?);
+    let major = number("major", device.major)?;
+    let minor = number("minor", device.minor)?;
     let kinds: &[Kind] = match device.kind.as_deref().unwrap_or("a") {
         "a" | "" => &[Kind::Char, Kind::Block],
         "c" | "u" => &[Kind::Char],

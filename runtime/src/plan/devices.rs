@@ -111,9 +111,11 @@ fn node(index: usize, device: &LinuxDevice, bind: bool) -> Result<Node> {
             .ok_or_else(|| Error::refusal(format!("{field}.{name}"), format!("{value} is not a valid device number"))),
     };
     // The kernel's `dev_t` would truncate longer numbers to those of another device.
-    let (major, minor) = (number("major", device.major, 12)?, number("minor", device.minor, 20)?);
+    let major = number("major", device.major, 12)?;
+    let minor = number("minor", device.minor, 20)?;
     let mode = device.file_mode.unwrap_or(0o666) & 0o7777;
-    let (uid, gid) = (device.uid.unwrap_or(0), device.gid.unwrap_or(0));
+    let uid = device.uid.unwrap_or(0);
+    let gid = device.gid.unwrap_or(0);
     super::process::real_id(&format!("{field}.uid"), uid)?;
     super::process::real_id(&format!("{field}.gid"), gid)?;
     Ok(Node { path: clean(&device.path), kind, major, minor, mode, uid, gid, bind })

@@ -93,7 +93,8 @@ pub fn scheduler(scheduler: &Scheduler) -> Result<Attr> {
         .flags
         .iter()
         .try_fold(0, |all, flag| Ok::<_, Error>(all | find(&FLAGS, flag, "process.scheduler.flags")?))?;
-    let (nice, priority) = (scheduler.nice.unwrap_or(0), scheduler.priority.unwrap_or(0));
+    let nice = scheduler.nice.unwrap_or(0);
+    let priority = scheduler.priority.unwrap_or(0);
     if !(-20..=19).contains(&nice) {
         return Err(Error::refusal("process.scheduler.nice", format!("{nice} is not between -20 and 19")));
     }

@@ -313,7 +313,8 @@ impl<'a> Rules<'a> {
     }
 
     fn section(&self, arch: Arch, default: u32, enosys_rule: bool) -> Section {
-        let (column, multiplexes) = (arch.column(), arch.multiplexes());
+        let column = arch.column();
+        let multiplexes = arch.multiplexes();
         // Build a list with one entry per system call per rule: (call number, rule index, sub-call
         // number). The sub-call number is set only for calls made through `socketcall` or `ipc`.
         // Sorting it keeps the rules of each call in profile order.
@@ -337,7 +338,8 @@ impl<'a> Rules<'a> {
         // Neighbouring calls mostly share a verdict. Ranges of them take a tenth of the memory.
         let mut calls: Vec<(Range<u32>, Verdict)> = Vec::new();
         for same in mentions.chunk_by(|one, next| one.0 == next.0) {
-            let (number, verdict) = (same[0].0, self.verdict(same));
+            let number = same[0].0;
+            let verdict = self.verdict(same);
             match calls.last_mut() {
                 Some((range, last)) if range.end == number && *last == verdict => range.end += 1,
                 _ => calls.push((number..number + 1, verdict)),

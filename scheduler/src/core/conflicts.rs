@@ -32,8 +32,8 @@ impl Core {
             return;
         }
         let name = version.service.clone();
-        let (writer, what) =
-            (self.name_of(&version.writer), if version.row.is_some() { "a version" } else { "the removal" });
+        let writer = self.name_of(&version.writer);
+        let what = if version.row.is_some() { "a version" } else { "the removal" };
         let id = version.id.clone();
         let counts = self.services.get(&name).is_none_or(|known| version.counts(&known.row));
         self.conflicts.lost.insert(id.clone(), version);
@@ -89,7 +89,8 @@ impl Core {
     /// Returns the time of the next attempt, or `None` if there is no conflict. The caller suspends
     /// rolling updates until that time.
     pub(super) fn settle_conflict(&mut self, known: &Known, rank: u64) -> Option<Ms> {
-        let (name, now) = (known.row.spec.name.clone(), self.now);
+        let name = known.row.spec.name.clone();
+        let now = self.now;
         let lost = self.conflicts.lost.values().filter(|version| version.service == name);
         let members = self.placeable().filter(|node| node.liveness != NodeLiveness::Left).count();
         let Some(settlement) = settle(&known.row, lost, members) else {

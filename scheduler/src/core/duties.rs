@@ -310,7 +310,8 @@ impl Core {
     pub(super) fn stop_failed(&mut self, id: &str, message: &str) {
         let now = self.now;
         let Some(row) = self.instances.get(id).filter(|row| row.node == self.me && !row.phase.ended()) else { return };
-        let (service, task) = (row.service.clone(), row.slot.task_name(&row.service));
+        let service = row.service.clone();
+        let task = row.slot.task_name(&row.service);
         let own = self.own.entry(id.to_owned()).or_default();
         own.stop_sent = false;
         own.stop_at = Some(now + STOP_AGAIN_MS);

@@ -118,7 +118,8 @@ impl Core {
     /// its mounts are new.
     #[must_use]
     pub fn constrained_volumes(&self, next: &Service) -> BTreeSet<String> {
-        let (spec, known) = (&next.spec, self.services.get(&next.spec.name));
+        let spec = &next.spec;
+        let known = self.services.get(&next.spec.name);
         let is_unchanged = known.is_some_and(|known| {
             known.row.spec.placement.constraints == spec.placement.constraints
                 && known.row.spec.template.container.mounts == spec.template.container.mounts

@@ -120,7 +120,8 @@ impl Core {
     /// The node delays the write in proportion to its `rank`, so that usually only the first-ranked
     /// node writes.
     pub(super) fn record_results(&mut self, known: &Known, rank: u64, wake: &mut Wake) {
-        let (name, results) = (&known.row.spec.name, self.results(known));
+        let name = &known.row.spec.name;
+        let results = self.results(known);
         let watch = self.watches.entry(name.clone()).or_default();
         watch.results = results.clone();
         let turn_at = watch.progress_at.saturating_add(rank.saturating_mul(PATIENCE_MS));
@@ -179,7 +180,9 @@ impl Core {
 
     /// Merges the results of a job's current run from all sources.
     fn results(&self, known: &Known) -> Results {
-        let (name, id, revision) = (&known.row.spec.name, &known.row.id, &known.service.revision);
+        let name = &known.row.spec.name;
+        let id = &known.row.id;
+        let revision = &known.service.revision;
         let seen = self.watches.get(name).map(|watch| &watch.results);
         let seen = seen.filter(|seen| seen.service_id == *id && seen.revision == *revision);
         let empty = || Results { service_id: id.clone(), revision: revision.clone(), ..Results::default() };

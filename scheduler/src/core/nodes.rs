@@ -162,7 +162,9 @@ impl Core {
     }
 
     fn node_mut(&mut self, id: &NodeId) -> &mut Node {
-        let (now, me, unnamed) = (self.now, &self.me, &mut self.unnamed);
+        let now = self.now;
+        let me = &self.me;
+        let unnamed = &mut self.unnamed;
         self.nodes.entry(id.clone()).or_insert_with(|| Node {
             id: id.clone(),
             policy: unnamed.policies.remove(id).unwrap_or_default(),

@@ -469,7 +469,8 @@ fn a_bad_update_pauses_or_rolls_back() {
 fn rollback_is_reported_even_if_its_rollout_row_is_late_or_lost() {
     for delay in [Some(0), Some(600), None] {
         let mut sim = Sim::new(3, 8);
-        let (old, new) = (spec("a:1", 3), spec("a:2", 3));
+        let old = spec("a:1", 3);
+        let new = spec("a:2", 3);
         sim.put_service(old, 1, None);
         sim.run(10_000);
         sim.put_service(new, 2, Some(spec("a:1", 3)));

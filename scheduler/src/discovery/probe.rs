@@ -188,7 +188,8 @@ impl Peer {
     /// MTU-sized pings are sent only while small ones get replies. When an MTU-sized ping is
     /// overdue, small pings are sent more often, to find out whether only large packets are lost.
     fn due(&self, now: Ms, pace: Pace) -> [Ms; 2] {
-        let (small, full) = (pace.of(self.target.watch, false).0, pace.of(self.target.watch, true).0);
+        let small = pace.of(self.target.watch, false).0;
+        let full = pace.of(self.target.watch, true).0;
         let doubt = !self.full.broken && self.full.is_late(now);
         let has_replied = self.small.answered_ms.is_some() && !self.small.broken && !self.small.is_late(now);
         [self.small.due(if doubt { QUICK_MS } else { small }), if has_replied { self.full.due(full) } else { Ms::MAX }]
@@ -363,7 +364,8 @@ mod tests {
         /// Simulates up to `ms` milliseconds, replying to the pings for which `answers` returns
         /// true. If the path reaches the state `until`, stops early and returns the elapsed time.
         fn run(&mut self, ms: Ms, until: Option<Path>, answers: impl Fn(&Probe) -> bool) -> Option<Ms> {
-            let (began, end) = (self.now, self.now + ms);
+            let began = self.now;
+            let end = self.now + ms;
             let mut flying: Vec<(Ms, Probe)> = Vec::new();
             while self.now < end {
                 for (_, probe) in arrived(&mut flying, self.now) {
@@ -487,7 +489,8 @@ mod tests {
             })
             .collect();
         prober.update(&targets);
-        let (mut bytes, mut now) = (0, 1_000);
+        let mut bytes = 0;
+        let mut now = 1_000;
         while now < 24 * 3_600_000 {
             for probe in prober.poll(now) {
                 // Ignore the first hour as warm-up. Count four packets per probe: our ping and its

@@ -94,7 +94,8 @@ pub fn build<'a>(
     let ids: BTreeMap<&str, &ServiceRow> = rows.iter().map(|row| (row.id.as_str(), *row)).collect();
     let mut doubtful: BTreeMap<String, Vec<Backend>> = BTreeMap::new();
     let [mut small_only, mut silent] = [BTreeMap::new(), BTreeMap::new()];
-    let (mut filled, mut away) = (BTreeSet::new(), Vec::new());
+    let mut filled = BTreeSet::new();
+    let mut away = Vec::new();
     for row in instances.filter(|row| row.works()) {
         let Some(service) = ids.get(row.service_id.as_str()) else { continue };
         let Some(node) = nodes.get(&row.node) else { continue };
@@ -197,7 +198,8 @@ pub(crate) mod tests {
     #[test]
     fn connections_are_kept_until_the_instance_ends_or_its_node_is_lost() {
         let node = |id: &str, liveness| Node { id: id.into(), liveness, ..Node::default() };
-        let (alive, down) = (node("a", NodeLiveness::Alive), node("b", NodeLiveness::Down));
+        let alive = node("a", NodeLiveness::Alive);
+        let down = node("b", NodeLiveness::Down);
         let without_process = Node { path: Path::Good, ..node("c", NodeLiveness::Down) };
         let nodes = BTreeMap::from([("a".into(), &alive), ("b".into(), &down), ("c".into(), &without_process)]);
         let at = |last: u8, node: &str, phase| InstanceRow {

@@ -38,7 +38,8 @@ impl InstanceConfig {
     }
 
     fn template_data(&self) -> Value {
-        let (row, node) = (&self.instance, &self.node);
+        let row = &self.instance;
+        let node = &self.node;
         json!({
             "Service": {"ID": row.service_id, "Name": row.service, "Labels": self.service.spec.labels},
             "Node": {"ID": row.node, "Hostname": node.name, "Platform": {"OS": node.os, "Architecture": node.arch}},

@@ -26,7 +26,8 @@ pub(crate) fn layer(bytes: &[u8]) -> String {
     };
     // Parse the tar a second time with its header checksums recomputed. Otherwise most mutated
     // inputs would be rejected for a bad checksum and never reach the rest of the parser.
-    let (raw, summed) = (entries(&plain), entries(&with_sums(plain.clone())));
+    let raw = entries(&plain);
+    let summed = entries(&with_sums(plain.clone()));
     format!("{} | {}", raw.1, summed.1)
 }
 
@@ -98,7 +99,8 @@ fn with_sums(mut raw: Vec<u8>) -> Vec<u8> {
 /// Unpacks a layer and checks that nothing outside the destination directory changes.
 pub(crate) fn unpack(bytes: &[u8]) -> String {
     let folder = tempfile::tempdir().expect("the temporary folder is writable");
-    let (root, outside) = (folder.path().join("root"), folder.path().join("outside"));
+    let root = folder.path().join("root");
+    let outside = folder.path().join("outside");
     std::fs::create_dir(&root).expect("a new folder");
     std::fs::create_dir(&outside).expect("a new folder");
     std::fs::write(outside.join("canary"), "alive").expect("a new file");

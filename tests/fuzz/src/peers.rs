@@ -39,7 +39,8 @@ fn chain(key: u8, role: Role) -> Vec<Vec<u8>> {
 fn linked(role: Role) -> &'static (Node, NodeId) {
     static NODES: [OnceLock<(Node, NodeId)>; 2] = [OnceLock::new(), OnceLock::new()];
     NODES[usize::from(role == Role::Reader)].get_or_init(|| {
-        let (me, peer) = (NodeId::of_key(&[1; 32]), NodeId::of_key(&[2; 32]));
+        let me = NodeId::of_key(&[1; 32]);
+        let peer = NodeId::of_key(&[2; 32]);
         let facts = Facts {
             name: "n1".into(),
             name_is_new: false,
@@ -110,7 +111,9 @@ pub(crate) fn reader(bytes: &[u8]) -> String {
 fn converse(role: Role, bytes: &[u8]) -> String {
     let (node, peer) = linked(role);
     let mut node = node.clone();
-    let (mut rest, mut ms, mut heard) = (bytes, 1_000, String::new());
+    let mut rest = bytes;
+    let mut ms = 1_000;
+    let mut heard = String::new();
     while let Ok(Some((length, head))) = wire::frame_length(rest, FRAME_MAX) {
         let Some(content) = rest.get(head..head + length) else { break };
         rest = &rest[head + length..];

@@ -58,7 +58,8 @@ fn compare_roots(world: &World) -> Result<(), String> {
     for node in &nodes {
         if node.replica().rows().root().0 != first.replica().rows().root().0 {
             let sums = |node: &p2p::node::Node| -> BTreeMap<_, _> { node.replica().rows().sums().collect() };
-            let (a, b) = (sums(first), sums(node));
+            let a = sums(first);
+            let b = sums(node);
             let differ: BTreeSet<String> = a
                 .iter()
                 .chain(&b)

@@ -95,7 +95,8 @@ fn swim_death(count: usize) -> SwimBaseline {
             first.map_or(60_000, |(_, _, when)| when - start)
         })
         .collect();
-    let (p99, last) = (percentile(&mut told, 99), percentile(&mut told, 100));
+    let p99 = percentile(&mut told, 99);
+    let last = percentile(&mut told, 100);
     SwimBaseline { messages, bytes, p99_ms: p99 as f64, last_ms: last as f64 }
 }
 
@@ -132,7 +133,8 @@ fn swim_false(count: u16) -> (f64, f64, f64) {
 /// Benchmarks a simulated cluster: its idle traffic, the latency and cost of propagating a change,
 /// and the time to detect a failed node.
 fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &SwimBaseline) {
-    let (started, began) = (Instant::now(), cpu_seconds());
+    let started = Instant::now();
+    let began = cpu_seconds();
     let mut world = settled(7, count, sites, profile);
     let born = 1_000;
     let before = world.counts.clone();
@@ -155,7 +157,8 @@ fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &S
     for change in 0..5 {
         let name = format!("change-{change}");
         world.arrivals.insert(name.clone(), std::collections::BTreeMap::new());
-        let (before, start) = (world.counts.payload_sends, world.now_ms());
+        let before = world.counts.payload_sends;
+        let start = world.now_ms();
         let at = world.rng().index(count);
         world.put(at, Key::global(Table::KV, name.clone()), Some(b"value".to_vec()));
         world.run(1_500);
@@ -352,7 +355,8 @@ fn heal() {
     world.fault(&Fault::Heal);
     // The measurement includes reconnecting, the handshake, and transferring the changed rows in
     // both directions.
-    let (before, turns) = (world.counts.bytes, world.counts.turns);
+    let before = world.counts.bytes;
+    let turns = world.counts.turns;
     let took = world.run_until(30_000, World::is_converged);
     // `turns` counts only table sync messages, two per round trip. Add one round trip for the
     // `Hello` handshake that precedes the sync.

@@ -211,7 +211,8 @@ impl Host {
         match action {
             Action::Start => return self.start().map(Some),
             Action::Signal(signal) => {
-                let (time, rng) = (self.time, &mut self.rng);
+                let time = self.time;
+                let rng = &mut self.rng;
                 let soon = time + Duration::from_millis(rng.below(50));
                 if let Some(process) = &mut self.process
                     && (signal == SIGKILL || (signal == SIGTERM && rng.below(2) == 0))

@@ -43,10 +43,12 @@ fn service(name: &str) -> Service {
 /// Runs both benchmarks with `count` nodes and prints the results.
 pub fn all(count: usize) {
     let nodes = nodes(count);
-    let (web, nobody) = (service("web"), BTreeSet::new());
+    let web = service("web");
+    let nobody = BTreeSet::new();
     let nothing = BTreeMap::new();
     let mut placer = Placer::new(&web, "web", nodes.iter(), &nothing, &nobody);
-    let (began, mut placed) = (cpu_seconds(), 0u32);
+    let began = cpu_seconds();
+    let mut placed = 0u32;
     while placer.place().is_ok() {
         placed += 1;
     }
@@ -75,7 +77,8 @@ fn refusals(nodes: &[Node], web: &Service) -> f64 {
             running.push(at);
         }
     }
-    let (mut refused, mut wanted) = (0u32, 0u32);
+    let mut refused = 0u32;
+    let mut wanted = 0u32;
     for second in 0..SECONDS {
         let view = used.clone();
         for steward in 0..STEWARDS {

@@ -155,7 +155,8 @@ impl Services {
         let mut spec = ServiceSpec::new(name, "image:1");
         spec.mode = Mode::Replicated { replicas };
         spec.template.force = version;
-        let (source, target) = ("data".to_owned(), "/data".to_owned());
+        let source = "data".to_owned();
+        let target = "/data".to_owned();
         spec.template.container.mounts = vec![Mount { kind: MountKind::Volume, source, target, ..Mount::default() }];
         self.put_spec(at, spec)
     }
@@ -274,7 +275,8 @@ impl Services {
 
     fn member(&mut self, at: usize, id: NodeId, liveness: p2p::membership::Liveness) {
         let Some(node) = &self.world.machines[at].node else { return };
-        let (epoch, name) = (node.epoch_of_member(id), service::NodeId::new(id));
+        let epoch = node.epoch_of_member(id);
+        let name = service::NodeId::new(id);
         if self.workers[at].known.insert(name.clone(), epoch).is_some_and(|before| before < epoch) {
             self.tell(at, Event::Restarted(name.clone()));
         }
@@ -302,7 +304,8 @@ impl Services {
             return;
         }
         self.workers[at].told = true;
-        let (id, site) = (self.world.machines[at].id, self.world.machines[at].site.clone());
+        let id = self.world.machines[at].id;
+        let site = self.world.machines[at].site.clone();
         let mut facts = facts(at, &site);
         if self.world.bug == Some(Bug::ClaimsTooMuch) {
             facts.capacity.memory_bytes *= 2;
@@ -394,7 +397,8 @@ impl Services {
             }
             Action::Answer(call, answer) => {
                 if let Some((asker, start, id)) = self.calls.remove(&call) {
-                    let (id_of_asker, late) = (self.world.machines[asker].id.to_string(), CALL_MS);
+                    let id_of_asker = self.world.machines[asker].id.to_string();
+                    let late = CALL_MS;
                     let event = match self.way(at, &id_of_asker) {
                         Some((_, wait)) => (wait, Event::Reserved { id, answer }),
                         None => (late, Event::Reserved { id, answer: Answer::Refused("no answer".to_owned()) }),
@@ -424,7 +428,8 @@ impl Services {
     /// yet. A real node does this before it starts a container. Returns the table keys of all the
     /// instance's volumes, or `None` if another machine holds one of them.
     fn claim(&mut self, at: usize, row: &InstanceRow, service: &Service) -> Option<Vec<String>> {
-        let (me, now) = (service::NodeId::new(self.world.machines[at].id), self.world.now_ms());
+        let me = service::NodeId::new(self.world.machines[at].id);
+        let now = self.world.now_ms();
         let mut volumes = Vec::new();
         for kept in home::kept(&service.spec, &row.service_id, &row.slot) {
             let Slot::Number(slot) = row.slot else { continue };
@@ -457,7 +462,8 @@ impl Services {
         match self.world.bug {
             Some(Bug::StartsNothing) => return,
             Some(Bug::StartsTwice) => {
-                let (service_id, slot) = (row.service_id.clone(), row.slot.clone());
+                let service_id = row.service_id.clone();
+                let slot = row.slot.clone();
                 let twin = Container { service_id, slot, volumes: volumes.clone(), running: true };
                 self.workers[at].containers.insert(format!("{}-again", row.id), twin);
             }
@@ -479,11 +485,13 @@ impl Services {
     }
 
     fn call_reserve(&mut self, from: usize, to: &str, reserve: Box<Reserve>) {
-        let (id, start) = (reserve.id.clone(), self.workers[from].start);
+        let id = reserve.id.clone();
+        let start = self.workers[from].start;
         match self.way(from, to) {
             Some((to, wait)) => {
                 self.serial += 1;
-                let (call, there) = (self.serial, self.workers[to].start);
+                let call = self.serial;
+                let there = self.workers[to].start;
                 self.calls.insert(call, (from, start, id));
                 self.at(wait, Due::Event(to, there, Box::new(Event::Reserve(call, reserve))));
             }
@@ -526,7 +534,8 @@ impl Services {
             if let Some(volume) = running.flat_map(|container| &container.volumes).find(away)
                 && self.broken.is_none()
             {
-                let (home, at_ms) = (self.homes[volume], self.world.now_ms());
+                let home = self.homes[volume];
+                let at_ms = self.world.now_ms();
                 self.broken = Some(format!("S12: {volume} is on n{home} and runs on n{at} (at {at_ms} ms)"));
             }
         }

@@ -498,7 +498,8 @@ impl World {
                     let machine = &mut self.machines[at];
                     machine.store_free_at = machine.store_free_at.max(self.now) + took;
                     machine.writing.push_back((batch, rows));
-                    let (due, start) = (machine.store_free_at, machine.start);
+                    let due = machine.store_free_at;
+                    let start = machine.start;
                     self.push(due, Event::Durable { at, start, batch });
                 }
                 Output::Epoch(epoch) => self.machines[at].epoch = self.machines[at].epoch.max(epoch),

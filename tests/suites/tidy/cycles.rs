@@ -48,7 +48,8 @@ fn named(text: &str, prefix: &str) -> BTreeSet<String> {
             all.insert(word(rest));
             continue;
         };
-        let (mut depth, mut starts) = (0, true);
+        let mut depth = 0;
+        let mut starts = true;
         for (at, letter) in group.char_indices() {
             match letter {
                 '{' => depth += 1,
@@ -69,7 +70,8 @@ fn named(text: &str, prefix: &str) -> BTreeSet<String> {
 /// Returns the import cycles, as strongly connected components of two or more modules.
 fn cycles(imports: &Imports) -> Vec<BTreeSet<String>> {
     let reached = |from: &String| {
-        let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
+        let mut seen = BTreeSet::new();
+        let mut next = vec![from];
         while let Some(module) = next.pop() {
             next.extend(
                 imports[module].iter().filter(|other| imports.contains_key(*other) && seen.insert((*other).clone())),

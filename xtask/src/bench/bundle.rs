@@ -66,7 +66,8 @@ impl Bundle {
             fs::create_dir_all(self.folder.join("rootfs").join(name))?;
         }
         fs::create_dir_all(&self.root)?;
-        let (probe, bin) = (shell::bin_dir().join("probe"), self.folder.join("rootfs/bin"));
+        let probe = shell::bin_dir().join("probe");
+        let bin = self.folder.join("rootfs/bin");
         fs::copy(&probe, bin.join("probe"))?;
         if !cfg!(target_arch = "x86_64") {
             return fs::copy(&probe, bin.join("noop")).map(|_| ());

@@ -167,7 +167,8 @@ impl Bench {
         for (image, file, paths) in [(IMAGE, "image.tar", "."), (SMALL_IMAGE, "small.tar", "./bin")] {
             let tar = self.folder.join(file);
             if !tar.exists() {
-                let (tar, rootfs) = (tar.to_string_lossy(), self.folder.join("rootfs"));
+                let tar = tar.to_string_lossy();
+                let rootfs = self.folder.join("rootfs");
                 let _ = shell::output("tar", &["-C", &rootfs.to_string_lossy(), "-cf", &tar, paths])?;
             }
             tool.output(&["import", &tar.to_string_lossy(), image])?;
@@ -252,9 +253,11 @@ impl Bench {
         }
         let least =
             |costs: &[Cost], value: fn(&Cost) -> f64| least_and_median(&costs.iter().map(value).collect::<Vec<_>>());
-        let (elapsed, cpu) = (least(&costs[0], |cost| cost.elapsed_ms), least(&costs[0], |cost| cost.cpu_ms));
+        let elapsed = least(&costs[0], |cost| cost.elapsed_ms);
+        let cpu = least(&costs[0], |cost| cost.cpu_ms);
         for (tool, theirs) in tools.iter().zip(&costs).skip(1) {
-            let (their_elapsed, their_cpu) = (least(theirs, |cost| cost.elapsed_ms), least(theirs, |cost| cost.cpu_ms));
+            let their_elapsed = least(theirs, |cost| cost.elapsed_ms);
+            let their_cpu = least(theirs, |cost| cost.cpu_ms);
             let goal = (tool.name != "baseline").then_some(0.1);
             figures.ratio(&format!("{name}-elapsed-min"), "ms", elapsed.0, tool.name, their_elapsed.0, goal);
             figures.ratio(&format!("{name}-elapsed-median"), "ms", elapsed.1, tool.name, their_elapsed.1, goal);
@@ -362,7 +365,8 @@ impl Bench {
             let line = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
             line.and_then(|rest| rest.trim().parse().ok()).unwrap_or(f64::NAN)
         };
-        let (before, period) = (switches(), Duration::from_secs(10));
+        let before = switches();
+        let period = Duration::from_secs(10);
         // An idle monitor wakes up only to sample its container, every ten seconds. One more
         // wake-up may fall on the edge of the period.
         std::thread::sleep(period);
@@ -382,7 +386,8 @@ impl Bench {
             }
             Ok(least_and_median(&taken))
         };
-        let (few, many) = (LISTED / self.part / 10, LISTED / self.part);
+        let few = LISTED / self.part / 10;
+        let many = LISTED / self.part;
         fill(&self.ours, few)?;
         let ours = list(&self.ours)?;
         fill(&self.ours, many - few)?;
@@ -435,7 +440,8 @@ impl Bench {
             let _ = tool.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         }
         let added = |tool: &Tool| -> Result<(f64, f64)> {
-            let (none, port) = (with(tool, &["--network", "none"])?, with(tool, &["-p", "18080:80"])?);
+            let none = with(tool, &["--network", "none"])?;
+            let port = with(tool, &["-p", "18080:80"])?;
             Ok((port.0 - none.0, port.1 - none.1))
         };
         let ours = added(&self.ours)?;
@@ -456,7 +462,8 @@ impl Bench {
             let times = text.lines().filter_map(|line| line.strip_prefix(step)?.trim().parse::<f64>().ok());
             Ok(least_and_median(&times.map(|ns| ns / 1e6).collect::<Vec<_>>()))
         };
-        let (set_up, publish) = (traced("network")?, traced("publish")?);
+        let set_up = traced("network")?;
+        let publish = traced("publish")?;
         figures.bound("network-set-up-min", "ms", set_up.0, 15.0);
         figures.bound("network-set-up-median", "ms", set_up.1, 15.0);
         println!("publishing one port beside none: {:.3} ms, median {:.3} ms", publish.0, publish.1);
@@ -467,7 +474,8 @@ impl Bench {
         }
         let ports = format!("20000-{0}:20000-{0}", 20_000 + PORTS / self.part - 1);
         let _ = self.ours.output(&["run", "-d", "-p", &ports, IMAGE, "sleep", "1000"])?;
-        let (set_up, publish) = (traced("network")?, traced("publish")?);
+        let set_up = traced("network")?;
+        let publish = traced("publish")?;
         figures.bound("publish-beside-1000-ports-min", "ms", publish.0, 0.1);
         figures.bound("publish-beside-1000-ports-median", "ms", publish.1, 0.1);
         figures.bound("network-set-up-beside-1000-ports-min", "ms", set_up.0, 15.0);

@@ -116,7 +116,8 @@ impl Bench {
     }
 
     fn podman(&self) -> String {
-        let (root, run) = (self.disk.join("podman"), self.disk.join("podman-run"));
+        let root = self.disk.join("podman");
+        let run = self.disk.join("podman-run");
         format!(
             "podman --root {} --runroot {} --storage-driver overlay --cgroup-manager cgroupfs --events-backend none",
             root.display(),
@@ -133,7 +134,8 @@ impl Bench {
         let mut removals = [Least::NONE; 2];
         let has_podman = find("podman").is_some();
         let containerd = self.containerd()?;
-        let (ours, podman) = (self.ours(), self.podman());
+        let ours = self.ours();
+        let podman = self.podman();
         let archive = self.disk.join("saved.tar").display().to_string();
         let mount = self.disk.join("mounted").display().to_string();
         for _ in 0..ROUNDS {
@@ -180,7 +182,8 @@ impl Bench {
     /// Measures only pulling and mounting the image, against podman.
     fn mount(&self, figures: &mut Figures) -> Result<()> {
         let name = format!("{}/bench:1", self.registry);
-        let (mut ours, mut theirs) = (Least::NONE, Least::NONE);
+        let mut ours = Least::NONE;
+        let mut theirs = Least::NONE;
         for _ in 0..ROUNDS {
             ours.take(self.our_pull(&name)?);
             quiet(&format!("rm -rf {}", self.disk.join("ours").display()))?;
@@ -197,7 +200,8 @@ impl Bench {
 
     /// Measures shoal's pull and mount of the image `name`, and unmounts it.
     fn our_pull(&self, name: &str) -> Result<Cost> {
-        let (ours, mount) = (self.ours(), self.disk.join("mounted").display().to_string());
+        let ours = self.ours();
+        let mount = self.disk.join("mounted").display().to_string();
         let cost = measured(&format!("{ours} pull -q {name}; {ours} image mount {name} {mount}"))?;
         println!("round pull-mounted shoal cpu={:.0}ms elapsed={:.0}ms", cost.cpu_ms, cost.elapsed_ms);
         quiet(&format!("{ours} image unmount {mount}")).map(|()| cost)
@@ -234,10 +238,12 @@ impl Bench {
             figures.unmeasured("unpack", "umoci is not installed");
             return Ok(());
         };
-        let (ours, name) = (self.ours(), format!("{}/bench:1", self.registry));
+        let ours = self.ours();
+        let name = format!("{}/bench:1", self.registry);
         quiet(&format!("{ours} image copy -q oci:{}:1 store:{name}", self.image.layout.display()))?;
         let to = self.disk.join("unpacked").display().to_string();
-        let (mut mine, mut theirs) = (Least::NONE, Least::NONE);
+        let mut mine = Least::NONE;
+        let mut theirs = Least::NONE;
         for _ in 0..ROUNDS {
             mine.take(measured(&format!("{ours} image unpack -q {name} {to}"))?);
             quiet(&format!("rm -rf {to}"))?;
@@ -259,7 +265,8 @@ impl Bench {
         let args = ["--root", &root, "image", "serve", "--listen", &address];
         let ours = Daemon::start(&self.shoal, &args, &self.disk.join("served.log"), || listens(&address))?;
         for address in [&address, &their_address] {
-            let (from, to) = (format!("oci:{}:1", self.image.layout.display()), format!("docker://{address}/bench:1"));
+            let from = format!("oci:{}:1", self.image.layout.display());
+            let to = format!("docker://{address}/bench:1");
             let _ = shell::output(&skopeo, &["copy", "-q", "--dest-tls-verify=false", &from, &to])?;
         }
         let mut least =
@@ -306,7 +313,8 @@ fn docker_registry(disk: &Disk, program: &Path, name: &str) -> Result<(Daemon, S
         disk.join(&format!("registry-{name}")).display()
     );
     std::fs::write(&config, text).map_err(|error| format!("write {}: {error}", config.display()))?;
-    let (config, log) = (config.display().to_string(), disk.join(&format!("registry-{name}.log")));
+    let config = config.display().to_string();
+    let log = disk.join(&format!("registry-{name}.log"));
     let daemon = Daemon::start(program, &["serve", &config], &log, || listens(&address))?;
     Ok((daemon, address))
 }

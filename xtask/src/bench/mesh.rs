@@ -144,7 +144,8 @@ fn poison(rig: &Rig, figures: &mut Figures) -> Result<()> {
     // Turn the key-value entry into an invalid service record by changing its table id from 0x12
     // (kv) to 0x06 (service). The hex prefix is one byte each for format, table id and key length,
     // followed by the key "poison".
-    let (kv, service) = (format!("121206{}", "706f69736f6e"), format!("120606{}", "706f69736f6e"));
+    let kv = format!("121206{}", "706f69736f6e");
+    let service = format!("120606{}", "706f69736f6e");
     let rows = backup["rows"].as_array_mut().ok_or("the backup has no rows")?;
     rows.retain(|row| row.as_str().is_some_and(|row| row.starts_with(&kv)));
     let row = rows.first_mut().ok_or("the key is not in the backup")?;
@@ -248,7 +249,9 @@ fn sends(rig: &Rig) -> u64 {
 /// Waits until the mesh is idle, meaning that no data has been replicated for the duration `QUIET`.
 /// Gives up after the timeout `SETTLES`.
 fn settle(rig: &Rig) {
-    let (began, mut rows_sent, mut since) = (Instant::now(), sends(rig), Instant::now());
+    let began = Instant::now();
+    let mut rows_sent = sends(rig);
+    let mut since = Instant::now();
     while since.elapsed() < QUIET && began.elapsed() < SETTLES {
         std::thread::sleep(Duration::from_secs(1));
         let now = sends(rig);

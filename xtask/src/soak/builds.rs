@@ -94,7 +94,8 @@ impl Comparison {
     /// which docker's two images are equal.
     fn project(&self, url: &str, base: &str) -> Result<()> {
         self.stand_in(base)?;
-        let (archive, context) = (self.path("source"), self.path("context"));
+        let archive = self.path("source");
+        let context = self.path("context");
         let unpack =
             r#"rm -rf "$2" && mkdir "$2" && curl -fsSL -o "$1" "$0" && tar -xf "$1" -C "$2" --strip-components 1"#;
         shell::output("sh", &["-c", unpack, url, &archive, &context])?;
@@ -127,7 +128,8 @@ impl Comparison {
              COPY authorities.pem /etc/\n\
              ENV PIP_CERT=/etc/authorities.pem NODE_EXTRA_CA_CERTS=/etc/authorities.pem PIP_BREAK_SYSTEM_PACKAGES=1\n"
         );
-        let (context, archive) = (self.path("base"), self.path("base.tar"));
+        let context = self.path("base");
+        let archive = self.path("base.tar");
         fs::create_dir_all(&context)
             .and_then(|()| fs::write(format!("{context}/Dockerfile"), dockerfile))
             .and_then(|()| fs::copy("/etc/ssl/certs/ca-certificates.crt", format!("{context}/authorities.pem")))

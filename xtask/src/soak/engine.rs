@@ -120,7 +120,9 @@ impl Place {
             self.remove_all()?;
         }
         let mut before = self.settled(None)?;
-        let (mut found, mut killed, mut hangs) = (0, 0, 0);
+        let mut found = 0;
+        let mut killed = 0;
+        let mut hangs = 0;
         for round in 0..kills {
             let at = random.below(OPERATIONS.len());
             let (needs, operation) = OPERATIONS[at];

@@ -52,7 +52,9 @@ const SOON: Duration = Duration::from_secs(20);
 /// Boots the VM and runs the shell command `line`. Fails if the command fails.
 pub(super) fn boot(folder: &Path, line: &str) -> Result<()> {
     let kernel = Kernel::find()?;
-    let (initrd, status, log) = (folder.join("initrd"), folder.join("status"), folder.join("log"));
+    let initrd = folder.join("initrd");
+    let status = folder.join("status");
+    let log = folder.join("log");
     write(&initrd, &kernel.initrd(line)?)?;
     write(&status, b"")?;
     let socket = folder.join("root.sock");

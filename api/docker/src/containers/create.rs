@@ -23,7 +23,8 @@ use serde_json::json;
 use text::error::chain;
 
 pub(super) fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (engine, body) = (&context.engine, request.json()?);
+    let engine = &context.engine;
+    let body = request.json()?;
     let mut wanted = Wanted::parse(body, request.query("name"), request.query("platform"))?;
     overlays::localize(context, &mut wanted.config)?;
     let created = complete(engine, &mut wanted).and_then(|()| engine.create(&wanted.config));

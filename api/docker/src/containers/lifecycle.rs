@@ -123,7 +123,8 @@ pub(super) fn rename(context: &Context, request: &mut Request) -> Result<Respons
 
 pub(super) fn update(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let body: Value = request.json()?;
-    let (wanted, host): (Resources, HostConfig) = (decode(body.clone())?, decode(body)?);
+    let wanted: Resources = decode(body.clone())?;
+    let host: HostConfig = decode(body)?;
     let mut warnings = resources::check(&wanted)?;
     let fixed = [
         ("CgroupParent", !host.cgroup_parent.is_empty()),
@@ -147,7 +148,8 @@ pub(super) fn remove(context: &Context, request: &mut Request) -> Result<Respons
     if request.flag("link") {
         return Err(ApiError::bad_request("removing a link is not supported: create the container again without it"));
     }
-    let (engine, name) = (&context.engine, request.name());
+    let engine = &context.engine;
+    let name = request.name();
     let Err(error) = engine.remove(name, request.flag("force"), request.flag("v")) else {
         return Ok(Response::no_content());
     };

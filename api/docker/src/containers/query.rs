@@ -26,7 +26,8 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
     conditions.extend(["since", "before"].iter().filter_map(|key| Some(format!("{key}={}", request.query(key)?))));
     let row_text = |container: &Container| summary(engine, container).to_string();
     let rows = engine.list_cached(&context.rows, request.flag("all"), last, &check::filter(&conditions)?, row_text)?;
-    let (now, size) = (kernel::time::now(), request.flag("size"));
+    let now = kernel::time::now();
+    let size = request.flag("size");
     let mut body = Vec::with_capacity(rows.iter().map(|row| row.value.len() + 64).sum());
     body.push(b'[');
     for (at, row) in rows.iter().enumerate() {

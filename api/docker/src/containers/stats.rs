@@ -13,14 +13,17 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_secs(1);
 
 pub(super) fn stats(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (stream, one_shot) = (request.flag_or("stream", true), request.flag("one-shot"));
+    let stream = request.flag_or("stream", true);
+    let one_shot = request.flag("one-shot");
     if stream && one_shot {
         return Err(ApiError::bad_request("cannot have stream=true and one-shot=true"));
     }
-    let (engine, hangup) = (context.engine.clone(), request.hangup());
+    let engine = context.engine.clone();
+    let hangup = request.hangup();
     let mut container = engine.find(request.name())?;
     let host_memory = kernel::machine::memory_bytes();
-    let (mut now, mut before) = (sample(&engine, &container), None);
+    let mut now = sample(&engine, &container);
+    let mut before = None;
     if !stream {
         // The client needs two samples to compute the CPU usage.
         if !one_shot && now.is_some() && !hangup.wait(PERIOD) {

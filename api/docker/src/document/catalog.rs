@@ -114,7 +114,8 @@ impl Overlay {
     /// Returns the network `mesh`, which always exists. Its IPv6 addresses are not listed, because
     /// clients such as Prometheus take each address for a separate target.
     pub fn mesh(id: &str, created_ms: u64) -> Self {
-        let (id, name) = (id.to_owned(), NETWORK.to_owned());
+        let id = id.to_owned();
+        let name = NETWORK.to_owned();
         Self {
             v: 1,
             id,

@@ -139,7 +139,8 @@ fn state(state: &State) -> Value {
     let status = state.status;
     let health = state.health.as_ref().map(|health| {
         let log = health.log.iter().map(|entry| {
-            let (start, end) = (rfc3339(entry.start), rfc3339(entry.end));
+            let start = rfc3339(entry.start);
+            let end = rfc3339(entry.end);
             json!({"Start": start, "End": end, "ExitCode": entry.exit_code, "Output": entry.output})
         });
         json!({"Status": health.status.as_str(), "FailingStreak": health.failing_streak, "Log": Value::from_iter(log)})
@@ -163,7 +164,8 @@ fn state(state: &State) -> Value {
 /// Builds a container's row in docker's list of containers. The row lacks `Status`, which changes
 /// with time, and the sizes.
 pub fn summary(engine: &Engine, container: &Container) -> Value {
-    let (record, attachments) = (&container.record, attachments(engine, container));
+    let record = &container.record;
+    let attachments = attachments(engine, container);
     let (entrypoint, command) = record.command();
     let quoted = |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
     let mut ports = Vec::new();

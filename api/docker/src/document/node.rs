@@ -68,6 +68,8 @@ pub fn address(view: &NodeView) -> (String, String) {
 /// Extracts the host and port from a multiaddr such as `/ip4/ADDR/tcp/PORT`.
 fn host_and_port(address: &str) -> Option<(String, String)> {
     let mut words = address.split('/').skip(2);
-    let (host, _, port) = (words.next()?, words.next()?, words.next()?);
+    let host = words.next()?;
+    let _ = words.next()?;
+    let port = words.next()?;
     Some((host.to_owned(), port.to_owned()))
 }

@@ -27,7 +27,8 @@ const EXTENSIONS: [&str; 7] =
 
 /// Returns the value of [`ServiceSpec::docker_spelling`] for `spec`, which results from `request`.
 pub(crate) fn record(spec: &ServiceSpec, request: &Value, catalog: &Catalog) -> BTreeMap<String, String> {
-    let (stored, mut sent) = (printed(&service::spec(spec, catalog), &FIELDS), printed(request, &FIELDS));
+    let stored = printed(&service::spec(spec, catalog), &FIELDS);
+    let mut sent = printed(request, &FIELDS);
     for name in ["Name", "Mode"] {
         sent[name] = stored[name].clone();
     }
@@ -39,9 +40,11 @@ pub(crate) fn record(spec: &ServiceSpec, request: &Value, catalog: &Catalog) -> 
             .find_overlay(target)
             .map_or_else(|| catalog.network_id(target).to_owned(), |overlay| overlay.id.clone());
     }
-    let (mut notes, mut open) = (BTreeMap::new(), vec![(String::new(), &*FIELDS)]);
+    let mut notes = BTreeMap::new();
+    let mut open = vec![(String::new(), &*FIELDS)];
     while let Some((path, rule)) = open.pop() {
-        let (old, new) = (at(&stored, &path), at(&sent, &path));
+        let old = at(&stored, &path);
+        let new = at(&sent, &path);
         match rule.as_object().filter(|fields| !fields.is_empty() && old.is_object() && new.is_object()) {
             _ if old == new => {}
             Some(fields) => open.extend(fields.iter().map(|(name, rule)| (format!("{path}/{name}"), rule))),

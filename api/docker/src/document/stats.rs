@@ -14,7 +14,8 @@ pub(crate) fn document(
     host_memory: u64,
 ) -> Value {
     let nothing = Sample::default();
-    let (sample, before) = (now.unwrap_or(&nothing), before.unwrap_or(&nothing));
+    let sample = now.unwrap_or(&nothing);
+    let before = before.unwrap_or(&nothing);
     let counters = &sample.counters;
     let mut document = json!({
         "id": container.id(),

@@ -27,7 +27,8 @@ pub(super) fn save_many(context: &Context, request: &mut Request) -> Result<Resp
 }
 
 fn save(context: &Context, request: &Request, given: Vec<String>) -> Result<Response, ApiError> {
-    let (images, platform) = (context.images()?, names::platform(request)?);
+    let images = context.images()?;
+    let platform = names::platform(request)?;
     let wanted = given.into_iter().map(|name| expand(&images, name)).collect::<Result<Vec<_>, _>>()?.concat();
     if wanted.is_empty() {
         return Err(ApiError::bad_request("the parameter names must name at least one image"));
@@ -75,7 +76,8 @@ pub(super) fn load(context: &Context, request: &mut Request) -> Result<Response,
 
 /// Handles `POST /images/create` with `fromSrc=-`.
 pub(super) fn import(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (name, platform) = (names::new_name(request)?, names::platform(request)?);
+    let name = names::new_name(request)?;
+    let platform = names::platform(request)?;
     let config = Instructions(request.queries("changes")).apply_to(ExecutionConfig::default());
     let config = config.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let message = request.query("message").unwrap_or("Imported from -").to_owned();

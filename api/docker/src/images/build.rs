@@ -41,7 +41,8 @@ pub(super) fn build(context: &Context, request: &mut Request) -> Result<Response
     };
     discard_body(request);
     received.map_err(|error| ApiError::bad_request(chain(&error)))?;
-    let (is_quiet, hangup) = (request.flag("q"), request.hangup());
+    let is_quiet = request.flag("q");
+    let hangup = request.hangup();
     Ok(Response::stream(JSON, move |output| {
         let last = match run(&builder, &wanted, is_quiet, &hangup, output)? {
             Ok(built) => messages::success(&built, &wanted.tags, is_quiet),
@@ -76,7 +77,8 @@ fn run(
     output: &mut Output,
 ) -> io::Result<Result<Built, BuildError>> {
     let (sender, queue) = mpsc::sync_channel(MESSAGES_MAX);
-    let (messages, cancel) = (Arc::new(Messages::new(sender, is_quiet)), Cancel::default());
+    let messages = Arc::new(Messages::new(sender, is_quiet));
+    let cancel = Cancel::default();
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new().name("build".into()).spawn_scoped(scope, || {
             let built = builder.build(wanted, messages.clone(), &cancel);

@@ -51,7 +51,8 @@ pub(crate) fn disk_usage(
     let rows = rows(&context.images()?, &ImageFilter::default())?;
     let users = blob_users(&rows);
     let documents = rows.iter().map(|row| {
-        let (mut document, id) = (summary(row, Some(&users), version), row.image.id.to_string());
+        let mut document = summary(row, Some(&users), version);
+        let id = row.image.id.to_string();
         document["Containers"] = containers.iter().filter(|container| container.record.image_id == id).count().into();
         document
     });

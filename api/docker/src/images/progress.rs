@@ -187,7 +187,8 @@ mod tests {
 
     #[test]
     fn only_layers_are_reported() {
-        let (layer, config) = (Digest::sha256(b"layer"), Digest::sha256(b"config"));
+        let layer = Digest::sha256(b"layer");
+        let config = Digest::sha256(b"config");
         let mut state = State::default();
         let events = [
             Event::Queued { digest: &config, content: Content::Config, size: 1 },

@@ -19,7 +19,8 @@ const STAGES: Stages =
 pub(super) fn pull(context: &Context, request: &Request, name: &str) -> Result<Response, ApiError> {
     let reference = names::with_tag(name, request.query("tag"))?;
     let all_tags = request.query("tag").is_none() && names::is_repository(name);
-    let (images, options) = (context.images()?, registry::pull_options(request, names::platform(request)?)?);
+    let images = context.images()?;
+    let options = registry::pull_options(request, names::platform(request)?)?;
     progress::stream(request.hangup(), &STAGES, async move |reporter| {
         let (wanted, shown) = match all_tags {
             true => (remote_tags(&reference, &options).await?, reference.familiar_name()),

@@ -23,7 +23,8 @@ pub(super) fn push(context: &Context, request: &mut Request) -> Result<Response,
         return Err(ApiError::bad_request("cannot push a digest reference"));
     }
     let all_tags = request.query("tag").is_none() && names::is_repository(request.name());
-    let (images, platform) = (context.images()?, names::platform(request)?);
+    let images = context.images()?;
+    let platform = names::platform(request)?;
     let options = registry::settings(registry::identity(request))?;
     progress::stream(request.hangup(), &STAGES, async move |reporter| {
         reporter.send(json!({"status": format!("The push refers to repository [{}]", reference.name())}));

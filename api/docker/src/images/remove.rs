@@ -55,7 +55,8 @@ fn conflict(given: &str, removal: &Removal, error: ImageError) -> ApiError {
 
 /// Handles `POST /images/prune`. The filter `dangling=false` extends it to images with names.
 pub(super) fn prune(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (mut all, mut conditions) = (false, Vec::new());
+    let mut all = false;
+    let mut conditions = Vec::new();
     for condition in request.filters()? {
         match condition.strip_prefix("dangling=") {
             Some(value) => all = !boolean("dangling", value)?,

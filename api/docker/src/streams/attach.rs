@@ -27,7 +27,8 @@ pub(super) fn attach(context: &Context, request: &mut Request) -> Result<Respons
 }
 
 fn try_attach(context: &Context, request: &Request) -> Result<Response, ApiError> {
-    let (engine, name) = (context.engine.clone(), request.name());
+    let engine = context.engine.clone();
+    let name = request.name();
     let keys = request.query("detachKeys").unwrap_or_default();
     let keys =
         detach_keys(keys).ok_or_else(|| ApiError::bad_request(format!("Invalid detach keys ({keys}) provided")))?;
@@ -44,8 +45,10 @@ fn try_attach(context: &Context, request: &Request) -> Result<Response, ApiError
     // Attach before answering, because the client starts the container once it has the answer.
     let attaching = request.flag("stream").then(|| engine.attach_or_wait(container.id(), streams)).transpose()?;
     let logs_until = request.flag("logs").then(kernel::time::now);
-    let (framing, input) = (Framing::of(config.tty), Input::of(stdin, !config.detach, config.tty));
-    let (keys, hangup) = (if config.tty { keys } else { Vec::new() }, request.hangup());
+    let framing = Framing::of(config.tty);
+    let input = Input::of(stdin, !config.detach, config.tty);
+    let keys = if config.tty { keys } else { Vec::new() };
+    let hangup = request.hangup();
     Ok(Response::hijack(framing.media_type(request.version), move |connection| {
         if let Some(until) = logs_until {
             replay_log(&container, streams, until, &connection.socket);

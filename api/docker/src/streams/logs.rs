@@ -39,7 +39,8 @@ impl Format {
 }
 
 pub(super) fn logs(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (stdout, stderr) = (request.flag("stdout"), request.flag("stderr"));
+    let stdout = request.flag("stdout");
+    let stderr = request.flag("stderr");
     if !stdout && !stderr {
         return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream"));
     }
@@ -56,7 +57,9 @@ pub(super) fn logs(context: &Context, request: &mut Request) -> Result<Response,
     let details = if request.flag("details") { details(&container) } else { String::new() };
     let framing = Framing::of(container.record.config.tty);
     let format = Format { stdout, stderr, timestamps: request.flag("timestamps"), details, framing };
-    let (engine, follows, hangup) = (context.engine.clone(), request.flag("follow"), request.hangup());
+    let engine = context.engine.clone();
+    let follows = request.flag("follow");
+    let hangup = request.hangup();
     Ok(Response::stream(framing.media_type(request.version), move |out| {
         let sent = match follows {
             true => follow(&engine, &container, &query, &format, &hangup, out),

@@ -202,14 +202,16 @@ impl Relay<'_> {
     /// Waits until one of the two sockets is ready. Returns the events of the HTTP client's socket
     /// and those of the monitor's.
     fn wait(&self) -> io::Result<(PollFlags, PollFlags)> {
-        let (mut client, mut monitor) = (PollFlags::empty(), PollFlags::empty());
+        let mut client = PollFlags::empty();
+        let mut monitor = PollFlags::empty();
         client.set(PollFlags::POLLIN, self.wants_input());
         client.set(PollFlags::POLLOUT, !self.output.is_empty());
         monitor.set(PollFlags::POLLIN, self.output.is_empty());
         monitor.set(PollFlags::POLLOUT, self.monitor.is_waiting());
         // A closed socket is always ready. Leave out a socket that may be closed unless we can act
         // on it, or this would never block.
-        let (has_client, has_monitor) = (!self.is_client_gone || self.wants_input(), !monitor.is_empty());
+        let has_client = !self.is_client_gone || self.wants_input();
+        let has_monitor = !monitor.is_empty();
         let mut polled =
             [PollFd::new(self.socket.as_fd(), client), PollFd::new(self.monitor.stream().as_fd(), monitor)];
         let used = usize::from(!has_client)..1 + usize::from(has_monitor);
@@ -229,14 +231,18 @@ mod tests {
 
     /// Starts a relay. Returns the HTTP client's socket, the monitor's socket and the thread.
     fn start(input: Input, keys: &'static [u8]) -> (UnixStream, UnixStream, std::thread::JoinHandle<bool>) {
-        let ((client, socket), (monitor, ours)) = (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
-        let (connection, ours) = (Hijacked { socket, early_input: "early ".into() }, Client::over(ours).unwrap());
+        let (client, socket) = UnixStream::pair().unwrap();
+        let (monitor, ours) = UnixStream::pair().unwrap();
+        let connection = Hijacked { socket, early_input: "early ".into() };
+        let ours = Client::over(ours).unwrap();
         (client, monitor, std::thread::spawn(move || relay(connection, ours, Framing::Raw, input, keys)))
     }
 
     /// Reads stdin frames until an empty one arrives or the relay stops sending.
     fn stdin(monitor: &mut UnixStream) -> Vec<u8> {
-        let (mut buffer, mut text, mut byte) = (Vec::new(), Vec::new(), [0]);
+        let mut buffer = Vec::new();
+        let mut text = Vec::new();
+        let mut byte = [0];
         while monitor.read(&mut byte).unwrap() == 1 {
             buffer.extend(byte);
             match take(&buffer).unwrap() {

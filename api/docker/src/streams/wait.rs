@@ -46,7 +46,9 @@ impl Condition {
 }
 
 pub(super) fn wait(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (engine, condition, hangup) = (context.engine.clone(), Condition::of(request)?, request.hangup());
+    let engine = context.engine.clone();
+    let condition = Condition::of(request)?;
+    let hangup = request.hangup();
     // Subscribe before answering, because the client starts the container once it has the headers.
     let events = Subscription::new(&engine, false)?;
     let container = engine.find(request.name())?;
@@ -113,7 +115,9 @@ mod tests {
     #[test]
     fn an_earlier_exit_is_not_the_next_exit() {
         let state = |status, started| State { status, started, ..State::created() };
-        let (exited, running, again) = (state(Status::Exited, 1), state(Status::Running, 2), state(Status::Exited, 2));
+        let exited = state(Status::Exited, 1);
+        let running = state(Status::Running, 2);
+        let again = state(Status::Exited, 2);
         assert!(Condition::NotRunning.is_met(&exited, &exited) && !Condition::NextExit.is_met(&exited, &exited));
         assert!(Condition::NextExit.is_met(&exited, &again) && Condition::NextExit.is_met(&running, &again));
         assert!(!Condition::NextExit.is_met(&exited, &running) && !Condition::Removed.is_met(&running, &again));

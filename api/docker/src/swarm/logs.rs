@@ -108,7 +108,8 @@ impl Printer {
             let task = instance_id(&line.task);
             // If the instance is no longer listed, use its node's name, which clients can look up
             // like an id.
-            let (node, service) = (self.nodes.get(task).unwrap_or(&line.node), &self.service_id);
+            let node = self.nodes.get(task).unwrap_or(&line.node);
+            let service = &self.service_id;
             text += &format!(
                 "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
             );

@@ -58,7 +58,8 @@ pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response,
             && filters.any("mode", |mode| mode == row.spec.mode.name())
             && filters.any("runtime", |runtime| runtime == "container")
     });
-    let (catalog, with_status) = (catalog(context, &client)?, request.flag("status"));
+    let catalog = catalog(context, &client)?;
+    let with_status = request.flag("status");
     Ok(Response::json(&views.iter().map(|view| document(view, &catalog, with_status)).collect::<Vec<_>>()))
 }
 

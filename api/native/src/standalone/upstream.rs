@@ -196,7 +196,8 @@ impl Upstream {
             }
             Target::Peer(peer) => {
                 let Standby { address, pin, secret: _ } = &peer.standby;
-                let (host, trust) = (address.ip().to_string(), Trust::Pin(pin.clone()));
+                let host = address.ip().to_string();
+                let trust = Trust::Pin(pin.clone());
                 Ok(Box::new(client::remote::connect_tls(&host, address.port(), &trust).await?))
             }
         }

@@ -196,7 +196,8 @@ pub fn refuse_no_more(socket: &mut Socket) -> io::Result<()> {
 }
 
 fn refusal(kind: u16, flags: u16, destination: IpNet) -> Buffer {
-    let (family, bits) = (family(destination.addr()), destination.prefix_len());
+    let family = family(destination.addr());
+    let bits = destination.prefix_len();
     let header = [family, bits, 0, 0, RT_TABLE_MAIN, RTPROT_STATIC, RT_SCOPE_UNIVERSE, RTN_UNREACHABLE, 0, 0, 0, 0];
     let mut b = Buffer::message(kind, flags, &header);
     raw(&mut b, RTA_DST, destination.network());
@@ -282,13 +283,15 @@ pub fn networks_in_use(socket: &mut Socket) -> io::Result<Vec<IpNet>> {
     let mut found = Vec::new();
     for answer in socket.dump(RTM_GETROUTE, &[0; 12])? {
         let Some(attributes) = answer.payload.get(12..) else { continue };
-        let (family, prefix) = (answer.payload[0], answer.payload[1]);
+        let family = answer.payload[0];
+        let prefix = answer.payload[1];
         let Some(value) = Attributes::find(attributes, RTA_DST) else { continue };
         found.extend(network(family, prefix, value));
     }
     for answer in socket.dump(RTM_GETADDR, &[0; 8])? {
         let Some(attributes) = answer.payload.get(8..) else { continue };
-        let (family, prefix) = (answer.payload[0], answer.payload[1]);
+        let family = answer.payload[0];
+        let prefix = answer.payload[1];
         let Some(value) = Attributes::find(attributes, IFA_ADDRESS) else { continue };
         found.extend(network(family, prefix, value));
     }
@@ -315,7 +318,8 @@ pub fn addresses(socket: &mut Socket, interface: u32) -> io::Result<Vec<IpNet>> 
     let mut found = Vec::new();
     for answer in socket.dump(RTM_GETADDR, &[0; 8])? {
         let Some(attributes) = answer.payload.get(8..) else { continue };
-        let (family, prefix) = (answer.payload[0], answer.payload[1]);
+        let family = answer.payload[0];
+        let prefix = answer.payload[1];
         let Some(value) = Attributes::find(attributes, IFA_ADDRESS) else { continue };
         if ne32(&answer.payload, 4) == interface && answer.payload[3] == RT_SCOPE_UNIVERSE {
             found.extend(address(family, value).and_then(|address| IpNet::new(address, prefix).ok()));

@@ -84,14 +84,16 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
                 |at: usize| arguments.get(at).and_then(Value::as_u64).and_then(|bound| usize::try_from(bound).ok());
             match &arguments[0] {
                 Value::String(text) => {
-                    let (start, end) = (bound(1).unwrap_or(0), bound(2).unwrap_or(text.len()));
+                    let start = bound(1).unwrap_or(0);
+                    let end = bound(2).unwrap_or(text.len());
                     match text.get(start..end) {
                         Some(part) => part.into(),
                         None => return error("slice out of range"),
                     }
                 }
                 Value::Array(items) => {
-                    let (start, end) = (bound(1).unwrap_or(0), bound(2).unwrap_or(items.len()));
+                    let start = bound(1).unwrap_or(0);
+                    let end = bound(2).unwrap_or(items.len());
                     match items.get(start..end) {
                         Some(part) => part.to_vec().into(),
                         None => return error("slice out of range"),

@@ -84,7 +84,8 @@ fn parts(text: &str) -> Result<Vec<Part>, TemplateError> {
 /// Returns the offset of the first `}}` outside of quotes.
 fn closing(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
-    let (mut at, mut quote) = (0, None);
+    let mut at = 0;
+    let mut quote = None;
     while at < bytes.len() {
         match (quote, bytes[at]) {
             (Some(b'"'), b'\\') => at += 1,

@@ -45,7 +45,8 @@ fn common(flag: &str, parser: &mut Parser, options: &mut Options) -> Result<bool
 
 /// Runs `checkpoint [flags] ID`.
 pub(crate) fn checkpoint(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut id, mut options) = (None, Options { image_path: IMAGE_PATH.into(), ..Options::default() });
+    let mut id = None;
+    let mut options = Options { image_path: IMAGE_PATH.into(), ..Options::default() };
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Long("leave-running") => options.leave_running = true,
@@ -75,7 +76,8 @@ fn page_server(text: &str) -> Result<(String, u16), Failure> {
 
 /// Runs `restore [flags] ID`. In the foreground, returns the exit code of the restored process.
 pub(crate) fn restore(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut flags, mut options) = (Flags::default(), Options { image_path: IMAGE_PATH.into(), ..Options::default() });
+    let mut flags = Flags::default();
+    let mut options = Options { image_path: IMAGE_PATH.into(), ..Options::default() };
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Short('b') | Arg::Long("bundle") => flags.bundle = Some(parser.value()?.into()),

@@ -7,7 +7,8 @@ use super::{Context, Failure, need_id};
 
 /// Runs `delete [--force] ID`.
 pub(crate) fn delete(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut id, mut force) = (None, false);
+    let mut id = None;
+    let mut force = false;
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Short('f') | Arg::Long("force") => force = true,
@@ -23,7 +24,9 @@ pub(crate) fn delete(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fa
 
 /// Runs `kill [--all] ID [SIGNAL]`.
 pub(crate) fn kill(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut id, mut signal, mut all) = (None, None, false);
+    let mut id = None;
+    let mut signal = None;
+    let mut all = false;
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Short('a') | Arg::Long("all") => all = true,
@@ -33,7 +36,8 @@ pub(crate) fn kill(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fail
         }
     }
     let signal = signal_number(signal.as_deref().unwrap_or("SIGTERM"))?;
-    let (root, id) = (context.root(), need_id(id)?);
+    let root = context.root();
+    let id = need_id(id)?;
     if all {
         host::kill::kill_all(&root, &id, signal)?;
     } else {

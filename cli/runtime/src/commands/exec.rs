@@ -61,10 +61,16 @@ fn execute(context: &Context<'_>, request: &Request, detach: bool) -> Result<u8,
 }
 
 fn read(context: &Context<'_>, mut parser: Parser) -> Result<(Request, bool), Failure> {
-    let (mut id, mut file, mut detach) = (None::<String>, None::<PathBuf>, false);
+    let mut id = None::<String>;
+    let mut file = None::<PathBuf>;
+    let mut detach = false;
     let mut changes = Changes::default();
-    let (mut console_socket, mut pidfd_socket, mut pid_file) = (None, None, None);
-    let (mut preserve_fds, mut cgroup, mut ignore_paused) = (0, None, false);
+    let mut console_socket = None;
+    let mut pidfd_socket = None;
+    let mut pid_file = None;
+    let mut preserve_fds = 0;
+    let mut cgroup = None;
+    let mut ignore_paused = false;
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Long("console-socket") => console_socket = Some(parser.value()?.into()),

@@ -22,7 +22,9 @@ pub(crate) fn resume(context: &Context<'_>, parser: Parser) -> Result<u8, Failur
 
 /// Runs `ps [--format table|json] ID [ps options]`.
 pub(crate) fn ps(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut id, mut json, mut options) = (None, false, Vec::<OsString>::new());
+    let mut id = None;
+    let mut json = false;
+    let mut options = Vec::<OsString>::new();
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Short('f') | Arg::Long("format") => {

@@ -65,7 +65,8 @@ pub(crate) fn state(context: &Context<'_>, parser: Parser) -> Result<u8, Failure
 
 /// Runs `list [--format table|json] [--quiet]`.
 pub(crate) fn list(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut json, mut quiet) = (false, false);
+    let mut json = false;
+    let mut quiet = false;
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Short('q') | Arg::Long("quiet") => quiet = true,

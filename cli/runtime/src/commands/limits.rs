@@ -20,7 +20,9 @@ impl From<UpdateError> for Failure {
 
 /// Runs `update [limits] ID`.
 pub(crate) fn update(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut id, mut change, mut document) = (None, Change::default(), None);
+    let mut id = None;
+    let mut change = Change::default();
+    let mut document = None;
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Short('r') | Arg::Long("resources") => document = Some(parser.value()?.string()?),
@@ -45,7 +47,9 @@ pub(crate) fn update(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fa
 
 /// Runs `events [--stats] [--interval 5s] ID`.
 pub(crate) fn events(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut id, mut once, mut interval) = (None, false, INTERVAL);
+    let mut id = None;
+    let mut once = false;
+    let mut interval = INTERVAL;
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Long("stats") => once = true,

@@ -10,7 +10,8 @@ use super::{Context, Failure};
 
 /// Runs `spec [--bundle DIR] [--rootless]`.
 pub(crate) fn spec(_context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
-    let (mut bundle, mut rootless) = (PathBuf::from("."), false);
+    let mut bundle = PathBuf::from(".");
+    let mut rootless = false;
     while let Some(arg) = parser.next()? {
         match arg {
             Arg::Short('b') | Arg::Long("bundle") => bundle = parser.value()?.into(),

@@ -63,7 +63,10 @@ pub(super) fn names(global: &Global, definition: &Command, words: &[String]) -> 
 /// Determines the completion context from the preceding arguments. Returns `None` if no object name
 /// is expected.
 fn place(definition: &Command, before: &[String], typed: &str) -> Option<Place> {
-    let (mut command, mut given, mut place, mut path) = (definition, 0, Place::default(), Vec::new());
+    let mut command = definition;
+    let mut given = 0;
+    let mut place = Place::default();
+    let mut path = Vec::new();
     let mut words = before.iter();
     while let Some(word) = words.next() {
         if word.len() > 1 && word.starts_with('-') {

@@ -76,7 +76,8 @@ fn bake(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         return Ok(ExitCode::SUCCESS);
     }
     let grants = args.grants(&overrides)?;
-    let (mut jobs, mut calls) = (Vec::new(), Vec::new());
+    let mut jobs = Vec::new();
+    let mut calls = Vec::new();
     for (name, attributes) in targets {
         let is_wanted = wanted.contains(&name);
         let prepared = bake::prepare(&name, attributes, is_wanted, &grants)
@@ -120,7 +121,8 @@ impl Args {
     fn execute(&self, global: &Global, jobs: &[Job], calls: &[(Job, Call)]) -> Result<ExitCode, Error> {
         let mode = if jobs.is_empty() { call::progress(self.session.progress) } else { self.session.progress };
         let session = self.session.start(global, mode)?;
-        let (mut metadata, mut code) = (Map::new(), ExitCode::SUCCESS);
+        let mut metadata = Map::new();
+        let mut code = ExitCode::SUCCESS;
         for (job, call) in calls {
             if calls.len() > 1 && !call.is_json() {
                 println!("\n{}\n", job.name);
@@ -146,7 +148,8 @@ fn load_project(files: &[(PathBuf, String)]) -> Result<Project, Error> {
     let file = files.iter().map(|(path, _)| path.clone()).collect();
     let mut options = ProjectFlags { file, profile: vec!["*".to_owned()], ..ProjectFlags::default() }.options(&[])?;
     (options.any_name, options.skip_env_files, options.skip_consistency) = (true, true, true);
-    let (read, mut report) = (reader(), Report::default());
+    let read = reader();
+    let mut report = Report::default();
     // Standard input cannot be read a second time.
     let read =
         |path: &Path| files.iter().find(|file| file.0 == path).map_or_else(|| read(path), |file| Ok(file.1.clone()));

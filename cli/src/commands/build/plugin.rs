@@ -85,7 +85,8 @@ fn server_info(host: &str) -> Result<Value, Error> {
 /// Returns the `--root` that selects the server's store, or `None` if it is the user's default.
 fn root(host: &str, info: &Value) -> Result<Option<PathBuf>, Error> {
     let path = |key: &str| PathBuf::from(info[key].as_str().unwrap_or_default());
-    let (data, run) = (path("DockerRootDir"), path("RunRoot"));
+    let data = path("DockerRootDir");
+    let run = path("RunRoot");
     // The same path is another directory inside a container that has the host's socket.
     let is_ours = info["ID"] == docker::document::info::engine_id(&data)
         && data.metadata().is_ok_and(|found| found.uid() == nix::unistd::geteuid().as_raw());

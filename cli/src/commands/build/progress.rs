@@ -196,7 +196,8 @@ impl Progress for Reporter {
 /// Waits until stderr has been read, if it is a pipe. Docker compose closes that pipe when this
 /// process ends, and loses the lines that it has not read by then.
 pub(super) fn wait_for_reader() {
-    let (stderr, began) = (std::io::stderr(), Instant::now());
+    let stderr = std::io::stderr();
+    let began = Instant::now();
     let is_pipe = rustix::fs::fstat(&stderr).is_ok_and(|file| FileType::from_raw_mode(file.st_mode) == FileType::Fifo);
     while is_pipe && began.elapsed() < READER_WAIT_MAX && rustix::io::ioctl_fionread(&stderr).is_ok_and(|left| left > 0)
     {

@@ -183,7 +183,8 @@ fn variables(format: Option<Format>, documents: Vec<yaml::Node>) -> Result<Strin
 
 /// Appends the digest that its registry reports to each image that has none.
 fn pin_images(global: &Global, project: &mut Project) -> Result<(), Error> {
-    let (store, options) = (open_store(global)?, registry_args::default_pull_options()?);
+    let store = open_store(global)?;
+    let options = registry_args::default_pull_options()?;
     for image in project.services.values_mut().map(|service| &mut service.image).filter(|image| !image.is_empty()) {
         let failed = |error: Error| error.context(format!("failed to resolve the digest of {image}"));
         let reference: oci::Reference = image.parse().map_err(Error::from).map_err(failed)?;

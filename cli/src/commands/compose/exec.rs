@@ -111,7 +111,8 @@ pub(crate) fn exec(global: &Global, args: Exec) -> Result<ExitCode, Error> {
 }
 
 pub(crate) fn cp(global: &Global, args: &Cp) -> Result<(), Error> {
-    let (source, destination) = (End::parse(&args.source), End::parse(&args.destination));
+    let source = End::parse(&args.source);
+    let destination = End::parse(&args.destination);
     let service = match (source, destination) {
         (End::Container(..), End::Container(..)) => {
             return Err(
@@ -138,7 +139,8 @@ pub(crate) fn cp(global: &Global, args: &Cp) -> Result<(), Error> {
     }
     let options = CopyOptions { archive: args.archive, follow: args.follow_link, absolute_root: false };
     for member in &members {
-        let (from, to) = (source.in_container(member.id()), destination.in_container(member.id()));
+        let from = source.in_container(member.id());
+        let to = destination.in_container(member.id());
         let transfer = || copy::transfer(&session.engine, from, to, options).map(drop);
         session.progress.step(Object::Container, member.name(), ["Copying", "Copied"], transfer)?;
     }

@@ -120,7 +120,9 @@ pub(crate) fn events(global: &Global, args: &Events) -> Result<(), Error> {
 fn event_line(event: &Event, service: &str, as_json: bool) -> String {
     let attributes: BTreeMap<_, _> =
         event.attributes.iter().filter(|(key, _)| !key.starts_with(labels::PREFIX)).collect();
-    let (time, id, action) = (text::time::rfc3339(event.time), &event.id, &event.action);
+    let time = text::time::rfc3339(event.time);
+    let id = &event.id;
+    let action = &event.action;
     if as_json {
         let line = json!({
             "time": time, "type": "container", "service": service, "id": id, "action": action, "attributes": attributes,
@@ -134,7 +136,8 @@ fn event_line(event: &Event, service: &str, as_json: bool) -> String {
 }
 
 pub(crate) fn version(_global: &Global, args: &Version) -> Result<(), Error> {
-    let (version, own) = (labels::COMPATIBLE_VERSION, env!("CARGO_PKG_VERSION"));
+    let version = labels::COMPATIBLE_VERSION;
+    let own = env!("CARGO_PKG_VERSION");
     match (args.short, args.format.as_str()) {
         (true, _) => println!("{version}"),
         (false, "json") => println!("{}", json!({"version": format!("v{version}"), "shoal": own})),

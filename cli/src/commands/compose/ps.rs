@@ -220,7 +220,8 @@ pub(crate) fn images(global: &Global, args: &Images) -> Result<(), Error> {
         return Ok(());
     }
     let store = session.engine.images()?;
-    let (mut documents, mut rows) = (Vec::new(), Vec::new());
+    let mut documents = Vec::new();
+    let mut rows = Vec::new();
     for member in &members {
         let record = &member.container.record;
         let image = store.find(&record.image_id)?;

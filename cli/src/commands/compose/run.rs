@@ -107,7 +107,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 
 /// Starts the container and, unless it is detached, relays its streams until it exits.
 fn start(session: &Session, member: &Member, signals: Option<DeferredSignals>) -> Result<ExitCode, Error> {
-    let (engine, config) = (&session.engine, &member.container.record.config);
+    let engine = &session.engine;
+    let config = &member.container.record.config;
     if config.detach {
         let code = detached(engine, member.id(), config.remove)?;
         drop(signals);

@@ -111,7 +111,8 @@ pub(crate) fn finish(engine: &Engine, mut launch: Launch, options: &AttachOption
 /// Returns the exit code if the monitor recorded one. If the monitor was killed, cleans up the
 /// container and returns an error.
 fn lost(engine: &Engine, launch: &Launch) -> Result<i32, Error> {
-    let (id, name) = (launch.container.id(), launch.container.name());
+    let id = launch.container.id();
+    let name = launch.container.name();
     match engine.load(id) {
         Ok(now) if now.abandoned => engine.cleanup(id).map_err(|error| Error::from(error).code(125))?,
         Ok(now) if !now.state.status.is_active() && now.state.error.is_empty() => return Ok(now.state.exit_code),

@@ -44,7 +44,8 @@ pub(crate) struct CreateOptions {
 
 impl CreateOptions {
     pub(crate) fn of(flags: &Flags) -> Self {
-        let (pull, cidfile) = (flags.pull.clone(), flags.cidfile.as_deref().map(caller::id_file));
+        let pull = flags.pull.clone();
+        let cidfile = flags.cidfile.as_deref().map(caller::id_file);
         Self { pull, quiet: flags.quiet, cidfile, replace: flags.replace }
     }
 }

@@ -28,7 +28,8 @@ pub(super) fn column(published: &[&PublishedPort], exposed: impl Iterator<Item =
     let taken: BTreeSet<_> = published.iter().map(|port| (port.container_port, port.protocol)).collect();
 
     all.extend(exposed.filter(|port| !taken.contains(port)).map(|(port, protocol)| (port, protocol, None)));
-    let (mut ranges, mut others): (Vec<Range>, Vec<String>) = (Vec::new(), Vec::new());
+    let mut ranges: Vec<Range> = Vec::new();
+    let mut others: Vec<String> = Vec::new();
     for (port, protocol, host) in all {
         match host {
             Some((address, public)) if public != port => {

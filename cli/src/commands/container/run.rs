@@ -51,7 +51,8 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     if args.detach && !args.attach.is_empty() {
         return Err(Error::new("-d and --attach exclude each other").code(125));
     }
-    let (interactive, tty) = (args.flags.interactive, args.flags.common.tty);
+    let interactive = args.flags.interactive;
+    let tty = args.flags.common.tty;
     if !args.detach && interactive && tty && !engine::stdin_is_terminal() {
         return Err(Error::new("the input device is not a TTY")
             .hint("leave -t out when stdin is a pipe or a file")

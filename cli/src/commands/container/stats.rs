@@ -55,7 +55,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     if args.history.is_given() {
-        let (format, no_trunc) = (args.flags.format.as_deref(), args.flags.no_trunc);
+        let format = args.flags.format.as_deref();
+        let no_trunc = args.flags.no_trunc;
         return stats_history::run(global, &args.containers, &args.history, format, no_trunc);
     }
     let engine = open(global)?;
@@ -103,7 +104,8 @@ pub(crate) fn show(
 fn row(container: &Container, now: &Sample, before: Option<&Sample>, no_trunc: bool) -> Value {
     let before = before.unwrap_or(now);
     let elapsed = now.time.saturating_sub(before.time).max(1) as f64;
-    let (counters, memory) = (&now.counters, now.counters.memory.without_cache());
+    let counters = &now.counters;
+    let memory = now.counters.memory.without_cache();
     let cpu = counters.cpu.total_ns.saturating_sub(before.counters.cpu.total_ns) as f64 / elapsed * 100.0;
     let limit = counters.memory.limit.unwrap_or(u64::MAX).min(kernel::machine::memory_bytes());
     let share = if limit == 0 { 0.0 } else { memory as f64 / limit as f64 * 100.0 };

@@ -30,7 +30,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
-    let (engine, Args { user, container, command }) = (open(global)?, args);
+    let engine = open(global)?;
+    let Args { user, container, command } = args;
     let options = ExecOptions {
         args: command,
         env: vec!["TERM=xterm-256color".to_owned()],

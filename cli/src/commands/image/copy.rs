@@ -53,7 +53,8 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let store = super::open_store(global)?;
-    let (from, to): (Place, Place) = (args.source.parse()?, args.destination.parse()?);
+    let from: Place = args.source.parse()?;
+    let to: Place = args.destination.parse()?;
     if let (Place::Registry(from), Place::Registry(to)) = (&from, &to) {
         one_side(&args.registry, (from, args.src_creds.is_some()), (to, args.dest_creds.is_some()))?;
     }

@@ -54,7 +54,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
-    let (from, to) = (side(&args.source)?, side(&args.destination)?);
+    let from = side(&args.source)?;
+    let to = side(&args.destination)?;
     let store = super::open_store(global)?;
     if let (Place::Registry(from), Place::Registry(to)) = (&from, &to) {
         one_side(&args.registry, (from, args.src_creds.is_some()), (to, args.dest_creds.is_some()))?;
@@ -81,7 +82,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let reporter = Reporter::new(args.progress.progress, args.progress.quiet, "Copied");
     let outcomes = block_on(mirror(&store, &from, &to, &options, &reporter))?
         .map_err(|error| Error::of(&error).maybe_hint(error.hint()))?;
-    let (mut failed, mut bytes) = (0, 0);
+    let mut failed = 0;
+    let mut bytes = 0;
     for (tag, outcome) in &outcomes {
         match outcome {
             Outcome::Equal(digest) => println!("{tag} {digest} equal"),

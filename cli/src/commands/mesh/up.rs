@@ -108,7 +108,9 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let done = runtime.block_on(async {
         let stop = stop_signal()?;
-        let (socket, folder, name) = (options.socket.clone(), options.mesh.dir.clone(), options.mesh.name.clone());
+        let socket = options.socket.clone();
+        let folder = options.mesh.dir.clone();
+        let name = options.mesh.name.clone();
         let ready = move |mesh: &p2p::Mesh, tasks: &p2p::supervisor::Spawner| {
             keep(&folder, up.settings.clone());
             tasks.spawn("name keeper", keep_name(mesh.clone(), name, folder, up.settings));
@@ -142,7 +144,8 @@ fn tls_listener(settings: &SavedSettings, roots: &engine::Roots) -> Option<ApiLi
 
 fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
     use tokio::signal::unix::{SignalKind, signal};
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => {}

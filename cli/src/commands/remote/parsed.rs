@@ -19,7 +19,8 @@ pub(super) struct Parsed<'a> {
 
 impl<'a> Parsed<'a> {
     pub(super) fn new(all: &'a ArgMatches) -> Self {
-        let (mut names, mut own) = (Vec::new(), all);
+        let mut names = Vec::new();
+        let mut own = all;
         while let Some((name, below)) = own.subcommand() {
             names.push(name);
             own = below;

@@ -87,8 +87,8 @@ struct Loaded {
 
 impl Loader<'_> {
     fn load(&self, environment: &Environment) -> Loaded {
-        let (options, mut report) =
-            (Options { environment: environment.clone(), ..self.options.clone() }, Report::default());
+        let options = Options { environment: environment.clone(), ..self.options.clone() };
+        let mut report = Report::default();
         let mut project = compose::load(&options, &|path| self.read(path), &mut report);
         let mut from_files = Vec::new();
         if let Some(project) = &mut project {

@@ -39,7 +39,8 @@ struct Fields {
 pub(crate) fn run(client: &Client, logs: &Logs) -> Result<(), Error> {
     let routes = existing(client, &logs.routes)?;
     let tail = if routes.is_empty() { logs.tail } else { SEARCHED_LINES };
-    let (mut positions, mut warned) = (BTreeMap::<String, String>::new(), BTreeSet::new());
+    let mut positions = BTreeMap::<String, String>::new();
+    let mut warned = BTreeSet::new();
     loop {
         let after: Vec<String> = positions.iter().map(|(id, position)| format!("{id}={position}")).collect();
         let request = request::ProxyLog { node: logs.node.clone(), tail: Some(tail), after: Some(after.join(",")) };

@@ -42,7 +42,8 @@ pub(crate) fn show(client: &Client, show: &Show) -> Result<(), Error> {
     let mut earlier: Option<(Stats, Vec<String>, Instant)> = None;
     loop {
         let (proxies, failures) = fetch(client, show.node.as_deref())?;
-        let (mut sum, now) = (Stats::sum(&proxies), Instant::now());
+        let mut sum = Stats::sum(&proxies);
+        let now = Instant::now();
         if !names.is_empty() {
             sum.routes.retain(|route| names.contains(&route.name));
             sum.unrouted = routes::stats::Counts::default();
@@ -77,7 +78,8 @@ pub(crate) fn metrics(client: &Client, metrics: &Metrics) -> Result<(), Error> {
 
 /// Returns the statistics of each proxy that answered, and a warning for each one that did not.
 fn fetch(client: &Client, node: Option<&str>) -> Result<(Vec<Stats>, Vec<String>), Error> {
-    let (mut proxies, mut failures) = (Vec::new(), Vec::new());
+    let mut proxies = Vec::new();
+    let mut failures = Vec::new();
     for NodeStats { node, stats, error } in client.call(&request::ProxyStats { node: node.map(str::to_owned) })? {
         failures.extend(error.map(|error| format!("failed to read the statistics of {node}: {error}")));
         proxies.extend(stats.map(|stats| Stats { node, ..stats }));

@@ -334,7 +334,8 @@ mod tests {
 
     fn after(spec: &ServiceSpec, flags: &str) -> ServiceSpec {
         let words = ["update"].into_iter().chain(flags.split(' ')).chain(["web"]);
-        let (mut spec, line) = (spec.clone(), Line::try_parse_from(words).expect("a good line"));
+        let mut spec = spec.clone();
+        let line = Line::try_parse_from(words).expect("a good line");
         change(&line.update, &mut spec).expect("it can be changed");
         spec
     }

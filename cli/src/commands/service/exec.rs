@@ -54,7 +54,8 @@ pub(crate) fn run(client: &Client, exec: Exec) -> Result<ExitCode, Error> {
         return Err(Error::new("the input device is not a TTY").hint("leave -t out when stdin is a pipe or a file"));
     }
     let instance = find(client, &exec.target)?;
-    let (tty, interactive) = (exec.tty, exec.interactive);
+    let tty = exec.tty;
+    let interactive = exec.interactive;
     let ask = ExecRequest {
         instance: instance.instance.id.clone(),
         args: exec.command,
@@ -112,7 +113,8 @@ fn send(to: &Mutex<UnixStream>, frame: &Frame) -> std::io::Result<()> {
 
 /// Forwards stdin to the node, followed by an empty frame at EOF.
 fn feed(to: &Mutex<UnixStream>) {
-    let (mut stdin, mut block) = (std::io::stdin().lock(), vec![0; BLOCK_BYTES]);
+    let mut stdin = std::io::stdin().lock();
+    let mut block = vec![0; BLOCK_BYTES];
     loop {
         let count = match stdin.read(&mut block) {
             Ok(count) => count,
@@ -141,7 +143,8 @@ fn follow_size(to: &Mutex<UnixStream>) {
 
 /// Prints the remote process's output and returns its exit code.
 fn print(from: &mut impl Read) -> Result<i32, Error> {
-    let (mut frames, mut block) = (Frames::default(), vec![0; BLOCK_BYTES]);
+    let mut frames = Frames::default();
+    let mut block = vec![0; BLOCK_BYTES];
     loop {
         while let Some(frame) = frames.next_frame().map_err(|error| Error::new(error.to_string()))? {
             let written = match frame {

@@ -170,7 +170,8 @@ pub(crate) fn ps(client: &Client, ps: &Ps) -> Result<(), Error> {
 /// Lists the instances of `services`. Like Docker Swarm, adds a pending entry with the reason if a
 /// replica cannot be scheduled.
 pub(crate) fn ps_of(client: &Client, services: &[String], filter: &[String], output: &Output) -> Result<(), Error> {
-    let (mut all, mut pending) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut pending = Vec::new();
     for service in services {
         let instances = client.call(&request::Instances { service: Some(service.to_owned()), node: None })?;
         let view = client.call(&request::ServiceGet { name: service.to_owned() })?;

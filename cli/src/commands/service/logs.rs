@@ -133,7 +133,8 @@ fn search(
     let Selection { since, tail, follow } = selection;
     let search = Search { query: query.to_owned(), since, services, timeout_ms: TIMEOUT_MS, ..Search::default() };
     let layout = Layout::Service { timestamps: which.timestamps, raw: which.raw };
-    let (mut printer, source) = (Printer::new(layout, log_query::check(&search)?), Source::mesh(client.clone(), None));
+    let mut printer = Printer::new(layout, log_query::check(&search)?);
+    let source = Source::mesh(client.clone(), None);
     let limit = tail.unwrap_or(LINES_MAX).min(LINES_MAX);
     if follow {
         return source.follow(&search, limit, &mut printer).map(|()| ExitCode::SUCCESS);

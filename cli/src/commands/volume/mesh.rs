@@ -132,7 +132,8 @@ pub(super) fn prune(global: &Global, force: bool) -> Result<ExitCode, Error> {
     if !agreed(&format!("these {} volumes with their data", view.volumes.len()), force)? {
         return Ok(ExitCode::SUCCESS);
     }
-    let (mut code, mut freed) = (ExitCode::SUCCESS, 0);
+    let mut code = ExitCode::SUCCESS;
+    let mut freed = 0;
     for volume in &view.volumes {
         match client.call(&request::VolumeRemove { node: volume.node.clone(), volume: volume.volume.name.clone() }) {
             Ok(done) => {

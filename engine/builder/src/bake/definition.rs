@@ -84,7 +84,8 @@ impl Definition {
     /// Returns the targets that the names of targets and groups, or patterns, stand for.
     pub fn select(&self, names: &[String]) -> Result<BTreeSet<String>, BuildError> {
         let mut left = if names.is_empty() { vec!["default".to_owned()] } else { names.to_vec() };
-        let (mut seen, mut selected) = (BTreeSet::new(), BTreeSet::new());
+        let mut seen = BTreeSet::new();
+        let mut selected = BTreeSet::new();
         while let Some(name) = left.pop() {
             let name = name.replace('.', "_");
             match self.group.get(&name) {
@@ -104,7 +105,8 @@ impl Definition {
         overrides: &[Override],
     ) -> Result<BTreeMap<String, Value>, BuildError> {
         overrides.iter().filter(|one| one.pattern != "*").try_for_each(|one| self.matching(&one.pattern).map(drop))?;
-        let (mut resolved, mut known) = (BTreeMap::<String, Value>::new(), BTreeMap::new());
+        let mut resolved = BTreeMap::<String, Value>::new();
+        let mut known = BTreeMap::new();
         let mut left: Vec<String> = wanted.iter().cloned().collect();
         while let Some(name) = left.pop() {
             if let Entry::Vacant(entry) = resolved.entry(name) {
@@ -155,7 +157,8 @@ impl Definition {
                 "the target {name:?} inherits from itself, or from too many others"
             )));
         }
-        let (mut own, mut all) = (self.target.get(name).ok_or_else(|| unknown(name))?.clone(), Attributes::new());
+        let mut own = self.target.get(name).ok_or_else(|| unknown(name))?.clone();
+        let mut all = Attributes::new();
         let parents: Option<Vec<String>> =
             serde_json::from_value(own.remove("inherits").unwrap_or_default()).map_err(|error| {
                 BuildError::invalid(error.to_string()).context(format!("invalid attribute inherits in {name:?}"))
@@ -249,7 +252,8 @@ fn expand(value: &mut Value, variables: &BTreeMap<String, Variable>) -> Result<(
         Value::Object(pairs) => return pairs.values_mut().try_for_each(|item| expand(item, variables)),
         Value::Null | Value::Bool(_) | Value::Number(_) => return Ok(()),
     };
-    let (mut out, mut rest) = (String::new(), template.as_str());
+    let mut out = String::new();
+    let mut rest = template.as_str();
     while let Some((before, after)) = rest.split_once("${") {
         out.push_str(before);
         if before.ends_with('$') {

@@ -34,7 +34,8 @@ pub fn load<E: From<BuildError>>(
             .with_hint("name a file with --file")
             .into());
     }
-    let (mut compose_files, mut bake_files) = (Vec::new(), Vec::new());
+    let mut compose_files = Vec::new();
+    let mut bake_files = Vec::new();
     for path in paths {
         let text = read_text(&path)?;
         match parse(&path, &text).map_err(|error| in_file(error, &path))? {

@@ -17,7 +17,8 @@ pub(super) fn fields(text: &str) -> Vec<String> {
 
 /// Returns the leading words that start with `--`, and the rest. The word `--` ends the flags.
 pub(super) fn flags(text: &str, escape: char) -> (Vec<String>, &str) {
-    let (mut flags, mut rest) = (Vec::new(), text.trim());
+    let mut flags = Vec::new();
+    let mut rest = text.trim();
     while rest.starts_with("--") {
         let word = Word::read(&mut rest, escape, true);
         if word.plain == "--" {
@@ -85,7 +86,9 @@ impl Word {
     /// Takes one word and the white space after it from `rest`. An open quote runs to the end. In a
     /// flag, the escape character also works within single quotes.
     fn read(rest: &mut &str, escape: char, is_flag: bool) -> Self {
-        let (mut word, mut quote, mut chars) = (Self::default(), None, rest.chars());
+        let mut word = Self::default();
+        let mut quote = None;
+        let mut chars = rest.chars();
         while let Some(c) = chars.next() {
             match quote {
                 None if c.is_whitespace() => break,

@@ -17,7 +17,10 @@ pub(crate) struct Directives {
 impl Directives {
     /// Reads directives up to the first line that is none.
     pub(crate) fn read(text: &str) -> Result<Self, Diagnostic> {
-        let (mut escape, mut syntax, mut check, mut lines) = (None, None, None, 0);
+        let mut escape = None;
+        let mut syntax = None;
+        let mut check = None;
+        let mut lines = 0;
         for line in without_mark(text).lines() {
             let Some((name, value)) = line.trim_start().strip_prefix('#').and_then(assignment) else { break };
             let slot = match name.as_str() {

@@ -179,7 +179,8 @@ impl<'a> Scan<'a> {
     }
 
     fn double_quoted(&mut self, keeps_escapes: bool) -> Result<String, Fault> {
-        let (mut text, escape) = (String::new(), self.lexer.escape);
+        let mut text = String::new();
+        let escape = self.lexer.escape;
         loop {
             let start = self.rest;
             match self.next().ok_or_else(|| open_quote("\""))? {

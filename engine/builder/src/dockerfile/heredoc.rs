@@ -43,7 +43,8 @@ impl Heredoc {
         }
         let Ok([name]) = <[String; 1]>::try_from(split(rest, Mode::Delimiter)?) else { return Ok(None) };
         let quotes = |text: &str| text.matches(['"', '\'']).count();
-        let (descriptor, expands) = (digits.parse().unwrap_or(0), quotes(&name) == quotes(rest));
+        let descriptor = digits.parse().unwrap_or(0);
+        let expands = quotes(&name) == quotes(rest);
         Ok(Some(Self { name, descriptor, expands, strips_tabs, content: String::new() }))
     }
 

@@ -291,7 +291,8 @@ fn mount(text: &str) -> Result<MountFlag, Fault> {
 
 /// Parses `NAME[,required]` or `name=NAME[,required=BOOL]`. A CDI name may contain `=`.
 fn device(text: &str) -> Result<(String, bool), Fault> {
-    let (mut device, mut required) = (None, false);
+    let mut device = None;
+    let mut required = false;
     for (name, value) in flags::options(text)? {
         match (name.as_str(), value) {
             ("required", value) => required = value.map_or(Ok(true), |value| flags::boolean("required", &value))?,
@@ -329,7 +330,8 @@ fn copy(statement: &Statement, flags: &Flags<'_>) -> Result<Copy, Fault> {
     if heredoc(destination)?.is_some() {
         return Err(Fault::new("a heredoc cannot be a destination").word(destination).hint("put the path last"));
     }
-    let (mut paths, mut heredocs) = (Vec::new(), Vec::<Heredoc>::new());
+    let mut paths = Vec::new();
+    let mut heredocs = Vec::<Heredoc>::new();
     for source in sources {
         match heredoc(source)? {
             Some(found) if heredocs.iter().any(|earlier| earlier.name == found.name) => (),

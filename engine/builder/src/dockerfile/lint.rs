@@ -77,7 +77,8 @@ fn repeated(stage: &Stage, warnings: &mut Warnings) {
             && let Some(earlier) = last.insert(statement.name(), statement)
         {
             warnings.report(Rule::MultipleInstructionsDisallowed, &earlier.span, || {
-                let (name, line) = (statement.name(), statement.span.location.line);
+                let name = statement.name();
+                let line = statement.span.location.line;
                 Fault::new(format!("{name} has no effect, because line {line} replaces it")).word(&earlier.keyword)
             });
         }

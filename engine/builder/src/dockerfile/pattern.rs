@@ -16,7 +16,8 @@ impl Pattern {
             return Err(Fault::new(format!("a pattern is longer than {PATTERN_BYTES_MAX} bytes")));
         }
         let literal = |c: char| regex_lite::escape(c.encode_utf8(&mut [0; 4]));
-        let (mut parts, mut chars) = (Vec::new(), text.chars());
+        let mut parts = Vec::new();
+        let mut chars = text.chars();
         while let Some(c) = chars.next() {
             parts.push(match c {
                 '*' if longest => ".*".to_owned(),

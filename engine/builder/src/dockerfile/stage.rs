@@ -32,7 +32,8 @@ pub(crate) struct Stage {
 
 impl Dockerfile {
     pub(crate) fn parse(text: &str, directives: &Directives) -> Result<Self, Diagnostic> {
-        let (mut globals, mut stages) = (Vec::new(), Vec::<Stage>::new());
+        let mut globals = Vec::new();
+        let mut stages = Vec::<Stage>::new();
         let no_stage = |message: String| Fault::new(message).hint("start a stage with FROM IMAGE");
         for statement in statement::read(text, directives)? {
             if statement.name() == "FROM" {

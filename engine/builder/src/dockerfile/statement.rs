@@ -47,7 +47,8 @@ pub(crate) fn read(text: &str, directives: &Directives) -> Result<Vec<Statement>
         return Err(fault.hint("move large heredocs into files of the context").at(&Span::line(1, "")));
     }
     let mut reader = Reader { rest: without_mark(text), number: 0, escape: directives.escape };
-    let (mut statements, mut comments) = (Vec::new(), Vec::new());
+    let mut statements = Vec::new();
+    let mut comments = Vec::new();
     while let Some(line) = reader.line() {
         let content = line.trim();
         if content.is_empty() || content == "#" || reader.number <= directives.lines {
@@ -144,7 +145,8 @@ impl<'a> Reader<'a> {
     /// Reads the statement that starts with the line `first`.
     fn statement(&mut self, first: &str) -> Result<Statement, Diagnostic> {
         let mut span = Span::line(self.number, first);
-        let (mut text, mut has_empty_line) = (String::new(), false);
+        let mut text = String::new();
+        let mut has_empty_line = false;
         let mut is_continued = self.append(&mut text, first.trim_start());
         while is_continued && let Some(line) = self.line() {
             span.source.push_str(line);

@@ -194,7 +194,8 @@ impl Random {
             words.push(self.pick(FLAGS).to_owned());
         }
         words.extend((name == "HEALTHCHECK").then(|| "CMD".to_owned()));
-        let (mut bodies, is_list) = (String::new(), self.one_in(6));
+        let mut bodies = String::new();
+        let is_list = self.one_in(6);
         words.extend(is_list.then(|| self.pick(LISTS).to_owned()));
         for _ in 0..if is_list { 0 } else { self.pick(&[0, 1, 1, 2, 2, 2, 3, 3, 5]) } {
             words.push(match name.as_str() {
@@ -232,7 +233,8 @@ fn as_peer(statement: &Statement) -> Value {
     let value = if is_known { json!(inner.arguments) } else { json!([""]) };
     let heredocs = statement.heredocs.iter().filter(|_| statement.trigger.is_none());
     let heredocs: Vec<_> = heredocs.map(|heredoc| json!([heredoc.name, heredoc.descriptor, heredoc.content])).collect();
-    let (trigger, lines) = (statement.trigger.as_ref().map(|trigger| &trigger.keyword), statement.span.location);
+    let trigger = statement.trigger.as_ref().map(|trigger| &trigger.keyword);
+    let lines = statement.span.location;
     json!([statement.keyword, trigger, inner.is_json, lines.line, lines.end_line, statement.flags, value, heredocs])
 }
 
@@ -258,7 +260,10 @@ fn generated_files_are_read_as_buildkit_reads_them() {
     let output = Command::new("python3").args(["-c", PEER]).stdin(input).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let answers: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
-    let (mut accepted, mut refused, mut misread, mut different) = (0, 0, 0, Vec::new());
+    let mut accepted = 0;
+    let mut refused = 0;
+    let mut misread = 0;
+    let mut different = Vec::new();
     for (text, theirs) in files.iter().zip(&answers) {
         match statements(text).map_or(Value::Null, |parsed| parsed.iter().map(as_peer).collect()) {
             ours if ours != *theirs && has_misread_flag(text) => misread += 1,

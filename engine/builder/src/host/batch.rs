@@ -94,7 +94,8 @@ impl<'a> Batch<'a> {
                 linked[at].request.just_built.push(image.clone());
                 if order(&linked).is_err() {
                     linked[at].request.just_built.pop();
-                    let (name, image) = (&job.name, image.familiar());
+                    let name = &job.name;
+                    let image = image.familiar();
                     warnings.push(format!("{name} uses the previous {image}, because the new one needs {name}"));
                 }
             }
@@ -158,7 +159,8 @@ impl<'a> Batch<'a> {
 
 /// Returns the indices of the jobs, each after those that it needs.
 fn order(jobs: &[Job]) -> Result<Vec<usize>, BuildError> {
-    let (mut order, mut left): (Vec<usize>, Vec<usize>) = (Vec::new(), (0..jobs.len()).collect());
+    let mut order: Vec<usize> = Vec::new();
+    let mut left: Vec<usize> = (0..jobs.len()).collect();
     while let Some(&first) = left.first() {
         let is_placed = |name: &String| order.iter().any(|at| jobs[*at].name == *name);
         let is_ready = |job: &Job| job.needs.values().all(is_placed) && !left.iter().any(|at| job.follows(&jobs[*at]));

@@ -89,7 +89,8 @@ impl Builder {
         if let Err(error) = cache::recover(&self.engine, &self.store) {
             warn(&*progress, &error);
         }
-        let (store, began) = (self.store.leased(), Instant::now());
+        let store = self.store.leased();
+        let began = Instant::now();
         let cache = Local::open(&self.engine, store.clone())?;
         if request.stores_image() {
             cache.announce_image();
@@ -177,7 +178,8 @@ impl Builder {
         cancel: &Cancel,
         work: impl FnOnce(Session<'_>, Inputs) -> Result<T, BuildError>,
     ) -> Result<T, BuildError> {
-        let (store, registry) = (&store, &self.registry);
+        let store = &store;
+        let registry = &self.registry;
         let new_task = &|| TaskId(self.tasks.fetch_add(1, Ordering::Relaxed) + 1);
         let session = Session { engine: &self.engine, store, registry, request, progress, cancel, new_task };
         work(session, Inputs::open(session, &self.sources)?)
@@ -237,7 +239,9 @@ impl Builder {
     fn plan(&self, session: Session<'_>, inputs: &Inputs) -> Result<Vec<(Platform, Graph)>, BuildError> {
         let Session { request, progress, .. } = session;
         let images = self.sources.images(session);
-        let (file, text, host) = (&*inputs.file, &*inputs.text, Platform::base());
+        let file = &*inputs.file;
+        let text = &*inputs.text;
+        let host = Platform::base();
         let mut graphs: Vec<(Platform, Graph)> = Vec::new();
         for platform in if request.platforms.is_empty() { std::slice::from_ref(&host) } else { &request.platforms } {
             let input = Input { file, text, request, build_platform: &host, target_platform: platform };

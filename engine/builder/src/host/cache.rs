@@ -91,7 +91,8 @@ pub fn prune(engine: &Engine, options: &Prune) -> Result<Vec<Item>, BuildError> 
     let (mut found, selections): (Vec<_>, Vec<_>) =
         find(engine, &entries, Measure::Always)?.into_iter().partition(Found::is_listed);
     measure(&entries, &mut found)?;
-    let (count, now) = (found.len(), SystemTime::now());
+    let count = found.len();
+    let now = SystemTime::now();
     let mut left: u64 = found.iter().map(|found| found.item.reclaimable()).sum();
     found.retain(|Found { item, .. }| {
         let is_removed = options.selects(item, now) && options.keep_bytes.is_none_or(|keep| left > keep);
@@ -166,7 +167,8 @@ pub(super) fn clean_up(engine: &Engine, store: &Store, cleanup: Cleanup) -> Resu
 /// shared files several times but needs no walk. The layers of images do not count, because no
 /// eviction frees them, nor do those of running builds that will store an image.
 fn surplus(engine: &Engine, entries: &Entries) -> Result<Vec<Found>, BuildError> {
-    let (mut found, limit) = (find(engine, entries, Measure::AfterUse)?, limit(engine)?);
+    let mut found = find(engine, entries, Measure::AfterUse)?;
+    let limit = limit(engine)?;
     for Found { item, entry } in &mut found {
         item.size = entry.as_ref().map_or(item.size, |entry| ENTRY_BYTES + entries.size(entry, item.last_used));
     }

@@ -131,9 +131,11 @@ mod tests {
     #[test]
     fn a_wait_for_a_slot_ends_with_a_free_slot_or_a_cancellation() {
         let folder = tempfile::tempdir().unwrap();
-        let (locks, cancel) = (Locks { folder: folder.path().to_owned() }, Cancel::default());
+        let locks = Locks { folder: folder.path().to_owned() };
+        let cancel = Cancel::default();
         let take = || locks.slot(2, &cancel, || panic!("a slot is free")).unwrap();
-        let (first, second) = (take(), take());
+        let first = take();
+        let second = take();
         let third = locks.slot(2, &cancel, || drop(first)).unwrap();
         assert!(matches!(locks.slot(2, &cancel, || cancel.cancel()), Err(BuildError::Cancelled)));
         drop((second, third));

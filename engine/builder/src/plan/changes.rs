@@ -14,7 +14,8 @@ pub struct Instructions(pub Vec<String>);
 impl Changes for Instructions {
     fn apply_to(&self, config: ExecutionConfig) -> Result<ExecutionConfig, ChangeError> {
         let text = format!("FROM scratch\n{}", self.0.join("\n"));
-        let (request, host) = (Request::default(), Platform::host());
+        let request = Request::default();
+        let host = Platform::host();
         let input =
             Input { file: "--change", text: &text, request: &request, build_platform: &host, target_platform: &host };
         apply(input, config).map_err(|error| match error {

@@ -200,7 +200,8 @@ impl<'a> Planner<'a> {
         let skipped = skipped.map(|index| self.stage_name(index)).collect();
         let State { node, mut config, .. } = self.stages[self.target].take().expect("the target is planned");
         config.config.labels.extend(self.input.request.labels.clone());
-        let (wanted, has) = (self.input.target_platform, config.platform());
+        let wanted = self.input.target_platform;
+        let has = config.platform();
         let differs = wanted.os != has.os || wanted.architecture != has.architecture;
         if !self.input.request.platforms.is_empty() && (differs || wanted.variant.is_some()) {
             set_platform(&mut config, wanted);
@@ -233,7 +234,8 @@ impl<'a> Planner<'a> {
             credentials
         });
         let stage = &self.file.stages[self.target];
-        let (name, description) = (stage.name.clone().unwrap_or_default(), stage.description().to_owned());
+        let name = stage.name.clone().unwrap_or_default();
+        let description = stage.description().to_owned();
         Outline { name, description, args, secrets, ssh }
     }
 
@@ -263,7 +265,8 @@ impl State {
             let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
             variables.set(name, value);
         }
-        let (steps, arguments) = (Vec::new(), BTreeSet::new());
+        let steps = Vec::new();
+        let arguments = BTreeSet::new();
         Self { index, node, config, variables, arguments, steps, has_cmd: false, has_workdir: false }
     }
 }

@@ -107,7 +107,8 @@ fn an_error_points_at_its_word_and_gives_a_hint() {
     ] {
         let text = format!("FROM base AS first\n{text}");
         let found = error(&text);
-        let (start, length) = (found.location.column as usize, found.location.length as usize);
+        let start = found.location.column as usize;
+        let length = found.location.length as usize;
         assert_eq!(found.location.line, line, "{found:?}");
         assert_eq!(&text.lines().nth(line as usize - 1).unwrap()[start - 1..][..length], word, "{found:?}");
         assert!(found.hint.as_ref().is_some_and(|given| given.contains(hint)), "{found:?}");

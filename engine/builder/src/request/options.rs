@@ -82,7 +82,8 @@ impl Request {
     /// with only an id is that variable, or else the file of that name.
     pub fn add_secret(&mut self, text: &str, is_set: impl Fn(&str) -> bool) -> Result<(), BuildError> {
         let mut fields = Fields::parse("--secret", text)?;
-        let (kind, variable) = (fields.take("type"), fields.take("env"));
+        let kind = fields.take("type");
+        let variable = fields.take("env");
         let source = fields.take("src").or_else(|| fields.take("source"));
         let id = fields.require("id")?;
         let source = match (kind.as_deref(), source, variable) {
@@ -262,7 +263,8 @@ impl Request {
             return Ok(());
         }
         let mut fields = Fields::parse("--cache-to", text)?;
-        let (location, mode) = (cache_location(&mut fields, "dest")?, fields.mode()?);
+        let location = cache_location(&mut fields, "dest")?;
+        let mode = fields.mode()?;
         self.take_insecure(&location, &mut fields)?;
         // A cache is always an OCI image manifest.
         fields.fixed("image-manifest", true)?;

@@ -83,7 +83,8 @@ impl Edits {
     /// name or path.
     pub fn apply(&self, spec: &mut Spec, lookup: Lookup<'_>) -> Result<(), CdiError> {
         let Self { env, device_nodes, mounts, hooks, additional_gids } = self;
-        let (process, linux) = (spec.process.get_or_insert_default(), spec.linux.get_or_insert_default());
+        let process = spec.process.get_or_insert_default();
+        let linux = spec.linux.get_or_insert_default();
         for entry in env {
             process.env.retain(|old| old.split('=').next() != entry.split('=').next());
             process.env.push(entry.clone());

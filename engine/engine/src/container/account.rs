@@ -60,7 +60,8 @@ pub fn resolve(text: &str, extra_groups: &[String], passwd: &str, group: &str) -
 fn group_id(text: &str, group: &str) -> Result<u32, AccountError> {
     let found = group.lines().find_map(|line| {
         let mut fields = line.split(':');
-        let (name, id) = (fields.next()?, fields.nth(1)?);
+        let name = fields.next()?;
+        let id = fields.nth(1)?;
         (name == text).then_some(id)
     });
     match found {

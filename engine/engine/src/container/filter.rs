@@ -182,7 +182,8 @@ fn one(
     key: &str,
     value: &str,
 ) -> Result<bool, EngineError> {
-    let (record, state) = (&container.record, &container.state);
+    let record = &container.record;
+    let state = &container.state;
     Ok(match key {
         "id" => record.id.starts_with(value),
         // docker's API shows a container named `web` as `/web`, and users write patterns for either

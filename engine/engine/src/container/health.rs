@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn three_failures_in_a_row_make_it_unhealthy_and_one_success_healthy_again() {
-        let (check, mut health) = (HealthCheck::default(), Health::default());
+        let check = HealthCheck::default();
+        let mut health = Health::default();
         assert!(!health.record(&check, result(1), 0));
         assert!(!health.record(&check, result(1), 0));
         assert!(health.record(&check, result(1), 0));

@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn update_preserves_edits_made_by_the_container() {
-        let (before, after) = ("1 localhost\n10.0.0.2\tc\n", "1 localhost\n10.0.1.2\tc\n");
+        let before = "1 localhost\n10.0.0.2\tc\n";
+        let after = "1 localhost\n10.0.1.2\tc\n";
         assert_eq!(edited(before, before, after), after);
         let text = "1 localhost\n10.0.0.2\tc\n9 mine\n";
         assert_eq!(edited(text, before, after), "1 localhost\n9 mine\n10.0.1.2\tc\n");

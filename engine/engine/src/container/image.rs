@@ -66,7 +66,8 @@ pub(crate) fn likeness(given: &str, known: &str) -> Option<usize> {
         Some((base, tag)) if !tag.contains('/') => base.to_owned(),
         _ => name.to_owned(),
     };
-    let (short, base) = (untagged(given), untagged(known));
+    let short = untagged(given);
+    let base = untagged(known);
     let last = |name: &str| name.rsplit('/').next().unwrap_or_default().to_owned();
     if last(&short) == last(&base) {
         // The two image names have the same last path component, so treat them as a close match.

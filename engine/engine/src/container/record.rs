@@ -272,7 +272,8 @@ impl Record {
 
     /// Returns the entrypoint and the command that apply: the user's, or else the image's.
     pub fn command(&self) -> (&[String], &[String]) {
-        let (config, image) = (&self.config, &self.defaults);
+        let config = &self.config;
+        let image = &self.defaults;
         let is_own = !config.args.is_empty() || config.entrypoint.is_some();
         (config.entrypoint.as_ref().unwrap_or(&image.entrypoint), if is_own { &config.args } else { &image.cmd })
     }
@@ -288,7 +289,8 @@ impl Record {
     /// Returns the command line, combining the image's entrypoint and command with the user's
     /// overrides.
     pub(crate) fn argv(&self) -> Result<Vec<String>, EngineError> {
-        let (config, image) = (&self.config, &self.defaults);
+        let config = &self.config;
+        let image = &self.defaults;
         Ok(container::conversion::argv(&image.entrypoint, &image.cmd, config.entrypoint.as_deref(), &config.args)?)
     }
 

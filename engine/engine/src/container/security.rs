@@ -111,7 +111,8 @@ fn applies(rule: &serde_json::Value, held: &[String], kernel: (u32, u32)) -> boo
         })
     };
     let here = |list: &[String]| list.iter().any(|name| name == architecture);
-    let (wanted, refused) = (texts("includes", "arches"), texts("excludes", "arches"));
+    let wanted = texts("includes", "arches");
+    let refused = texts("excludes", "arches");
     (wanted.is_empty() || here(&wanted))
         && !here(&refused)
         && texts("includes", "caps").iter().all(|name| held.contains(name))

@@ -96,7 +96,8 @@ impl Labels {
     /// `--security-opt label=`; later ones override earlier ones.
     pub(crate) fn new(contexts: &Contexts, pair: u32, options: &[&str]) -> Result<Self, String> {
         let level = level(pair);
-        let (mut process, mut files) = (Label::parse(&contexts.process)?, Label::parse(&contexts.file)?);
+        let mut process = Label::parse(&contexts.process)?;
+        let mut files = Label::parse(&contexts.file)?;
         process.set("level", &level);
         files.set("level", &level);
         Self { process: Some(process.to_string()), files: Some(files.to_string()) }.changed(contexts, options)
@@ -105,7 +106,8 @@ impl Labels {
     /// Returns the labels with the `label=` options applied.
     pub(crate) fn changed(self, contexts: &Contexts, options: &[&str]) -> Result<Self, String> {
         let (Some(process), Some(files)) = (&self.process, &self.files) else { return Ok(self) };
-        let (mut process, mut files) = (Label::parse(process)?, Label::parse(files)?);
+        let mut process = Label::parse(process)?;
+        let mut files = Label::parse(files)?;
         for option in options {
             if *option == "disable" {
                 return Self::separate_from_none(contexts);
@@ -151,7 +153,8 @@ pub(crate) fn same_type(one: &str, other: &str) -> bool {
 /// Converts the index of an SELinux category pair to an SELinux level. Index 0 is `s0:c0,c1`, index
 /// 1 is `s0:c0,c2`, and the last index is `s0:c1022,c1023`.
 fn level(pair: u32) -> String {
-    let (mut first, mut rest) = (0, pair % (PAIRS + 1));
+    let mut first = 0;
+    let mut rest = pair % (PAIRS + 1);
     while rest >= CATEGORIES - 1 - first {
         rest -= CATEGORIES - 1 - first;
         first += 1;

@@ -62,7 +62,9 @@ mod tests {
     fn values_of_one_key_are_alternatives_except_for_labels() {
         let attributes = [("name", "web"), ("image", "host:5000/app:1"), ("a", "1")];
         let attributes = attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        let (kind, action, id) = ("container".into(), "health_status: healthy".into(), "abc123".into());
+        let kind = "container".into();
+        let action = "health_status: healthy".into();
+        let id = "abc123".into();
         let event = Event { kind, action, id, attributes, ..Event::default() };
         let fits = |texts: &str| Filter::new(texts.split(',').filter_map(|text| text.split_once('='))).fits(&event);
         for texts in ["event=die,event=health_status", "container=abc,label=a=1", "image=host:5000/app", "x=y"] {

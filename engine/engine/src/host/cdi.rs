@@ -76,6 +76,7 @@ fn host_node(path: &str) -> io::Result<HostNode> {
         kind if kind.is_fifo() => "p",
         _ => return Err(io::Error::other("it is not a device")),
     };
-    let (major, minor) = (i64::from(libc::major(meta.rdev())), i64::from(libc::minor(meta.rdev())));
+    let major = i64::from(libc::major(meta.rdev()));
+    let minor = i64::from(libc::minor(meta.rdev()));
     Ok(HostNode { kind, major, minor, mode: meta.mode() & 0o7777 })
 }

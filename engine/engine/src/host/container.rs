@@ -293,9 +293,12 @@ impl Engine {
     pub fn happened(&self, kind: &str, action: &str, id: &str, attributes: BTreeMap<String, String>) {
         // Log only the object's name and the first part of the action. Labels, and the command line
         // in an action such as `exec_start: CMD`, may contain secrets.
-        let (name, step) = (attributes.get("name"), action.split(':').next());
+        let name = attributes.get("name");
+        let step = action.split(':').next();
         tracing::debug!(kind, id, name, step, "event");
-        let (kind, action, id) = (kind.to_owned(), action.to_owned(), id.to_owned());
+        let kind = kind.to_owned();
+        let action = action.to_owned();
+        let id = id.to_owned();
         let event = Event { version: event::VERSION, time: now(), kind, action, id, attributes };
         // If the run directory does not exist yet, create it and retry. Ignore other errors,
         // because a lost event must not fail the command.
@@ -325,7 +328,8 @@ impl Engine {
 
     /// Appends a network event to the event log.
     pub fn network_event(&self, network: &Network, action: &str, container: Option<&str>) {
-        let (name, driver) = (network.name.clone(), network.driver.to_string());
+        let name = network.name.clone();
+        let driver = network.driver.to_string();
         let mut attributes = BTreeMap::from([("name".to_owned(), name), ("type".to_owned(), driver)]);
         attributes.extend(container.map(|id| ("container".to_owned(), id.to_owned())));
         self.happened("network", action, &network.id, attributes);

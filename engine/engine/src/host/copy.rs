@@ -374,7 +374,8 @@ impl<'a> Copier<'a> {
 /// Copies a file's data, preserving holes, and returns the bytes copied.
 fn content(source: &mut File, target: &mut File) -> io::Result<u64> {
     let length = source.metadata()?.len();
-    let (mut copied, mut offset) = (0, 0);
+    let mut copied = 0;
+    let mut offset = 0;
     // Copy only the data regions of the file and skip its holes. A file that reports length 0 can
     // still have content, as in /proc, so leave such a file to the plain copy after the loop.
     loop {
@@ -442,7 +443,8 @@ mod tests {
             ("plain", &[(0, "text")], 4),
             ("empty", &[], 0),
         ] {
-            let (mut from, mut to) = (open("from"), open("to"));
+            let mut from = open("from");
+            let mut to = open("to");
             for (offset, text) in places {
                 from.seek(SeekFrom::Start(*offset)).unwrap();
                 from.write_all(text.as_bytes()).unwrap();

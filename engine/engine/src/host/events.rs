@@ -28,7 +28,9 @@ pub fn file(run: &Path) -> PathBuf {
 /// in docker, `id` is the image name for `pull` and `push`, and the image id otherwise.
 pub fn image(roots: &Roots, action: &str, id: &str, name: &str) {
     let attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
-    let (kind, action, id) = ("image".to_owned(), action.to_owned(), id.to_owned());
+    let kind = "image".to_owned();
+    let action = action.to_owned();
+    let id = id.to_owned();
     let event = Event { version: VERSION, time: kernel::time::now(), kind, action, id, attributes };
     // Create the run directory if it is missing. Ignore all errors, because a lost event must not
     // fail the command.
@@ -197,7 +199,8 @@ mod tests {
         fs::create_dir(&scratch).unwrap();
         let path = file(&scratch);
         append(&path, &event(0)).unwrap();
-        let (mut all, mut new) = (Follower::new(&path, true).unwrap(), Follower::new(&path, false).unwrap());
+        let mut all = Follower::new(&path, true).unwrap();
+        let mut new = Follower::new(&path, false).unwrap();
         let late = fs::OpenOptions::new().append(true).open(&path).unwrap();
         assert_eq!(numbers(&all.news().unwrap()), [0]);
         // Each of these events has an earlier timestamp than the one before, as can happen with

@@ -63,7 +63,8 @@ impl Engine {
 
     /// Lists the volumes that match `filter`, sorted by name.
     pub fn list_volumes(&self, filter: &ListFilter) -> Result<Vec<Volume>, volume::Error> {
-        let (volumes, mut found) = (self.volumes(), Vec::new());
+        let volumes = self.volumes();
+        let mut found = Vec::new();
         for volume in volumes.list()? {
             let Volume { name, driver, labels, .. } = &volume;
             if filter.fits(&Subject { id: name, name, driver, scope: "local", labels, built_in: false })

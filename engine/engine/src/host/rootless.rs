@@ -75,7 +75,8 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
     };
     drop(lock);
     let open = |kind: &str| fs::File::open(format!("/proc/{}/ns/{kind}", process.pid));
-    let (user, mounts) = (open("user"), open("mnt"));
+    let user = open("user");
+    let mounts = open("mnt");
     let cwd = std::env::current_dir().map_err(step("find the working directory"))?;
     let entered = user.and_then(|user| Ok((user, mounts?))).and_then(|(user, mounts)| {
         setns(user, CloneFlags::CLONE_NEWUSER)?;

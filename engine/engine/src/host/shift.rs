@@ -41,7 +41,8 @@ impl Maps<'_> {
                 openat(parent, name, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
             self.entries(folder, depth - 1)?;
         }
-        let (user, group) = (mapped(self.uids, stat.st_uid), mapped(self.gids, stat.st_gid));
+        let user = mapped(self.uids, stat.st_uid);
+        let group = mapped(self.gids, stat.st_gid);
         if (user, group) == (stat.st_uid, stat.st_gid) {
             return Ok(());
         }

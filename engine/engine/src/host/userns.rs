@@ -61,7 +61,8 @@ impl Holder {
 
     /// Maps only the caller's uid and gid to root, which needs no privileges.
     pub fn map_self(&self) -> io::Result<()> {
-        let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
+        let uid = nix::unistd::geteuid();
+        let gid = nix::unistd::getegid();
         fs::write(format!("/proc/{}/setgroups", self.pid()), "deny")?;
         fs::write(format!("/proc/{}/uid_map", self.pid()), format!("0 {uid} 1\n"))?;
         fs::write(format!("/proc/{}/gid_map", self.pid()), format!("0 {gid} 1\n"))

@@ -290,8 +290,8 @@ impl Volumes {
                 }
                 continue;
             }
-            let (draft, old) =
-                (name.as_encoded_bytes().starts_with(b".new-"), name.as_encoded_bytes().starts_with(b".old-"));
+            let draft = name.as_encoded_bytes().starts_with(b".new-");
+            let old = name.as_encoded_bytes().starts_with(b".old-");
             if !draft && !old {
                 Self::sweep_import(&entry.path())?;
                 continue;
@@ -338,8 +338,8 @@ impl Volumes {
         let step = || format!("fill volume {} from {} of the image", volume.name, target.display());
         let _lock = self.lock(&volume.name)?;
         let own = matches!(options::parse(&volume.options), Ok(Source::Folder));
-        let (draft, whole) =
-            (self.data.join(&volume.name).join("filling"), self.data.join(&volume.name).join("filled"));
+        let draft = self.data.join(&volume.name).join("filling");
+        let whole = self.data.join(&volume.name).join("filled");
         if whole.exists() {
             return move_in(&whole, &to).step(step).map(|()| true);
         }
@@ -413,7 +413,8 @@ impl Volumes {
     /// number of bytes freed. Volumes of cluster services are always kept, because a service may
     /// need its data even while it has no container on this host.
     pub fn prune(&self, wanted: impl Fn(&Volume) -> bool) -> Result<(Vec<String>, u64), Error> {
-        let (mut names, mut bytes) = (Vec::new(), 0);
+        let mut names = Vec::new();
+        let mut bytes = 0;
         for volume in self.list()?.into_iter().filter(|volume| !volume.is_kept() && wanted(volume)) {
             if !self.users(&volume.name)?.is_empty() || self.in_transfer(&volume.name).is_some() {
                 continue;

@@ -60,7 +60,8 @@ fn is_literal(text: &[u8]) -> bool {
 fn unescape(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     std::str::from_utf8(text).ok()?;
     out.resize(text.len(), 0);
-    let (mut bytes, mut length) = (text.iter().copied(), 0);
+    let mut bytes = text.iter().copied();
+    let mut length = 0;
     for slot in out.iter_mut() {
         *slot = match bytes.next() {
             None => break,

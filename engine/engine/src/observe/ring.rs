@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_partly_overwritten_slot_is_skipped() {
-        let (old, new) = (ring(0..288), ring(0..289));
+        let old = ring(0..288);
+        let new = ring(0..289);
         for written in 1..slot_bytes(ContainerField::ALL.len()) - 7 {
             let torn = [&new[..HEADER_BYTES + written], &old[HEADER_BYTES + written..]].concat();
             assert_eq!(times(&torn)[0], 1, "{written}");

@@ -34,7 +34,9 @@ pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Source, Error>
         );
     }
     let value = |name: &str| options.get(name).map(String::as_str).unwrap_or_default();
-    let (kind, device, text) = (value("type"), value("device"), value("o"));
+    let kind = value("type");
+    let device = value("device");
+    let text = value("o");
     if options.is_empty() {
         return Ok(Source::Folder);
     }

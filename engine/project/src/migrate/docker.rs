@@ -133,7 +133,8 @@ impl Inventory {
 
     /// Finds an image by tag, by id, or by a prefix of at least 12 digits of its id.
     pub(super) fn image(&self, name: &str) -> Option<&Image> {
-        let (tag, hex) = (name.parse::<Reference>().ok(), name.trim_start_matches("sha256:"));
+        let tag = name.parse::<Reference>().ok();
+        let hex = name.trim_start_matches("sha256:");
         let by_tag = self.images.iter().find(|image| tag.as_ref().is_some_and(|tag| image.tags().contains(tag)));
         by_tag.or_else(|| self.images.iter().find(|image| hex.len() >= 12 && image.id.hex().starts_with(hex)))
     }

@@ -69,7 +69,9 @@ fn is_same(record: &ImageRecord, image: &Image) -> bool {
 }
 
 fn tag_taken(tag: &Reference, ours: &ImageRecord, theirs: &Image) -> Error {
-    let (tag, ours, theirs) = (tag.familiar(), ours.id.short(), theirs.id.short());
+    let tag = tag.familiar();
+    let ours = ours.id.short();
+    let theirs = theirs.id.short();
     Error::new(format!("the tag {tag} names image {ours} in shoal, but image {theirs} in Docker"))
         .hint(format!("to use Docker's image, run `shoal tag {theirs} {tag}` after the migration, and migrate again"))
 }

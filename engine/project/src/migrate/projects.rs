@@ -107,7 +107,8 @@ impl<'a> Plan<'a> {
             for (theirs, ours) in containers.iter().zip(records) {
                 let mut differences = differences(theirs, &docker.environment(theirs)?, ours);
                 if inventory.image(&ours.config.image).is_none_or(|image| image.id != theirs.image_id) {
-                    let (name, id) = (&ours.config.image, theirs.image_id.short());
+                    let name = &ours.config.image;
+                    let id = theirs.image_id.short();
                     differences.push(format!("it uses {name}, which may not be the image {id} of Docker's container"));
                 }
                 differences.iter().for_each(|text| frontend.warn(&format!("container {}: {text}", ours.name)));

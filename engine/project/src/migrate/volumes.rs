@@ -273,7 +273,8 @@ mod tests {
 
     #[test]
     fn an_error_after_a_complete_archive_leaves_no_volume() {
-        let (root, content) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let root = tempfile::tempdir().unwrap();
+        let content = tempfile::tempdir().unwrap();
         fs::write(content.path().join("file"), "text").unwrap();
         let mut archive = Vec::new();
         pack(content.path(), &mut archive).unwrap();

@@ -39,7 +39,8 @@ impl Notifier {
 
     /// Waits at most `timeout` for a change, and returns the paths that changed with it.
     pub(super) fn changes(&mut self, rules: &[Rule], timeout: Duration) -> Result<BTreeSet<PathBuf>, Error> {
-        let (mut changes, began) = (BTreeSet::new(), Instant::now());
+        let mut changes = BTreeSet::new();
+        let began = Instant::now();
         let mut timeout = timeout;
         while began.elapsed() < BATCH_MAX && self.is_readable(timeout) {
             match self.inotify.read_events() {

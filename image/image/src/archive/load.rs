@@ -65,7 +65,8 @@ pub fn load_with_policy(
     };
     let (stream, _) = compression::plain(stream).map_err(|error| refused(error.to_string()))?;
     let mut reader = Reader::new(stream);
-    let (mut files, mut count) = (Files::default(), 0);
+    let mut files = Files::default();
+    let mut count = 0;
     while let Some(entry) = reader.next_entry().map_err(invalid_tar)? {
         let path = String::from_utf8_lossy(&entry.path).into_owned();
         count += usize::from(entry.kind != Kind::Directory);

@@ -87,7 +87,9 @@ mod tests {
     fn streams_of_any_length_round_trip() {
         let text: Vec<u8> = b"a line of text\n".repeat(2 * BLOCK_BYTES / 15 + 100);
         for length in [0, 1, BLOCK_BYTES, text.len()] {
-            let (input, mut packed, mut plain) = (&text[..length], Vec::new(), Vec::new());
+            let input = &text[..length];
+            let mut packed = Vec::new();
+            let mut plain = Vec::new();
             gzip(&mut &*input, &mut packed, (length == BLOCK_BYTES).then_some(0)).unwrap();
             // This decoder reads a single member only, and checks the CRC and the length.
             flate2::read::GzDecoder::new(packed.as_slice()).read_to_end(&mut plain).unwrap();

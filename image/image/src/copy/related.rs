@@ -54,7 +54,8 @@ impl Transfer<'_> {
         subject: &Digest,
         mut referrers: Vec<Descriptor>,
     ) -> Result<(), CopyError> {
-        let (to, tag) = (self.to.ok_or_else(|| unsupported(source))?, fallback_tag(subject));
+        let to = self.to.ok_or_else(|| unsupported(source))?;
+        let tag = fallback_tag(subject);
         let mut known: HashSet<Digest> = to.referrers(subject).await?.iter().map(|known| known.digest).collect();
         referrers.retain(|referrer| known.insert(referrer.digest));
         if referrers.is_empty() {

@@ -50,7 +50,8 @@ pub(super) fn walk(
     // image can list a victim image's manifest as a layer, which adds the manifest's digest to
     // `needed` without reading it. If `needed` meant "visited", the victim's manifest would be
     // skipped and its layers would be deleted.
-    let (mut documents, mut configs) = (HashSet::new(), HashSet::new());
+    let mut documents = HashSet::new();
+    let mut configs = HashSet::new();
     while let Some((target, within)) = todo.pop() {
         needed.insert(target.digest);
         let is_document = target.media_type.is_empty() || media::is_document(&target.media_type);

@@ -12,7 +12,8 @@ fn blobs(dir: &Path) -> usize {
 #[test]
 fn forgotten_images_are_removed_and_tagged_ones_kept() {
     let (dir, store) = scratch();
-    let (a, b): (Reference, Reference) = ("a:1".parse().unwrap(), "b:1".parse().unwrap());
+    let a: Reference = "a:1".parse().unwrap();
+    let b: Reference = "b:1".parse().unwrap();
     let first = image(&store, b"first");
     let second = image(&store, b"second");
     store.tag(&a, &first).unwrap();
@@ -161,7 +162,8 @@ fn an_unreadable_use_record_stops_the_collection() {
 #[test]
 fn a_layer_that_cannot_be_released_is_kept_without_failing_gc() {
     let (dir, store) = scratch();
-    let (mounted, idle) = (image(&store, b"mounted"), image(&store, b"idle"));
+    let mounted = image(&store, b"mounted");
+    let idle = image(&store, b"idle");
     let record = store.record(&mounted, &oci::Platform::host()).unwrap();
     let place = |name: &str| dir.path().join("host").join(name);
     let request = rootfs::RootfsRequest {
@@ -267,7 +269,8 @@ fn old_registry_leftovers_and_dangling_links_are_removed() {
         make(&folder.join("data"), age_hours);
         folder
     };
-    let (gone, young) = (Digest::sha256(b"gone"), Digest::sha256(b"young"));
+    let gone = Digest::sha256(b"gone");
+    let young = Digest::sha256(b"young");
     let old = [links.join(".12.3"), upload("old", 25).join("data"), links.join(gone.hex())];
     make(&old[0], 2);
     make(&old[2], 24 * 30);

@@ -196,7 +196,8 @@ impl<'a> Walk<'a> {
             Err(rustix::io::Errno::NOTSUP | rustix::io::Errno::NOENT) => return Ok((Vec::new(), false)),
             Err(error) => return Err(error.into()),
         };
-        let (mut kept, mut opaque) = (Vec::new(), false);
+        let mut kept = Vec::new();
+        let mut opaque = false;
         for key in self.names[..length].split(|byte| *byte == 0).filter(|key| !key.is_empty()) {
             let mut value = vec![0; XATTR_BYTES_MAX];
             let read = match rustix::fs::lgetxattr(&path, OsStr::from_bytes(key), &mut value) {

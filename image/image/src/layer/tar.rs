@@ -345,7 +345,8 @@ impl<R: Read> Reader<R> {
                 Err(_) => Err(refused(format!("owner {number} is out of range"))),
             }
         };
-        let (uid, gid) = (id(pax.uid, 108)?, id(pax.gid, 116)?);
+        let uid = id(pax.uid, 108)?;
+        let gid = id(pax.gid, 116)?;
         let mtime = match pax.mtime {
             Some(mtime) => mtime,
             None => (raw.signed(136, 12)?, 0),

@@ -229,7 +229,8 @@ fn query_helper(helper: &str, registry: &str) -> Result<Credentials, AuthError> 
     };
     let document: Value = serde_json::from_slice(&answer).map_err(|_| fail("its answer is not JSON"))?;
     let field = |name| document.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let (user, secret) = (field("Username"), field("Secret"));
+    let user = field("Username");
+    let secret = field("Secret");
     Ok(match (user.as_str(), secret.is_empty()) {
         (_, true) => Credentials::Anonymous,
         ("<token>", false) => Credentials::IdentityToken(secret),

@@ -66,7 +66,8 @@ impl Repository {
         };
         let actions = if write { "pull,push" } else { "pull" };
         let scopes = vec![format!("repository:{name}:{actions}")];
-        let (registry, name) = (registry.to_owned(), name.to_owned());
+        let registry = registry.to_owned();
+        let name = name.to_owned();
         Ok(Self { transport, sources, target, registry, name, scopes, pieces: Arc::default() })
     }
 
@@ -76,7 +77,8 @@ impl Repository {
     }
 
     fn scopes(&self, endpoint: &Endpoint) -> Vec<String> {
-        let (own, renamed) = (format!(":{}:", self.name), format!(":{}:", endpoint.repository));
+        let own = format!(":{}:", self.name);
+        let renamed = format!(":{}:", endpoint.repository);
         self.scopes.iter().map(|scope| scope.replacen(&own, &renamed, 1)).collect()
     }
 
@@ -164,7 +166,8 @@ impl Repository {
         if response.status() != StatusCode::OK {
             return Err(transport::refused(&Method::GET, response).await);
         }
-        let (url, html) = (response.url().clone(), transport::is_html(response.headers()));
+        let url = response.url().clone();
+        let html = transport::is_html(response.headers());
         let declared =
             header(&response, &CONTENT_TYPE).map(|text| text.split(';').next().unwrap_or(&text).trim().to_owned());
         let promised = header(&response, &HeaderName::from_static("docker-content-digest"));
@@ -274,7 +277,8 @@ impl Repository {
             if response.status() != StatusCode::OK {
                 return Err(transport::refused(&Method::GET, response).await);
             }
-            let (url, html) = (response.url().clone(), transport::is_html(response.headers()));
+            let url = response.url().clone();
+            let html = transport::is_html(response.headers());
             next = next_page(&response, target, &path);
             let body = transport::bounded(response, LIST_BYTES_MAX).await?;
             if transport::is_web_page(html, &body) {
@@ -302,7 +306,8 @@ impl Repository {
     }
 
     async fn referrers_at(&self, target: &Endpoint, subject: Digest) -> Result<Vec<Descriptor>> {
-        let (mut all, mut bytes) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut bytes = 0;
         let mut next = Some(format!("/{}/referrers/{subject}", target.repository));
         for page in 0.. {
             let Some(path) = next.take() else { break };
@@ -376,7 +381,8 @@ impl Repository {
         if !response.status().is_success() {
             return Err(transport::refused(&Method::GET, response).await);
         }
-        let (url, html) = (response.url().clone(), transport::is_html(response.headers()));
+        let url = response.url().clone();
+        let html = transport::is_html(response.headers());
         let body = transport::bounded(response, LIST_BYTES_MAX).await?;
         if transport::is_web_page(html, &body) { Err(Error::web_page(&url)) } else { Ok(()) }
     }

@@ -195,7 +195,8 @@ impl Error {
     }
 
     pub(crate) fn exchange(url: &Url, error: reqwest::Error) -> Self {
-        let (connect, timeout) = (error.is_connect(), error.is_timeout());
+        let connect = error.is_connect();
+        let timeout = error.is_timeout();
         let error = error.without_url();
         // Report only the innermost error of the `reqwest` error chain, because it is the most
         // specific, such as "connection refused".
@@ -203,7 +204,8 @@ impl Error {
         while let Some(source) = innermost.source() {
             innermost = source;
         }
-        let (host, reason) = (host(url), innermost.to_string());
+        let host = host(url);
+        let reason = innermost.to_string();
         match (connect, timeout) {
             (true, true) => Self::Connect { host, reason: "no answer within the time limit".to_owned() },
             (true, false) => Self::Connect { host, reason },

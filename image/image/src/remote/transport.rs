@@ -188,7 +188,8 @@ impl Transport {
             (_, true) => self.limits.attempts.min(MIRROR_ATTEMPTS_MAX),
             (_, false) => self.limits.attempts,
         };
-        let (mut attempt, mut connecting) = (0, Duration::ZERO);
+        let mut attempt = 0;
+        let mut connecting = Duration::ZERO;
         loop {
             attempt += 1;
             let began = Instant::now();
@@ -467,7 +468,9 @@ pub async fn bounded(mut response: Response, max: u64) -> Result<Bytes> {
 
 /// Converts an unexpected response into an error that includes the registry's message.
 pub async fn refused(method: &Method, response: Response) -> Error {
-    let (url, status, wait) = (response.url().clone(), response.status(), retry_after_of(response.headers()));
+    let url = response.url().clone();
+    let status = response.status();
+    let wait = retry_after_of(response.headers());
     let html = is_html(response.headers());
     let body = bounded(response, SMALL_BODY_MAX).await.unwrap_or_default();
     if status.is_success() && is_web_page(html, &body) {

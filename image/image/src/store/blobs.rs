@@ -84,7 +84,8 @@ impl Store {
             return Ok((BlobReader(Source::File(file)), size));
         }
         let (seal, tree) = self.sealed_tree(digest)?.ok_or_else(|| self.missing(digest))?;
-        let (tar, hasher) = (tree.generate(seal.epoch)?, Hasher::new(digest.algorithm()));
+        let tar = tree.generate(seal.epoch)?;
+        let hasher = Hasher::new(digest.algorithm());
         let verified = Verified { tar, tree, hasher, digest: *digest, remaining: seal.size };
         Ok((BlobReader(Source::Tree(Box::new(verified))), seal.size))
     }

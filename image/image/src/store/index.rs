@@ -59,7 +59,8 @@ impl Store {
         }
         let probe = || -> Option<()> {
             let dir = self.temporary_dir("probe").ok()?;
-            let (index, tar) = (dir.path().join("index"), dir.path().join("tar"));
+            let index = dir.path().join("index");
+            let tar = dir.path().join("tar");
             std::fs::write(&tar, [0; 1024]).ok()?;
             let mut file = File::create_new(&index).ok()?;
             erofs::write(&Tree::new(), 1024, &mut file).ok()?.ok()?;
@@ -100,7 +101,8 @@ impl Store {
         dir: &Path,
         progress: &dyn Progress,
     ) -> Result<Result<Indexed, NotIndexable>, StoreError> {
-        let (tar_path, index_path) = (dir.join("tar"), dir.join("index"));
+        let tar_path = dir.join("tar");
+        let index_path = dir.join("index");
         let tar = match self.link_blob(blob, diff_id, &tar_path)? {
             true => None,
             false => Some(File::create_new(&tar_path).map_err(StoreError::io("create", &tar_path))?),
@@ -109,7 +111,8 @@ impl Store {
         let mut needs = None;
         let mut failed = None;
         let plain = self.read_layer(blob, diff_id, progress, |plain| {
-            let (buffer, to) = (vec![0; COPY_BYTES], tar.as_ref().map(Uncached::new));
+            let buffer = vec![0; COPY_BYTES];
+            let to = tar.as_ref().map(Uncached::new);
             let mut reader = Reader::new(Tee { from: plain, to, buffer, start: 0, end: 0, failed: &mut failed });
             while let Some(entry) = reader.next_entry()? {
                 match tree.add(&entry) {

@@ -204,7 +204,8 @@ mod tests {
     #[test]
     fn a_swapped_temporary_file_is_not_published() {
         let (dir, store) = scratch();
-        let (outside, digest) = (dir.path().join("outside"), Digest::sha256(b"hello"));
+        let outside = dir.path().join("outside");
+        let digest = Digest::sha256(b"hello");
         std::fs::write(&outside, "of the host").unwrap();
         for swap in [true, false] {
             let mut ingest = store.ingest(Some(digest), Some(5)).unwrap();

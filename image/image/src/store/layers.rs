@@ -413,7 +413,8 @@ impl Store {
             }
             Err(error) => return Err(failed(error)),
         }
-        let (actual, bytes) = (plain.hasher.map_or(blob.digest, Hasher::finish), plain.read);
+        let actual = plain.hasher.map_or(blob.digest, Hasher::finish);
+        let bytes = plain.read;
         if actual != *diff_id {
             return Err(failed(LayerError::DiffId { expected: diff_id.to_string(), actual: actual.to_string() }));
         }
@@ -506,7 +507,8 @@ impl Read for Packed<'_> {
         self.done += read as u64;
         if read == 0 || self.done - self.shown >= 1024 * 1024 {
             self.shown = self.done;
-            let (digest, size) = (&self.blob.digest, self.blob.size);
+            let digest = &self.blob.digest;
+            let size = self.blob.size;
             self.progress.event(Event::Unpacking { digest, done: self.done, size });
         }
         Ok(read)

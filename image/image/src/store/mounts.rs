@@ -147,7 +147,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layers = dir.path().join("run/layers");
         let layer = oci::Digest::sha256(b"layer");
-        let (held, place) = (layers.join(HELD).join(name(&layer)), layers.join(name(&layer)));
+        let held = layers.join(HELD).join(name(&layer));
+        let place = layers.join(name(&layer));
         // Simulate a mounted layer by creating its mount point and the files that record its users.
         // A real mount would need root.
         for folder in [&held, &place] {
@@ -170,7 +171,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layers = dir.path().join("run/layers");
         let layer = oci::Digest::sha256(b"layer");
-        let (held, place) = (layers.join(HELD).join(name(&layer)), layers.join(name(&layer)));
+        let held = layers.join(HELD).join(name(&layer));
+        let place = layers.join(name(&layer));
         std::fs::create_dir_all(&held).unwrap();
         std::fs::create_dir_all(&place).unwrap();
         let ids: Vec<String> = (0..16).map(|number| number.to_string()).collect();

@@ -499,7 +499,8 @@ mod tests {
     fn a_concurrently_added_name_is_kept() {
         let (_dir, store) = scratch();
         let target = image(&store, b"x");
-        let (one, two): (Reference, Reference) = ("one:1".parse().unwrap(), "two:1".parse().unwrap());
+        let one: Reference = "one:1".parse().unwrap();
+        let two: Reference = "two:1".parse().unwrap();
         store.tag(&one, &target).unwrap();
         let seen = store.image(&one).unwrap().unwrap();
         store.tag(&two, &target).unwrap();
@@ -514,7 +515,8 @@ mod tests {
     #[test]
     fn a_pinned_name_must_match_the_image_digest() {
         let (_dir, store) = scratch();
-        let (honest, other) = (image(&store, b"honest"), image(&store, b"other"));
+        let honest = image(&store, b"honest");
+        let other = image(&store, b"other");
         let name: Reference = format!("alpine@{}", honest.digest).parse().unwrap();
         assert!(matches!(store.tag(&name, &other), Err(StoreError::Pinned { .. })));
         assert!(store.image(&name).unwrap().is_none());

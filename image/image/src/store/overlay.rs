@@ -25,7 +25,8 @@ pub(crate) fn set_root(dir: &Path, root: Option<RootEntry>) -> Result<(), StoreE
     let root = root.unwrap_or(RootEntry { mode: 0o755, uid: 0, gid: 0, mtime: 0, mtime_nanos: 0 });
     let step = "set the attributes of";
     if sys::keeps_owners() {
-        let (uid, gid) = (rustix::fs::Uid::from_raw(root.uid), rustix::fs::Gid::from_raw(root.gid));
+        let uid = rustix::fs::Uid::from_raw(root.uid);
+        let gid = rustix::fs::Gid::from_raw(root.gid);
         rustix::fs::fchown(&fd, Some(uid), Some(gid)).map_err(StoreError::errno(step, dir))?;
     }
     rustix::fs::fchmod(&fd, Mode::from_raw_mode(root.mode)).map_err(StoreError::errno(step, dir))?;

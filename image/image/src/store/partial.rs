@@ -296,7 +296,8 @@ fn crc_of(file: &File, range: &Range<u64>) -> Option<u32> {
 
 /// Adds a range, merging it with those it touches.
 fn insert(ranges: &mut BTreeMap<u64, u64>, range: Range<u64>) {
-    let (mut start, mut end) = (range.start, range.end);
+    let mut start = range.start;
+    let mut end = range.end;
     while let Some((&other_start, &other_end)) = ranges.range(..=end).next_back() {
         if other_end < start {
             break;

@@ -154,7 +154,8 @@ fn make(
         // to mount while that marker exists.
         let marker = work.join("work/incompat");
         crate::tree::remove_tree(&marker).map_err(StoreError::io("remove", &marker))?;
-        let (target, is_volatile) = (request.mount.as_path(), request.ephemeral);
+        let target = request.mount.as_path();
+        let is_volatile = request.ephemeral;
         let overlay = Overlay { upper: &upper, work: &work, target, label, is_volatile, is_layer: false };
         let mount = |lower: &[PathBuf]| match mapping {
             None => mount_overlay(lower, overlay),

@@ -40,7 +40,8 @@ type Inode = (u32, u32, u64);
 pub(crate) fn after(paths: impl IntoIterator<Item = PathBuf>, links_seen: &mut Links) -> Usage {
     let mut usage = Usage::default();
     let mut count = |file: &Statx| {
-        let (mut seen, mut links) = (1, 1);
+        let mut seen = 1;
+        let mut links = 1;
         if !is_directory(file) && file.stx_nlink > 1 {
             let count = links_seen.entry(inode(file)).or_default();
             *count += 1;
@@ -89,7 +90,8 @@ struct Level {
 impl Level {
     /// Opens a directory and visits its entries.
     fn read(parent: impl AsFd, name: impl Arg, visit: &mut impl FnMut(&Statx)) -> Option<Self> {
-        let (folder, mut below) = (open(parent, name)?, Vec::new());
+        let folder = open(parent, name)?;
+        let mut below = Vec::new();
         for entry in Dir::read_from(&folder).ok()?.map_while(Result::ok) {
             let name = entry.file_name();
             if matches!(name.to_bytes(), b"." | b"..") {

@@ -84,11 +84,16 @@ impl FakeRegistry {
 
     fn serve(listener: TcpListener, body_max: u64, act: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
         let address = listener.local_addr().unwrap();
-        let (seen, sent) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicU64::new(0)));
-        let (all, bytes, act) = (Arc::clone(&seen), Arc::clone(&sent), Arc::new(act));
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let sent = Arc::new(AtomicU64::new(0));
+        let all = Arc::clone(&seen);
+        let bytes = Arc::clone(&sent);
+        let act = Arc::new(act);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (all, bytes, act) = (Arc::clone(&all), Arc::clone(&bytes), Arc::clone(&act));
+                let all = Arc::clone(&all);
+                let bytes = Arc::clone(&bytes);
+                let act = Arc::clone(&act);
                 std::thread::spawn(move || {
                     let _ = talk(stream, &all, &bytes, body_max, &*act);
                 });
@@ -126,7 +131,8 @@ fn talk(
             return Ok(());
         }
         let mut words = line.split_whitespace();
-        let (method, path) = (words.next().unwrap_or("").to_owned(), words.next().unwrap_or("").to_owned());
+        let method = words.next().unwrap_or("").to_owned();
+        let path = words.next().unwrap_or("").to_owned();
         let mut headers = HashMap::new();
         loop {
             let mut line = String::new();
@@ -225,7 +231,8 @@ impl Image {
                 return Reply::new(200, blob.clone());
             };
             let (first, last) = range.split_once('-').unwrap();
-            let (first, last): (usize, usize) = (first.parse().unwrap(), last.parse().unwrap());
+            let first: usize = first.parse().unwrap();
+            let last: usize = last.parse().unwrap();
             let act = Reply::new(206, blob[first..=last].to_vec());
             return act.header("content-range", format!("bytes {first}-{last}/{}", blob.len()));
         }

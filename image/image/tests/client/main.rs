@@ -88,7 +88,8 @@ async fn a_cancelled_pull_resumes() {
     let image = Image::new(8 << 20);
     let stalls = Arc::new(AtomicUsize::new(1));
     let fake = FakeRegistry::start({
-        let (image, stalls) = (image.clone(), Arc::clone(&stalls));
+        let image = image.clone();
+        let stalls = Arc::clone(&stalls);
         move |seen| {
             let layer = seen.path.contains(&image.layer_path());
             Reply { stall: layer && stalls.load(Ordering::Relaxed) > 0, ..image.answer(seen) }
@@ -122,7 +123,8 @@ async fn an_interrupted_pull_succeeds_without_range_support() {
     let image = Image::new(3 << 20);
     let first = Arc::new(AtomicUsize::new(0));
     let fake = FakeRegistry::start({
-        let (image, first) = (image.clone(), Arc::clone(&first));
+        let image = image.clone();
+        let first = Arc::clone(&first);
         move |seen| {
             let mut plain = seen.clone();
             plain.headers.remove("range");
@@ -310,7 +312,8 @@ async fn a_token_is_fetched_once_and_a_foreign_realm_gets_no_password() {
     let evil_realm = format!("http://localhost:{}/token", evil.address.port());
     let own = Arc::new(Mutex::new(String::new()));
     let fake = FakeRegistry::start({
-        let (image, own) = (image.clone(), Arc::clone(&own));
+        let image = image.clone();
+        let own = Arc::clone(&own);
         move |seen| {
             if seen.path.starts_with("/token") {
                 let known = seen.headers.get("authorization").is_some_and(|value| value == "Basic bWU6c2VjcmV0");
@@ -372,7 +375,8 @@ async fn pulls_of_one_image_at_the_same_time_share_one_download() {
     let (folder, store) = store();
     // Open the store a second time to simulate another process.
     let other = Store::open(&folder.path().join("images")).unwrap();
-    let (reference, options) = (fake.reference("a:1"), options());
+    let reference = fake.reference("a:1");
+    let options = options();
     let (one, two) =
         tokio::join!(pull(&store, &reference, &options, &Silent), pull(&other, &reference, &options, &Silent));
     assert_eq!(one.unwrap().target.digest, two.unwrap().target.digest);
@@ -522,10 +526,8 @@ async fn an_endless_listing_is_aborted() {
     let referrers: Vec<_> = (0..1000)
         .map(|n: u32| json!({"mediaType": media::OCI_MANIFEST, "digest": Digest::sha256(&n.to_le_bytes()), "size": 3}))
         .collect();
-    let (tags, index) = (
-        json!({ "tags": tags }).to_string(),
-        json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": referrers}).to_string(),
-    );
+    let tags = json!({ "tags": tags }).to_string();
+    let index = json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": referrers}).to_string();
     let fake = FakeRegistry::start(move |seen| {
         let (body, kind) =
             if seen.path.contains("/tags/") { (&tags, "application/json") } else { (&index, media::OCI_INDEX) };

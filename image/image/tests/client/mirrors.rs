@@ -51,8 +51,11 @@ impl Closed {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreachable_mirror_is_reported_and_skipped_by_later_pulls() {
     static NOTICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    let (one, other) = (Image::new(1000), Image::new(2000));
-    let (registry, second, closed) = (honest(&one), honest(&other), Closed::new());
+    let one = Image::new(1000);
+    let other = Image::new(2000);
+    let registry = honest(&one);
+    let second = honest(&other);
+    let closed = Closed::new();
     let mirror = closed.address();
     let on_delay = |text: &str| NOTICES.lock().unwrap().push(text.to_owned());
     let (folder, store) = store();
@@ -106,7 +109,8 @@ async fn a_mirror_that_stalls_during_a_blob_is_skipped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_mirror_is_retried_if_the_registry_is_unreachable() {
     let image = Image::new(1000);
-    let (unreachable, mirror) = (Closed::new(), Closed::new());
+    let unreachable = Closed::new();
+    let mirror = Closed::new();
     let registry = unreachable.address();
     let mut options = mirrored(registry, mirror.address(), |_| {});
     options.limits.attempts = 1;
@@ -158,7 +162,8 @@ async fn a_registry_that_drops_packets_is_tried_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_lists_the_tags_of_an_unreachable_registry() {
-    let (registry, mirror) = (Closed::new(), FakeRegistry::start(|_| Reply::new(200, r#"{"tags":["1"]}"#)));
+    let registry = Closed::new();
+    let mirror = FakeRegistry::start(|_| Reply::new(200, r#"{"tags":["1"]}"#));
     let mut options = mirrored(registry.address(), mirror.address, |_| {});
     options.limits.attempts = 1;
     let repository = options.repository(&format!("{}/a", registry.address()).parse().unwrap()).unwrap();

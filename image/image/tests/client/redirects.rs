@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex};
 /// Starts the registry that requests are redirected to. It issues anonymous tokens. If `generous`
 /// is `false`, it then rejects those tokens, like a registry that forbids anonymous pulls.
 fn second(image: &Image, generous: bool) -> FakeRegistry {
-    let (image, own) = (image.clone(), Arc::new(Mutex::new(String::new())));
+    let image = image.clone();
+    let own = Arc::new(Mutex::new(String::new()));
     let registry = FakeRegistry::start({
         let own = Arc::clone(&own);
         move |seen| match seen.headers.get("authorization").map(String::as_str) {

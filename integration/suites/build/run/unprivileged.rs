@@ -43,8 +43,10 @@ fn script(shoal: &str) -> String {
 
 #[test]
 fn a_user_without_root_builds_with_several_owners() {
-    let (project, user) = (project("run-rootless"), User::new("build"));
-    let (root, mut shoal) = (project.host.root(), binaries::shoal());
+    let project = project("run-rootless");
+    let user = User::new("build");
+    let root = project.host.root();
+    let mut shoal = binaries::shoal();
     if !user.can_execute(&shoal) {
         for name in ["shoal", "shoal-full", "shoal-monitor", "shoal-runtime"] {
             fs::copy(binaries::built(name), root.join("out").join(name)).unwrap();
@@ -65,7 +67,8 @@ fn a_user_without_root_builds_with_several_owners() {
 #[test]
 fn a_build_works_in_a_container_without_privileges() {
     let project = project("run-nested");
-    let (root, shoal) = (project.host.root().display(), binaries::built("shoal-full"));
+    let root = project.host.root().display();
+    let shoal = binaries::built("shoal-full");
     let libraries = "-v /lib:/lib:ro -v /lib64:/lib64:ro -v /usr/lib:/usr/lib:ro";
     let files = format!("-v {}:/shoal:ro -v {root}/context:/context:ro -v {root}/out:/out", shoal.display());
     let run = project.shoal(&format!("run --rm --network none {libraries} {files} -w /context base sh -c"));

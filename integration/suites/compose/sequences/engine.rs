@@ -37,7 +37,8 @@ impl Engine {
     }
 
     fn with_images(self) -> Self {
-        let (busybox, archive) = (binaries::tool("busybox", "busybox-static"), self.host.root().join("base.tar"));
+        let busybox = binaries::tool("busybox", "busybox-static");
+        let archive = self.host.root().join("base.tar");
         let _ = Cmd::new("tar").args(["--transform=s,.*/,,", "-chf"]).arg(&archive).arg(busybox).ok();
         for tag in [1, 2] {
             let import = self.cmd("import -c").arg(format!("LABEL version=base{tag}"));
@@ -48,7 +49,8 @@ impl Engine {
 
     /// Returns the facts after each step, and removes the project.
     pub(super) fn run(&self, steps: &[Step]) -> Vec<Facts> {
-        let (folder, mut observer) = (self.host.root().join("p"), Observer::default());
+        let folder = self.host.root().join("p");
+        let mut observer = Observer::default();
         std::fs::create_dir_all(&folder).expect("the scratch folder is writable");
         let run = |Step { project, command }: &Step| {
             for (name, text) in [("compose.yaml", project.file()), ("Dockerfile", project.dockerfile())] {
@@ -103,8 +105,8 @@ impl Engine {
     /// Returns the body of the answer. A run sends too many requests to start curl for each.
     fn request(&self, method: &str, path: &str) -> String {
         let mut stream = UnixStream::connect(self.host.root().join("docker.sock")).expect("the server listens");
-        let (head, mut answer) =
-            (format!("{method} {path} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0\r\n\r\n"), String::new());
+        let head = format!("{method} {path} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0\r\n\r\n");
+        let mut answer = String::new();
         stream.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("the timeout is not zero");
         stream
             .write_all(head.as_bytes())

@@ -37,7 +37,8 @@ pub(super) fn sequence(seed: usize, number: usize) -> Vec<Step> {
 
 /// Describes the steps. Each command follows the lines of the project that are new.
 pub(super) fn script(steps: &[Step]) -> String {
-    let (mut lines, mut before) = (Vec::new(), String::new());
+    let mut lines = Vec::new();
+    let mut before = String::new();
     for Step { project, command } in steps {
         let now = format!("{}{}{IMAGE} is {BASE}:{}", project.file(), project.dockerfile(), project.base);
         for (sign, text, other) in [('-', &before, &now), ('+', &now, &before)] {

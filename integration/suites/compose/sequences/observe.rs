@@ -37,7 +37,8 @@ impl Observer {
             facts.insert(format!("network {}", text(&network["Name"])), version.to_owned());
         }
         for image in items(&engine.get("/images/json")) {
-            let (version, service) = (text(&image["Labels"]["version"]), text(&image["Labels"][SERVICE]));
+            let version = text(&image["Labels"]["version"]);
+            let service = text(&image["Labels"][SERVICE]);
             let mut names: Vec<String> = items(&image["RepoTags"]).map(|tag| text(tag).to_owned()).collect();
             if names.iter().all(|name| name.starts_with("<none>")) {
                 names = vec![format!("untagged-{service}-{version}")];
@@ -49,7 +50,8 @@ impl Observer {
     }
 
     fn container(&mut self, container: &Value, facts: &mut Facts) {
-        let (state, labels) = (&container["State"], &container["Config"]["Labels"]);
+        let state = &container["State"];
+        let labels = &container["Config"]["Labels"];
         let mut name = text(&container["Name"]).trim_start_matches("/p-").to_owned();
         if name.contains("-run-") {
             let stable = format!("{}-run-{}", text(&labels[SERVICE]), self.step);

@@ -118,7 +118,8 @@ fn remove_refused_ulimits(project: &Project, overrides: &Path) -> Vec<String> {
         let hard = value.get("hard").unwrap_or(value).to_string().replace("-1", "unlimited");
         !Cmd::new("prlimit").arg(format!("--{limit}={hard}")).arg("true").run().status.success()
     };
-    let (mut removed, mut lines) = (Vec::new(), vec!["services:".to_owned()]);
+    let mut removed = Vec::new();
+    let mut lines = vec!["services:".to_owned()];
     for (name, service) in project.services() {
         let refused: Vec<&String> = entries(&service["ulimits"]).filter(is_refused).map(|(limit, _)| limit).collect();
         if !refused.is_empty() {
@@ -158,7 +159,8 @@ fn check_states(project: &Project, containers: &Containers) -> Checked<usize> {
         }
         let expected = if project.is_job(name) { "exited" } else { "running" };
         for container in found {
-            let (state, restarts) = (&container["State"], &container["RestartCount"]);
+            let state = &container["State"];
+            let restarts = &container["RestartCount"];
             let unhealthy = state["Health"]["Status"] == "unhealthy";
             if state["Status"] != expected || state["ExitCode"] != 0 || *restarts != 0 || unhealthy {
                 return Err(format!("{name} should be {expected}; it was restarted {restarts} times and is {state}"));

@@ -98,7 +98,8 @@ impl Project {
 
 fn create_bind_sources(host: &Host, service: &Value, all_folders: bool) -> Checked<()> {
     for bind in items(&service["volumes"]).filter(|mount| mount["type"] == "bind") {
-        let (source, target) = (Path::new(text(&bind["source"])), Path::new(text(&bind["target"])));
+        let source = Path::new(text(&bind["source"]));
+        let target = Path::new(text(&bind["target"]));
         // A bind mount hides the substitute programs that the stand-in image has below its target.
         // Create those programs in the mount's source too.
         for program in stand_in::programs(service) {

@@ -55,7 +55,8 @@ struct Kind {
 pub(super) fn load(host: &Host, project: &Project) -> Checked<()> {
     let mut kinds: BTreeMap<String, Kind> = BTreeMap::new();
     for (name, service) in project.services() {
-        let (image, job) = (project.image(name, service), project.is_job(name));
+        let image = project.image(name, service);
+        let job = project.is_job(name);
         let kind = kinds.entry(image.clone()).or_insert(Kind { job, health_check: false });
         if kind.job != job {
             return Err(format!("the test cannot build a stand-in for {image} that both waits and exits"));

@@ -7,7 +7,8 @@ use container::{Amount, DeviceRate, Limits, Resources};
 /// the two agree where both are set.
 pub(super) fn resources(service: &Service) -> Resources {
     let deploy = service.deploy.as_ref().map(|deploy| deploy.resources.clone()).unwrap_or_default();
-    let (limits, reserved) = (deploy.limits.unwrap_or_default(), deploy.reservations.unwrap_or_default());
+    let limits = deploy.limits.unwrap_or_default();
+    let reserved = deploy.reservations.unwrap_or_default();
     let BlkioConfig {
         weight,
         weight_device,

@@ -12,7 +12,8 @@ pub(super) fn mounts(project: &Project, keys: &mut Keys<'_>) -> Vec<Mount> {
     let mut mounts: Vec<Mount> = service.volumes.iter().filter_map(|volume| mount(project, volume, keys)).collect();
     mounts.extend(service.tmpfs.iter().filter_map(|text| keys.check("tmpfs", parse_tmpfs(text))));
     if service.use_api_socket && !mounts.iter().any(|mount| mount.target == API_SOCKET) {
-        let (source, target) = (API_SOCKET.to_owned(), API_SOCKET.to_owned());
+        let source = API_SOCKET.to_owned();
+        let target = API_SOCKET.to_owned();
         mounts.push(Mount { kind: MountKind::Bind, source, target, ..Mount::default() });
     }
     mounts
@@ -36,7 +37,8 @@ fn mount(project: &Project, volume: &ServiceVolume, keys: &mut Keys<'_>) -> Opti
     } = volume;
     let subject = format!("services.{}.volumes", keys.name);
     let kind = keys.report.check(&origin.place, &subject, mount_kind(kind.unwrap_or_default()))?;
-    let (bind, volume) = (bind.clone().unwrap_or_default(), volume.clone().unwrap_or_default());
+    let bind = bind.clone().unwrap_or_default();
+    let volume = volume.clone().unwrap_or_default();
     let tmpfs = tmpfs.clone().unwrap_or_default();
     if !target.starts_with('/') {
         keys.report.error(&origin.place, format!("{subject}: the target {target:?} is not an absolute path"));

@@ -37,7 +37,8 @@ impl Project {
                 report.error(place, format!("{section}.{key}: {reason}"));
             }
         };
-        let (port, lb) = (only(ports(service)), lb.clone().unwrap_or_default());
+        let port = only(ports(service));
+        let lb = lb.clone().unwrap_or_default();
         for entry in routes.iter().filter(|entry| !entry.has_errors) {
             match self.route(name, entry, &lb, port, &declared.routes) {
                 Ok(route) => declared.routes.push(route),

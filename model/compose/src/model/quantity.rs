@@ -55,7 +55,8 @@ impl fmt::Display for Nanos {
         const MINUTE: u64 = 60_000_000_000;
         // Reuse `show_cpus` to format nanoseconds as seconds. It divides by one billion and prints
         // the result without trailing zeros.
-        let (minutes, seconds) = (self.0 / MINUTE, show_cpus(self.0 % MINUTE));
+        let minutes = self.0 / MINUTE;
+        let seconds = show_cpus(self.0 % MINUTE);
         match self.0 {
             1..1_000 => write!(out, "{}ns", self.0),
             1_000..1_000_000 => write!(out, "{}µs", show_cpus(self.0 * 1_000_000)),

@@ -23,7 +23,9 @@ pub fn split_command(line: &str) -> Result<Vec<String>, &'static str> {
 }
 
 pub(crate) fn split(line: &str) -> Result<Words, &'static str> {
-    let (mut words, mut word, mut cut_at) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut cut_at = None;
     // The character that ends the current quotation or substitution.
     let mut closing = None;
     let mut letters = line.chars();

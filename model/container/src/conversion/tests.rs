@@ -16,7 +16,8 @@ fn config() -> ContainerConfig {
 
 #[test]
 fn a_command_replaces_cmd_and_an_entrypoint_clears_both() {
-    let (entry, cmd) = (words("/entry"), words("a b"));
+    let entry = words("/entry");
+    let cmd = words("a b");
     assert_eq!(argv(&entry, &cmd, None, &[]).unwrap(), words("/entry a b"));
     assert_eq!(argv(&entry, &cmd, None, &words("c")).unwrap(), words("/entry c"));
     assert_eq!(argv(&entry, &cmd, Some(&words("own")), &[]).unwrap(), words("own"));

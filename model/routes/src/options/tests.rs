@@ -27,9 +27,11 @@ fn a_host_and_a_port_are_enough() {
 
 #[test]
 fn the_longer_path_wins_whatever_the_aliases_and_conditions() {
-    let (short, long) = ("a.test", "a-very-long-alias-for-the-same-site.test");
+    let short = "a.test";
+    let long = "a-very-long-alias-for-the-same-site.test";
     let entry_points = [EntryPoint { names: vec!["web".into()], port: 80, ..EntryPoint::default() }];
-    let (uri, headers) = ("/api/admin".parse().unwrap(), http::HeaderMap::new());
+    let uri = "/api/admin".parse().unwrap();
+    let headers = http::HeaderMap::new();
     for (host, outer, inner) in [
         (short, json!({"host": [long, short]}), json!([short])),
         (short, json!({"host": [short, long], "path": "/api"}), json!([short])),
@@ -40,7 +42,8 @@ fn the_longer_path_wins_whatever_the_aliases_and_conditions() {
             options["port"] = json!(80);
             convert(options).unwrap()
         });
-        let (method, client) = (&http::Method::GET, [127, 0, 0, 1].into());
+        let method = &http::Method::GET;
+        let client = [127, 0, 0, 1].into();
         let facts = Facts { port: 80, tls: false, host, method, uri: &uri, headers: &headers, client };
         assert_eq!(Table::new(&routes, &entry_points).find(&facts), Some(1), "{}", routes[0].rule);
     }

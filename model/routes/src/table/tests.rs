@@ -56,7 +56,8 @@ fn recorded_rules() -> Vec<(&'static str, &'static str, Option<Route>)> {
 
 #[test]
 fn rules_match_the_requests_that_they_match_in_traefik() {
-    let (requests, rules) = (recorded("request "), recorded_rules());
+    let requests = recorded("request ");
+    let rules = recorded_rules();
     assert!(requests.len() * rules.len() > 1_000);
     for (line, expected, route) in rules {
         let answers = route.map(|route| {

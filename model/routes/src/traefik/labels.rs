@@ -36,7 +36,10 @@ impl<'a> Labels<'a> {
     /// Returns `None` if the workload does not take part in routing.
     pub(super) fn read(workload: &'a Workload, notes: &mut BTreeSet<String>) -> Option<Self> {
         let mut labels = Self { workload, http: Sections::default(), tcp: Sections::default(), fault: None };
-        let (mut enabled, mut version_1, mut udp, mut remarks) = (false, None, false, Vec::new());
+        let mut enabled = false;
+        let mut version_1 = None;
+        let mut udp = false;
+        let mut remarks = Vec::new();
         for (key, value) in &workload.labels {
             let lower = key.to_ascii_lowercase();
             match lower.splitn(5, '.').collect::<Vec<_>>()[..] {

@@ -104,7 +104,8 @@ impl Resolver<'_> {
             (Kind::Http, "errors") => Middleware::ErrorPage(self.error_page(options)?),
             (Kind::Http, "retry") => return retry(options).map(|()| Vec::new()),
             (Kind::Http, "chain") => {
-                let (label, names) = (options.label("middlewares"), options.list("middlewares"));
+                let label = options.label("middlewares");
+                let names = options.list("middlewares");
                 if names.is_empty() {
                     return Err(format!("the label {label} names no middleware"));
                 }

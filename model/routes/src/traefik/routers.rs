@@ -38,7 +38,8 @@ pub(super) fn translate(
 ) -> Vec<Router> {
     let owner = &labels.workload.name;
     let mut translator = Translator { labels, catalog, entry_points, notes: Vec::new() };
-    let (mut routers, mut common_fault) = (Vec::new(), labels.fault.clone());
+    let mut routers = Vec::new();
+    let mut common_fault = labels.fault.clone();
     for kind in [Kind::Http, Kind::Tcp] {
         for (name, section) in &labels.of(kind).routers {
             match translator.route(kind, name, section.clone()) {
@@ -204,8 +205,10 @@ impl Translator<'_> {
     /// Reads the options that say what happens to a request.
     fn handling(&mut self, route: &mut Route, section: &mut Section<'_>) -> Read<()> {
         self.notes.extend(section.skip(&["observability."]));
-        let (steps_label, service_label) = (section.label("middlewares"), section.label("service"));
-        let (steps, service) = (section.list("middlewares"), section.text("service"));
+        let steps_label = section.label("middlewares");
+        let service_label = section.label("service");
+        let steps = section.list("middlewares");
+        let service = section.text("service");
         let keep_slashes = route.kind == Kind::Http && section.flag("keepslashes")?;
         route.upstream.keep_slashes = keep_slashes;
         section.finish()?;

@@ -23,7 +23,8 @@ pub(super) fn translate(
     definitions: &[Definition<'_>],
     notes: &mut Vec<String>,
 ) -> Read<(Vec<Target>, Upstream)> {
-    let (mut targets, mut common) = (Vec::new(), None);
+    let mut targets = Vec::new();
+    let mut common = None;
     for &(workload, section) in definitions {
         let mut section = section.clone();
         notes.extend(section.skip(TUNING));
@@ -31,7 +32,8 @@ pub(super) fn translate(
         let upstream = section.group("loadbalancer", |options| upstream(kind, options))?.unwrap_or_default();
         section.finish()?;
         if *common.get_or_insert_with(|| upstream.clone()) != upstream {
-            let (prefix, first) = (&section.prefix, &definitions[0].0.name);
+            let prefix = &section.prefix;
+            let first = &definitions[0].0.name;
             return Err(format!("the labels {prefix}.* differ between {first} and {}", workload.name));
         }
     }

@@ -143,8 +143,10 @@ fn conflicting_definitions_answer_503() {
         let routes = run(&[workload("a", first), workload("b", second)]).routes;
         routes.iter().map(|route| format!("{}: {}", route.name, route.fault.as_ref().unwrap())).collect()
     };
-    let (one, two) = ("http.middlewares.m.addprefix.prefix=/1", "http.middlewares.m.addprefix.prefix=/2");
-    let (http, h2c) = ("http.services.s.loadbalancer.server.port=1", "http.services.s.loadbalancer.server.scheme=h2c");
+    let one = "http.middlewares.m.addprefix.prefix=/1";
+    let two = "http.middlewares.m.addprefix.prefix=/2";
+    let h2c = "http.services.s.loadbalancer.server.scheme=h2c";
+    let http = "http.services.s.loadbalancer.server.port=1";
     let all = [
         faults(&[RULE], &["http.routers.r.rule=Host(`b.test`)"]),
         faults(&[RULE, "http.routers.r.middlewares=m", one], &[two]),

@@ -142,7 +142,8 @@ impl FromStr for Constraint {
             return Err(fail("node.role is compared with manager or worker, by == or !=; every node is both"));
         }
         let arch = oci_architecture(&value).filter(|_| field == Field::Arch && matches!(operator, "==" | "!="));
-        let (is_respelled, value) = (is_respelled || arch.is_some(), arch.map_or(value, str::to_owned));
+        let is_respelled = is_respelled || arch.is_some();
+        let value = arch.map_or(value, str::to_owned);
         let shown = format!("{field} {operator} {value}");
         let regex = |value: &str| Regex::new(value).map(Box::new).map_err(|_| fail("not a regular expression"));
         let test = match operator {

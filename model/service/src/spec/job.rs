@@ -59,7 +59,8 @@ impl ServiceSpec {
     /// Checks that this spec may replace `before`: a job keeps its mode, and no other service
     /// becomes a job.
     pub fn check_mode_change(&self, before: &Self) -> Result<(), ServiceError> {
-        let (old, new) = (before.mode.name(), self.mode.name());
+        let old = before.mode.name();
+        let new = self.mode.name();
         if old == new || !(before.mode.is_job() || self.mode.is_job()) {
             return Ok(());
         }
@@ -98,7 +99,10 @@ mod tests {
 
     #[test]
     fn only_a_changed_template_starts_a_run_and_no_revision_returns() {
-        let (first, mut second, mut third, mut again) = (job("a"), job("b"), job("a"), job("a"));
+        let first = job("a");
+        let mut second = job("b");
+        let mut third = job("a");
+        let mut again = job("a");
         second.number_job_run(&first);
         third.number_job_run(&second);
         assert_ne!(third.revision(), first.revision());

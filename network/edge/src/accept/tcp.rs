@@ -81,7 +81,9 @@ async fn ask_postgres_for_tls(backend: &mut TcpStream) -> io::Result<bool> {
 
 /// Copies in both directions. The end of one direction is passed on, and the other continues.
 async fn join(client: impl AsyncRead + AsyncWrite, mut backend: TcpStream, idle: Option<Duration>) -> Transfer {
-    let (received, sent, moved) = (Cell::new(0), Cell::new(0), Cell::new(Instant::now()));
+    let received = Cell::new(0);
+    let sent = Cell::new(0);
+    let moved = Cell::new(Instant::now());
     let (from_client, to_client) = tokio::io::split(client);
     let (from_backend, to_backend) = backend.split();
     let both = futures::future::try_join(

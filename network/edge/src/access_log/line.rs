@@ -107,7 +107,8 @@ impl Line {
             Format::Combined => {
                 let mut fields = self.text.splitn(3, |byte| *byte == b' ');
                 let (Some(client), Some([b'-', b' ', ..])) = (fields.next(), fields.nth(1)) else { return };
-                let (at, mut user) = (client.len() + " - ".len(), Vec::new());
+                let at = client.len() + " - ".len();
+                let mut user = Vec::new();
                 value_or_dash(&mut user, name);
                 user.iter_mut().filter(|byte| **byte == b' ').for_each(|byte| *byte = b'_');
                 self.status_at += user.len() - 1;
@@ -316,7 +317,8 @@ mod tests {
         };
         let mut line = Line::begin(format, &mut clock, now, &arrival);
         line.user(user);
-        let (names, mut out) = (Names::new("web", None), Vec::new());
+        let names = Names::new("web", None);
+        let mut out = Vec::new();
         let transfer = Transfer { received: 1, sent: 22, complete: true };
         line.end(
             &mut out,

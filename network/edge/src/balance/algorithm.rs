@@ -17,7 +17,8 @@ pub(super) fn round_robin<T>(
     weight: impl Fn(&T) -> u64,
     credit: impl Fn(&mut T) -> &mut i64,
 ) -> Option<usize> {
-    let (mut total, mut best) = (0, None);
+    let mut total = 0;
+    let mut best = None;
     for (position, item) in items.iter_mut().enumerate() {
         let weight = weight(item).cast_signed();
         if weight > 0 {

@@ -54,7 +54,8 @@ impl Breaker {
                 }
                 current.requests += 1;
                 current.failures += u64::from(failed);
-                let (requests, failures) = (current.requests + previous.requests, current.failures + previous.failures);
+                let requests = current.requests + previous.requests;
+                let failures = current.failures + previous.failures;
                 if failed
                     && requests >= REQUESTS_MIN
                     && failures * 100 >= requests * u64::from(settings.failure_percent)

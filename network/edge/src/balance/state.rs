@@ -237,7 +237,8 @@ impl State {
         if !healthy && !self.serving().any(is_untried) {
             return Err(if tried.is_empty() { Unavailable::NoBackend } else { Unavailable::AllTried });
         }
-        let (limit, slow_start_ms) = (self.limit(), self.settings.slow_start_ms);
+        let limit = self.limit();
+        let slow_start_ms = self.settings.slow_start_ms;
         let is_usable = |member: &Member| {
             member.backend.weight > 0
                 && member.open < limit

@@ -321,7 +321,8 @@ fn balancer(balancing: &Value, letters: &str, previous: Option<&Balancer>) -> Ba
 #[tokio::test]
 async fn the_queue_is_bounded_and_served_in_order() {
     let settings = json!({"max_requests": 1, "queue_length": 3, "queue_ms": 600_000});
-    let (balancer, client) = (balancer(&settings, "a", None), client());
+    let balancer = balancer(&settings, "a", None);
+    let client = client();
     let pick = || Box::pin(balancer.pick(&client, None, &[]));
     let held = pick().await.unwrap();
     let mut waiting = [pick(), pick(), pick()];
@@ -343,7 +344,8 @@ async fn the_queue_is_bounded_and_served_in_order() {
 
 #[tokio::test]
 async fn a_wait_in_the_queue_ends() {
-    let (balancer, client) = (balancer(&json!({"max_requests": 1, "queue_ms": 1}), "a", None), client());
+    let balancer = balancer(&json!({"max_requests": 1, "queue_ms": 1}), "a", None);
+    let client = client();
     let _held = balancer.pick(&client, None, &[]).await.unwrap();
     assert_eq!(balancer.pick(&client, None, &[]).await.unwrap_err(), Unavailable::QueueFull);
     assert_eq!(balancer.view().queued, 0);

@@ -100,7 +100,8 @@ struct Rest {
 
 impl Connection {
     pub(crate) fn new(stream: Box<dyn Transport>, keeper: Option<Weak<dyn Keeper>>) -> Rc<Self> {
-        let (wire, timer) = (RefCell::new(Wire::new(stream)), RefCell::default());
+        let wire = RefCell::new(Wire::new(stream));
+        let timer = RefCell::default();
         Rc::new(Self { wire, keeper, timer, quiet: Cell::new(None), upload_error: Cell::new(None) })
     }
 
@@ -213,10 +214,13 @@ impl<'a> Pending<'a> {
         if let Some(interim) = call.interim {
             interim.leave_continue_to_backend();
         }
-        let (upload, scanner) = (Some(Sender::new(body, framing)), Scanner::default());
-        let (written_before, read_before) = (wire.written, wire.read);
+        let upload = Some(Sender::new(body, framing));
+        let scanner = Scanner::default();
+        let written_before = wire.written;
+        let read_before = wire.read;
         drop(wire);
-        let (state, reusable) = (Sending::Queued, call.upgrade.is_none() && !binds_user(call.head));
+        let state = Sending::Queued;
+        let reusable = call.upgrade.is_none() && !binds_user(call.head);
         Self { connection, call, upload, tunnel, state, reusable, scanner, written_before, read_before }
     }
 
@@ -279,7 +283,9 @@ impl<'a> Pending<'a> {
     /// Adds the body to the final head, or else the means to read it.
     fn answer(&mut self, head: ResponseHead) -> Result<Answer, Failure> {
         let ResponseHead { mut response, mut decoder, keep_alive, upgrade } = head;
-        let (call, is_sent, connection) = (self.call, self.state == Sending::Done, self.connection.clone());
+        let call = self.call;
+        let is_sent = self.state == Sending::Done;
+        let connection = self.connection.clone();
         let reusable = self.reusable && is_sent && keep_alive;
         if self.upload.is_none()
             && let Some(body) = connection.take_complete(&mut decoder)

@@ -173,8 +173,10 @@ mod tests {
 
     /// Decodes a chunked body that arrives in pieces. Returns data, trailers and the unused input.
     fn decode(bytes: &[u8], piece: usize) -> Option<(Vec<u8>, HeaderMap, BytesMut)> {
-        let (mut decoder, mut input) = (Decoder::ChunkSize, BytesMut::new());
-        let (mut data, mut trailers) = (Vec::new(), HeaderMap::new());
+        let mut decoder = Decoder::ChunkSize;
+        let mut input = BytesMut::new();
+        let mut data = Vec::new();
+        let mut trailers = HeaderMap::new();
         for piece in bytes.chunks(piece) {
             input.extend_from_slice(piece);
             while let Some(frame) = decoder.next(&mut input).ok()? {

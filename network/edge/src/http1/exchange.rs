@@ -91,7 +91,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static> Exchange<S> {
     pub(super) fn begin_response(&self) {
         self.interims.set(Interims::None);
         if self.reader.get() == Reader::Absent {
-            let (mut decoder, mut wire) = (self.decoder.borrow_mut(), self.wire.borrow_mut());
+            let mut decoder = self.decoder.borrow_mut();
+            let mut wire = self.wire.borrow_mut();
             while let Ok(Some(_)) = decoder.next(&mut wire.input) {}
         }
     }

@@ -97,7 +97,8 @@ fn strict_response(head: &Bytes, method: &Method, as_lines: bool) -> Option<Resp
     config.allow_spaces_after_header_name_in_responses(true);
     config.allow_multiple_spaces_in_response_status_delimiters(true);
     config.parse_response_with_uninit_headers(&mut raw, head, &mut slots).ok().filter(httparse::Status::is_complete)?;
-    let (status, version) = (StatusCode::from_u16(raw.code?).ok()?, version(raw.version));
+    let status = StatusCode::from_u16(raw.code?).ok()?;
+    let version = version(raw.version);
     let mut response = Box::new(Response::new(status, Body::Empty));
     response.head.version = version;
     let has_body = *method != Method::HEAD && !forbids_body(status);
@@ -248,7 +249,8 @@ impl Hop {
 
 /// Puts the end-to-end fields into `headers`. Their values share the memory of `head`.
 fn fields(head: &Bytes, raw: &[httparse::Header<'_>], headers: &mut HeaderMap) -> Option<Hop> {
-    let (mut hop, mut named) = (Hop::default(), Vec::new());
+    let mut hop = Hop::default();
+    let mut named = Vec::new();
     *headers = HeaderMap::with_capacity(raw.len());
     for field in raw {
         let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
@@ -266,7 +268,9 @@ fn fields(head: &Bytes, raw: &[httparse::Header<'_>], headers: &mut HeaderMap) -
 /// [`fields`] must decide: for a malformed field, for `Connection` with the names of other fields,
 /// and for `Alt-Svc`, which the handler reads.
 fn lines(raw: &[httparse::Header<'_>], out: &mut Vec<u8>) -> Option<Hop> {
-    let (mut hop, mut named, mut has_date) = (Hop::default(), Vec::new(), false);
+    let mut hop = Hop::default();
+    let mut named = Vec::new();
+    let mut has_date = false;
     out.reserve(LINES_BYTES_USUAL);
     for field in raw {
         let start = out.len();

@@ -12,7 +12,9 @@ pub(super) struct RawQuery(pub(super) Bytes);
 pub(super) fn request(head: &Bytes) -> Option<(Bytes, Option<RawQuery>)> {
     let (start, fields) = head.split_at(memchr::memchr(b'\n', head)? + 1);
     let mut words = start.splitn(3, |byte| *byte == b' ');
-    let (method, target, version) = (words.next()?, words.next()?, words.next()?);
+    let method = words.next()?;
+    let target = words.next()?;
+    let version = words.next()?;
     let mut repaired = [method, b" "].concat();
     for &byte in target {
         match byte {
@@ -37,7 +39,8 @@ pub(super) fn response(head: &[u8]) -> Option<Bytes> {
 /// Replaces each line fold with a space (RFC 9112, section 5.2). Returns `None` if a program that
 /// knows no folds could find another end of the head or of the body.
 pub(super) fn unfold(fields: &[u8]) -> Option<Vec<u8>> {
-    let (mut joined, mut may_continue) = (Vec::with_capacity(fields.len()), false);
+    let mut joined = Vec::with_capacity(fields.len());
+    let mut may_continue = false;
     for line in fields.split_inclusive(|byte| *byte == b'\n') {
         let (indent, text) = line.split_at(line.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count());
         let name = text.split(|byte| *byte == b':').next().unwrap_or_default().trim_ascii();

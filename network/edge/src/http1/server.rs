@@ -99,7 +99,9 @@ impl Drop for Report {
 impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
     /// Waits for the next head, or the status that refuses it. `None` ends the connection.
     fn read_head(&mut self, first: bool) -> impl Future<Output = Option<Result<Bytes, StatusCode>>> {
-        let (mut scanner, mut begun, mut since) = (Scanner::default(), first, None);
+        let mut scanner = Scanner::default();
+        let mut begun = first;
+        let mut since = None;
         poll_fn(move |cx| {
             let mut wire = self.wire.borrow_mut();
             loop {
@@ -154,7 +156,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
             (true, true) => Interims::ContinueOnRead,
         };
         let exchange = Exchange::new(self.wire.clone(), decoder, interims, waker);
-        let (body, client) = (exchange.body(traits.upgrade), self.client.clone());
+        let body = exchange.body(traits.upgrade);
+        let client = self.client.clone();
         let request =
             Request { head: parts, body, client, upgrade, interim: Some(exchange.clone()), lines: Vec::new() };
         Ok((request, exchange, traits))
@@ -187,7 +190,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
         self.handler.refused(&self.client, status);
         let Response { head, body, lines, on_end: _ } = Response::status(status);
         let framing = Framing::of(&head.headers, &body);
-        let (headers, wire) = (&head.headers, &self.wire);
+        let headers = &head.headers;
+        let wire = &self.wire;
         encode::response_head(&mut wire.borrow_mut().output.buffer, status, headers, &lines, framing, Some("close"));
         Sender::new(body, framing).gather(&self.wire, &mut Context::from_waker(Waker::noop()));
         Next::Linger
@@ -285,7 +289,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
     /// Sends the remaining output and closes the sending direction. With `linger`, it then discards
     /// input until the client closes too.
     fn close(&mut self, linger: bool) -> impl Future<Output = ()> {
-        let (since, mut shut) = (Instant::now(), false);
+        let since = Instant::now();
+        let mut shut = false;
         poll_fn(move |cx| {
             let mut wire = self.wire.borrow_mut();
             let mut poll = || -> Poll<std::io::Result<()>> {

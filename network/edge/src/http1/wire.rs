@@ -82,7 +82,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Output { buffer, start, large } = &mut self.output;
         while *start < buffer.len() || !large.is_empty() {
-            let (stream, small) = (Pin::new(&mut self.stream), &buffer[*start..]);
+            let stream = Pin::new(&mut self.stream);
+            let small = &buffer[*start..];
             let count = ready!(if large.is_empty() {
                 stream.poll_write(cx, small)
             } else if small.is_empty() {

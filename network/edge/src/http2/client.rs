@@ -104,7 +104,8 @@ impl Connection {
         })
         .await?;
         let activity = Activity::new();
-        let (watched, mut timer) = (activity.clone(), Timer::default());
+        let watched = activity.clone();
+        let mut timer = Timer::default();
         spawn_local(poll_fn(move |cx| {
             if drive(cx) { Poll::Ready(()) } else { timer.poll_until(cx, watched.idle_deadline(IDLE_LIMIT)) }
         }));
@@ -128,7 +129,8 @@ impl Connection {
         let is_empty = request.body.is_end_stream();
         let (response, stream) = self.sender.clone().send_request(head, is_empty).map_err(|_| Failure::Unsent)?;
         let stream = Sending::new(stream.into());
-        let (last, counts) = (Cell::new(Instant::now()), self.counts.clone());
+        let last = Cell::new(Instant::now());
+        let counts = self.counts.clone();
         let progress = Rc::new(Progress { last, stream: stream.clone(), counts, _open: self.activity.open() });
         let upload = (!is_empty).then(|| match &mut request.body {
             Body::Full(bytes) => Outgoing::new(stream, Body::Full(bytes.clone())),
@@ -391,12 +393,14 @@ mod tests {
         let head = http::Request::get("http://a/").body(()).unwrap();
         let (response, stream) = sender.send_request(head.clone(), true).unwrap();
         let last = Cell::new(Instant::now() - Duration::from_secs(30));
-        let (stream, counts) = (Sending::new(stream.into()), FieldCounts::default());
+        let stream = Sending::new(stream.into());
+        let counts = FieldCounts::default();
         let progress = Rc::new(Progress { last, stream, counts, _open: Activity::new().open() });
         let mut call = Call { response, upload: None, progress, timer: Timer::default(), interim_left: 0 };
         let peer = ([127, 0, 0, 1], 1).into();
         let client = Rc::new(Client { peer, local: peer, port: 80, tls: None });
-        let (head, interim) = (head.into_parts().0, Rc::new(HalfClosed));
+        let head = head.into_parts().0;
+        let interim = Rc::new(HalfClosed);
         let request =
             Request { head, body: Body::Empty, client, upgrade: None, interim: Some(interim), lines: Vec::new() };
         let limits = Limits { response_ms: None, ..Limits::default() };

@@ -29,7 +29,8 @@ impl FieldCounts {
 
     /// Returns true if the next block of `stream` had no more than the `delivered` fields.
     pub(super) fn confirm(&self, stream: impl Into<u32>, delivered: usize) -> bool {
-        let (stream, mut counts) = (stream.into(), self.0.borrow_mut());
+        let stream = stream.into();
+        let mut counts = self.0.borrow_mut();
         let position = counts.iter().position(|(counted, _)| *counted == stream);
         position.and_then(|position| counts.remove(position)).is_none_or(|(_, fields)| fields <= delivered)
     }

@@ -259,7 +259,8 @@ impl Exchange {
             Ok(stream) if !is_empty => Outgoing::new(Rc::new(stream.into()), body),
             sent => return (0, sent.is_ok()),
         };
-        let (mut timer, mut stall) = (Timer::default(), None);
+        let mut timer = Timer::default();
+        let mut stall = None;
         let result = poll_fn(|cx| {
             let polled = outgoing.poll(cx);
             if polled.is_ready() || !outgoing.is_blocked() {

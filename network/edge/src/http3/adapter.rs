@@ -39,7 +39,8 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn new(quic: quinn::Connection) -> (Self, Newest) {
         let requests = futures::stream::unfold(quic.clone(), |quic| async { Some((quic.accept_bi().await, quic)) });
-        let (inner, newest) = (h3_quinn::Connection::new(quic.clone()), Newest::default());
+        let inner = h3_quinn::Connection::new(quic.clone());
+        let newest = Newest::default();
         (Self { inner, quic, requests: requests.boxed_local(), newest: newest.clone() }, newest)
     }
 }

@@ -88,7 +88,8 @@ impl<S: Source> Reader<S> {
     /// Reads a variable-length integer (RFC 9000, section 16), or `None` at the end of the stream.
     async fn integer(&mut self) -> Result<Option<u64>, BodyError> {
         let Some(first) = self.chunk(1).await?.and_then(|chunk| chunk.first().copied()) else { return Ok(None) };
-        let (mut value, mut left) = (u64::from(first & 0x3f), (1 << (first >> 6)) - 1);
+        let mut value = u64::from(first & 0x3f);
+        let mut left = (1 << (first >> 6)) - 1;
         while left > 0 {
             let chunk = self.chunk(left).await?.ok_or(BodyError::Malformed)?;
             left -= chunk.len() as u64;

@@ -46,7 +46,8 @@ impl Relay {
         let outbox = UnixDatagram::unbound()?;
         outbox.set_nonblocking(true)?;
         remove_stale_sockets(dir)?;
-        let (is_ipv6, tag) = (udp.local_addr()?.is_ipv6(), rand::random());
+        let is_ipv6 = udp.local_addr()?.is_ipv6();
+        let tag = rand::random();
         let udp = quinn::TokioRuntime.wrap_udp_socket(udp)?;
         let inbox = tokio::net::UnixDatagram::bind(path(dir, tag))?;
         Ok(Self { udp, is_ipv6, is_reading: AtomicBool::new(true), tag, dir: dir.to_owned(), inbox, outbox })
@@ -209,8 +210,10 @@ fn decode(message: &[u8], is_ipv6: bool) -> Option<RecvMeta> {
     let mut header = message.get(..HEADER_BYTES)?.strip_prefix(&[VERSION])?;
     let ecn = EcnCodepoint::from_bits(header.get_u8());
     let stride = usize::try_from(header.get_u32()).ok().filter(|stride| *stride > 0)?;
-    let (port, scope) = (header.get_u16(), header.get_u32());
-    let (source, destination) = (Ipv6Addr::from_bits(header.get_u128()), Ipv6Addr::from_bits(header.get_u128()));
+    let port = header.get_u16();
+    let scope = header.get_u32();
+    let source = Ipv6Addr::from_bits(header.get_u128());
+    let destination = Ipv6Addr::from_bits(header.get_u128());
     let (addr, destination) = match is_ipv6 {
         true => (SocketAddrV6::new(source, port, 0, scope).into(), IpAddr::V6(destination)),
         false => (SocketAddr::new(source.to_canonical(), port), destination.to_canonical()),
@@ -238,7 +241,8 @@ mod tests {
         for (source, destination) in
             [("10.0.0.1:9", "10.0.0.2"), ("[fe80::1%3]:9", "fe80::2"), ("[::ffff:10.0.0.1]:9", "::ffff:10.0.0.2")]
         {
-            let (addr, dst_ip) = (source.parse().unwrap(), destination.parse().ok());
+            let addr = source.parse().unwrap();
+            let dst_ip = destination.parse().ok();
             let meta = RecvMeta { addr, len: 4, stride: 2, ecn: Some(EcnCodepoint::Ect0), dst_ip };
             let message = encode(b"abcd", &meta);
             assert_eq!(format!("{:?}", decode(&message, addr.is_ipv6()).unwrap()), format!("{meta:?}"));

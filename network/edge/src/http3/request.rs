@@ -169,7 +169,8 @@ impl Exchange {
         send: &mut quinn::SendStream,
         response: impl Future<Output = Response>,
     ) -> Result<Response, Abort> {
-        let (mut response, mut stopped) = (pin!(response), pin!(send.stopped()));
+        let mut response = pin!(response);
+        let mut stopped = pin!(send.stopped());
         let mut unsent = Vec::new();
         loop {
             tokio::select! {
@@ -189,7 +190,8 @@ impl Exchange {
     /// Sends the response, and gives up if the client takes no data for `stall_limit`.
     async fn send_response(&self, send: &mut quinn::SendStream, response: Response, stall_limit: Duration) {
         let Response { head, mut body, lines: _, on_end } = response;
-        let (mut sent, stopped) = (0, send.stopped());
+        let mut sent = 0;
+        let stopped = send.stopped();
         let sending = async {
             self.codec.borrow_mut().send_response(http::Response::from_parts(head, ())).now_or_never()?.ok()?;
             write(send, &mut [self.pipe.take_output().into()], stall_limit).await?;

@@ -89,7 +89,8 @@ impl BasicAuth {
         if is_known && self.is_cached(user, &password) {
             return Ok(true);
         }
-        let (hash, tag) = (user.hash.clone(), hmac::sign(&self.key, &password));
+        let hash = user.hash.clone();
+        let tag = hmac::sign(&self.key, &password);
         let task = tokio::task::spawn_blocking(move || {
             let _thread = thread;
             hash.verify(&password)

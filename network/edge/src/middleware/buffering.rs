@@ -153,7 +153,8 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
         Body::Full(bytes) => return Ok(bytes.clone()),
         Body::Stream(_) => {}
     }
-    let (mut stored, mut length) = (Stored::default(), 0);
+    let mut stored = Stored::default();
+    let mut length = 0;
     let mut memory = Held { bytes: Vec::new(), share: Share::of(&COPIES), client: None };
     let stalled = |_| Failure::Body(BodyError::TimedOut);
     while let Some(frame) = tokio::time::timeout(bounds.idle, body.frame()).await.map_err(stalled)? {
@@ -353,7 +354,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_files_share_one_budget() {
-        let (mut others, mut first) = (Share::of(&FILES), Stored::default());
+        let mut others = Share::of(&FILES);
+        let mut first = Stored::default();
         assert!(others.grow(FILES_BYTES_MAX - 1).is_ok() && first.append(b"a").await.is_ok());
         assert!(matches!(Stored::default().append(b"a").await, Err(Failure::Full)));
         drop(first);

@@ -106,7 +106,8 @@ impl ForwardAuth {
             Some(max) => buffering::copy_request(max, request, context).await?,
             None => Body::Empty,
         };
-        let (server, head) = (&self.server, &mut request.head);
+        let server = &self.server;
+        let head = &mut request.head;
         let tls = server.https.then_some((server.host.as_str(), &server.trust));
         let question = self.question(head, context);
         let method = if self.preserve_method { head.method.clone() } else { Method::GET };

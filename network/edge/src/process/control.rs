@@ -43,7 +43,8 @@ impl Control {
     /// Opens the socket and renames it over that of a previous process, which then retires.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
         let name = format!("{SOCKET}.new");
-        let (fresh, path) = (dir.join(&name), dir.join(SOCKET));
+        let fresh = dir.join(&name);
+        let path = dir.join(SOCKET);
         let _ = std::fs::remove_file(&fresh);
         let listener = UnixListener::bind(&fresh)?;
         let inode = std::fs::metadata(&fresh)?.ino();

@@ -53,7 +53,9 @@ impl Workers {
         for number in 1..count {
             let (sender, receiver) = mpsc::channel(QUEUE_MAX);
             let (report, started) = std::sync::mpsc::channel();
-            let (config, totals, log) = (config.clone(), totals.clone(), log.clone());
+            let config = config.clone();
+            let totals = totals.clone();
+            let log = log.clone();
             // A local runtime cannot move to another thread, so each thread builds its own.
             let body = move || match super::runtime() {
                 Ok(runtime) => {

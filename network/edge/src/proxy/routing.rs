@@ -39,7 +39,8 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) ->
         Ok(Some(uri)) if is_host(authority) => routes::path::unmerged(&std::mem::replace(&mut request.head.uri, uri)),
         Ok(_) | Err(_) => return Verdict::refuse(None, StatusCode::BAD_REQUEST),
     };
-    let (head, client) = (&request.head, &*request.client);
+    let head = &request.head;
+    let client = &*request.client;
     if let Some(answer) = acme_answer(config, head.uri.path()) {
         return Verdict::Answer(None, Box::new(answer));
     }

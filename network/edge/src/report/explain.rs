@@ -64,9 +64,12 @@ fn request(question: &Question) -> Result<Request, Box<dyn std::error::Error>> {
 
 /// Lists the chosen route, the other routes that match, and those that name the same host.
 fn compare_routes(config: &Config, request: &Request, explanation: &mut Explanation) {
-    let (head, client) = (&request.head, &request.client);
+    let head = &request.head;
+    let client = &request.client;
     let host = routing::host_name(head);
-    let (port, tls, client) = (client.port, client.tls.is_some(), client.peer.ip());
+    let port = client.port;
+    let tls = client.tls.is_some();
+    let client = client.peer.ip();
     let facts = Facts { port, tls, host: &host, method: &head.method, uri: &head.uri, headers: &head.headers, client };
     for (position, verdict) in config.table.explain(&facts) {
         let Some(ActiveRoute { route, .. }) = config.routes.get(position).map(|active| &**active) else { continue };
@@ -80,7 +83,8 @@ fn compare_routes(config: &Config, request: &Request, explanation: &mut Explanat
 }
 
 fn matched(route: &Route, reason: impl ToString) -> Match {
-    let (name, rule) = (route.name.clone(), route.rule.to_string());
+    let name = route.name.clone();
+    let rule = route.rule.to_string();
     Match { name, rule, priority: route.effective_priority(), reason: reason.to_string() }
 }
 

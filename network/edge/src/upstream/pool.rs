@@ -126,7 +126,8 @@ mod tests {
     async fn connections_close_when_their_backend_leaves_and_stay_otherwise() {
         let test = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let (pool, destination) = (Pool::default(), Destination::new(listener.local_addr().unwrap(), None));
+            let pool = Pool::default();
+            let destination = Destination::new(listener.local_addr().unwrap(), None);
             let stream = TcpStream::connect(destination.address).await.unwrap();
             let (mut backend, _) = listener.accept().await.unwrap();
             let list = pool.list(&destination).unwrap();

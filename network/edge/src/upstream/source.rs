@@ -31,12 +31,14 @@ struct State {
 impl Source {
     /// Takes the body out of `request`. Fails at once if its declared length is above `limit`.
     pub(super) fn take(request: &mut Request, limit: Option<u64>) -> Result<Self, BodyError> {
-        let (head, body) = (&request.head, std::mem::take(&mut request.body));
+        let head = &request.head;
+        let body = std::mem::take(&mut request.body);
         if matches!(body, Body::Empty) {
             return Ok(Self(None));
         }
         let declared = || head.headers.get(http::header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
-        let (length, limit) = (body.size_hint().exact(), limit.unwrap_or(u64::MAX));
+        let length = body.size_hint().exact();
+        let limit = limit.unwrap_or(u64::MAX);
         if length.or_else(declared).is_some_and(|length| length > limit) {
             return Err(BodyError::TooLarge);
         }

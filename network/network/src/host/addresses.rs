@@ -44,7 +44,8 @@ mod tests {
     use super::*;
 
     fn link(index: u32, name: &str, kind: &str, master: u32) -> Link {
-        let (name, kind) = (name.to_owned(), kind.to_owned());
+        let name = name.to_owned();
+        let kind = kind.to_owned();
         Link { index, name, kind, master, address: Vec::new(), mtu: 1500, up: true }
     }
 

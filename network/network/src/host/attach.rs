@@ -214,8 +214,8 @@ impl Networks {
         out: &mut Attachment,
     ) -> Result<(), Error> {
         out.host_interface = plan::host_interface(&out.container, &network.id);
-        let (outer, inner) =
-            (VethEnd { name: &out.host_interface, mac: None }, VethEnd { name: &out.interface, mac: Some(mac) });
+        let outer = VethEnd { name: &out.host_interface, mac: None };
+        let inner = VethEnd { name: &out.interface, mac: Some(mac) };
         let request = link::veth_request(outer, inner, netns.as_fd(), bridge.index, bridge.mtu);
         let mut made = host.acknowledged(&request);
         if made.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EEXIST)) {

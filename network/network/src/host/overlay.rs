@@ -351,7 +351,8 @@ fn remove_stale_routes(socket: &mut Socket, local: &Local, device: u32, peers: &
     }
     for (ipv6, mark, table) in route::rules_at(socket, RULE_PRIORITY).step(step)? {
         if !keep.iter().any(|net| MARK | slot(*net) == mark) {
-            let (interface, mask) = (local.bridge.as_str(), MARK_MASK);
+            let interface = local.bridge.as_str();
+            let mask = MARK_MASK;
             let rule = route::Rule { ipv6, interface, mark, mask, table, priority: RULE_PRIORITY };
             route::rule_remove(socket, &rule).step(step)?;
         }
@@ -432,7 +433,8 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
         .chain("prerouting", hook("nat", 0, -101))
         .chain("output", hook("nat", 3, -101))
         .chain("postrouting", hook("nat", 4, 99));
-    let (device, bridge) = (ifname(DEVICE), ifname(&local.bridge));
+    let device = ifname(DEVICE);
+    let bridge = ifname(&local.bridge);
     let from = |name: &[u8]| Rule::new().meta(meta::IIFNAME, R1).equals(R1, name);
     const NEW: u32 = 8;
     if zones {
@@ -559,7 +561,8 @@ fn homeward(batch: &mut Batch<'_>, local: &Local) {
 /// node's container subnet. The rules use them to detect connections that are forwarded back to the
 /// host they came from.
 fn homes(batch: &mut Batch<'_>, wanted: &Wanted) {
-    let (mut homes4, mut homes6) = (Vec::new(), Vec::new());
+    let mut homes4 = Vec::new();
+    let mut homes6 = Vec::new();
     for (address, subnet) in &wanted.members {
         match address {
             IpAddr::V4(_) => homes4.push(Element::key([octets(*address), octets(subnet.network().into())].concat())),

@@ -70,7 +70,8 @@ impl ProxyPorts {
         let all = read().all;
         let wanted = fixed.filter(|(port, _)| all.contains(port) && save(&request_file(run, *port), &()).is_ok());
         let wanted: Vec<_> = wanted.collect();
-        let (releasable, deadline) = (read().releasable, Instant::now() + RELEASE_WITHIN);
+        let releasable = read().releasable;
+        let deadline = Instant::now() + RELEASE_WITHIN;
         for (port, protocol) in wanted.into_iter().filter(|(port, _)| releasable.contains(port)) {
             while read().releasable.contains(&port) && Instant::now() < deadline {
                 std::thread::sleep(POLL);

@@ -416,7 +416,9 @@ impl Server {
         // Start the inotify watch on the files that define container names before reading them, so
         // that no change in between is missed.
         let watch = Watch::open(folder, &mut names).step(|| format!("watch {}", folder.display()))?;
-        let (mut udp, mut tcp, mut redirects) = (Vec::new(), Vec::new(), Vec::new());
+        let mut udp = Vec::new();
+        let mut tcp = Vec::new();
+        let mut redirects = Vec::new();
         for address in &config.listen {
             let step = || format!("listen on {address} for DNS queries of network {}", config.network);
             let (socket, listener, port) = redirect::listen(*address).step(step)?;
@@ -427,7 +429,8 @@ impl Server {
         redirect::install(folder, &redirects)?;
         let shared = Arc::new(Shared { config: config.clone(), names: RwLock::new(names) });
         let random = kernel::time::now() | 1;
-        let (forwarder, kept) = (Forwarder::new(config.listen.clone()), folder.join(KEPT));
+        let forwarder = Forwarder::new(config.listen.clone());
+        let kept = folder.join(KEPT);
         Ok(Self { shared, watch, udp, tcp, forwarder, random, kept })
     }
 
@@ -503,7 +506,9 @@ mod tests {
 
     #[test]
     fn detects_loopback_only_name_servers() {
-        let (systemd, local, far) = (ip("127.0.0.53"), ip("127.0.0.1"), ip("192.0.2.1"));
+        let systemd = ip("127.0.0.53");
+        let local = ip("127.0.0.1");
+        let far = ip("192.0.2.1");
         assert!(hidden(&[local], &[]) && hidden(&[ip("::1"), local], &[far]) && hidden(&[systemd], &[]));
         assert!(!hidden(&[systemd], &[far]), "systemd-resolved has upstream servers");
         assert!(!hidden(&[local, far], &[]) && !hidden(&[], &[]));

@@ -31,14 +31,16 @@ impl Cleanups {
 
     /// Starts cleaning up a container, unless that is already in progress or the limit is reached.
     pub(super) fn begin(&self, container: &Container) {
-        let (id, name) = (container.record.id.clone(), container.name().to_owned());
+        let id = container.record.id.clone();
+        let name = container.name().to_owned();
         {
             let mut running = self.running.lock().expect("the lock is not poisoned");
             if running.len() >= THREADS_MAX || !running.insert(id.clone()) {
                 return;
             }
         }
-        let (roots, running) = (self.roots.clone(), Arc::clone(&self.running));
+        let roots = self.roots.clone();
+        let running = Arc::clone(&self.running);
         thread::spawn(move || {
             if let Err(error) = Engine::open(&roots).and_then(|engine| engine.cleanup(&id)) {
                 warn!(container = name, "failed to clean up after its killed monitor: {error}");

@@ -31,7 +31,8 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &ExecRequest) -> io::Re
             (Some(ours.try_clone()?.into()), Some(ours.try_clone()?.into()), None)
         }
         None => {
-            let ((out, its_out), (errors, its_errors)) = (io::pipe()?, io::pipe()?);
+            let (out, its_out) = io::pipe()?;
+            let (errors, its_errors) = io::pipe()?;
             command.stdout(its_out).stderr(its_errors).stdin(Stdio::null());
             let input = if ask.interactive {
                 let (its_in, input) = io::pipe()?;
@@ -52,7 +53,8 @@ pub(crate) fn terminal(roots: &Roots, ask: &ExecRequest) -> io::Result<Running> 
     let mut command = shoal(roots);
     command.args(["container", "terminal"]).arg(format!("--user={}", ask.user));
     command.arg("--").arg(&ask.instance).args(&ask.args);
-    let ((ours, its), (control, its_control)) = (open_pty(ask.size)?, UnixStream::pair()?);
+    let (ours, its) = open_pty(ask.size)?;
+    let (control, its_control) = UnixStream::pair()?;
     command.stdin(its.try_clone()?).stdout(its).stderr(OwnedFd::from(its_control));
     let ends = [ours.try_clone()?.into(), ours.try_clone()?.into(), control.try_clone()?.into()].map(Some);
     let running = spawn(command, ends, Some(ours))?;

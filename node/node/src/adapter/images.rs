@@ -121,7 +121,8 @@ impl Images for Host {
         pull.config.insecure |= policy.insecure;
         pull.limits.bandwidth = policy.bandwidth;
         let repository = |text: &str| text.parse::<oci::Reference>().map_err(HostError::of);
-        let (from, to) = (repository(&policy.from)?, repository(&policy.to)?);
+        let from = repository(&policy.from)?;
+        let to = repository(&policy.to)?;
         let options = MirrorOptions {
             copy: CopyOptions { to: pull.settings(), from: pull, all: true, referrers: policy.all },
             include: policy.include.clone(),
@@ -130,7 +131,8 @@ impl Images for Host {
         };
         let store = self.engine.images().map_err(HostError::of)?;
         let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
-        let (from, to) = (Place::Registry(from), Place::Registry(to));
+        let from = Place::Registry(from);
+        let to = Place::Registry(to);
         let run = image::mirror::mirror(&store, &from, &to, &options, &image::progress::Silent);
         let ended = async {
             while !unwanted() {

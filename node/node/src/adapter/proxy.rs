@@ -98,7 +98,8 @@ impl Host {
     }
 
     fn local(&self, container: &Container) -> LocalContainer {
-        let (record, state) = (&container.record, &container.state);
+        let record = &container.record;
+        let state = &container.state;
         let attachments = self.engine.attachments(container);
         let health = state.health.as_ref().map_or(HealthStatus::None, |health| health.status);
         let labels = trusted_labels(&record.config.labels, &record.defaults.labels);
@@ -158,8 +159,10 @@ mod tests {
     #[test]
     fn an_image_can_only_switch_the_routes_of_traefik_labels_off() {
         let label = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
-        let (on, off) = (label("traefik.enable", "true"), label("traefik.enable", "false"));
-        let (rule, none) = (label("Traefik.http.routers.r.rule", "Host(`a.test`)"), BTreeMap::new());
+        let on = label("traefik.enable", "true");
+        let off = label("traefik.enable", "false");
+        let rule = label("Traefik.http.routers.r.rule", "Host(`a.test`)");
+        let none = BTreeMap::new();
         assert!(trusted_labels(&none, &rule).is_empty() && trusted_labels(&none, &on).is_empty());
         assert_eq!(trusted_labels(&rule, &none), rule);
         assert_eq!(trusted_labels(&none, &off), off);

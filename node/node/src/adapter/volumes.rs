@@ -308,7 +308,8 @@ fn receivable_bytes(space: &rustix::fs::StatVfs) -> u64 {
 
 fn sum_of(part: &mut File, talk: &mut Transfer<UnixStream>) -> io::Result<Sum> {
     part.rewind()?;
-    let (mut adder, mut block) = (Adder::default(), vec![0; BLOCK_BYTES]);
+    let mut adder = Adder::default();
+    let mut block = vec![0; BLOCK_BYTES];
     loop {
         match part.read(&mut block)? {
             0 => return Ok(adder.sum()),
@@ -493,7 +494,8 @@ mod tests {
     fn interrupted_copy_resumes_and_never_replaces_a_volume_in_use() {
         let folder = tempfile::tempdir().unwrap();
         let engine = |name: &str| Engine::open(&Roots::below(&folder.path().join(name))).unwrap();
-        let (from, to) = (engine("a"), engine("b"));
+        let from = engine("a");
+        let to = engine("b");
         let volumes = from.volumes();
         let volume = volumes.create("data", &BTreeMap::new(), &BTreeMap::new()).unwrap();
         volumes.label("data", SERVICE, "db").unwrap();

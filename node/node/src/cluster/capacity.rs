@@ -111,7 +111,8 @@ impl Sampler {
     /// time since boot.
     fn busy(&mut self, now: (u64, u64)) -> u64 {
         let before = self.before.replace(now).unwrap_or_default();
-        let (busy, all) = (now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
+        let busy = now.0.saturating_sub(before.0);
+        let all = now.1.saturating_sub(before.1);
         let part = thousandths(busy, all).min(1_000) * 1_000;
         let worth = all.min(MEAN_TICKS);
         self.busy = (self.busy * (MEAN_TICKS - worth) + part * worth) / MEAN_TICKS;
@@ -189,7 +190,8 @@ mod tests {
     #[test]
     fn small_changes_are_ignored_and_volatile_ones_are_rate_limited() {
         let published = means();
-        let (soon, later) = (Duration::from_secs(2), SOFT_EVERY);
+        let soon = Duration::from_secs(2);
+        let later = SOFT_EVERY;
         let judge = |change: fn(&mut HostCapacity)| {
             let mut now = means();
             change(&mut now);

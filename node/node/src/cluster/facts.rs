@@ -34,7 +34,8 @@ pub(crate) async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts
 /// replaced with the node's current name in the mesh.
 pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &NodeFacts) -> Result<(), Error> {
     let owner = me.parse::<p2p::NodeId>().expect("the mesh's own id");
-    let (mesh, key) = (mesh.clone(), Key::owned(Table::NODE_FACTS, owner, ""));
+    let mesh = mesh.clone();
+    let key = Key::owned(Table::NODE_FACTS, owner, "");
     // Keep the facts about standalone containers until they are listed again. Otherwise the other
     // nodes would briefly serve Traefik's labels although Traefik runs here.
     let stored = mesh.get(key.clone()).await?.and_then(|row| row.body.parse::<NodeFacts>().ok()?.proxy);

@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn established_name_wins_regardless_of_join_time() {
-        let (mut has, mut takes) = (member(1, "web", 900, false), member(2, "web", 5, true));
+        let mut has = member(1, "web", 900, false);
+        let mut takes = member(2, "web", 5, true);
         takes.name_is_new = true;
         assert!(name_owner(&[has.clone(), takes.clone()]).is_some());
         (has.is_self, takes.is_self) = (true, false);

@@ -41,7 +41,8 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     let (sender, mut changes) = mpsc::channel::<(Table, Change)>(CHANGES_MAX);
     let Ok(mut members) = mesh.watch_members().await else { return };
     let mut known = BTreeMap::new();
-    let (mut keys, mut watchers) = (KnownKeys::default(), Supervisor::default());
+    let mut keys = KnownKeys::default();
+    let mut watchers = Supervisor::default();
     read_members(&mesh, &handle, &mut known).await;
     for table in TABLES {
         let Ok(receiver) = mesh.watch(table).await else { return };

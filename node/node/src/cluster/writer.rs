@@ -22,7 +22,8 @@ const WRITE_AGAIN: Duration = Duration::from_secs(2);
 pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlement) {
     let key = Key::global(Table::SERVICE, &stands.spec.name);
     let body = Body::json(&settlement.row).expect("the value serializes to JSON");
-    let (known, at) = (stands.clone(), key.clone());
+    let known = stands.clone();
+    let at = key.clone();
     let check = move |get: &dyn Fn(&Key) -> Option<Row>| {
         get(&at).and_then(|row| row.body.parse::<ServiceRow>().ok()).is_some_and(|row| row == known)
     };
@@ -100,7 +101,8 @@ async fn do_write(
     ends: &mpsc::Sender<(Key, u64, Option<Write>)>,
     write: Write,
 ) {
-    let (mesh, ends) = (mesh.clone(), ends.clone());
+    let mesh = mesh.clone();
+    let ends = ends.clone();
     let keep = match &write {
         Write::Put(key, body) => Some((key.clone(), Write::Put(key.clone(), body.clone()))),
         Write::Delete(key) => Some((key.clone(), Write::Delete(key.clone()))),
@@ -224,7 +226,8 @@ mod tests {
 
     #[test]
     fn failed_write_is_retried_unless_superseded() {
-        let (key, body) = (Key::global(Table::ROLLOUT, "web"), || Body(vec![1]));
+        let key = Key::global(Table::ROLLOUT, "web");
+        let body = || Body(vec![1]);
         let mut refused = Refused::default();
         let first = refused.begins(&key);
         let second = refused.begins(&key);

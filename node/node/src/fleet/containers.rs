@@ -82,7 +82,8 @@ impl List {
 /// Returns the containers of `nodes`, newest first, and warnings.
 pub(crate) async fn list(fleet: &Fleet, nodes: Vec<Node>, request: &List) -> Result<ContainersView, FleetError> {
     let all = fleet.ask_all(nodes, request).await?;
-    let (mut containers, mut warnings) = (Vec::new(), all.warnings());
+    let mut containers = Vec::new();
+    let mut warnings = all.warnings();
     for (node, listed) in all.answers {
         warnings.extend(node.warnings(listed.warnings));
         containers.extend(checked(listed.containers, &node));
@@ -214,7 +215,8 @@ impl Request for Change {
 impl Change {
     fn apply(&self, engine: &Engine) -> Result<ContainerChange, FleetError> {
         let record = engine.find(&self.id)?.record;
-        let (id, name) = (record.id.clone(), record.name.clone());
+        let id = record.id.clone();
+        let name = record.name.clone();
         let service = record.config.labels.get(LABEL_SERVICE);
         let warnings = match (self.verb, service) {
             (Verb::Start, Some(service)) => {
@@ -242,7 +244,10 @@ impl Change {
 fn removed(host: &Host) -> impl Iterator<Item = (Record, State, Millis)> {
     host.engine().removed().into_iter().map(|Kept { description: kept, .. }| {
         let config = ContainerConfig { labels: kept.labels, ..ContainerConfig::default() };
-        let (id, name, image, created) = (kept.id, kept.name, kept.image, kept.created);
+        let id = kept.id;
+        let name = kept.name;
+        let image = kept.image;
+        let created = kept.created;
         let state = State {
             status: Status::Exited,
             started: kept.started,
@@ -381,7 +386,8 @@ mod tests {
 
     #[test]
     fn a_peer_cannot_take_over_an_id() {
-        let (short, honest) = ("a".repeat(12), "a".repeat(64));
+        let short = "a".repeat(12);
+        let honest = "a".repeat(64);
         let against = |id: &str, name: &str| {
             let answer = |node: &str, id: &str, name: &str| {
                 let containers = vec![ContainerView { id: id.into(), name: name.into(), ..ContainerView::default() }];

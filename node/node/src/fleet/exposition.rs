@@ -125,7 +125,8 @@ fn add_conditions(conditions: &Conditions, page: &mut Exposition) {
 }
 
 fn add_member(member: &Member, page: &mut Exposition) {
-    let (id, name) = (member.id.to_string(), member.name.as_str());
+    let id = member.id.to_string();
+    let name = member.name.as_str();
     if member.is_self {
         // Dashboards for Swarm join other series with these two.
         let labels = [("node_id", &*id), ("node_name", name), ("container_label_com_docker_swarm_node_id", &id)];

@@ -27,7 +27,8 @@ const PEERS_ASKED: usize = 3;
 /// Records the history for as long as the node runs.
 pub(crate) async fn record(fleet: Fleet) {
     let (Ok(host), Some(process)) = (fleet.host(), fleet.process()) else { return std::future::pending().await };
-    let (mut writer, mut has_failed) = (files::Writer::new(host.task_history_folder()), false);
+    let mut writer = files::Writer::new(host.task_history_folder());
+    let mut has_failed = false;
     while let Ok(state) = current(process).await {
         let pause = PAUSE_PER_TASK.saturating_mul(u32::try_from(state.tasks.len()).unwrap_or(u32::MAX));
         let written = crate::spawn_blocking(move || (writer.write(now_ms(), state), writer)).await;
@@ -64,12 +65,14 @@ impl Request for MapAt {
 
 /// Returns the nodes and their tasks, now or at the time `at`.
 pub(crate) async fn tasks(fleet: &Fleet, at: Option<Millis>) -> Result<TasksView, FleetError> {
-    let (me, now) = (fleet.me().await?, now_ms());
+    let me = fleet.me().await?;
+    let now = now_ms();
     let at = at.filter(|at| *at < now);
     let mut view = TasksView { at_ms: at.unwrap_or(now), oldest_ms: now, ..TasksView::default() };
     view.answered_by.clone_from(&me.name);
     let Some(process) = fleet.process() else {
-        let (liveness, availability) = (NodeLiveness::Alive, Availability::Active);
+        let liveness = NodeLiveness::Alive;
+        let availability = Availability::Active;
         view.nodes.push(NodeState { id: me.id, name: me.name, site: String::new(), liveness, availability });
         view.warnings.extend(at.map(|_| "only a node records a history; start one with `shoal mesh up`".to_owned()));
         return Ok(view);

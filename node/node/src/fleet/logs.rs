@@ -68,7 +68,8 @@ impl Request for Continue {
             warnings.extend(more.then(|| "some lines from the time in which it did not answer are left out".into()));
             return Ok(Batch { lines, warnings, cursors });
         };
-        let (search, node) = (by_own_clock(self.find.search, caller), self.find.node);
+        let search = by_own_clock(self.find.search, caller);
+        let node = self.find.node;
         let work =
             move |host: &observe::Host| host.follow_logs(&node, &search, Some(&cursor)).map_err(FleetError::invalid);
         let mut batch = fleet.blocking(Work::Follow, work).await?;
@@ -102,7 +103,8 @@ pub(crate) async fn search(fleet: &Fleet, search: &Search, on: Option<&str>) -> 
     let find = |node: Node| (node.clone(), Find { search: search.clone(), node: node.name });
     let all = fleet.ask_each(fleet.nodes(on).await?.into_iter().map(find).collect()).await?;
     let warnings = all.warnings();
-    let (before, latest) = (search.before, latest_time());
+    let before = search.before;
+    let latest = latest_time();
     let attributed = move |(node, mut answer): (Node, Answer)| {
         if node.peer.is_some() {
             answer.lines.retain(|line| before.is_none_or(|before| line.id < before));
@@ -162,7 +164,8 @@ impl Follower {
         let wanted = Search { follow: true, ..wanted };
         let since = wanted.after.map_or_else(kernel::time::now, |id| id.time).max(wanted.since.unwrap_or(0));
         let mut answer = search(fleet, &wanted, on).await?;
-        let (on, cursors) = (on.map(str::to_owned), std::mem::take(&mut answer.cursors));
+        let on = on.map(str::to_owned);
+        let cursors = std::mem::take(&mut answer.cursors);
         // The cursors now decide which lines are new, even if a clock is set back.
         let search = Search { buckets: 0, count: false, limit: LIMIT_MAX, after: None, ..wanted };
         Ok((answer, Self { fleet: fleet.clone(), search, on, since, cursors, _permit: permit }))
@@ -214,7 +217,8 @@ mod tests {
 
     #[test]
     fn lines_from_the_future_are_left_out() {
-        let (mut lines, mut warnings) = (vec![Line::default(); 2], Vec::new());
+        let mut lines = vec![Line::default(); 2];
+        let mut warnings = Vec::new();
         lines[0].id.time = 6;
         drop_future(&mut lines, &mut warnings, 5);
         assert_eq!((lines, warnings.len()), (vec![Line::default()], 1));

@@ -46,8 +46,11 @@ async fn run<R: Request>(fleet: &Fleet, caller: Caller, body: &[u8]) -> Result<V
 /// Starts the task that accepts the requests of other nodes.
 pub(crate) async fn serve(fleet: &Fleet, mesh: &Mesh, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let mut streams = mesh.accept(link::PROTOCOL).await?;
-    let (fleet, mesh, spawner) = (fleet.clone(), mesh.clone(), tasks.spawner());
-    let (members, readers) = (Arc::new(Semaphore::new(REQUESTS_MAX)), Arc::new(Semaphore::new(READERS_REQUESTS_MAX)));
+    let fleet = fleet.clone();
+    let mesh = mesh.clone();
+    let spawner = tasks.spawner();
+    let members = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let readers = Arc::new(Semaphore::new(READERS_REQUESTS_MAX));
     tasks.spawn("query server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             let is_reader = !mesh.role(peer).await.is_ok_and(|role| role >= Role::Member);
@@ -82,7 +85,8 @@ mod tests {
 
     #[tokio::test]
     async fn read_only_members_change_nothing_and_unknown_requests_are_named() {
-        let (fleet, caller) = (Fleet::new(None, None), Caller { is_reader: true, ..Caller::default() });
+        let fleet = Fleet::new(None, None);
+        let caller = Caller { is_reader: true, ..Caller::default() };
         for kind in [containers::Change::KIND, images::Remove::KIND] {
             assert_eq!(answer(&fleet, caller, kind, b"{}").await.unwrap_err().kind, ErrorKind::Forbidden);
         }

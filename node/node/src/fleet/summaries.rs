@@ -212,7 +212,8 @@ mod tests {
 
     #[test]
     fn only_summary_series_of_the_present_are_accepted() {
-        let (now, load) = (2 * AGE_MAX_MS, [("__name__", "node_load1")]);
+        let now = 2 * AGE_MAX_MS;
+        let load = [("__name__", "node_load1")];
         let memory = [("__name__", "container_memory_working_set_bytes"), ("service", "web")];
         let sent = vec![
             series(&load, &[now - 5, 0, now - 9, now - 5, Millis::MAX]),

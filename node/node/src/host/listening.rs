@@ -89,7 +89,8 @@ pub fn held(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
 /// Returns the `ports` that a service cannot get, because a host process or a container has them.
 /// A port that the firewall already forwards to a service stays with that service.
 pub(crate) fn unavailable(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
-    let (forwarded, published) = (forwarded_ports(), container_ports());
+    let forwarded = forwarded_ports();
+    let published = container_ports();
     let new = ports.iter().copied().filter(|port| !forwarded.contains(port));
     let (taken, rest): (Vec<_>, Vec<_>) = new.partition(|port| published.iter().any(|other| other.overlaps(port)));
     let taken = taken.into_iter().map(|port| Held { port, program: "a container".to_owned(), is_published: false });
@@ -141,7 +142,8 @@ fn sockets<'a>(table: &'a str, state: &'a str) -> impl Iterator<Item = Socket> +
     table.lines().skip(1).filter_map(move |line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (address, port) = words.get(1)?.split_once(':')?;
-        let (address, port) = (parsed(address)?, u16::from_str_radix(port, 16).ok()?);
+        let address = parsed(address)?;
+        let port = u16::from_str_radix(port, 16).ok()?;
         let inode = words.get(9).and_then(|inode| inode.parse().ok()).unwrap_or(0);
         (words.get(3) == Some(&state)).then_some(Socket { address, port, inode })
     })

@@ -66,7 +66,8 @@ pub(crate) async fn serve(mesh: &Mesh, images: Arc<dyn Images>) -> Result<(), Er
     mesh.serve(
         PROTOCOL,
         Arc::new(move |peer, bytes| {
-            let (images, mesh) = (Arc::clone(&images), served.clone());
+            let images = Arc::clone(&images);
+            let mesh = served.clone();
             Box::pin(async move {
                 if mesh.role(peer).await? < Role::Member {
                     return Err(Refusal::new(format!("node {peer} may only read and cannot fetch images")));
@@ -216,7 +217,8 @@ pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) ->
     };
     debug!(image, holders = peers.len(), "fetching the image from other nodes");
     let holders = Holders { mesh: mesh.clone(), peers: Mutex::new(peers), turn: AtomicUsize::new(0) };
-    let (images, image) = (Arc::clone(images), image.to_owned());
+    let images = Arc::clone(images);
+    let image = image.to_owned();
     let fetched = blocking(move || {
         let read = |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
             let part = holders.read(digest, range);

@@ -27,7 +27,9 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 pub(crate) async fn serve(mesh: &Mesh, roots: &engine::Roots, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let mut streams = mesh.accept(PROTOCOL).await?;
     let arguments = arguments(roots, ["builder", "serve-member"]);
-    let (mesh, permits, spawner) = (mesh.clone(), Arc::new(Semaphore::new(BUILDERS_MAX)), tasks.spawner());
+    let mesh = mesh.clone();
+    let permits = Arc::new(Semaphore::new(BUILDERS_MAX));
+    let spawner = tasks.spawner();
     tasks.spawn("build server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             let may = mesh.role(peer).await.is_ok_and(|role| role >= Role::Member);

@@ -101,7 +101,9 @@ pub(crate) async fn follow(context: Context) {
                 .filter(|((_, id), _)| *id == policy.id)
                 .map(|((node, _), seen)| (node.clone(), seen.clone()))
                 .collect();
-            let (me, of, is_triggered) = (context.me.clone(), policy.clone(), triggered.contains(&policy.id));
+            let me = context.me.clone();
+            let of = policy.clone();
+            let is_triggered = triggered.contains(&policy.id);
             let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
             let query = move |core: &Core, _| {
                 of_policy.retain(|node, _| !core.is_reader(node));
@@ -132,7 +134,9 @@ pub(crate) async fn follow(context: Context) {
                 triggered.remove(&policy.id);
             }
             if free {
-                let (context, policy, running) = (context.clone(), policy.clone(), Arc::clone(&running));
+                let context = context.clone();
+                let policy = policy.clone();
+                let running = Arc::clone(&running);
                 let permits = Arc::clone(&permits);
                 let tasks = context.handle.tasks.clone();
                 tasks.spawn("mirror run", async move {
@@ -252,7 +256,9 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
         error: before.error.clone(),
         ..State::default()
     };
-    let (images, job, flag) = (Arc::clone(&context.images), policy.clone(), Arc::clone(unwanted));
+    let images = Arc::clone(&context.images);
+    let job = policy.clone();
+    let flag = Arc::clone(unwanted);
     let mut work = std::pin::pin!(blocking(move || images.mirror(&job, &|| flag.load(Ordering::Relaxed))));
     let done = tokio::select! {
         done = &mut work => done,
@@ -352,7 +358,8 @@ mod tests {
             ..p2p::mesh::Config::default()
         };
         let mesh = Mesh::start(config).await.unwrap();
-        let (clock, me) = (Clock::start(), NodeId::new(mesh.id()));
+        let clock = Clock::start();
+        let me = NodeId::new(mesh.id());
         let mut core = Core::new(Config { me: me.clone(), seed: 1 }, clock.now());
         let alive = Event::Member { node: me.clone(), liveness: NodeLiveness::Alive };
         let facts = Event::Facts(me.clone(), NodeFacts { v: 1, ..NodeFacts::default() });
@@ -384,7 +391,8 @@ mod tests {
     #[test]
     fn state_rows_are_timestamped_when_they_change() {
         let state = |ended_ms| State { policy_id: "p".to_owned(), ended_ms, ..State::default() };
-        let (mut seen, key) = (BTreeMap::new(), (NodeId::from("a"), "p".to_owned()));
+        let mut seen = BTreeMap::new();
+        let key = (NodeId::from("a"), "p".to_owned());
         note_changes(&mut seen, vec![("a".into(), state(1))], 10);
         note_changes(&mut seen, vec![("a".into(), state(1))], 20);
         assert_eq!(seen[&key].at, 10);

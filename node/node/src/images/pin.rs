@@ -76,14 +76,16 @@ async fn registry(images: &Arc<dyn Images>, reference: &Reference, image: &str) 
     if reference.registry() == NO_REGISTRY {
         return Err(TagError::NoRegistry);
     }
-    let (images, image) = (Arc::clone(images), image.to_owned());
+    let images = Arc::clone(images);
+    let image = image.to_owned();
     let answer = tokio::time::timeout(REGISTRY_WITHIN, blocking(move || images.resolve(&image))).await;
     Ok(answer.map_err(|_| TagError::Late)??)
 }
 
 /// Returns the image's digest from the local store, or else the digest that most peers have.
 async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
-    let (own, name) = (Arc::clone(images), image.to_owned());
+    let own = Arc::clone(images);
+    let name = image.to_owned();
     let here = tokio::task::spawn_blocking(move || own.holds(&name)).await.ok().flatten();
     let target = match here {
         Some(target) => target,

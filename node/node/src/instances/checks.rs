@@ -92,7 +92,8 @@ impl Checks {
         let mut state = self.state();
         // The containers that a starting node finds keep their traffic until a check fails.
         let is_first = state.of_routes.is_none();
-        let (of_routes, mut before) = (plans(routes), std::mem::take(&mut state.containers));
+        let of_routes = plans(routes);
+        let mut before = std::mem::take(&mut state.containers);
         for subject in containers {
             let runs = before.remove(&subject.id);
             let failure = runs.as_deref().map_or_else(|| (!is_first).then_some(NOT_CHECKED), failure);
@@ -107,7 +108,8 @@ impl Checks {
     /// Runs the checks for as long as the node runs. Calls `changed` when [`Self::update`] may
     /// return other containers.
     pub(crate) async fn run(self, handle: Handle, me: NodeId, changed: impl Fn()) {
-        let (mut attempts, mut reported) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut reported = BTreeSet::new();
         let mut compare_at = Instant::now();
         loop {
             if compare_at <= Instant::now() {
@@ -151,7 +153,8 @@ impl State {
     /// Takes each running instance with the failure in its row, and returns the scheduler's events.
     fn compare(&mut self, instances: Vec<(Subject, Option<String>)>, reported: &mut BTreeSet<String>) -> Vec<Event> {
         let Some(of_routes) = &self.of_routes else { return Vec::new() };
-        let (mut events, mut before) = (Vec::new(), std::mem::take(&mut self.instances));
+        let mut events = Vec::new();
+        let mut before = std::mem::take(&mut self.instances);
         if !reported.iter().eq(of_routes.keys()) {
             *reported = of_routes.keys().cloned().collect();
             events.push(Event::CheckedServices(reported.clone()));
@@ -294,7 +297,8 @@ fn renew(
             headers: HeaderMap::new(),
         })
     });
-    let (mut before, mut runs) = (before.unwrap_or_default(), Vec::<Run>::new());
+    let mut before = before.unwrap_or_default();
+    let mut runs = Vec::<Run>::new();
     for plan in own.iter().chain(names.iter().filter_map(|name| of_routes.get(name)).flatten()) {
         let is_same = |run: &Run| run.plan == *plan && run.address == *address;
         if let Some(index) = before.iter().position(is_same) {

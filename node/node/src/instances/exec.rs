@@ -79,7 +79,8 @@ impl Service {
 /// Starts accepting the streams of `service` from other nodes.
 pub(crate) async fn serve(mesh: &Mesh, service: Service, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let mut streams = mesh.accept(service.protocol).await?;
-    let (mesh, permits) = (mesh.clone(), Arc::new(Semaphore::new(EXECS_MAX)));
+    let mesh = mesh.clone();
+    let permits = Arc::new(Semaphore::new(EXECS_MAX));
     let spawner = tasks.spawner();
     tasks.spawn(&format!("{} server", service.protocol), async move {
         while let Some((peer, stream)) = streams.recv().await {

@@ -144,7 +144,8 @@ pub(crate) async fn ask_reserve(
     }
     // Cancel the request when the scheduler gives up on it and picks another node. Otherwise an
     // unreachable node could receive the request later and start a duplicate instance.
-    let (within, ask) = (Duration::from_millis(RESERVE_MS_MAX), Ask::Reserve(reserve));
+    let within = Duration::from_millis(RESERVE_MS_MAX);
+    let ask = Ask::Reserve(reserve);
     let answer = tokio::time::timeout(within, call(mesh, to, &ask)).await;
     answer.unwrap_or(Err(CallError::Late)).unwrap_or_else(refused)
 }

@@ -225,8 +225,8 @@ impl Worker {
 
     /// Registers this node as the owner of each volume of a running instance that has no owner yet.
     pub(crate) fn claim(&self, row: InstanceRow, service: Service) {
-        let (worker, request) =
-            (self.clone(), Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts))));
+        let worker = self.clone();
+        let request = Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
         self.handle.tasks.spawn("volume claim", async move {
             // Retry until the ownership of the volumes is stored in the replicated table. The
             // instance keeps running in the meantime.
@@ -248,7 +248,9 @@ impl Worker {
         // this replica at once, one node gets all of its volumes.
         let now = kernel::time::now() / 1_000_000;
         for kept in home::kept(&request.service.spec, service_id, slot) {
-            let (port, wanted, mount) = (Arc::clone(&self.port), Arc::clone(request), kept.mount.clone());
+            let port = Arc::clone(&self.port);
+            let wanted = Arc::clone(request);
+            let mount = kept.mount.clone();
             if !blocking(move || port.keeps(&wanted, &mount)).await? {
                 continue;
             }
@@ -263,7 +265,8 @@ impl Worker {
     /// Returns whether the content of one of the instance's volumes is being moved, copied or
     /// imported.
     async fn waits_for_volume(&self, request: &Arc<InstanceConfig>) -> bool {
-        let (port, request) = (Arc::clone(&self.port), Arc::clone(request));
+        let port = Arc::clone(&self.port);
+        let request = Arc::clone(request);
         let is_busy = move || {
             let InstanceRow { slot, service_id, .. } = &request.instance;
             let kept = home::kept(&request.service.spec, service_id, slot);
@@ -376,15 +379,18 @@ impl Worker {
         // Fail early if the source directory of a bind mount is missing on this host. This must
         // happen before the replica's volumes are claimed below, because a claim would tie the
         // replica to this node, where it cannot run.
-        let (port, wanted) = (Arc::clone(&self.port), Arc::clone(&request));
+        let port = Arc::clone(&self.port);
+        let wanted = Arc::clone(&request);
         if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&wanted)).await {
             return Err(Observed::NoSource { path });
         }
-        let (port, image) = (Arc::clone(&self.port), request.instance.image.clone());
+        let port = Arc::clone(&self.port);
+        let image = request.instance.image.clone();
         let present = crate::spawn_blocking(move || port.has_image(&image)).await.unwrap_or(false);
         if !present {
             self.send(id, Observed::Preparing).await;
-            let (worker, image) = (self.clone(), request.instance.image.clone());
+            let worker = self.clone();
+            let image = request.instance.image.clone();
             // Fetch the image in a separate task that owns the permit limiting concurrent pulls. A
             // pull keeps running even if this start is abandoned, and must count against the limit
             // until it ends.
@@ -454,7 +460,8 @@ impl Worker {
     async fn list_once(&self) -> Option<usize> {
         let _turn = self.listing.lock().await;
         let listing = self.state.lock().expect("the lock is not poisoned").begin_listing();
-        let (port, me) = (Arc::clone(&self.port), self.me.clone());
+        let port = Arc::clone(&self.port);
+        let me = self.me.clone();
         let listed = tokio::task::spawn_blocking(move || port.list(&me)).await.ok()?.ok()?;
         let count = listed.len();
         let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed);

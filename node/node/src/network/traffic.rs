@@ -237,7 +237,8 @@ pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>
     if let Some(inventory) = inventory(port).await {
         let _ = apply_inventory(facts, inventory);
     }
-    let (port, candidates) = (Arc::clone(port), candidates(me, &taken).into_iter().map(with6).collect::<Vec<_>>());
+    let port = Arc::clone(port);
+    let candidates = candidates(me, &taken).into_iter().map(with6).collect::<Vec<_>>();
     match blocking(move || port.claim(&candidates)).await {
         Ok(Some((subnet, since_ms))) => {
             // If this host's external address cannot be determined yet, use loopback. The periodic
@@ -402,7 +403,9 @@ impl DataPath {
             let remotes = context.mesh.remotes().await.unwrap_or_default();
             self.tunnels = tunnels::review(&self.tunnels, &seen, &remotes, own.underlay, context.clock.now());
         }
-        let (me, of, known) = (context.me.clone(), context.mesh.cluster().to_string(), self.tunnels.clone());
+        let me = context.me.clone();
+        let of = context.mesh.cluster().to_string();
+        let known = self.tunnels.clone();
         let routes = context.edge.state();
         let query = move |core: &Core, _| {
             let routes = routes?;
@@ -432,7 +435,8 @@ impl DataPath {
     }
 
     async fn apply(&mut self, context: &Context, next: Traffic) {
-        let (port, traffic) = (Arc::clone(&context.port), next.clone());
+        let port = Arc::clone(&context.port);
+        let traffic = next.clone();
         match blocking(move || port.route(&traffic)).await {
             Ok(()) => {
                 sweep(context);
@@ -452,7 +456,8 @@ impl DataPath {
 /// Closes connections to containers that no longer exist. This runs in a background task, because
 /// it can be slow and must not delay route updates.
 fn sweep(context: &Context) {
-    let (port, me) = (Arc::clone(&context.port), context.me.clone());
+    let port = Arc::clone(&context.port);
+    let me = context.me.clone();
     context.handle.tasks.spawn("connection sweep", async move {
         if let Err(error) = blocking(move || port.sweep()).await {
             let fault = format!("failed to close connections to removed containers: {error}");
@@ -563,11 +568,14 @@ async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bo
 
 /// Publishes this node's description (`NodeFacts`) to the replicated table in a background task.
 fn publish_facts(context: &Context) {
-    let (mesh, me, current) = (context.mesh.clone(), context.me.clone(), context.facts.clone());
+    let mesh = context.mesh.clone();
+    let me = context.me.clone();
+    let current = context.facts.clone();
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
             // Keep the fields that other tasks write, because our copies may be out of date.
-            let (absence, name) = (facts.absence, std::mem::take(&mut facts.name));
+            let absence = facts.absence;
+            let name = std::mem::take(&mut facts.name);
             *facts = NodeFacts {
                 absence,
                 name,
@@ -614,7 +622,8 @@ mod tests {
             ..NodeFacts::default()
         };
         let [one, two]: [Ipv4Net; 2] = ["10.208.1.0/24", "10.208.2.0/24"].map(|text| text.parse().unwrap());
-        let (first, second) = (facts(&["2001:db8::1", "192.0.2.2", "127.0.0.1", "10.208.2.0"]), facts(&[]));
+        let first = facts(&["2001:db8::1", "192.0.2.2", "127.0.0.1", "10.208.2.0"]);
+        let second = facts(&[]);
         let underlay = |last| Ipv4Addr::new(192, 0, 2, last);
         let found = members([(two, underlay(2), &second), (one, underlay(1), &first)].into_iter());
         let named: Vec<(String, Ipv4Net)> = found.iter().map(|(address, net)| (address.to_string(), *net)).collect();
@@ -641,11 +650,14 @@ mod tests {
             ("10.208.7.0/24", "224.0.0.1"),
             ("10.208.7.0/24", "10.208.9.1"),
         ] {
-            let (subnet, underlay) = (subnet.parse().unwrap(), underlay.parse().unwrap());
+            let subnet = subnet.parse().unwrap();
+            let underlay = underlay.parse().unwrap();
             assert!(!is_sound(&OverlayFacts { subnet, underlay, since_ms: 0 }), "{subnet} {underlay}");
         }
-        let (a, b) = (NodeId::from("a"), NodeId::from("b"));
-        let (early, late) = (claim(1), claim(2));
+        let a = NodeId::from("a");
+        let b = NodeId::from("b");
+        let early = claim(1);
+        let late = claim(2);
         assert_eq!(holders([(&a, &late), (&b, &early)].into_iter()).values().next().unwrap().0, "b");
         assert_eq!(holders([(&b, &early), (&a, &early)].into_iter()).values().next().unwrap().0, "a");
         assert_eq!(dotted("/ip4/10.77.1.2/tcp/4700"), Some(Ipv4Addr::new(10, 77, 1, 2)));

@@ -49,7 +49,8 @@ pub(super) type Tunnels = BTreeMap<NodeId, Tunnel>;
 pub(super) fn seen(core: &Core, me: &NodeId) -> BTreeMap<NodeId, Seen> {
     let others = core.nodes().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
     let peers = others.filter_map(|node| {
-        let (announced, is_alive) = (node.facts.overlay.as_ref()?.underlay, node.liveness == NodeLiveness::Alive);
+        let announced = node.facts.overlay.as_ref()?.underlay;
+        let is_alive = node.liveness == NodeLiveness::Alive;
         let addresses = node.facts.host_addresses.iter().filter_map(dotted).collect();
         Some((node.id.clone(), Seen { announced, addresses, is_alive, path: node.path }))
     });
@@ -142,7 +143,8 @@ fn link(routes: &str, address: Ipv4Addr) -> Option<(u32, &str)> {
     let route = |line| {
         let words: Vec<&str> = str::split_whitespace(line).collect();
         let number = |at: usize| u32::from_str_radix(words.get(at)?, 16).ok().map(u32::from_be);
-        let (network, mask) = (number(1)?, number(7)?);
+        let network = number(1)?;
+        let mask = number(7)?;
         (u32::from(address) & mask == network).then_some((mask, *words.first()?))
     };
     // If several routes are equally specific, keep the first, because the kernel lists the

@@ -225,7 +225,8 @@ pub(super) async fn write(
         }
         let body = Body::json(&VolumeHome { moving_to: to, move_failure: None, ..home })
             .expect("the value serializes to JSON");
-        let (key, actor) = (row.key.clone(), call.actor.clone());
+        let key = row.key.clone();
+        let actor = call.actor.clone();
         let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| get(&row.key).as_ref() == Some(&row);
         let _ = context.mesh.put_if(Some(actor), key, body, is_unchanged).await?;
     }

@@ -16,8 +16,9 @@ pub(super) async fn check_members(
     row: &ServiceRow,
     before: Option<&ServiceRow>,
 ) -> Result<Option<String>, Problem> {
-    let (name, needed, before) =
-        (row.spec.name.clone(), row.required_features(), before.map(ServiceRow::required_features));
+    let name = row.spec.name.clone();
+    let needed = row.required_features();
+    let before = before.map(ServiceRow::required_features);
     let query = move |core: &Core, _| compare(core.nodes(), &name, &needed, before.as_ref());
     context.query(query).await?.map_err(Problem::refused)
 }
@@ -83,7 +84,8 @@ mod tests {
             node
         };
         let nodes = [node("fresh", Feature::names()), node("dated", BTreeSet::new())];
-        let (none, needed) = (BTreeSet::new(), BTreeSet::from([Feature::PortAddress]));
+        let none = BTreeSet::new();
+        let needed = BTreeSet::from([Feature::PortAddress]);
         assert_eq!(compare(nodes.iter(), "db", &none, Some(&none)), Ok(None));
         assert_eq!(compare(nodes[..1].iter(), "db", &needed, Some(&none)), Ok(None));
         let problem = "service db needs the feature port-address, which shoal lacks on dated:";

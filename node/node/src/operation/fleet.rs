@@ -63,7 +63,8 @@ async fn change(
 impl FleetOperation for request::ImageList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<ImagesView, Problem> {
         let all = fleet.ask_all(fleet.nodes(given(&self.node)).await?, &images::List {}).await?;
-        let (warnings, answered_by) = (all.warnings(), fleet.me().await?.name);
+        let warnings = all.warnings();
+        let answered_by = fleet.me().await?.name;
         Ok(ImagesView { images: images::merge(all.answers), answered_by, warnings })
     }
 }

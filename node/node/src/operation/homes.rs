@@ -173,7 +173,8 @@ pub(super) async fn removed(
     let query =
         move |core: &Core, _| -> Vec<VolumeHome> { core.homes().filter(|row| row.volume == wanted).cloned().collect() };
     let rows = context.query(query).await?;
-    let (mut count, mut durability) = (0, None);
+    let mut count = 0;
+    let mut durability = None;
     for row in rows {
         let next = home::without(&row, node);
         if next.as_ref() == Some(&row) {

@@ -119,7 +119,8 @@ impl Operation for request::Leave {
         // Leave the mesh in a separate task, so that a client disconnect cannot cancel the
         // operation halfway. The node would otherwise have stopped accepting containers but still
         // be a member.
-        let (context, actor) = (Arc::clone(context), call.actor.clone());
+        let context = Arc::clone(context);
+        let actor = call.actor.clone();
         let tasks = context.handle.tasks.clone();
         let left = tasks.run("leave", async move { leave_now(&context, actor).await }).await;
         left.unwrap_or_else(|_| Err(Problem::ending()))

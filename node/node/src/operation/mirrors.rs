@@ -33,7 +33,8 @@ impl Operation for request::MirrorAdd {
         let mut policy = self.body;
         policy.v = 1;
         policy.check().map_err(|reason| Problem::refused(format!("mirror {}: {reason}", policy.name)))?;
-        let (name, key) = (policy.name.clone(), Key::global(Table::MIRROR_POLICY, &policy.name));
+        let name = policy.name.clone();
+        let key = Key::global(Table::MIRROR_POLICY, &policy.name);
         if context.mesh.get(key.clone()).await?.is_some() {
             return Err(Problem::conflict(format!("mirror {name} exists; `shoal image mirror rm {name}` removes it")));
         }
@@ -72,7 +73,8 @@ impl Operation for request::Pushed {
         };
         let me = NodeId::new(context.mesh.id());
         for node in context.query(query).await?.into_iter().filter(|node| *node != me) {
-            let (mesh, repository) = (context.mesh.clone(), repository.clone());
+            let mesh = context.mesh.clone();
+            let repository = repository.clone();
             let notice = async move { requests::notify_pushed(&mesh, &node, &repository).await };
             context.handle.tasks.spawn("push notice", notice);
         }

@@ -70,7 +70,8 @@ file_operations!(Secret: SecretList, SecretGet, SecretCreate, SecretUpdate, Secr
 file_operations!(Config: ConfigList, ConfigGet, ConfigCreate, ConfigUpdate, ConfigRemove);
 
 pub(super) async fn list(context: &Context, kind: FileKind) -> Result<Vec<FileView>, Problem> {
-    let (records, consumers) = (store(context).list(kind).await?, consumers(context).await?);
+    let records = store(context).list(kind).await?;
+    let consumers = consumers(context).await?;
     let views: Vec<FileView> = records.into_iter().map(|record| view(context, kind, record, &consumers)).collect();
     Ok(views)
 }

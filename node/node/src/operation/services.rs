@@ -173,7 +173,8 @@ impl Operation for request::ServiceUpdate {
         warnings.extend(spec.order_warning());
         spec.number_job_run(&before.spec);
         let accept = |spec: &ServiceSpec| spec.clone().accept().map_err(Problem::refused);
-        let (service, old) = (accept(&spec)?, accept(&before.spec)?);
+        let service = accept(&spec)?;
+        let old = accept(&before.spec)?;
         if spec == before.spec {
             return written(context, &before.spec.name, "unchanged".to_owned(), warnings).await;
         }
@@ -237,7 +238,8 @@ type Lookup<'a> = dyn Fn(&Key) -> Option<Row> + 'a;
 /// Returns the precondition for a conditional write: the service's stored record must still equal
 /// `before`. If `before` is `None`, the service must not exist.
 fn is_unchanged(name: &str, before: Option<&ServiceRow>) -> impl FnOnce(&Lookup<'_>) -> bool + Send + use<> {
-    let (key, before) = (Key::global(Table::SERVICE, name), before.cloned());
+    let key = Key::global(Table::SERVICE, name);
+    let before = before.cloned();
     move |get| get(&key).and_then(|row| row.body.parse::<ServiceRow>().ok()) == before
 }
 
@@ -290,7 +292,8 @@ async fn commit(
             done: BTreeSet::new(),
             failed: BTreeSet::new(),
         };
-        let (mesh, key) = (context.mesh.clone(), Key::global(Table::ROLLOUT, &name));
+        let mesh = context.mesh.clone();
+        let key = Key::global(Table::ROLLOUT, &name);
         let body = RowBody::json(&rollout).expect("the value serializes to JSON");
         // The rollout record must be stored before the service record. Poll its write once, which
         // puts it in the write queue ahead of the service record. Do not await it yet, because the
@@ -399,7 +402,9 @@ async fn write(
     let written = context.put_if(call, key, body, check).await?;
     // The response is built from the scheduler's state, which lags behind the replicated table.
     // Wait until the scheduler has seen this version of the service or a newer one.
-    let (name, id, generation) = (row.spec.name.clone(), row.id.clone(), row.generation);
+    let name = row.spec.name.clone();
+    let id = row.id.clone();
+    let generation = row.generation;
     context
         .wait_until(move |core| match core.service(&name) {
             Some((known, _)) => known.id != id || known.generation >= generation,

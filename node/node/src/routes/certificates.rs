@@ -84,7 +84,8 @@ impl Certificates {
     /// Returns the certificates and challenges for a snapshot with all of this node's `routes`, and
     /// starts to obtain the certificates that are missing.
     pub(crate) fn for_routes(&self, routes: &[Route]) -> (Vec<Certificate>, Challenges) {
-        let (wanted, mut local) = (names::wanted(routes), self.lock());
+        let wanted = names::wanted(routes);
+        let mut local = self.lock();
         if local.wanted != wanted {
             local.wanted = wanted;
             local.refresh(self.0.store.clock.unix_ms());
@@ -170,7 +171,8 @@ impl Certificates {
     }
 
     async fn ended_orders(&self, name: &str) -> Result<Vec<Order>, CertificateError> {
-        let (mut orders, now) = (self.0.store.orders().await?, self.0.store.clock.unix_ms());
+        let mut orders = self.0.store.orders().await?;
+        let now = self.0.store.clock.unix_ms();
         orders.retain(|order| order.name == name && !order.is_open(now));
         Ok(orders)
     }
@@ -185,7 +187,8 @@ impl Certificates {
     /// Creates the internal authority, unless it exists. Each root has a random name, so the roots
     /// from both sides of a partition survive.
     pub(crate) async fn create_authority(&self, actor: &Actor) -> Result<(), CertificateError> {
-        let (_creating, now) = (self.0.creating.lock().await, self.0.store.clock.unix_ms());
+        let _creating = self.0.creating.lock().await;
+        let now = self.0.store.clock.unix_ms();
         self.load().await?;
         if model::signing_root(self.lock().stored.values().map(|loaded| &loaded.held), now).is_some() {
             return Ok(());
@@ -201,14 +204,16 @@ impl Certificates {
     /// Reads the certificates and orders from the table, and signals a change.
     async fn load(&self) -> Result<(), CertificateError> {
         let _loading = self.0.loading.lock().await;
-        let (before, mut stored) = (self.lock().stored.clone(), Stored::new());
+        let before = self.lock().stored.clone();
+        let mut stored = Stored::new();
         for entry in self.0.store.certificates().await? {
             let id = (entry.origin, entry.name.clone());
             if let Some(loaded) = self.decrypt(entry, before.get(&id)).await {
                 stored.insert(id, loaded);
             }
         }
-        let (orders, now) = (self.0.store.orders().await?, self.0.store.clock.unix_ms());
+        let orders = self.0.store.orders().await?;
+        let now = self.0.store.clock.unix_ms();
         let mut local = self.lock();
         let answers = local.answers.updated(&orders, now);
         let has_new_answers = answers != local.answers;

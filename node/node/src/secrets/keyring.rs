@@ -132,7 +132,8 @@ impl Keyring {
     /// Returns the key for encrypting a new value. If there is none yet, or a departed node may
     /// know it, generates a new key and sends it to other members.
     pub(super) async fn current(&self) -> Result<MeshKey, SecretError> {
-        let (node, departed) = (self.mesh.id(), self.mesh.rows(Table::REVOKED).await?.len());
+        let node = self.mesh.id();
+        let departed = self.mesh.rows(Table::REVOKED).await?.len();
         let own = self.lock().own.clone().filter(|own| (own.node, own.departed) == (node, departed));
         if let Some(key) = own.and_then(|own| self.get(&own.id)) {
             return Ok(key);

@@ -134,7 +134,8 @@ async fn pruning_keeps_needed_versions_and_a_stale_write_leaves_no_rows() {
 #[tokio::test]
 async fn an_internal_secret_is_hidden_from_users_and_cannot_be_mounted() {
     let node = Node::start("n1", Intent::ResumeOrCreate).await;
-    let (name, actor) = ("tls:own:shop", Actor::default());
+    let name = "tls:own:shop";
+    let actor = Actor::default();
     let edit = Edit {
         kind: KIND,
         name,

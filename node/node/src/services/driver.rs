@@ -193,7 +193,9 @@ impl Driver {
                 self.handle.tasks.spawn("conflict", settle);
             }
             Action::Reserve(to, reserve) => {
-                let (mesh, handle, me) = (self.mesh.clone(), self.handle.clone(), self.me.clone());
+                let mesh = self.mesh.clone();
+                let handle = self.handle.clone();
+                let me = self.me.clone();
                 self.handle.tasks.spawn("reservation", async move {
                     let id = reserve.id.clone();
                     let answer = requests::ask_reserve(&mesh, &handle, &me, &to, reserve).await;
@@ -201,7 +203,9 @@ impl Driver {
                 });
             }
             Action::Release(to, release) => {
-                let (mesh, handle, me) = (self.mesh.clone(), self.handle.clone(), self.me.clone());
+                let mesh = self.mesh.clone();
+                let handle = self.handle.clone();
+                let me = self.me.clone();
                 let release = async move { drop(requests::ask_release(&mesh, &handle, &me, &to, release).await) };
                 self.handle.tasks.spawn("release", release);
             }

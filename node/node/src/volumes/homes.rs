@@ -21,7 +21,8 @@ pub(crate) async fn claim(
     slot: u32,
     now: Ms,
 ) -> Result<bool, VolumeError> {
-    let (key, me) = (Key::global(Table::VOLUME_HOME, VolumeHome::key(volume, slot)), NodeId::new(mesh.id()));
+    let key = Key::global(Table::VOLUME_HOME, VolumeHome::key(volume, slot));
+    let me = NodeId::new(mesh.id());
     let stands = mesh.get(key.clone()).await?;
     let failed = |source| VolumeError::Home { volume: volume.to_owned(), source };
     let read = |row: Option<Row>| row.and_then(|row| row.body.parse::<VolumeHome>().ok());
@@ -43,7 +44,8 @@ pub(crate) async fn claim(
     if !is_named(rows.clone(), volume, &me) {
         // Set aside any copy that a cancelled move left on this node, so that the service does not
         // start with stale data.
-        let (port, volume) = (Arc::clone(port), volume.to_owned());
+        let port = Arc::clone(port);
+        let volume = volume.to_owned();
         blocking(move || port.discard_arrival(&volume, None)).await?;
     }
     if homes(rows).any(|(_, home)| home.volume == volume && home.home() == Some(&me)) {
@@ -57,7 +59,8 @@ pub(crate) async fn claim(
             |row: &VolumeHome| row.left.contains(&me) || (row.given_up.is_some() && !volume.starts_with('/'));
         prepare_new(Arc::clone(port), volume.to_owned(), before.as_ref().is_some_and(is_abandoned)).await?;
     }
-    let (body, wanted) = (Body::json(&row).expect("the value serializes to JSON"), key.clone());
+    let body = Body::json(&row).expect("the value serializes to JSON");
+    let wanted = key.clone();
     match mesh.claim_if(key, body, now, move |get| read(get(&wanted)) == before).await {
         Ok(_) => Ok(true),
         // Another node changed the volume's ownership record first. Return false, so that the
@@ -111,7 +114,8 @@ pub(crate) async fn gone_to(
     if volume.starts_with('/') {
         return Ok(None);
     }
-    let (port, volume) = (Arc::clone(port), volume.to_owned());
+    let port = Arc::clone(port);
+    let volume = volume.to_owned();
     let Some((name, _)) = blocking(move || port.volume_moved_to(&volume)).await?.filter(|(_, at)| *at > since) else {
         return Ok(None);
     };

@@ -280,7 +280,9 @@ async fn give_up(context: &Context, group: &[Departure<'_>], cause: &VolumeError
 async fn retire(context: &Context, volume: &str, to: &str) -> Result<(), VolumeError> {
     let Volumes { mesh, port, .. } = &context.volumes;
     let rows = mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
-    let (port, name, to) = (Arc::clone(port), volume.to_owned(), to.to_owned());
+    let port = Arc::clone(port);
+    let name = volume.to_owned();
+    let to = to.to_owned();
     if !has_moved(rows, volume, &context.me) {
         return Ok(blocking(move || port.hold_volume(&name, None)).await.map(drop)?);
     }
@@ -297,7 +299,8 @@ async fn write(
 ) -> Result<(), VolumeError> {
     for (row, home) in homes {
         let home = change(home);
-        let (key, before) = (row.key.clone(), row.clone());
+        let key = row.key.clone();
+        let before = row.clone();
         let body = Body::json(&home).expect("the value serializes to JSON");
         let stands = move |get: &dyn Fn(&Key) -> Option<Row>| get(&before.key).as_ref() == Some(&before);
         let written = context.volumes.mesh.put_if(None, key, body, stands).await;
@@ -338,7 +341,8 @@ async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
             // not modify the source volume, so it only needs to be unlocked.
             hold(port, &volume, None).await.map(drop).map_err(VolumeError::from)
         } else if volume.contains(RETIRED) {
-            let (port, name) = (Arc::clone(port), volume.clone());
+            let port = Arc::clone(port);
+            let name = volume.clone();
             blocking(move || port.retire_volume(&name, &to)).await.map(drop).map_err(VolumeError::from)
         } else {
             retire(context, &volume, &to).await

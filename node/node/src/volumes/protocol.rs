@@ -136,7 +136,8 @@ impl<S: Read + Write> Transfer<S> {
     /// Sends a failure message, then drains incoming data. Closing a socket with unread data resets
     /// the connection, which could discard the message.
     pub fn refuse(mut self, reason: String) {
-        let (begun, mut block) = (Instant::now(), vec![0; FRAME_BYTES_MAX]);
+        let begun = Instant::now();
+        let mut block = vec![0; FRAME_BYTES_MAX];
         // If the message cannot be sent, the other side has closed the stream and there is nothing
         // to drain.
         let mut open = self.say(&Control::Failed(reason)).is_ok();

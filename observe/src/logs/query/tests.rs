@@ -103,7 +103,9 @@ fn built_in_fields() {
 
 #[test]
 fn errors_have_a_column() {
-    let (deep, many, long) = ("(".repeat(99), "a ".repeat(99), "é".repeat(2000));
+    let deep = "(".repeat(99);
+    let many = "a ".repeat(99);
+    let long = "é".repeat(2000);
     let cases = [
         ("é \"open", 3),
         ("a OR", 5),

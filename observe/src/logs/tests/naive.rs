@@ -67,11 +67,13 @@ fn write(
     lines: &[(Stream, i64, String)],
 ) -> (super::rig::Source, Vec<(Nanos, Stream, String)>) {
     let mut source = rig.container("app", driver, "1g", 1);
-    let (mut time, mut written) = (rig.start - 1000 * SECOND, Vec::new());
+    let mut time = rig.start - 1000 * SECOND;
+    let mut written = Vec::new();
     for (stream, step, text) in lines {
         time = time.saturating_add_signed(step * 1_000_000_000);
         written.push((time, *stream, text.clone()));
-        let (mut buffer, mut pieces) = (Lines::default(), Vec::new());
+        let mut buffer = Lines::default();
+        let mut pieces = Vec::new();
         for chunk in format!("{text}\n").as_bytes().chunks(if text.len() % 2 == 0 { 4_096 } else { 10_000 }) {
             buffer.push(chunk, &mut |piece| pieces.push(String::from_utf8(piece.to_vec()).unwrap()));
         }

@@ -85,7 +85,9 @@ impl Source {
         if time < std::mem::replace(&mut self.latest, time) {
             fs::write(self.path().with_added_extension("set-back"), "").unwrap();
         }
-        let (stream, time, config) = (stream.as_str(), text::time::rfc3339(time), &self.record.config.logging);
+        let stream = stream.as_str();
+        let time = text::time::rfc3339(time);
+        let config = &self.record.config.logging;
         for mut line in text.split_inclusive('\n') {
             while !line.is_empty() {
                 let piece;
@@ -101,7 +103,8 @@ impl Source {
     }
 
     fn append(&self, record: &str) {
-        let (path, config) = (self.path(), &self.record.config.logging);
+        let path = self.path();
+        let config = &self.record.config.logging;
         if path.exists() && size(&path) + record.len() as u64 > config.max_size() {
             for number in (1..config.max_file() - 1).rev() {
                 fs::rename(numbered(&path, number), numbered(&path, number + 1)).ok();
@@ -119,7 +122,9 @@ impl Source {
     pub(super) fn remove(self) -> Vec<PathBuf> {
         let Record { id, name, .. } = self.record.clone();
         let folder = self.observe.join("removed").join(&id);
-        let (version, labels, removed) = (DESCRIPTION_VERSION, self.record.config.labels.clone(), self.latest);
+        let version = DESCRIPTION_VERSION;
+        let labels = self.record.config.labels.clone();
+        let removed = self.latest;
         let description = Description { version, id, name, labels, removed, ..Description::default() };
         fs::create_dir_all(&folder).unwrap();
         fs::write(folder.join("container.json"), serde_json::to_vec(&description).unwrap()).unwrap();

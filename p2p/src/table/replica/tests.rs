@@ -27,7 +27,8 @@ fn conflicts(at: &Replica) -> usize {
 
 #[test]
 fn a_later_write_replaces_and_an_earlier_one_is_ignored() {
-    let (mut a, mut b) = (replica(1), replica(2));
+    let mut a = replica(1);
+    let mut b = replica(2);
     let first = put(&mut a, "x", "1", 1);
     let second = put(&mut a, "x", "2", 2);
     b.merge(&second).unwrap();
@@ -39,7 +40,8 @@ fn a_later_write_replaces_and_an_earlier_one_is_ignored() {
 
 #[test]
 fn concurrent_writes_choose_the_same_winner_and_keep_the_loser() {
-    let (mut a, mut b) = (replica(1), replica(2));
+    let mut a = replica(1);
+    let mut b = replica(2);
     let from_a = put(&mut a, "x", "from a", 1);
     let from_b = put(&mut b, "x", "from b", 2);
     a.merge(&from_b).unwrap();
@@ -51,7 +53,9 @@ fn concurrent_writes_choose_the_same_winner_and_keep_the_loser() {
 
 #[test]
 fn resolving_a_conflict_on_two_nodes_converges_and_swaps_the_loser() {
-    let (mut a, mut b, mut late) = (replica(1), replica(2), replica(3));
+    let mut a = replica(1);
+    let mut b = replica(2);
+    let mut late = replica(3);
     let first = put(&mut a, "x", "old", 1);
     b.merge(&first).unwrap();
     // Edit the row concurrently: once on node `a` and twice on node `b`. When the two versions are
@@ -88,7 +92,8 @@ fn resolving_a_conflict_on_two_nodes_converges_and_swaps_the_loser() {
 #[test]
 fn a_write_dated_zero_loses_even_against_a_slow_clock() {
     for deletes in [false, true] {
-        let (mut a, mut b) = (replica(9), replica(2));
+        let mut a = replica(9);
+        let mut b = replica(2);
         let first = put(&mut a, "x", "1", 1);
         b.merge(&first).unwrap();
         let yields = a.write(kv("x"), Some(Body(b"by itself".to_vec())), 0, 2, 1).unwrap();
@@ -104,12 +109,14 @@ fn a_write_dated_zero_loses_even_against_a_slow_clock() {
 #[test]
 fn the_earlier_claim_wins_and_an_operator_write_beats_both() {
     for (first, second) in [(1, 2), (2, 1)] {
-        let (mut a, mut b) = (replica(first), replica(second));
+        let mut a = replica(first);
+        let mut b = replica(second);
         let claim = |at: &mut Replica, text: &str, unix_ms| {
             let claimed = super::super::earlier_first(unix_ms);
             codec::encode(&at.write(kv("x"), Some(Body(text.into())), claimed, unix_ms, 1).unwrap()[0])
         };
-        let (early, late) = (claim(&mut a, "early", UNIX_MS), claim(&mut b, "late", UNIX_MS + 60_000));
+        let early = claim(&mut a, "early", UNIX_MS);
+        let late = claim(&mut b, "late", UNIX_MS + 60_000);
         a.merge(&late).unwrap();
         b.merge(&early).unwrap();
         assert_eq!((body(&a, "x").as_deref(), body(&b, "x").as_deref()), (Some("early"), Some("early")));
@@ -126,7 +133,9 @@ fn concurrent_maximum_size_writes_are_both_kept() {
     let site = "s".repeat(SITE_MAX);
     let key = Key::site(site.clone(), Table::KV, "k".repeat(KEY_ID_MAX));
     let node = |n| Replica::new(NodeId(n), site.clone(), 1);
-    let (mut a, mut b, mut c) = (node(1), node(2), node(3));
+    let mut a = node(1);
+    let mut b = node(2);
+    let mut c = node(3);
     let mut last = Vec::new();
     for (side, at) in [(&mut a, 1u64), (&mut b, 2)] {
         // Write repeatedly to fill the row's list of preceding writes, so that the encoded row is
@@ -155,7 +164,9 @@ fn concurrent_maximum_size_writes_are_both_kept() {
 
 #[test]
 fn a_conflict_is_dropped_when_its_loser_is_an_ancestor_of_the_winner() {
-    let (mut a, mut b, mut c) = (replica(1), replica(2), replica(3));
+    let mut a = replica(1);
+    let mut b = replica(2);
+    let mut c = replica(3);
     let x = put(&mut a, "k", "x", 1);
     let y = put(&mut a, "k", "y", 9);
     let z = put(&mut b, "k", "z", 5);
@@ -175,7 +186,8 @@ fn a_conflict_is_dropped_when_its_loser_is_an_ancestor_of_the_winner() {
 
 #[test]
 fn the_seventeenth_ancestor_makes_a_false_conflict_and_never_a_loss() {
-    let (mut a, mut b) = (replica(1), replica(2));
+    let mut a = replica(1);
+    let mut b = replica(2);
     let first = put(&mut a, "x", "0", 1);
     b.merge(&first).unwrap();
     let mut last = Vec::new();
@@ -235,7 +247,8 @@ fn owned_rows_are_refused_from_everybody_else() {
 
 #[test]
 fn an_evicted_node_is_forgotten_and_stays_so() {
-    let (mut a, mut b) = (replica(1), replica(2));
+    let mut a = replica(1);
+    let mut b = replica(2);
     let own = b.write(Key::owned(Table::INSTANCE, NodeId(2), "web"), Some(Body::default()), UNIX_MS, 1, 1).unwrap();
     let packed = codec::encode(&own[0]);
     a.merge(&packed).unwrap();
@@ -246,7 +259,8 @@ fn an_evicted_node_is_forgotten_and_stays_so() {
 
 #[test]
 fn a_row_of_another_site_or_of_a_reader_is_refused() {
-    let (mut a, mut b) = (replica(1), Replica::new(NodeId(2), "eu".into(), 1));
+    let mut a = replica(1);
+    let mut b = Replica::new(NodeId(2), "eu".into(), 1);
     let row = b.write(Key::site("eu", Table::KV, "x"), Some(Body::default()), UNIX_MS, 1, 1).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::WrongSite { .. })));
     a.mark_reader(NodeId(2), true);
@@ -256,11 +270,12 @@ fn a_row_of_another_site_or_of_a_reader_is_refused() {
 
 #[test]
 fn a_row_of_an_unknown_table_is_kept_and_relayed_verbatim() {
-    let (mut a, row) = (replica(1), {
+    let mut a = replica(1);
+    let row = {
         let mut row = codec::decode(&put(&mut replica(2), "x", "1", 1)).unwrap();
         row.key.table = Table(900);
         row
-    });
+    };
     let packed = codec::encode(&row);
     a.merge(&packed).unwrap();
     assert_eq!(a.rows().packed(position(&row.key)).unwrap(), &packed[..]);
@@ -269,7 +284,8 @@ fn a_row_of_an_unknown_table_is_kept_and_relayed_verbatim() {
 
 #[test]
 fn a_deletion_replicates_and_its_tombstone_can_be_dropped() {
-    let (mut a, mut b) = (replica(1), replica(2));
+    let mut a = replica(1);
+    let mut b = replica(2);
     let live = put(&mut a, "x", "1", 1);
     b.merge(&live).unwrap();
     let gone = a.write(kv("x"), None, UNIX_MS, 2, 1).unwrap();

@@ -186,7 +186,9 @@ impl CgroupMount {
     /// `36 31 0:33 ROOT POINT rw,relatime [optional…] - TYPE SOURCE SUPER_OPTIONS`
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split(' ');
-        let (root, point, flags) = (fields.nth(3)?, fields.next()?, fields.next()?);
+        let root = fields.nth(3)?;
+        let point = fields.next()?;
+        let flags = fields.next()?;
         fields.find(|field| *field == "-")?;
         let kind = fields.next().filter(|kind| matches!(*kind, "cgroup" | "cgroup2"))?;
         let options: Vec<String> = fields.nth(1).unwrap_or_default().split(',').map(str::to_owned).collect();

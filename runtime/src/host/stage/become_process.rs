@@ -205,7 +205,9 @@ pub fn become_user_in(process: &Process, channel: &Channel, streams: &Streams) -
 /// read-only file system. Unlike runc, it skips host devices such as `/dev/null` or the caller's
 /// terminal.
 fn give_streams(process: &Process, streams: &Streams) -> Result<()> {
-    let (input, output, errors) = (std::io::stdin(), std::io::stdout(), std::io::stderr());
+    let input = std::io::stdin();
+    let output = std::io::stdout();
+    let errors = std::io::stderr();
     for (stream, found) in [input.as_fd(), output.as_fd(), errors.as_fd()].into_iter().zip(streams) {
         let found = (*found).during(|| "examine a standard stream")?;
         let device = matches!(found.st_mode & libc::S_IFMT, libc::S_IFCHR | libc::S_IFBLK);

@@ -27,13 +27,15 @@ pub(super) fn confine(wanted: &Landlock) -> Result<()> {
         }
         Err(errno) => return Err(errno).during(|| "query landlock's version"),
     };
-    let (files, network) = (known_to(&FILE_RIGHTS, version), known_to(&NETWORK_RIGHTS, version));
+    let files = known_to(&FILE_RIGHTS, version);
+    let network = known_to(&NETWORK_RIGHTS, version);
     if wanted.strict && (wanted.files & !files, wanted.network & !network) != (0, 0) {
         return Err(lack(
             "the kernel is too old for some of the rights; leave disableBestEffort out to do without them",
         ));
     }
-    let (files, network) = (wanted.files & files, wanted.network & network);
+    let files = wanted.files & files;
+    let network = wanted.network & network;
     if (files, network) == (0, 0) {
         return Ok(());
     }

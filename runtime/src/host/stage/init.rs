@@ -120,7 +120,8 @@ fn set_up<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
 /// For a new user namespace, returns the open `/proc/self/attr` files for the AppArmor and SELinux
 /// labels, because they cannot be opened later.
 fn namespaces<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
-    let (plan, wanted) = (init.plan, &init.plan.namespaces);
+    let plan = init.plan;
+    let wanted = &init.plan.namespaces;
     for (kind, fd) in std::mem::take(&mut init.joins) {
         setns(fd.as_fd(), kind.flag()).during(|| format!("join the {} namespace", kind.word()))?;
     }

@@ -26,7 +26,9 @@ pub type Streams = [nix::Result<FileStat>; 3];
 /// If the container has no usable `/dev/null`, the streams get a new one. Without the privilege to
 /// create it, they stay unchanged.
 pub fn own_null(procfs: &Procfs) -> Result<Streams> {
-    let (input, output, errors) = (std::io::stdin(), std::io::stdout(), std::io::stderr());
+    let input = std::io::stdin();
+    let output = std::io::stdout();
+    let errors = std::io::stderr();
     let mut found = [input.as_fd(), output.as_fd(), errors.as_fd()].map(stat);
     let mut own: Option<(OwnedFd, FileStat)> = None;
     for (number, stream) in (0..).zip(&mut found) {

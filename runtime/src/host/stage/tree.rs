@@ -456,7 +456,8 @@ impl Tree {
             Err(errno) => return Err(errno).during(operation),
         }
         if (node.uid, node.gid) != (0, 0) {
-            let (uid, gid) = (nix::unistd::Uid::from_raw(node.uid), nix::unistd::Gid::from_raw(node.gid));
+            let uid = nix::unistd::Uid::from_raw(node.uid);
+            let gid = nix::unistd::Gid::from_raw(node.gid);
             fchownat(&parent, name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW).during(operation)?;
         }
         Ok(())

@@ -109,7 +109,8 @@ mod tests {
             let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
             nix::fcntl::open(&folder.join(path), flags, nix::sys::stat::Mode::empty()).expect("it is there")
         };
-        let (root_dir, mut views) = (RootDir::new(open("")), Views::default());
+        let root_dir = RootDir::new(open(""));
+        let mut views = Views::default();
         views.add("/./proc/", open("proc"));
         views.check(&root_dir).expect("nothing was looked for");
         assert!(views.open("/proc/sys").expect("below").is_ok());

@@ -101,7 +101,8 @@ pub fn continue_from(file: BorrowedFd<'_>) -> nix::Result<()> {
     // CAP_CHECKPOINT_RESTORE. Fall back to PR_SET_MM_EXE_FILE, which needs CAP_SYS_RESOURCE in the
     // initial user namespace.
     set_layout(file, &parts).or_else(|_| {
-        let (option, fd) = (libc::PR_SET_MM_EXE_FILE, file.as_raw_fd());
+        let option = libc::PR_SET_MM_EXE_FILE;
+        let fd = file.as_raw_fd();
         // SAFETY: the descriptor is open, and the call takes no pointers.
         check(unsafe { libc::prctl(libc::PR_SET_MM, option, fd as u64, 0u64, 0u64) }.into()).map(drop)
     })

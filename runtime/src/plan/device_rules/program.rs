@@ -192,7 +192,8 @@ impl Block {
     }
 
     fn finish(self, allow: bool) -> impl Iterator<Item = u64> {
-        let (end, verdict) = (self.0.len(), answer(allow));
+        let end = self.0.len();
+        let verdict = answer(allow);
         let encode = move |(at, step)| match step {
             Step::Plain(code) => code,
             Step::Jump(operation, register, operand, to) => {

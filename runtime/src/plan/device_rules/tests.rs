@@ -19,7 +19,8 @@ fn run(program: &[u64], device: &Devices, access: Access) -> bool {
     let mut at = 0usize;
     for _ in 0..program.len() + 1 {
         let bytes = program[at].to_le_bytes();
-        let (target, source) = (usize::from(bytes[1] & 15), usize::from(bytes[1] >> 4));
+        let target = usize::from(bytes[1] & 15);
+        let source = usize::from(bytes[1] >> 4);
         let offset = i16::from_le_bytes([bytes[2], bytes[3]]);
         let immediate = i32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
         at += 1;

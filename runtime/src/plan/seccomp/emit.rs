@@ -239,7 +239,8 @@ impl ReverseEmitter {
             }
             _ => {
                 let (low, high) = spans.split_at(spans.len() / 2);
-                let (right, left) = (self.tree(high), self.tree(low));
+                let right = self.tree(high);
+                let left = self.tree(low);
                 self.branch(JUMP_NOT_LESS, high[0].start, right, left)
             }
         }
@@ -315,7 +316,8 @@ impl ReverseEmitter {
             no = self.leap(no);
         }
         let distance = |place| u8::try_from(self.distance(place)).expect("distant targets use a trampoline");
-        let (yes, no) = (distance(yes), distance(no));
+        let yes = distance(yes);
+        let no = distance(no);
         self.push(instruction(comparison, yes, no, number))
     }
 }

@@ -132,7 +132,8 @@ fn rules_on_one_argument_give_the_verdict_of_the_first_that_matches_alone() {
     for (one, other) in tests.iter().flat_map(|one| tests.iter().map(move |other| (one, other))) {
         for action in ["SCMP_ACT_ALLOW", "SCMP_ACT_TRAP"] {
             let rules = [rule(&["getpid"], "SCMP_ACT_ALLOW", &[*one]), rule(&["getpid"], action, &[*other])];
-            let (both, alone) = (compiled(&rules), [compiled(&rules[..1]), compiled(&rules[1..])]);
+            let both = compiled(&rules);
+            let alone = [compiled(&rules[..1]), compiled(&rules[1..])];
             for (arch, number) in [(X86_64, 39), (X86, 20)] {
                 for argument in arguments {
                     let verdict = |filter| ask(filter, arch, number, [9, argument, 9, 9, 9, 9]);

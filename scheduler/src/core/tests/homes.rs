@@ -7,7 +7,8 @@ use service::{Absence, AbsenceKind, ServiceChange, VolumeFacts};
 
 pub(super) fn with_volume(image: &str, replicas: u32) -> ServiceSpec {
     let mut spec = spec(image, replicas);
-    let (source, target) = ("data".to_owned(), "/data".to_owned());
+    let source = "data".to_owned();
+    let target = "/data".to_owned();
     spec.template.container.mounts = vec![Mount { kind: MountKind::Volume, source, target, ..Mount::default() }];
     spec
 }
@@ -27,7 +28,8 @@ fn silence(sim: &mut Sim, n: usize, liveness: NodeLiveness) {
 }
 
 fn restart(sim: &mut Sim, n: usize) {
-    let (known, now) = (sim.cores.iter().flatten().next().unwrap(), sim.now);
+    let known = sim.cores.iter().flatten().next().unwrap();
+    let now = sim.now;
     let mut events: Vec<Event> = Vec::new();
     for node in known.nodes() {
         let liveness = if node.id == id(n) { NodeLiveness::Alive } else { node.liveness };

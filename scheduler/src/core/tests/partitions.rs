@@ -201,7 +201,8 @@ fn majority_deploy_wins_after_a_partition_and_is_rebalanced() {
             core.sign(&mut row);
             row
         };
-        let (deploy, alone) = (version(&sim, 0, "deploy", 2), version(&sim, 4, "alone", 3));
+        let deploy = version(&sim, 0, "deploy", 2);
+        let alone = version(&sim, 4, "alone", 3);
         assert_eq!((deploy.alive(), alone.alive()), (4, 1));
         for n in 0..5 {
             let row = if n < 4 { &deploy } else { &alone };

@@ -48,7 +48,8 @@ impl World {
         self.net.fresh(a, b);
         self.machines[a].links.insert(b, self.connections);
         self.machines[b].links.insert(a, self.connections);
-        let (ida, idb) = (self.machines[a].id, self.machines[b].id);
+        let ida = self.machines[a].id;
+        let idb = self.machines[b].id;
         self.handle(a, Input::Connected(idb));
         self.handle(b, Input::Connected(ida));
     }

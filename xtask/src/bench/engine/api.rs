@@ -80,7 +80,8 @@ impl Bench {
 
     /// Measures the CPU time that each server and its child processes use for the list requests.
     fn list(&self, sides: &[Side; 2], figures: &mut Figures) -> Result<()> {
-        let (containers, batch) = (CONTAINERS / self.part, REQUESTS / self.part / BATCHES);
+        let containers = CONTAINERS / self.part;
+        let batch = REQUESTS / self.part / BATCHES;
         for Side { client, .. } in sides {
             (0..containers).try_for_each(|_| client.output(&["run", "-d", IMAGE, "sleep", "100000"]).map(drop))?;
         }
@@ -91,10 +92,12 @@ impl Bench {
             }
             side.request_lists(batch)?;
         }
-        let (mut cpu_ms, mut elapsed_ms) = ([0.0; 2], [0.0; 2]);
+        let mut cpu_ms = [0.0; 2];
+        let mut elapsed_ms = [0.0; 2];
         for _ in 0..BATCHES {
             for (at, side) in sides.iter().enumerate() {
-                let (before, begun) = (side.cpu_ms()?, Instant::now());
+                let before = side.cpu_ms()?;
+                let begun = Instant::now();
                 side.request_lists(batch)?;
                 elapsed_ms[at] += begun.elapsed().as_secs_f64() * 1e3;
                 cpu_ms[at] += side.cpu_ms()? - before;

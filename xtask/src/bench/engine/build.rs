@@ -139,7 +139,8 @@ impl Bench {
     /// Returns the peak RSS in MB of the largest process of a build that writes one large layer by
     /// RUN and another by COPY. Both are hashed.
     fn peak_memory(&self, ours: &Builder) -> Result<f64> {
-        let (context, bytes) = (self.folder.join(MEMORY_CASE), MEMORY_LAYER_BYTES / self.part as u64);
+        let context = self.folder.join(MEMORY_CASE);
+        let bytes = MEMORY_LAYER_BYTES / self.part as u64;
         let run = format!("FROM {BASE} AS a\nRUN yes 0123456789 | head -c {bytes} > /big\n");
         write(&context.join("Dockerfile"), format!("{run}FROM a\nCOPY --from=a /big /copy\n").as_bytes())?;
         let peak = rss_mb(&ours.tool.line(&["build", "-q", "-t", "localhost/large:1", &context.to_string_lossy()]))?;
@@ -149,7 +150,8 @@ impl Bench {
 
     /// Compares the size of the two stores, with all images and caches so far.
     fn disk(&self, figures: &mut Figures, name: &str, goal: Option<f64>) -> Result<()> {
-        let (ours, theirs) = (disk_mb(self.folder.join("shoal"))?, disk_mb(self.folder.join("docker"))?);
+        let ours = disk_mb(self.folder.join("shoal"))?;
+        let theirs = disk_mb(self.folder.join("docker"))?;
         figures.ratio(name, "MB", ours, "buildkit", theirs, goal);
         Ok(())
     }

@@ -61,7 +61,8 @@ impl Bench {
 
 /// Returns a project in which the first group has volumes and the last group publishes ports.
 fn project() -> String {
-    let (mut services, mut volumes) = (serde_json::Map::new(), serde_json::Map::new());
+    let mut services = serde_json::Map::new();
+    let mut volumes = serde_json::Map::new();
     for index in 0..SERVICES {
         let command = ["busybox", "sh", "-c", "trap 'exit 0' TERM; sleep 1000 & wait"];
         let mut service = serde_json::json!({"image": IMAGE, "command": command, "environment": {"INDEX": index}});
@@ -93,7 +94,8 @@ fn round(tool: &Tool) -> Result<Round> {
 }
 
 fn cost(tool: &Tool, args: &[&str]) -> Result<Cost> {
-    let (cpu_before, begun) = (total_cpu_ms()?, Instant::now());
+    let cpu_before = total_cpu_ms()?;
+    let begun = Instant::now();
     tool.output(args)?;
     let elapsed_ms = begun.elapsed().as_secs_f64() * 1e3;
     std::thread::sleep(SETTLE);

@@ -37,7 +37,8 @@ impl Disk {
         std::fs::File::create(&file)
             .and_then(|made| made.set_len(DISK_BYTES))
             .map_err(|error| format!("make {}: {error}", file.display()))?;
-        let (file, at) = (file.display().to_string(), disk.path().display().to_string());
+        let file = file.display().to_string();
+        let at = disk.path().display().to_string();
         let _ = shell::output("mkfs.ext4", &["-q", "-F", "-O", "has_journal", &file])?;
         let _ = shell::output("mount", &["-o", "loop", &file, &at])?;
         Ok(disk)
@@ -84,12 +85,15 @@ impl Image {
         let layout = folder.join("layout");
         std::fs::create_dir_all(layout.join("blobs/sha256")).map_err(|error| format!("make the layout: {error}"))?;
         let mut image = Self { layout, files: 0, plain: 0, packed: 0 };
-        let (mut layers, mut diff_ids) = (Vec::new(), Vec::new());
+        let mut layers = Vec::new();
+        let mut diff_ids = Vec::new();
         for (number, files) in choose()?.iter().enumerate() {
             image.files += files.len();
-            let (list, tar) = (folder.join("list"), folder.join(format!("layer{number}.tar")));
+            let list = folder.join("list");
+            let tar = folder.join(format!("layer{number}.tar"));
             std::fs::write(&list, with_parents(files)).map_err(|error| format!("write the list: {error}"))?;
-            let (list, tar) = (list.display().to_string(), tar.display().to_string());
+            let list = list.display().to_string();
+            let tar = tar.display().to_string();
             let _ = shell::output("tar", &["-C", "/", "--no-recursion", "--format=pax", "-T", &list, "-cf", &tar])?;
             diff_ids.push(format!("sha256:{}", sha256(&tar)?));
             image.plain += size(&tar)?;
@@ -123,7 +127,8 @@ impl Image {
     }
 
     fn blob(&self, path: &str, kind: &str) -> Result<serde_json::Value> {
-        let (digest, size) = (sha256(path)?, size(path)?);
+        let digest = sha256(path)?;
+        let size = size(path)?;
         let to = self.layout.join("blobs/sha256").join(&digest);
         std::fs::rename(path, to).map_err(|error| format!("move {path}: {error}"))?;
         Ok(serde_json::json!({"mediaType": kind, "digest": format!("sha256:{digest}"), "size": size}))
@@ -151,7 +156,8 @@ fn choose() -> Result<Vec<Vec<String>>> {
     // any file that would raise the average file size above twice `mean`. After that, take files of
     // any size until the image is large enough.
     let mean = IMAGE_BYTES / u64::try_from(IMAGE_FILES).map_err(|error| error.to_string())?;
-    let (mut bytes, mut chosen) = (0, Vec::new());
+    let mut bytes = 0;
+    let mut chosen = Vec::new();
     for (size, path) in &files {
         if bytes >= IMAGE_BYTES && chosen.len() >= IMAGE_FILES {
             break;

@@ -104,7 +104,9 @@ impl Client {
         let stream = self.stream.get_mut();
         stream.write_all(head.as_bytes())?;
         stream.write_all(body)?;
-        let (mut line, mut length, mut location) = (String::new(), 0, String::new());
+        let mut line = String::new();
+        let mut length = 0;
+        let mut location = String::new();
         let _ = self.stream.read_line(&mut line)?;
         let status = line.split(' ').nth(1).unwrap_or_default().to_owned();
         loop {

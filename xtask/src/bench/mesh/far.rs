@@ -22,7 +22,8 @@ const ONE_WAY: (u64, u64) = (20, 130);
 /// Returns the one-way delay between two hosts: zero within a site, and fixed for each pair of
 /// sites.
 fn one_way(from: usize, to: usize) -> Duration {
-    let (a, b) = ((from % SITES).min(to % SITES), (from % SITES).max(to % SITES));
+    let a = (from % SITES).min(to % SITES);
+    let b = (from % SITES).max(to % SITES);
     if a == b {
         return Duration::ZERO;
     }

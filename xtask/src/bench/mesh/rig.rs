@@ -112,7 +112,8 @@ impl Rig {
         // Only the cleanup thread below then receives them, through `sigwait`.
         signals.thread_block().map_err(|error| format!("block signals: {error}"))?;
         let pid = std::process::id();
-        let (switch, folder) = (self.switch.clone(), self.folder.clone());
+        let switch = self.switch.clone();
+        let folder = self.folder.clone();
         #[expect(clippy::disallowed_methods, reason = "main is in the middle of a measurement and would go on")]
         std::thread::spawn(move || {
             if signals.wait().is_ok() {

@@ -107,7 +107,8 @@ fn halves(rig: &Rig, figures: &mut Figures) -> Result<()> {
 
 /// Saturates all links by having each host send to the next. Returns the number of bytes received.
 fn full_links(rig: &Rig) -> Result<u64> {
-    let (stop, carried) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let carried = Arc::new(AtomicU64::new(0));
     for number in 1..=rig.nodes.len() {
         let shape =
             format!("-n {} qdisc replace dev p{number} root tbf rate {RATE} burst 32k latency 50ms", rig.switch);
@@ -117,7 +118,8 @@ fn full_links(rig: &Rig) -> Result<u64> {
     for (at, node) in rig.nodes.iter().enumerate() {
         let netns = format!("/run/netns/{}", node.netns);
         let next = (rig.nodes[(at + 1) % rig.nodes.len()].address.clone(), BULK);
-        let (stop, carried) = (Arc::clone(&stop), Arc::clone(&carried));
+        let stop = Arc::clone(&stop);
+        let carried = Arc::clone(&carried);
         workers.push(std::thread::spawn(move || -> Result<()> {
             let file = File::open(&netns).map_err(|error| format!("{netns}: {error}"))?;
             setns(file, CloneFlags::CLONE_NEWNET).map_err(|error| format!("{netns}: {error}"))?;

@@ -19,9 +19,11 @@ pub(super) fn run(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let samples = if rig.is_quick { 20 } else { SAMPLES_PER_COMPACTION };
     let pairs = [Pair::start(rig, 10, samples)?, Pair::start(rig, 1, samples)?];
     pairs.iter().try_for_each(|pair| wait_for("samples of all containers", || pair.check(rig.containers())))?;
-    let (began, before) = (Instant::now(), [pairs[0].cpu()?, pairs[1].cpu()?]);
+    let began = Instant::now();
+    let before = [pairs[0].cpu()?, pairs[1].cpu()?];
     std::thread::sleep(Duration::from_secs(samples.into()));
-    let (after, elapsed_ms) = ([pairs[0].cpu()?, pairs[1].cpu()?], began.elapsed().as_secs_f64() * 1e3);
+    let after = [pairs[0].cpu()?, pairs[1].cpu()?];
+    let elapsed_ms = began.elapsed().as_secs_f64() * 1e3;
     let compaction_ms = after[1].children - before[1].children;
     if compaction_ms <= 0.0 {
         return Err("no compaction ended during the measurement".to_owned());

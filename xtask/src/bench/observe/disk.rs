@@ -32,12 +32,14 @@ pub(super) fn run(rig: &Rig, figures: &mut Figures) -> Result<()> {
     for (name, prefix) in [("busy", "busy-"), ("all", "")] {
         let chosen: Vec<&Series> = recorded.iter().filter(|series| series.labels["name"].starts_with(prefix)).collect();
         let count = chosen.iter().map(|series| series.samples.len()).sum::<usize>() as f64;
-        let (file, blocks) = (rig.write(&format!("{name}.txt"), &open_metrics(&chosen))?, format!("{name}-blocks"));
+        let file = rig.write(&format!("{name}.txt"), &open_metrics(&chosen))?;
+        let blocks = format!("{name}-blocks");
         let promtool = debian("promtool", "prometheus")?;
         shell::output(&promtool, &["tsdb", "create-blocks-from", "openmetrics", &file, &rig.path(&blocks)])?;
         let host = rig.host(name, "")?;
         host.shoal(&["system", "import-metrics", &file])?;
-        let (ours, theirs) = (bytes_in(&[&host.path("data/observe/metrics")])?, bytes_in(&[&rig.path(&blocks)])?);
+        let ours = bytes_in(&[&host.path("data/observe/metrics")])?;
+        let theirs = bytes_in(&[&rig.path(&blocks)])?;
         println!("{name} containers: {} series, {count} samples", chosen.len());
         figures.ratio(
             &format!("bytes-a-sample-of-{name}-containers"),
@@ -80,7 +82,8 @@ fn record(rig: &Rig, containers: u32, samples: u64, start: u64) -> Result<Vec<Se
     let range = [format!("since={}", since / 1000), format!("until={}", until / 1000)];
     let mut all = Vec::new();
     for name in host.shoal(&["ps", "--format", "{{.Names}}"])?.lines() {
-        let (selector, step) = (format!("match={{name=\"{name}\"}}"), format!("step={RECORDED_INTERVAL_MS}ms"));
+        let selector = format!("match={{name=\"{name}\"}}");
+        let step = format!("step={RECORDED_INTERVAL_MS}ms");
         let mut answer = ask_node(&host, "/v1/observe/metrics", &[&selector, &step, &range[0], &range[1]])?.json()?;
         let series: Vec<Series> = serde_json::from_value(answer["series"].take()).map_err(|error| error.to_string())?;
         at_least(series.len(), 1, &format!("series of {name} are stored"))?;

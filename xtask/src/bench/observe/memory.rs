@@ -64,7 +64,8 @@ pub(super) fn run(rig: &Rig, figures: &mut Figures) -> Result<()> {
 fn observing(rig: &Rig) -> Result<(f64, f64, f64)> {
     let host = rig.host("on", if rig.is_quick { "interval = '1s'" } else { "interval = '100ms'" })?;
     let node = serve(rig, &host)?;
-    let (ui, exporter) = (Server::ui(&host)?, Server::node_exporter()?);
+    let ui = Server::ui(&host)?;
+    let exporter = Server::node_exporter()?;
     let prometheus = Server::prometheus(rig, "scraped", PROMETHEUS)?;
     std::thread::sleep(if rig.is_quick { RECORDING / 10 } else { RECORDING });
     wait_for("Prometheus to scrape all containers", || {
@@ -72,10 +73,12 @@ fn observing(rig: &Rig) -> Result<(f64, f64, f64)> {
         at_least(answer.count("/data/result")?, rig.containers(), "containers")
     })?;
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let (start, end) = (format!("start={}", now - RECORDING.as_secs()), format!("end={now}"));
+    let start = format!("start={}", now - RECORDING.as_secs());
+    let end = format!("end={now}");
     for _ in 0..ROUNDS {
         for (metric, is_counter) in GRAPHS {
-            let (selector, rate) = (format!("match={metric}"), format!("rate={}", u8::from(is_counter)));
+            let selector = format!("match={metric}");
+            let rate = format!("rate={}", u8::from(is_counter));
             let answer = ask_node(&host, "/v1/observe/metrics", &[&selector, &rate, "since=36s", "step=100ms"])?;
             let wanted = if metric.starts_with("container_") { rig.containers() } else { 1 };
             at_least(answer.count("/series")?, wanted, &format!("series of {metric} are stored"))?;
@@ -91,7 +94,8 @@ fn observing(rig: &Rig) -> Result<(f64, f64, f64)> {
 
 /// Starts a node with a service whose replicas have written some lines. Returns the node's process.
 fn serve(rig: &Rig, host: &Host) -> Result<u32> {
-    let (node, replicas) = (host.start_node()?, rig.containers().to_string());
+    let node = host.start_node()?;
+    let replicas = rig.containers().to_string();
     let flags = ["service", "create", "--name", "web", "--replicas", &replicas, "--stop-grace-period", "0s", "--wait"];
     host.shoal(&[&flags[..], &[IMAGE, "sh", "-c", "seq 1000; exec sleep 1d"]].concat())?;
     LISTS.iter().try_for_each(|path| ask_node(host, path, &[]).map(drop))?;

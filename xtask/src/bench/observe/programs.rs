@@ -72,7 +72,8 @@ impl Server {
     /// Starts Prometheus with its data in the directory `data`.
     pub(super) fn prometheus(rig: &Rig, data: &str, config: &str) -> Result<Self> {
         let config = format!("--config.file={}", rig.write("prometheus.yml", config)?);
-        let (program, data) = (debian("prometheus", "prometheus")?, format!("--storage.tsdb.path={}", rig.path(data)));
+        let program = debian("prometheus", "prometheus")?;
+        let data = format!("--storage.tsdb.path={}", rig.path(data));
         Self::start(&[&program, &config, &data, "--web.listen-address=127.0.0.1:9090"], 9090, "/-/ready")
     }
 

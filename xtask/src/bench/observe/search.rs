@@ -26,17 +26,20 @@ const SEARCHES: [(&str, Arguments, Arguments, Option<f64>); 4] = [
 
 pub(super) fn run(rig: &Rig, figures: &mut Figures) -> Result<()> {
     print_version("rg", "ripgrep", "--version")?;
-    let (host, source) = (rig.host("search", "")?, rig.path("lines"));
+    let host = rig.host("search", "")?;
+    let source = rig.path("lines");
     write_lines(&source, if rig.is_quick { LINES / 100 } else { LINES })
         .map_err(|error| format!("failed to write {source}: {error}"))?;
     let mount = format!("{source}:/lines:ro");
     host.shoal(&["run", "-d", "--name", "shop", "--log-opt", "max-size=-1", "-v", &mount, IMAGE, "cat", "/lines"])?;
     host.shoal(&["wait", "shop"])?;
     let log = host.shoal(&["inspect", "-f", "{{.LogPath}}", "shop"])?;
-    let (text_bytes, log_bytes) = (bytes_in(&[&source])?, bytes_in(&[&log])?);
+    let text_bytes = bytes_in(&[&source])?;
+    let log_bytes = bytes_in(&[&log])?;
     // Writing back would compete with the searches.
     shell::output("sync", &[&source, &log])?;
-    let (rg, size) = (debian("rg", "ripgrep")?, format!("{:.0}MB", log_bytes / 1e6));
+    let rg = debian("rg", "ripgrep")?;
+    let size = format!("{:.0}MB", log_bytes / 1e6);
     for (name, query, pattern, goal) in SEARCHES {
         let [ours, theirs] = compare([&grep(&host, query), &[&[rg.as_str()], pattern, &[&log]].concat()])?;
         figures.ratio(&format!("search-{size}-{name}-cpu"), "ms", ours.0, "rg", theirs.0, goal);
@@ -89,13 +92,17 @@ fn write_lines(path: &str, count: u32) -> std::io::Result<()> {
     };
     for number in 0..count {
         let time = format!("2026-01-02T{:02}:{:02}:{:02}", number / 360_000, number / 6000 % 60, number / 100 % 60);
-        let (path, item, status) = (PATHS[below(6)], below(5000), [200, 200, 200, 200, 304, 404, 500][below(7)]);
+        let path = PATHS[below(6)];
+        let item = below(5000);
+        let status = [200, 200, 200, 200, 304, 404, 500][below(7)];
         match below(10) {
             _ if number % (count / RARE_LINES) == 7 => {
                 writeln!(file, r#"{{"time":"{time}Z","level":"fatal","msg":"Deadlock in shard {item}"}}"#)
             }
             0..5 => {
-                let (client, bytes, agent) = (below(60_000), below(20_000), AGENTS[below(3)]);
+                let client = below(60_000);
+                let bytes = below(20_000);
+                let agent = AGENTS[below(3)];
                 let client = format!("10.0.{}.{}", client / 250, client % 250);
                 writeln!(
                     file,
@@ -103,7 +110,9 @@ fn write_lines(path: &str, count: u32) -> std::io::Result<()> {
                 )
             }
             5..9 => {
-                let (level, id, ms) = (if status == 500 { "error" } else { "info" }, below(1 << 48), below(300));
+                let level = if status == 500 { "error" } else { "info" };
+                let id = below(1 << 48);
+                let ms = below(300);
                 let fields =
                     format!(r#""request_id":"{id:012x}","path":"{path}","status":{status},"duration_ms":{ms}"#);
                 writeln!(file, r#"{{"time":"{time}Z","level":"{level}","msg":"request finished",{fields}}}"#)

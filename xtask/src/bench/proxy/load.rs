@@ -24,7 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends as many requests as possible with `wrk`, and returns their number.
 pub(super) fn saturate(port: u16, time: Duration) -> Result<f64> {
-    let (url, host) = (format!("http://127.0.0.1:{port}{PATH}"), format!("Host: {HOST}"));
+    let url = format!("http://127.0.0.1:{port}{PATH}");
+    let host = format!("Host: {HOST}");
     let seconds = time.as_secs().to_string();
     let mut args = vec!["-t1", "-c", CONNECTIONS, "-d", &seconds, "-H", &host, &url];
     args.extend(HEADERS.iter().flat_map(|header| ["-H", header]));
@@ -58,7 +59,8 @@ impl Client {
     }
 
     fn receive(&mut self) -> io::Result<()> {
-        let (mut answer, mut length) = ([0; 2048], 0);
+        let mut answer = [0; 2048];
+        let mut length = 0;
         while !answer[..length].ends_with(BODY.as_bytes()) {
             let bytes = self.stream.read(&mut answer[length..])?;
             length += bytes;
@@ -153,14 +155,16 @@ impl Pacer {
     ) -> io::Result<Outcome> {
         nix::sys::prctl::set_timerslack(1)?;
         let mut waiting: Vec<(Client, Instant)> = Vec::new();
-        let (mut outcome, mut due) = (Outcome::default(), Instant::now());
+        let mut outcome = Outcome::default();
+        let mut due = Instant::now();
         loop {
             let may_send = !is_over() && !self.idle.is_empty();
             if !may_send && waiting.is_empty() {
                 return Ok(outcome);
             }
             let pause = if may_send { due.saturating_duration_since(Instant::now()) } else { TIMEOUT };
-            let (clients, count) = (waiting.iter().map(|(client, _)| client.stream.as_fd()), waiting.len());
+            let clients = waiting.iter().map(|(client, _)| client.stream.as_fd());
+            let count = waiting.len();
             let ready = readable(clients.chain(backend.iter().flat_map(|backend| backend.sockets())), pause)?;
             for index in ready.into_iter().rev() {
                 if let Some((backend, index)) = backend.as_mut().zip(index.checked_sub(count)) {

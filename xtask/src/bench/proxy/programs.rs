@@ -139,7 +139,8 @@ impl Setup {
         let folder = self.folder.join(program.name());
         let access_log = folder.join("access.log");
         let config = |name: &str, text: String| self.write(&format!("{}/{name}", program.name()), &text);
-        let (port, log) = (program.port(), access_log.display());
+        let port = program.port();
+        let log = access_log.display();
         let mut command = Command::new("taskset");
         command.args(["--cpu-list", "0"]).arg(&self.paths[program as usize]).stdout(Stdio::null());
         match program {

@@ -44,7 +44,8 @@ pub(super) fn run(figures: &mut Figures) -> Result<()> {
 fn await_answer() -> Result<()> {
     let (_, host) = hosts().last().unwrap_or_default();
     let is_answered = || {
-        let (mut stream, mut start) = (TcpStream::connect("127.0.0.1:80")?, [0; 11]);
+        let mut stream = TcpStream::connect("127.0.0.1:80")?;
+        let mut start = [0; 11];
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes())?;
         stream.read_exact(&mut start).map(|()| start == *b"HTTP/1.1 30")

@@ -45,7 +45,8 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
 
 /// Compiles the program statically, like the runtime.
 fn compile(bench: &Bench) -> Result<Tool> {
-    let (source, path) = (bench.bundle.path().join("bound.c"), bench.bundle.path().join("bound"));
+    let source = bench.bundle.path().join("bound.c");
+    let path = bench.bundle.path().join("bound");
     std::fs::write(&source, include_str!("bound.c")).map_err(|error| format!("write {}: {error}", source.display()))?;
     shell::output("cc", &["-O2", "-static", "-o", &path.to_string_lossy(), &source.to_string_lossy()])?;
     Ok(Tool { name: "bound", path })
@@ -53,7 +54,8 @@ fn compile(bench: &Bench) -> Result<Tool> {
 
 /// Runs one container in the foreground, and creates and starts another.
 fn life(bench: &Bench, tool: &Tool, round: usize) -> Result<[Cost; 3]> {
-    let (bundle, id) = (&bench.bundle, format!("bound-{}-{}-{round}", std::process::id(), tool.name));
+    let bundle = &bench.bundle;
+    let id = format!("bound-{}-{}-{round}", std::process::id(), tool.name);
     let measure = || -> Result<[Cost; 3]> {
         let run = cost(&tool.run(bundle, "run", &id))?;
         Ok([run, cost(&tool.run(bundle, "create", &id))?, cost(&tool.line(bundle, &["start", &id]))?])

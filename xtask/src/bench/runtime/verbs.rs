@@ -49,7 +49,8 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
             );
         }
         let whole = |life: &Vec<Cost>| life[0].elapsed_ms + life[2].elapsed_ms + life[5].elapsed_ms;
-        let (ours, theirs) = (median(&mine, whole), median(&theirs, whole));
+        let ours = median(&mine, whole);
+        let theirs = median(&theirs, whole);
         figures.ratio("create-start-delete-elapsed-median", "ms", ours, tool.name, theirs, None);
     }
     for (at, verb) in [(1, "state"), (2, "start"), (4, "kill")] {

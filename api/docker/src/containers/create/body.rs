@@ -53,7 +53,9 @@ impl Wanted {
     /// Reads a request's body and its query parameters `name` and `platform`.
     pub(crate) fn parse(body: Value, name: Option<&str>, platform: Option<&str>) -> Result<Self, ApiError> {
         let Nested { host_config, networking_config } = decode(body.clone())?;
-        let (config, host, limits) = (decode(body)?, decode(host_config.clone())?, decode(host_config)?);
+        let config = decode(body)?;
+        let host = decode(host_config.clone())?;
+        let limits = decode(host_config)?;
         validate(&config, &host)?;
         let mut wanted = translate(config, host, &limits, networking_config.endpoints_config)?;
         wanted.config.name = name.map_or(Ok(""), check::name)?.to_owned();
@@ -179,9 +181,11 @@ fn translate(
         false => Networks::parse(&network_mode, endpoints, mac_address, links)?,
     };
     let Security { security_opt, seccomp_profile } = Security::parse(security_opt, masked_paths, readonly_paths)?;
-    let (warnings, mut limits) = (resources::check(wanted_limits)?, Limits::default());
+    let warnings = resources::check(wanted_limits)?;
+    let mut limits = Limits::default();
     resources::apply(wanted_limits, &mut limits);
-    let (args, entrypoint) = (cmd.unwrap_or_default().0, entrypoint.map(|Words(words)| words));
+    let args = cmd.unwrap_or_default().0;
+    let entrypoint = entrypoint.map(|Words(words)| words);
     // In docker, the entrypoint `[]` keeps the image's command, and `[""]` drops it.
     let needs_image_command = args.is_empty() && entrypoint.as_ref().is_some_and(Vec::is_empty);
     let umask = given(umask).map(|text| ContainerConfig::parse_umask(&text)).transpose().map_err(EngineError::from)?;

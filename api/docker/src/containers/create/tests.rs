@@ -19,7 +19,10 @@ fn config(body: Value) -> ContainerConfig {
 /// Returns the request with which a client copies a container.
 fn copy_of(config: ContainerConfig) -> Value {
     let record = Record { name: config.name.clone(), image: config.image.clone(), config, ..Record::default() };
-    let (record, state, data, run) = (Box::new(record), State::created(), "/data".into(), "/run".into());
+    let record = Box::new(record);
+    let state = State::created();
+    let data = "/data".into();
+    let run = "/run".into();
     let container = Container { record, state, data, run, monitored: false, abandoned: false };
     let document = document_of(&container, &Facts::default());
     let mut body = document["Config"].clone();

@@ -17,7 +17,8 @@ pub(crate) const RUNTIME: &str = "shoal-runtime";
 
 /// Builds `Config`, in which the user's settings are merged with the image's.
 pub(super) fn config(record: &Record) -> Config {
-    let (config, image) = (&record.config, &record.defaults);
+    let config = &record.config;
+    let image = &record.defaults;
     let (entrypoint, command) = record.command();
     let anonymous = config.mounts.iter().filter(|mount| mount.anonymous).map(|mount| &mount.target);
     let volumes = set(anonymous.chain(&image.volumes).cloned());

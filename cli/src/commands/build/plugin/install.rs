@@ -17,7 +17,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn install(_global: &Global, args: &Args) -> Result<(), Error> {
-    let (directory, program) = (args.directory()?, engine::host::program::shoal()?);
+    let directory = args.directory()?;
+    let program = engine::host::program::shoal()?;
     let link = directory.join(FILE_NAME);
     remove(&link)?;
     fs::create_dir_all(&directory)

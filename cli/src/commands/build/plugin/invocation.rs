@@ -21,7 +21,8 @@ pub(super) struct Invocation {
 
 impl Invocation {
     pub(super) fn parse(given: &[OsString]) -> Result<Self, Error> {
-        let (mut own, mut builder) = (Self::default(), None);
+        let mut own = Self::default();
+        let mut builder = None;
         let mut rest = given.iter().peekable();
         let is_leading = |word: &str| word == "buildx" || word.starts_with('-') && !["--help", "-h"].contains(&word);
         while let Some(word) = rest.next_if(|word| word.to_str().is_some_and(is_leading)).and_then(|word| word.to_str())

@@ -19,7 +19,8 @@ impl Style for Json {
     }
 
     fn output(&mut self, task: &Task, is_stderr: bool, bytes: &[u8]) -> Vec<u8> {
-        let (stream, data) = (1 + u8::from(is_stderr), STANDARD.encode(bytes));
+        let stream = 1 + u8::from(is_stderr);
+        let data = STANDARD.encode(bytes);
         line(
             "logs",
             json!({"vertex": digest(task.number), "stream": stream, "data": data, "timestamp": time(Instant::now())}),

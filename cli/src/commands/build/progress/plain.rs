@@ -21,8 +21,9 @@ impl Style for Plain {
     }
 
     fn output(&mut self, task: &Task, is_stderr: bool, bytes: &[u8]) -> Vec<u8> {
-        let (partial, prefix, mut out) =
-            (self.partial.entry((task.number, is_stderr)).or_default(), prefix(task), Vec::new());
+        let partial = self.partial.entry((task.number, is_stderr)).or_default();
+        let prefix = prefix(task);
+        let mut out = Vec::new();
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             partial.extend(part);
             if partial.ends_with(b"\n") || partial.len() >= LINE_BYTES_MAX {

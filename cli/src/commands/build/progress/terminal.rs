@@ -99,7 +99,8 @@ impl Style for Terminal {
     fn refresh(&mut self, running: &[&Task], is_last: bool) -> Vec<u8> {
         let mut out = if self.drawn > 0 { format!("\x1b[{}A\r\x1b[J", self.drawn) } else { String::new() };
         out.push_str(&std::mem::take(&mut self.pending));
-        let (seconds, all) = (self.began.elapsed().as_secs_f64(), self.finished + running.len());
+        let seconds = self.began.elapsed().as_secs_f64();
+        let all = self.finished + running.len();
         let summary =
             format!("[+] Building {seconds:.1}s ({}/{all}){}", self.finished, if is_last { " ended" } else { "" });
         let live = self.running(running) + &self.line(NORMAL, &summary, "");

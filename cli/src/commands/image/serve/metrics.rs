@@ -18,7 +18,8 @@ pub(super) struct Reporter(Option<(SyncSender<()>, JoinHandle<()>)>);
 
 impl Reporter {
     pub(super) fn start(roots: &Roots, address: SocketAddr, stats: Arc<Stats>) -> Self {
-        let (mut report, (stop, stopped)) = (Report::new(roots), mpsc::sync_channel(0));
+        let mut report = Report::new(roots);
+        let (stop, stopped) = mpsc::sync_channel(0);
         let thread = std::thread::spawn(move || {
             loop {
                 if let Err(error) = report.write(&page(&address.to_string(), &stats)) {
@@ -43,8 +44,10 @@ impl Drop for Reporter {
 }
 
 fn page(address: &str, stats: &Stats) -> Exposition {
-    let (mut page, listen) = (Exposition::default(), ("listen", address));
-    let (received, sent) = (stats.received_bytes() as f64, stats.sent_bytes() as f64);
+    let mut page = Exposition::default();
+    let listen = ("listen", address);
+    let received = stats.received_bytes() as f64;
+    let sent = stats.sent_bytes() as f64;
     page.add("shoal_registry_received_bytes_total", "Bytes from clients, including headers.", &[listen], received);
     page.add("shoal_registry_sent_bytes_total", "Bytes to clients, including headers.", &[listen], sent);
     for (kind, total) in stats.requests() {

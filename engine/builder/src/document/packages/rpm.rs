@@ -39,7 +39,8 @@ pub fn from_ndb(data: &[u8]) -> Result<Vec<Package>, Corrupt> {
         return Err(Corrupt("it is not an ndb file of version 0"));
     }
     let slots = slice(data, 0, little(data, 12, 4)?.saturating_mul(NDB_PAGE_BYTES))?;
-    let (mut all, mut unused) = (Vec::new(), data.len());
+    let mut all = Vec::new();
+    let mut unused = data.len();
     // The file's header takes the place of two slots. A free slot has the package number 0.
     for slot in slots.chunks_exact(NDB_BLOCK_BYTES).skip(2).filter(|slot| slot[4..8] != [0; 4]) {
         let blob = data.get(little(slot, 8, 4)?.saturating_mul(NDB_BLOCK_BYTES)..).ok_or(TRUNCATED)?;

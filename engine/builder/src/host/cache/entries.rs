@@ -89,7 +89,8 @@ impl Entries {
 
     /// Returns all entries with their last use, oldest first, and the files that are not entries.
     pub(in crate::host) fn all(&self) -> (Vec<(Entry, SystemTime)>, Vec<PathBuf>) {
-        let (mut entries, mut others) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut others = Vec::new();
         for file in fs::read_dir(self.folder.join("keys")).into_iter().flatten().flatten() {
             let Ok(last_used) = file.metadata().and_then(|metadata| metadata.modified()) else { continue };
             match read(&file.path()) {

@@ -91,7 +91,9 @@ impl Drop for Keeper {
 impl Shared {
     /// Checks the limit until the build ends. Returns true if it has evicted an item.
     fn keep(&self) -> bool {
-        let (mut has_evicted, mut checked, mut pause) = (false, Instant::now(), Duration::ZERO);
+        let mut has_evicted = false;
+        let mut checked = Instant::now();
+        let mut pause = Duration::ZERO;
         while self.wait_for_turn(checked, pause) {
             let began = Instant::now();
             // The check at the end of the build reports errors.
@@ -108,7 +110,8 @@ impl Shared {
     /// Measures new entries until a check is needed and `pause` has passed since `checked`. Returns
     /// false if the build has ended.
     fn wait_for_turn(&self, checked: Instant, pause: Duration) -> bool {
-        let (mut state, mut has_grown) = (locked(&self.state), false);
+        let mut state = locked(&self.state);
+        let mut has_grown = false;
         while !state.has_ended {
             if let Some((entry, last_used)) = state.added.pop() {
                 drop(state);

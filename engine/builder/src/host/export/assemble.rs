@@ -25,7 +25,8 @@ pub(super) fn assemble(session: Session<'_>, results: &[Attested<'_>]) -> Result
     let Session { store, request, .. } = session;
     let annotations = Annotations::parse(&request.annotations)?;
     let types = if request.export.oci_media_types == Some(false) { MediaTypes::Docker } else { MediaTypes::Oci };
-    let (mut images, mut attestations) = (Vec::new(), Vec::new());
+    let mut images = Vec::new();
+    let mut attestations = Vec::new();
     for result in results {
         let Solved { platform, layers, .. } = result.solved;
         let config = put(store, types.name(media::OCI_CONFIG), &to_json(&configuration(session, result.solved)?))?;

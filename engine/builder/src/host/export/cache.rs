@@ -57,7 +57,8 @@ fn assemble(session: Session<'_>, solved: &[Solved], mode: Detail, task: Task<'_
     let config = put(session.store, CONFIG_TYPE, &to_json(&cache))?;
     let manifest = to_json(&ImageManifest::new(config.clone(), layers.clone()));
     let target = put(session.store, media::OCI_MANIFEST, &manifest)?;
-    let (names, digests) = (Vec::new(), Vec::new());
+    let names = Vec::new();
+    let digests = Vec::new();
     Ok(ImageRecord { id: config.digest, manifest: target.clone(), target, config, layers, names, digests })
 }
 

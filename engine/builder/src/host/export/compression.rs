@@ -53,7 +53,9 @@ fn run<T: Send + 'static>(
     task: Task<'_>,
     work: impl FnOnce(&Store, Choice) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, BuildError> {
-    let (store, choice, action) = (session.store.clone(), choice(session.request), "compress the layers");
+    let store = session.store.clone();
+    let choice = choice(session.request);
+    let action = "compress the layers";
     task.block_on(async {
         let done = tokio::task::spawn_blocking(move || work(&store, choice)).await;
         done.map_err(BuildError::failed(action))?.map_err(BuildError::failed(action))

@@ -42,7 +42,8 @@ pub(super) fn archive(session: Session<'_>, results: &[Attested<'_>], path: &Pat
                 .map_err(BuildError::failed(action(path)))?;
             let subjects = subjects(session, &view, result)?;
             for one in &result.attestations {
-                let (name, statement) = (Path::new(&folder).join(one.file_name), one.statement(&subjects));
+                let name = Path::new(&folder).join(one.file_name);
+                let statement = one.statement(&subjects);
                 tar.plain_file(&name.to_string_lossy(), statement.len() as u64, &mut &statement[..])
                     .map_err(BuildError::failed(action(path)))?;
             }

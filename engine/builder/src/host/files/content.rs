@@ -46,7 +46,8 @@ pub(super) fn hash(file: &File, size: u64, cancel: &Cancel) -> io::Result<Hash> 
 /// Copies the bytes of `entry` into the empty file `to`, which must be readable too. Fails if they
 /// are not the bytes that were hashed.
 pub(super) fn copy(view: &View, entry: &Entry, to: &File, cancel: &Cancel) -> io::Result<()> {
-    let (from, size) = (view.open_file(entry)?, entry.stamp.size);
+    let from = view.open_file(entry)?;
+    let size = entry.stamp.size;
     if size <= BLOCK_BYTES {
         copy_range(&from, to, 0..size, cancel)?;
     } else {
@@ -86,7 +87,8 @@ fn copy_range(from: &File, to: &File, range: std::ops::Range<u64>, cancel: &Canc
     while at < range.end {
         proceed(cancel)?;
         let count = length((range.end - at).min(COPY_BYTES));
-        let (mut from_at, mut to_at) = (at, at);
+        let mut from_at = at;
+        let mut to_at = at;
         at += match rustix::fs::copy_file_range(from, Some(&mut from_at), to, Some(&mut to_at), count) {
             Ok(0) | Err(Errno::XDEV | Errno::INVAL | Errno::NOSYS | Errno::NOTSUP | Errno::PERM | Errno::INTR) => {
                 let mut buffer = vec![0; count.min(length(BLOCK_BYTES))];

@@ -118,7 +118,8 @@ impl Context {
         {
             return Ok(Arc::clone(selection));
         }
-        let (began, selection) = (Instant::now(), Arc::new(walk()?));
+        let began = Instant::now();
+        let selection = Arc::new(walk()?);
         *latest = Some((began, Arc::clone(&selection)));
         Ok(selection)
     }

@@ -70,7 +70,8 @@ pub(super) struct Content {
 impl Entry {
     pub(super) fn new(path: Vec<u8>, stat: &Stat, layer: usize) -> Self {
         let stamp = Stamp::of(stat);
-        let (mode, owner) = (stat.st_mode & 0o7777, (stat.st_uid, stat.st_gid));
+        let mode = stat.st_mode & 0o7777;
+        let owner = (stat.st_uid, stat.st_gid);
         Self {
             kind: FileType::from_raw_mode(stat.st_mode),
             metadata: Metadata { mode, owner, mtime: stamp.mtime, xattrs: Vec::new() },

@@ -74,7 +74,8 @@ pub(super) fn from_context(
     time: i64,
     cancel: &Cancel,
 ) -> Result<Selection, BuildError> {
-    let (view, index) = (&context.directory.view, &context.directory.index);
+    let view = &context.directory.view;
+    let index = &context.directory.index;
     let mut selection = std::thread::scope(|scope| {
         // Without this thread, the first use loads the index.
         let _ = std::thread::Builder::new().spawn_scoped(scope, || index.load());
@@ -127,7 +128,8 @@ impl Search<'_> {
         let (top, rest) = source.split_once("/./").unwrap_or(("", source));
         let names = components(rest);
         let (parents, rest) = names.split_at(self.followed(top, &names)?);
-        let (parents, rest) = (parents.join("/"), rest.join("/"));
+        let parents = parents.join("/");
+        let rest = rest.join("/");
         let start = if parents.is_empty() { top.to_owned() } else { format!("{top}/{parents}") };
         let include = (!rest.is_empty()).then(|| Pattern::recursive(&rest)).transpose().map_err(malformed(source))?;
         let entries = self.required(&start, Filter { include: include.as_ref(), parents: &parents, ..filter })?;
@@ -168,7 +170,8 @@ impl Search<'_> {
                 found.extend(listing.into_iter().filter(is_match));
             }
         }
-        let (mut matches, mut tally) = (Vec::new(), Tally::default());
+        let mut matches = Vec::new();
+        let mut tally = Tally::default();
         for entry in found {
             let name = split(&entry.path).1.to_vec();
             if !filter.exclude.is_some_and(|exclude| exclude.matches(&name)) {

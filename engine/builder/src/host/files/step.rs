@@ -154,7 +154,8 @@ impl<'a> Copier<'a> {
                     let selection =
                         selections.next().ok_or_else(|| BuildError::invalid("a source was not selected"))?;
                     for found in &selection.matches {
-                        let (view, top) = (&selection.view, &found.entries[0]);
+                        let view = &selection.view;
+                        let top = &found.entries[0];
                         if *unpack && archive::is_archive(view, top, self.cancel)? {
                             self.archives += 1;
                             self.add_archive(archive::unpack(view, top, layer, self.archives, self.cancel)?)?;
@@ -171,7 +172,8 @@ impl<'a> Copier<'a> {
     /// Adds a file, or the entries of a directory.
     fn add_match(&mut self, view: &'a View, found: &'a Match) -> Result<(), BuildError> {
         self.matches += 1;
-        let (top, number) = (&found.entries[0], self.matches);
+        let top = &found.entries[0];
+        let number = self.matches;
         let source = |entry| Source::Copied { number, view, entry };
         if !top.is_directory() {
             return self.add_file(&found.name, File { metadata: self.copied(top), source: source(top) });

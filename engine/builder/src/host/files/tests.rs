@@ -92,7 +92,8 @@ fn digest(selection: &Selection) -> String {
 #[test]
 fn the_digest_ignores_times_and_location() {
     let files = [("a", "1"), ("d/b", "2")];
-    let (one, other) = (Rig::new(&files), Rig::new(&files));
+    let one = Rig::new(&files);
+    let other = Rig::new(&files);
     File::open(other.path("d/b")).unwrap().set_modified(SystemTime::now()).unwrap();
     fs::hard_link(other.path("a"), other.0.path().join("outside")).unwrap();
     assert_eq!(digest(&one.select(".")), digest(&other.select(".")));
@@ -194,7 +195,8 @@ fn holes_are_neither_read_nor_filled() {
     let file = File::options().write(true).open(rig.path("sparse")).unwrap();
     file.write_all_at(b"middle", 100 << 30).and_then(|()| file.set_len(200 << 30)).unwrap();
     let (_, layer) = rig.copy(&step("."), &rig.select("."), None).unwrap();
-    let (copy, mut middle) = (File::open(layer.join("sparse")).unwrap(), [0; 6]);
+    let copy = File::open(layer.join("sparse")).unwrap();
+    let mut middle = [0; 6];
     copy.read_exact_at(&mut middle, 100 << 30).unwrap();
     assert_eq!((&middle, copy.metadata().unwrap().len()), (b"middle", 200 << 30));
     assert!(copy.metadata().unwrap().blocks() < 10_000);
@@ -205,7 +207,8 @@ fn holes_are_neither_read_nor_filled() {
 
 #[test]
 fn a_hole_has_the_digest_of_written_zeros() {
-    let (sparse, dense) = (Rig::new(&[("a", "")]), Rig::new(&[]));
+    let sparse = Rig::new(&[("a", "")]);
+    let dense = Rig::new(&[]);
     File::options().write(true).open(sparse.path("a")).unwrap().write_all_at(b"x", 300_000).unwrap();
     dense.write("a", [&vec![0; 300_000][..], b"x"].concat());
     assert_eq!(digest(&sparse.select("a")), digest(&dense.select("a")));
@@ -258,7 +261,8 @@ fn an_ignore_file_that_cannot_be_read_stops_the_build() {
 
 #[test]
 fn a_cancelled_build_selects_nothing() {
-    let (rig, cancel) = (Rig::new(&[("a", "")]), Cancel::default());
+    let rig = Rig::new(&[("a", "")]);
+    let cancel = Cancel::default();
     cancel.cancel();
     assert!(matches!(Tree::Context(rig.context()).select(".", &step("."), &cancel), Err(BuildError::Cancelled)));
 }

@@ -192,7 +192,8 @@ impl View {
     }
 
     fn open_at(&self, layer: usize, path: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
-        let (location, flags) = (self.location(layer, path), flags | OFlags::CLOEXEC);
+        let location = self.location(layer, path);
+        let flags = flags | OFlags::CLOEXEC;
         if !self.is_plain {
             return Ok(rustix::fs::open(location, flags | OFlags::NOFOLLOW, Mode::empty())?);
         }

@@ -76,7 +76,8 @@ fn add_parents(entries: &mut Vec<Entry>, directories: Vec<Entry>) {
 
 impl Visit {
     fn new(directory: Entry, ignore: LastMatch, exclude: LastMatch, is_included: bool, is_selected: bool) -> Self {
-        let (files, subdirectories) = (Vec::new(), Vec::new());
+        let files = Vec::new();
+        let subdirectories = Vec::new();
         Self { directory, ignore, exclude, is_included, is_selected, files, subdirectories }
     }
 
@@ -99,10 +100,12 @@ impl Visit {
     }
 
     fn add(&mut self, mut entry: Entry, top: &[u8], (ignore, exclude): (&Ignore, &Ignore), filter: Filter<'_>) {
-        let (relative, include) = (below(top, &entry.path), filter.include);
+        let relative = below(top, &entry.path);
+        let include = filter.include;
         let prefixed = (!filter.parents.is_empty()).then(|| join(filter.parents.as_bytes(), relative));
         let copied = prefixed.as_deref().unwrap_or(relative);
-        let (ignored, excluded) = (ignore.descend(self.ignore, &entry.path), exclude.descend(self.exclude, copied));
+        let ignored = ignore.descend(self.ignore, &entry.path);
+        let excluded = exclude.descend(self.exclude, copied);
         let is_included = self.is_included || include.is_some_and(|pattern| pattern.matches(relative));
         let is_requested = is_included && !exclude.excludes(excluded);
         let is_selected = is_requested && !ignore.excludes(ignored);

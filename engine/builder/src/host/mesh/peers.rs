@@ -159,7 +159,8 @@ impl<'a> Peers<'a> {
         step: &RemoteStep<'_>,
         task: Task<'_>,
     ) -> Result<(Layer, Vec<String>), BuildError> {
-        let (store, job) = (self.session.store, self.job(step)?);
+        let store = self.session.store;
+        let job = self.job(step)?;
         let blobs: Vec<Digest> = job.sources.iter().flatten().chain(&job.base).map(|layer| layer.blob.digest).collect();
         let mut stream = self.open(member, task.cancel, WORK_PATIENCE).map_err(BuildError::failed("connect"))?;
         stream.send(&Call::Run(job.into()))?;
@@ -228,7 +229,8 @@ impl RemoteCache for Peers<'_> {
     /// Uses a stream of its own, so that lookups and other transfers go on meanwhile.
     fn fetch(&self, diff_id: &Digest, task: Task<'_>) -> Result<Descriptor, BuildError> {
         let (member, key, layer) = locked(&self.offers).get(diff_id).cloned().ok_or_else(unexpected)?;
-        let (store, blob) = (self.session.store, &layer.blob);
+        let store = self.session.store;
+        let blob = &layer.blob;
         // The descriptor enters the new image, so its size must be that of the blob.
         if let Ok(Some(size)) = store.hold(&blob.digest).and_then(|()| store.blob_size(&blob.digest)) {
             return if size == blob.size { Ok(layer.blob) } else { Err(unexpected()) };

@@ -134,7 +134,8 @@ impl Server<'_> {
     }
 
     fn run(&self, job: &Job, mut input: impl Read + Send + 'static) -> Result<Sealed, BuildError> {
-        let (request, cancel) = (request(job)?, &self.output.cancel);
+        let request = request(job)?;
+        let cancel = &self.output.cancel;
         let platform = &job.run.platform;
         let own = (self.platforms)().map_err(BuildError::failed("ask the member's node which steps it takes"))?;
         if !own.iter().any(|own| own.architecture == platform.architecture) {
@@ -160,9 +161,12 @@ impl Server<'_> {
         };
         let sources: Vec<Vec<PathBuf>> =
             job.sources.iter().map(|layers| Ok(directories(&stack(layers)?))).collect::<Result<_, BuildError>>()?;
-        let (base, draft) = (stack(&job.base)?, self.store.draft().map_err(unprepared())?);
+        let base = stack(&job.base)?;
+        let draft = self.store.draft().map_err(unprepared())?;
         base.set_root(&draft).map_err(unprepared())?;
-        let (lower, upper, work) = (directories(&base), &draft.tree(), &draft.scratch().join("work"));
+        let lower = directories(&base);
+        let upper = &draft.tree();
+        let work = &draft.scratch().join("work");
         std::fs::create_dir(work).map_err(BuildError::failed("start a layer"))?;
         let runner = Runner::new(self.engine, &request, self.output.clone(), cancel);
         let step = Step { run: &job.run, task: TaskId(0), lower: &lower, upper, work, sources: &sources };

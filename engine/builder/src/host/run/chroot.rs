@@ -70,7 +70,8 @@ impl Trees {
     /// Runs a step and writes its changes to the step's upper directory.
     pub(super) fn run(&self, job: &Job<'_>) -> Result<(), BuildError> {
         let mut tree = self.take(job)?;
-        let (root, upper) = (tree.draft.tree(), job.step.upper);
+        let root = tree.draft.tree();
+        let upper = job.step.upper;
         let private = job.step.work.join("private");
         fs::create_dir(&private).map_err(BuildError::failed("prepare the step"))?;
         let mut ready = mounts::prepare(job, &private, &mut |layers, _| merge(layers, &private))?;

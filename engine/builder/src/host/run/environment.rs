@@ -68,7 +68,8 @@ pub(super) fn devices(run: &Run, warnings: &mut Vec<String>) -> Result<Vec<Devic
         match registry.edits(std::slice::from_ref(&request)) {
             Ok(_) => requests.push(request),
             Err(error) if *is_required => {
-                let (message, hint) = (format!("--device={name}: {error}"), Some(error.hint().to_owned()));
+                let message = format!("--device={name}: {error}");
+                let hint = Some(error.hint().to_owned());
                 return Err(BuildError::Invalid { message, hint });
             }
             Err(error) => warnings.push(format!("the step runs without the device {name}: {error}")),

@@ -33,7 +33,8 @@ pub(super) fn run(job: &Job<'_>) -> Result<(), BuildError> {
 }
 
 fn run_here(job: &Job<'_>, runtime: &Path) -> Result<(), BuildError> {
-    let (step, sandbox) = (job.step, job.sandbox);
+    let step = job.step;
+    let sandbox = job.sandbox;
     let mut scratch =
         Scratch::enter(sandbox.directory().join("step"), step.work, sandbox.file_label(), sandbox.needs_userxattr())
             .map_err(BuildError::failed("create the mount namespace of the step"))?;
@@ -90,7 +91,8 @@ fn merge(scratch: &mut Scratch, work: &Path, layers: &[PathBuf], writable: bool)
         return scratch.mount(layers, None);
     }
     let own = work.join(kernel::file::unique_name("bind"));
-    let (upper, work) = (own.join("upper"), own.join("work"));
+    let upper = own.join("upper");
+    let work = own.join("work");
     fs::create_dir_all(&upper)?;
     fs::create_dir(&work)?;
     layers.last().map_or(Ok(()), |top| paths::copy_attributes(top, &upper))?;
@@ -139,7 +141,8 @@ fn spec_mount(ready: &Ready<'_>) -> Mount {
             ("tmpfs", "tmpfs".to_owned(), options.chain(size.map(|size| format!("size={size}"))).collect())
         }
     };
-    let (destination, kind) = (ready.target.to_owned(), Some(kind.to_owned()));
+    let destination = ready.target.to_owned();
+    let kind = Some(kind.to_owned());
     Mount { destination, kind, source: Some(source), options, ..Mount::default() }
 }
 

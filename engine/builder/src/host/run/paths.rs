@@ -36,7 +36,8 @@ pub(super) fn resolve(root: &Path, path: impl AsRef<Path>) -> io::Result<PathBuf
 /// The layer lies above `base`, so that whiteouts cannot hide it. Its copies of existing parent
 /// directories therefore get their attributes.
 pub(super) fn make_stubs(base: &Path, stubs: &Path, targets: &[(&str, bool)]) -> io::Result<Vec<PathBuf>> {
-    let (mut copies, mut added) = (Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut added = Vec::new();
     for (target, is_directory) in targets {
         // The runtime reports a target that cannot be a mount point.
         let Ok(path) = resolve(base, target) else { continue };

@@ -116,7 +116,8 @@ pub(super) fn leaks(upper: &Path, secrets: &Values, cancel: &Cancel) -> Vec<Stri
         .filter(|(_, value)| value.len() >= SEARCHED_BYTES_MIN)
         .map(|(id, value)| (id, Finder::new(value)))
         .collect();
-    let (mut warnings, mut directories) = (Vec::new(), vec![upper.to_owned()]);
+    let mut warnings = Vec::new();
+    let mut directories = vec![upper.to_owned()];
     while let Some(directory) = directories.pop().filter(|_| !searched.is_empty()) {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten().take_while(|_| !cancel.is_cancelled()) {
             let (path, Ok(kind)) = (entry.path(), entry.file_type()) else { continue };
@@ -134,7 +135,8 @@ pub(super) fn leaks(upper: &Path, secrets: &Values, cancel: &Cancel) -> Vec<Stri
 
 /// Removes the secrets that `input` contains from `searched`, and returns their ids.
 fn search<'a>(mut input: impl Read, searched: &mut Vec<(&'a str, Finder<'_>)>) -> Vec<&'a str> {
-    let (mut found, mut window) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut window = Vec::new();
     while let Some(longest) = searched.iter().map(|(_, finder)| finder.needle().len()).max() {
         window.drain(..window.len().saturating_sub(longest - 1));
         if !matches!(input.by_ref().take(CHUNK_BYTES).read_to_end(&mut window), Ok(1..)) {

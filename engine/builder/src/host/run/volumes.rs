@@ -94,7 +94,8 @@ impl Caches {
     ) -> Result<PathBuf, BuildError> {
         let held = self.held.iter().find(|(_, indexes, _)| indexes.contains(&index));
         let (volume, ..) = held.expect("every cache mount was locked");
-        let (path, name) = (self.volumes.path(volume), &volume.name);
+        let path = self.volumes.path(volume);
+        let name = &volume.name;
         let marker =
             open_lock(&used_marker(&path)).and_then(|file| file.lock().map(|()| file)).map_err(failed(name))?;
         // A build without namespaces moves the directory away, and loses it if it is killed.

@@ -89,7 +89,8 @@ pub(super) fn start_error(platform: &Platform, message: String) -> BuildError {
 fn watch(job: &Job<'_>, child: &mut Child) -> Result<(), BuildError> {
     let failed = || BuildError::failed::<io::Error>("watch the step");
     let process = handle(child).map_err(failed())?;
-    let (stdout, stderr) = (child.stdout.take().map(OwnedFd::from), child.stderr.take().map(OwnedFd::from));
+    let stdout = child.stdout.take().map(OwnedFd::from);
+    let stderr = child.stderr.take().map(OwnedFd::from);
     let mut pipes = [stdout.map(File::from), stderr.map(File::from)];
     let mut buffer = vec![0; READ_BYTES];
     let mut disk = Disk::new(job.step.upper);
@@ -99,7 +100,8 @@ fn watch(job: &Job<'_>, child: &mut Child) -> Result<(), BuildError> {
         for (index, pipe) in pipes.iter_mut().enumerate().filter(|(index, _)| readable[*index]) {
             match pipe.as_mut().map(|pipe| pipe.read(&mut buffer)) {
                 Some(Ok(length @ 1..)) => {
-                    let (task, bytes) = (job.step.task, &buffer[..length]);
+                    let task = job.step.task;
+                    let bytes = &buffer[..length];
                     job.progress.event(Event::Output { task, is_stderr: index == 1, bytes });
                 }
                 _ => *pipe = None,

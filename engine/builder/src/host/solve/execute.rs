@@ -30,7 +30,8 @@ impl Solver<'_> {
                 self.copy(node, copy, &selections.collect::<Result<Vec<_>, _>>()?, draft, task)
             }
             Op::Workdir(workdir) => {
-                let (base, directory) = (&self.base_view(node, task)?, &draft.tree());
+                let base = &self.base_view(node, task)?;
+                let directory = &draft.tree();
                 files::workdir(workdir, Target { base, directory, cancel: task.cancel })?;
                 freeze(draft)
             }
@@ -56,14 +57,16 @@ impl Solver<'_> {
         draft: Draft,
         task: Task<'_>,
     ) -> Result<Layer, BuildError> {
-        let (contexts, store) = (self.build.contexts, self.build.session.store);
+        let contexts = self.build.contexts;
+        let store = self.build.session.store;
         let previous = contexts.previous(copy, selections).and_then(|(manifest, id)| {
             let id = id.parse().ok()?;
             self.build.cache.announce(&[id]);
             Some((manifest, store.tree_of(&Layer::Tree(id)).ok()??))
         });
         let previous = previous.as_ref().map(|(manifest, directory)| (manifest, directory.as_path()));
-        let (base, directory) = (&self.base_view(node, task)?, &draft.tree());
+        let base = &self.base_view(node, task)?;
+        let directory = &draft.tree();
         let target = Target { base, directory, cancel: task.cancel };
         let (manifest, warnings) = files::copy(copy, selections, previous, target)?;
         for warning in warnings {
@@ -93,7 +96,9 @@ impl Solver<'_> {
         task: Task<'_>,
     ) -> Result<Layer, BuildError> {
         self.build.cache.note_run(run);
-        let (mut run, mut inputs, mut sources) = (run.clone(), inputs.into_iter(), Vec::new());
+        let mut run = run.clone();
+        let mut inputs = inputs.into_iter();
+        let mut sources = Vec::new();
         for (index, mount) in run.mounts.iter_mut().enumerate() {
             sources.push(match key::mount_input(mount).and_then(|_| inputs.next()) {
                 Some((input, Some(selection))) if matches!(self.node(input.from).op, Op::Context(_)) => {
@@ -117,8 +122,9 @@ impl Solver<'_> {
         let unmerged = self.unmerged(&base);
         let stack = self.build.unpack(&base[..base.len() - unmerged.len()])?;
         stack.set_root(&draft).map_err(BuildError::failed("start a layer"))?;
-        let (lower, upper, work) =
-            (&[directories(&stack), unmerged].concat(), &draft.tree(), &directory(&draft, "work")?);
+        let lower = &[directories(&stack), unmerged].concat();
+        let upper = &draft.tree();
+        let work = &directory(&draft, "work")?;
         let step = Step { run: &run, task: task.id, lower, upper, work, sources: &sources };
         for warning in self.build.runner.run(&step)? {
             self.build.warn(node, warning);

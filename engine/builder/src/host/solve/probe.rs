@@ -46,7 +46,8 @@ impl Probe<'_> {
     /// Looks up every step whose key is known without running anything.
     fn follow(&mut self, remote_first: bool, needed: &[bool]) -> Vec<Option<Hit>> {
         let solver = self.solver;
-        let (mut trees, mut hits): (Vec<Option<Digest>>, _) = (Vec::new(), Vec::new());
+        let mut trees: Vec<Option<Digest>> = Vec::new();
+        let mut hits = Vec::new();
         for (index, node) in solver.graph.nodes.iter().enumerate() {
             let hit = self.key(NodeId(index), &trees).and_then(|key| {
                 let usable = |hit: &Hit| !needed[index] || !matches!(hit.place, Place::Nowhere);
@@ -73,7 +74,8 @@ impl Probe<'_> {
 
     /// Returns the key of a step that may be cached. An error comes again when the step is solved.
     fn key(&mut self, id: NodeId, trees: &[Option<Digest>]) -> Option<Digest> {
-        let (solver, node) = (self.solver, self.solver.node(id));
+        let solver = self.solver;
+        let node = self.solver.node(id);
         if node.no_cache || matches!(node.op, Op::Scratch | Op::Image(_) | Op::Context(_)) {
             return None;
         }

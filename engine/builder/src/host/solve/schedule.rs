@@ -30,7 +30,10 @@ impl Solver<'_> {
         let in_image: HashSet<NodeId> = in_image.filter(|_| export::needs_layers(request)).collect();
         let mut queue = Queue::new(&self.graph.nodes);
         let (sender, receiver) = mpsc::sync_channel(self.build.jobs + 1);
-        let (mut started, mut running, mut has_read_ahead, mut failure) = (HashSet::new(), 0, false, None);
+        let mut started = HashSet::new();
+        let mut running = 0;
+        let mut has_read_ahead = false;
+        let mut failure = None;
         let is_run = |node: &Node| matches!(node.op, Op::Run(_));
         let mut runs_left = self.graph.nodes.iter().filter(|node| is_run(node)).count();
         let mut handle = |report: Report| match report.inspect_err(|_| cancel.cancel()) {

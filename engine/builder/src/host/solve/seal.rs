@@ -93,8 +93,10 @@ impl Sealer {
 
     /// Starts a thread that ends when the queue is empty.
     fn spawn(&self) -> std::io::Result<()> {
-        let (store, epoch, cancel, shared) =
-            (self.store.clone(), self.epoch, self.cancel.clone(), Arc::clone(&self.shared));
+        let store = self.store.clone();
+        let epoch = self.epoch;
+        let cancel = self.cancel.clone();
+        let shared = Arc::clone(&self.shared);
         let work = move || {
             let mut state = locked(&shared.0);
             while let Some(layer) = state.waiting.pop_front().filter(|_| !cancel.is_cancelled()) {

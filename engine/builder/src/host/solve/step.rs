@@ -71,9 +71,11 @@ impl Solver<'_> {
     }
 
     fn attempt(&self, id: NodeId, task: Task<'_>) -> Result<(Hit, Outcome<'static>), BuildError> {
-        let (build, node) = (self.build, self.node(id));
+        let build = self.build;
+        let node = self.node(id);
         let inputs = key::inputs(&node.op).into_iter().enumerate();
-        let (mut contents, mut tally) = (Vec::new(), Tally::default());
+        let mut contents = Vec::new();
+        let mut tally = Tally::default();
         for (index, input) in inputs {
             let (digest, selection) = self.content(node, index, input, task)?;
             selection.iter().try_for_each(|selection| tally.add(selection))?;

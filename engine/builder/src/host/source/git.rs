@@ -38,7 +38,8 @@ impl Pinned {
         task: Task<'_>,
     ) -> Result<Self, BuildError> {
         let git = Program::new(transfer::scratch(store)?, &address, settings)?;
-        let (remote, wanted) = (&address.remote, address.reference.as_deref().unwrap_or("HEAD"));
+        let remote = &address.remote;
+        let wanted = address.reference.as_deref().unwrap_or("HEAD");
         let revision = if is_commit(wanted) {
             Revision { name: None, object: wanted.to_owned(), commit: wanted.to_owned() }
         } else {
@@ -135,7 +136,8 @@ impl Pinned {
         for part in &self.address.subdir {
             path.push(part);
             if !path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
-                let (subdir, remote) = (self.address.subdir.join("/"), &self.address.remote);
+                let subdir = self.address.subdir.join("/");
+                let remote = &self.address.remote;
                 return Err(BuildError::invalid(format!("{subdir} is not a directory in {remote}")));
             }
         }

@@ -80,7 +80,8 @@ impl Pinned {
             None => downloader.download(&http.url, digest.algorithm(), task)?,
         };
         if download.digest != digest {
-            let (url, actual) = (redact(&http.url), download.digest);
+            let url = redact(&http.url);
+            let actual = download.digest;
             if http.checksum.is_some() {
                 return Err(BuildError::invalid(format!("{url} has the checksum {actual}, not {digest}")));
             }
@@ -217,7 +218,8 @@ async fn receive(
     transfer::require_space(directory, total.unwrap_or(0))?;
     let mut file = File::create_new(directory.join(FILE))?;
     file.set_permissions(Permissions::from_mode(0o600))?;
-    let (mut meter, mut hasher) = (Meter::new(task, "downloading", directory, total), Hasher::new(algorithm));
+    let mut meter = Meter::new(task, "downloading", directory, total);
+    let mut hasher = Hasher::new(algorithm);
     let began = Instant::now();
     while let Some(chunk) = response.chunk().await.map_err(|error| io::Error::other(error.without_url()))? {
         meter.add(chunk.len())?;

@@ -184,7 +184,8 @@ impl BaseImages<'_> {
             .map_err(BuildError::failed(format!("read the image {name}")))?;
         let diff_ids = &config.rootfs.diff_ids;
         if diff_ids.len() != record.layers.len() {
-            let (listed, known) = (record.layers.len(), diff_ids.len());
+            let listed = record.layers.len();
+            let known = diff_ids.len();
             return Err(BuildError::invalid(format!(
                 "{name} has {listed} layers in its manifest but {known} in its config"
             )));

@@ -61,7 +61,9 @@ impl Planner<'_> {
         self.budget.spend(statement.comments.len())?;
         let description = statement.description(name);
         self.budget.spend(value.len() + description.len())?;
-        let (name, description, value) = (name.to_owned(), description.to_owned(), value.to_owned());
+        let name = name.to_owned();
+        let description = description.to_owned();
+        let value = value.to_owned();
         Ok(Argument { name, description, value, location: statement.span.location })
     }
 }

@@ -57,7 +57,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the state of a stage before its first instruction.
     pub(super) fn start(&mut self, head: &Head<'_>) -> Result<State, Fault> {
-        let (index, file) = (head.index, self.file);
+        let index = head.index;
+        let file = self.file;
         if let Origin::Stage(parent) = head.base {
             let parent = self.stages[parent].as_ref().expect("a base is planned before its users");
             let names: usize = parent.arguments.iter().map(|name| name.len() + size_of::<String>()).sum();
@@ -296,7 +297,8 @@ impl<'a> Planner<'a> {
             config.clone_from(inherited);
             config.config.on_build.clear();
             match_history(&mut config, image.layers.len());
-            let (wanted, has) = (&head.platform, config.platform());
+            let wanted = &head.platform;
+            let has = config.platform();
             if wanted.rank(&has).is_none() {
                 self.warnings.report(Rule::InvalidBaseImagePlatform, span, || {
                     Fault::new(format!("{} is an image for {has}, not for {wanted}", image.name))

@@ -90,7 +90,8 @@ impl Step<'_, '_> {
                         Fault::new(format!(".dockerignore excludes {}", quoted(&path))).word(written)
                     });
                 }
-                let (from, unpack) = (self.source(copy.from.as_deref())?, copy.unpack.unwrap_or(copy.is_add));
+                let from = self.source(copy.from.as_deref())?;
+                let unpack = copy.unpack.unwrap_or(copy.is_add);
                 let pattern = if path.is_empty() { ".".to_owned() } else { path };
                 return Ok(CopySource::Files { from, pattern, unpack });
             }

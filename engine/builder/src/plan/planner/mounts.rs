@@ -97,7 +97,8 @@ impl Step<'_, '_> {
     }
 
     fn secret(&mut self, options: &mut Options) -> Result<Mount, Fault> {
-        let (target, env) = (options.take("target"), options.take("env"));
+        let target = options.take("target");
+        let env = options.take("env");
         let last = |path: &str| path.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_owned();
         let id = match (options.take("id"), options.take("source"), &target) {
             (Some(_), Some(_), _) => return Err(Fault::new("the secret has both id and source").hint("keep only id")),

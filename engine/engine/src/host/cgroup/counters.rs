@@ -131,8 +131,9 @@ fn block_devices(folder: &Path) -> Vec<BlockDevice> {
         let file = |suffix: &str| fs::read_to_string(folder.join(format!("blkio.throttle.{name}{suffix}")));
         file("_recursive").or_else(|_| file("")).unwrap_or_default()
     };
-    let (bytes, operations, unified) =
-        (version_1("io_service_bytes"), version_1("io_serviced"), text(&folder.join("io.stat")));
+    let bytes = version_1("io_service_bytes");
+    let operations = version_1("io_serviced");
+    let unified = text(&folder.join("io.stat"));
     let mut devices = BTreeMap::new();
     for (text, is_bytes) in [(&bytes, true), (&operations, false), (&unified, false)] {
         for (device, counter, value) in parse::block_counters(text, is_bytes) {

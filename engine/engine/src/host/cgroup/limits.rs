@@ -32,7 +32,8 @@ const TASKS_MAX: usize = 4096;
 impl Limits {
     /// Reads the limits of the cgroup with this path.
     pub fn read(cgroup: &str) -> Self {
-        let (cpu, memory) = (folder("cpu", cgroup), folder("memory", cgroup));
+        let cpu = folder("cpu", cgroup);
+        let memory = folder("memory", cgroup);
         let max = fs::read_to_string(cpu.join("cpu.max")).unwrap_or_default();
         let word = |at| max.split_whitespace().nth(at).and_then(|word| word.parse().ok());
         let bytes = |name: &str| crate::observe::parse::memory_limit(&fs::read_to_string(memory.join(name)).ok()?);

@@ -45,7 +45,8 @@ impl Engine {
         // archive, so a slow export does not block other commands.
         let held = std::fs::File::open(&root).map_err(step())?;
         self.event(&container.record, "export", &[]);
-        let (container, active) = (container.id().to_owned(), locked.is_active());
+        let container = container.id().to_owned();
+        let active = locked.is_active();
         drop(locked);
         let root = format!("/proc/self/fd/{}/.", std::os::fd::AsRawFd::as_raw_fd(&held));
         let written = diff::write_from(std::path::Path::new(&root), Form::Whole, first, out)

@@ -184,7 +184,8 @@ impl Engine {
     /// Copies from a container to the host and returns the total size of the files in bytes.
     pub fn copy_out(&self, name: &str, path: &Path, to: &Path, options: CopyOptions) -> Result<u64, EngineError> {
         let step = || EngineError::io(format!("copy from container {name}"));
-        let (user, group) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+        let user = nix::unistd::geteuid().as_raw();
+        let group = nix::unistd::getegid().as_raw();
         let own = move |_: u32, _: u32| (user, group);
         let to = absolute(to).map_err(EngineError::io("find the working directory"))?;
         if fs::metadata(&to).is_ok_and(|target| !target.is_file() && !target.is_dir()) {
@@ -412,7 +413,8 @@ impl Engine {
                     Err(error) => return Err(error.into()),
                 },
             };
-            let (part, place) = (PathBuf::from(&mount.subpath), PathBuf::from(&mount.target));
+            let part = PathBuf::from(&mount.subpath);
+            let place = PathBuf::from(&mount.target);
             let is_own = source.starts_with(&self.roots.data) || source.starts_with(&self.roots.run);
             binds.push(TemporaryBind { source, part, place, read_only: mount.read_only, is_own });
         }
@@ -568,7 +570,8 @@ mod tests {
     }
 
     fn to(scratch: &Path, path: &str, source: &Path) -> io::Result<u64> {
-        let (root, host) = (Rootfs::open(&scratch.join("root")).unwrap(), Rootfs::open(Path::new("/")).unwrap());
+        let root = Rootfs::open(&scratch.join("root")).unwrap();
+        let host = Rootfs::open(Path::new("/")).unwrap();
         let merge = Merge { owners: &|user, group| (user, group), attributes: false, unpacked: None };
         copy(&End { root: &host, path: source }, &End { root: &root, path: Path::new(path) }, false, merge)
     }

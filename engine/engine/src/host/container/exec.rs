@@ -278,7 +278,8 @@ fn exec_folder(run: &Path) -> io::Result<(PathBuf, fs::File)> {
     let name = format!("{FOLDER}{:08x}", u32::from_be_bytes(random::bytes()));
     // Create the directory under a temporary name, lock it, and only then rename it. A concurrent
     // `exec` deletes any unlocked `exec-*` directory as a leftover.
-    let (draft, folder) = (run.join(format!(".{name}")), run.join(&name));
+    let draft = run.join(format!(".{name}"));
+    let folder = run.join(&name);
     fs::create_dir(&draft)?;
     let held = fs::File::open(&draft)?;
     held.lock()?;

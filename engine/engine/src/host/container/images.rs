@@ -113,7 +113,8 @@ impl Engine {
         let failed = |error| image_error(&step(), error);
         let store = self.images()?;
         let image = image_of_record(&store, record).map_err(failed)?;
-        let (label, (uids, gids)) = (self.labels(container)?.files, self.id_mappings(container)?);
+        let label = self.labels(container)?.files;
+        let (uids, gids) = self.id_mappings(container)?;
         // Without the shared mount points, the runtime creates its own in the writable layer.
         let bottom = mount_points::shared(&self.roots().data).ok();
         let request = RootfsRequest { label, bottom, ..self.rootfs_request(record) };
@@ -121,7 +122,8 @@ impl Engine {
         if uids.is_empty() {
             return plain();
         }
-        let (begun, done) = (request.dir.join(SHIFTING), request.dir.join(SHIFTED));
+        let begun = request.dir.join(SHIFTING);
+        let done = request.dir.join(SHIFTED);
         if done.exists() {
             return plain();
         }
@@ -175,7 +177,8 @@ impl Engine {
     }
 
     fn rootfs_request(&self, record: &Record) -> RootfsRequest {
-        let (roots, id) = (self.roots(), record.id.as_str());
+        let roots = self.roots();
+        let id = record.id.as_str();
         RootfsRequest {
             id: id.to_owned(),
             dir: roots.container_data(id).join("rootfs"),

@@ -136,7 +136,8 @@ impl Engine {
                     EngineError::Start { code, .. } => i32::from(*code),
                     _ => 128,
                 };
-                let (process, monitor) = (ProcessId::default(), ProcessId::default());
+                let process = ProcessId::default();
+                let monitor = ProcessId::default();
                 locked.container.state =
                     State { status, error: error.to_string(), exit_code, process, monitor, ..former };
                 locked.save_state()?;
@@ -319,7 +320,8 @@ impl Engine {
 
     /// Returns the port mappings requested with `-p` and `-P`.
     pub(super) fn ports(&self, container: &Container) -> Result<Vec<network::PortMapping>, EngineError> {
-        let (config, image) = (&container.record.config, &container.record.defaults);
+        let config = &container.record.config;
+        let image = &container.record.defaults;
         let invalid = |error: network::PortError| EngineError::Invalid(error.to_string());
         let mut ports = Vec::new();
         for range in &config.publish {

@@ -68,7 +68,8 @@ impl Engine {
     ) -> Result<Vec<Arc<Row<T>>>, EngineError> {
         let all = filter.includes_stopped(all, last);
         let mut entries = locked(&cache.entries);
-        let (ids, begun) = (self.ids()?, self.with_run_folder());
+        let ids = self.ids()?;
+        let begun = self.with_run_folder();
         // Move the valid entries to a new map, which drops those of removed containers.
         let mut former = std::mem::replace(&mut *entries, HashMap::with_capacity(ids.len().min(ROWS_MAX)));
         let mut rows = Vec::new();
@@ -129,6 +130,7 @@ fn settled_change_time(folder: &Path) -> Option<Nanos> {
 
 fn change_time(folder: &Path) -> Option<Nanos> {
     let found = fs::metadata(folder).ok()?;
-    let (seconds, nanos) = (u64::try_from(found.ctime()).ok()?, u64::try_from(found.ctime_nsec()).ok()?);
+    let seconds = u64::try_from(found.ctime()).ok()?;
+    let nanos = u64::try_from(found.ctime_nsec()).ok()?;
     seconds.checked_mul(1_000_000_000)?.checked_add(nanos)
 }

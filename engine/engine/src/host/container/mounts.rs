@@ -76,7 +76,8 @@ impl Engine {
     /// `--workdir`. Other containers and `cp` can see both before the first start.
     pub(super) fn populate(&self, id: &str) -> Result<(), EngineError> {
         let locked = self.lock(id)?;
-        let (container, volumes) = (&locked.container, self.volumes());
+        let container = &locked.container;
+        let volumes = self.volumes();
         let config = &container.record.config;
         let mut wanted = Vec::new();
         for mount in config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.no_copy) {
@@ -285,7 +286,8 @@ fn pin(run: &Path, part: &OwnedFd) -> io::Result<PathBuf> {
     fs::create_dir_all(&pins)?;
     let place = pins.join(fs::read_dir(&pins)?.count().to_string());
     fs::create_dir(&place)?;
-    let (from, none) = (format!("/proc/self/fd/{}", part.as_raw_fd()), None::<&str>);
+    let from = format!("/proc/self/fd/{}", part.as_raw_fd());
+    let none = None::<&str>;
     mount(Some(from.as_str()), &place, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
     Ok(place)
 }

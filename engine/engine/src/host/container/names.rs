@@ -187,7 +187,8 @@ mod tests {
             let won: Vec<Claim> = std::thread::scope(|scope| {
                 let threads: Vec<_> = (0..4)
                     .map(|number| {
-                        let (names, data) = (names.clone(), data.clone());
+                        let names = names.clone();
+                        let data = data.clone();
                         scope.spawn(move || {
                             let id = format!("{round}-{number}");
                             fs::create_dir_all(data.join("containers").join(&id)).unwrap();

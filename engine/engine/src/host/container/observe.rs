@@ -161,7 +161,8 @@ impl Engine {
     /// off too: they must not keep a container from starting, and every command reports them.
     pub(super) fn observe_setup(&self) -> Option<Setup> {
         let settings = self.observe_settings().ok().filter(|settings| settings.enabled)?;
-        let (data, run) = (self.roots.data.clone(), self.roots.run.clone());
+        let data = self.roots.data.clone();
+        let run = self.roots.run.clone();
         Some(Setup { settings, data, run, shoal: self.own_command().ok()? })
     }
 
@@ -271,7 +272,8 @@ mod tests {
         let mut record = Record::default();
         record.defaults.labels.insert("shoal.service".into(), "db".into());
         let [_, second] = ["a", "b"].map(|id| {
-            let (log, folder) = (data.join("log"), data.join(FOLDER).join(REMOVED).join(id));
+            let log = data.join("log");
+            let folder = data.join(FOLDER).join(REMOVED).join(id);
             fs::File::create(&log).unwrap().set_len(2 << 20).unwrap();
             let about = Description { id: id.into(), exit_code: 3, ..description(&record, &State::default()) };
             hand_over(&setup, &folder, about, &data.join(RING), &[(log, 2 << 20)]);

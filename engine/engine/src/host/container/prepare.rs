@@ -52,7 +52,8 @@ pub(super) struct Prepared {
 impl Engine {
     /// Builds the container's OCI runtime spec.
     pub(super) fn spec(&self, container: &Container, prepared: &Prepared) -> Result<Spec, EngineError> {
-        let (record, config) = (&container.record, &container.record.config);
+        let record = &container.record;
+        let config = &container.record.config;
         let root = Rootfs::open(Path::new(&prepared.rootfs))
             .map_err(EngineError::io(format!("open the root file system {}", prepared.rootfs)))?;
         let kept =
@@ -94,7 +95,8 @@ impl Engine {
             device_rules.push(device_rule(rule)?);
         }
         let host = confinement();
-        let (kernel, security) = (host.kernel, Security::parse(config, host)?);
+        let kernel = host.kernel;
+        let security = Security::parse(config, host)?;
         let (uid_mappings, gid_mappings) = self.id_mappings(container)?;
         let mut mounts = prepared.mounts.clone();
         if config.init {
@@ -442,7 +444,8 @@ fn add_device(
         kind if kind.is_block_device() => "b",
         _ => return Err(EngineError::Invalid(format!("--device {}: not a device", device.host))),
     };
-    let (major, minor) = (i64::from(libc::major(meta.rdev())), i64::from(libc::minor(meta.rdev())));
+    let major = i64::from(libc::major(meta.rdev()));
+    let minor = i64::from(libc::minor(meta.rdev()));
     devices.push(LinuxDevice {
         path: device.container.clone(),
         kind: kind.to_owned(),

@@ -20,7 +20,8 @@ impl Engine {
     /// Removes the stopped containers that match all `filters`. A filter is `until=TIME` or a
     /// condition of [`Filter`].
     pub fn prune(&self, filters: &[String]) -> Result<Pruned, EngineError> {
-        let (mut rest, mut until) = (Vec::new(), None);
+        let mut rest = Vec::new();
+        let mut until = None;
         for filter in filters {
             match filter.strip_prefix("until=") {
                 Some(text) => {

@@ -204,7 +204,8 @@ fn walk_upper(
     let Some(entries) = absent(std::fs::read_dir(upper))? else { return Ok(false) };
     let mut left_out = false;
     for entry in entries.flatten() {
-        let (path, name) = (entry.path(), entry.file_name());
+        let path = entry.path();
+        let name = entry.file_name();
         let inside = inside.join(&name);
         // The running container may just have deleted the file.
         let Some(meta) = absent(std::fs::symlink_metadata(&path))? else { continue };
@@ -272,7 +273,8 @@ mod tests {
     #[test]
     fn diff_hides_generated_mount_points() {
         let scratch = std::env::temp_dir().join(format!("shoal-diff-{}", std::process::id()));
-        let (upper, lower) = (scratch.join("upper"), scratch.join("lower"));
+        let upper = scratch.join("upper");
+        let lower = scratch.join("lower");
         for folder in
             ["upper/etc", "upper/proc", "upper/dev/pts", "upper/home/x", "upper/var", "lower/etc", "lower/home"]
         {

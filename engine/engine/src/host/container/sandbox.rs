@@ -63,7 +63,8 @@ impl Engine {
         let (id, lock) = self.claim_directory().map_err(step())?;
         // `remove` makes the release of the network quick.
         let container = self.unrecorded(id, ContainerConfig { remove: true, ..config });
-        let (engine, labels) = (self.clone(), Labels::default());
+        let engine = self.clone();
+        let labels = Labels::default();
         let mut sandbox =
             Sandbox { engine, container, netns: None, files: Vec::new(), labels, guard: None, _lock: lock };
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&sandbox.container.run).map_err(step())?;
@@ -126,7 +127,8 @@ impl Engine {
     }
 
     fn unrecorded(&self, id: String, config: ContainerConfig) -> Container {
-        let (data, run) = (self.roots.container_data(&id), self.roots.run.join(SANDBOXES).join(&id));
+        let data = self.roots.container_data(&id);
+        let run = self.roots.run.join(SANDBOXES).join(&id);
         let name = format!("build-{}", id.get(..12).unwrap_or(&id));
         let record = Box::new(Record { id, name, config, has_flat_cgroup: true, ..Record::default() });
         Container { record, state: State::created(), data, run, monitored: false, abandoned: false }
@@ -152,7 +154,8 @@ impl Sandbox {
 
     /// Sets up the network and writes `hosts` and `resolv.conf`. Returns warnings.
     pub fn connect(&mut self) -> Result<Vec<String>, EngineError> {
-        let (engine, container) = (&self.engine, &self.container);
+        let engine = &self.engine;
+        let container = &self.container;
         let mut warnings = Vec::new();
         engine.claim_categories(container)?;
         let labels = engine.labels(container)?;

@@ -95,7 +95,8 @@ mod tests {
         let scratch = std::env::temp_dir().join(format!("shoal-slots-{}", std::process::id()));
         let engine = Engine::open(&Roots::below(&scratch)).expect("nothing is read");
         let container = |id: &str| {
-            let (data, run) = (engine.roots.container_data(id), engine.roots.container_run(id));
+            let data = engine.roots.container_data(id);
+            let run = engine.roots.container_run(id);
             fs::create_dir_all(&data).expect("writable");
             let record = Record { id: id.to_owned(), ..Record::default() };
             Container {
@@ -108,7 +109,9 @@ mod tests {
             }
         };
         let few = Slots { count: 2, ..CATEGORIES };
-        let (first, second, third) = (container("a"), container("b"), container("c"));
+        let first = container("a");
+        let second = container("b");
+        let third = container("c");
         let slots = [&first, &second].map(|one| engine.claim(few, one).expect("one is free"));
         assert_ne!(slots[0], slots[1]);
         assert_eq!(engine.claim(few, &first).expect("it has one"), slots[0]);

@@ -82,7 +82,8 @@ impl Query {
         bytes_max: usize,
     ) -> Result<Part, QueryError> {
         let path = file(config, data).ok_or_else(|| QueryError::NotKept { driver: config.driver().to_owned() })?;
-        let (decode, max_file) = (decoder(config), config.max_file());
+        let decode = decoder(config);
+        let max_file = config.max_file();
         let part = match after {
             Some(after) => behind(&path, decode, max_file, after, bytes_max),
             None => self.newest(&path, decode, max_file, bytes_max),
@@ -116,7 +117,8 @@ impl Query {
         loop {
             let (mut files, _) = tailing::newer(path, max_file, None)?;
             let more = tailing::last_lines(&mut files, records, decode, until)?;
-            let (mut last, mut count) = (Last::new(tail, bytes_max, until), 0_usize);
+            let mut last = Last::new(tail, bytes_max, until);
+            let mut count = 0_usize;
             for file in files {
                 let reader = last.reader.insert(Reader::new(file, decode)?);
                 drain(reader, &mut last.joiner, decode, &mut |entry| {
@@ -272,7 +274,8 @@ fn behind(path: &Path, decode: Decode, max_file: u32, after: Position, bytes_max
         readers.push(Reader::new(file, decode)?);
     }
     let mut joiner = Joiner::default();
-    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     let mut take = |line: &mut Entry| -> io::Result<bool> {
         bytes += line.text.len();
         entries.push(std::mem::take(line));

@@ -25,7 +25,8 @@ pub(super) struct Reader {
 impl Reader {
     /// Creates a reader that starts at the file's current position.
     pub(super) fn new(mut file: fs::File, decode: Decode) -> io::Result<Self> {
-        let (inode, offset) = (file.metadata()?.ino(), file.stream_position()?);
+        let inode = file.metadata()?.ino();
+        let offset = file.stream_position()?;
         let mut reader = Self { file: BufReader::with_capacity(64 * 1024, file), inode, first: 0, offset };
         reader.go_to(0)?;
         reader.first = reader.next(decode)?.map_or(0, |entry| entry.time);

@@ -91,7 +91,8 @@ pub(super) fn last_lines(
 /// Counts up to `count` lines back from offset `end`. Returns the number found and the offset of
 /// the earliest.
 fn lines_from_end(file: &fs::File, mut end: u64, count: usize) -> io::Result<(usize, u64)> {
-    let (mut lines, mut first) = (0, true);
+    let mut lines = 0;
+    let mut first = true;
     while end > 0 {
         let start = end.saturating_sub(BLOCK_BYTES);
         let mut block = vec![0; usize::try_from(end - start).unwrap_or(0)];
@@ -117,7 +118,8 @@ fn lines_from_end(file: &fs::File, mut end: u64, count: usize) -> io::Result<(us
 
 /// Seeks to a line shortly before `since` by binary search. Assumes that timestamps are sorted.
 pub fn skip_before(file: &mut fs::File, decode: Decode, since: Nanos) -> io::Result<()> {
-    let (mut low, mut high) = (0, file.metadata()?.len());
+    let mut low = 0;
+    let mut high = file.metadata()?.len();
     while high - low > BLOCK_BYTES {
         let middle = low + (high - low) / 2;
         match line_after(file, middle, decode)? {

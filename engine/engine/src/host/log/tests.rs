@@ -47,7 +47,8 @@ const T0: Nanos = 1_700_000_000_000_000_000;
 #[test]
 fn file_drivers_round_trip() {
     for driver in ["json-file", "local", "k8s-file"] {
-        let (folder, config) = (Folder::new(), config(driver, &[]));
+        let folder = Folder::new();
+        let config = config(driver, &[]);
         let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
         writer.write(Stream::Stdout, T0, b"a \"quoted\"\t\x01 line\nsecond\n").unwrap();
         writer.write(Stream::Stderr, T0 + 1, b"no newline").unwrap();
@@ -60,7 +61,8 @@ fn file_drivers_round_trip() {
 
 #[test]
 fn tail_since_and_until_select() {
-    let (folder, config) = (Folder::new(), config("", &[]));
+    let folder = Folder::new();
+    let config = config("", &[]);
     let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
     for number in 0..10u64 {
         writer.write(Stream::Stdout, T0 + number, format!("{number}\n").as_bytes()).unwrap();
@@ -75,7 +77,8 @@ fn tail_since_and_until_select() {
 
 #[test]
 fn since_finds_what_was_written_after_the_clock_was_set_back() {
-    let (folder, config) = (Folder::new(), config("", &[]));
+    let folder = Folder::new();
+    let config = config("", &[]);
     let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
     let line = "x".repeat(1000) + "\n";
     // The clock starts an hour fast and is then corrected, so timestamps are not sorted.
@@ -89,7 +92,8 @@ fn since_finds_what_was_written_after_the_clock_was_set_back() {
 
 #[test]
 fn rotation_bounds_the_disk_and_keeps_order() {
-    let (folder, config) = (Folder::new(), config("json-file", &[("max-size", "1k"), ("max-file", "3")]));
+    let folder = Folder::new();
+    let config = config("json-file", &[("max-size", "1k"), ("max-file", "3")]);
     let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
     for number in 0..200 {
         writer.write(Stream::Stdout, T0, format!("line {number}\n").as_bytes()).unwrap();
@@ -106,7 +110,8 @@ fn rotation_bounds_the_disk_and_keeps_order() {
 #[test]
 fn one_write_larger_than_a_file_is_spread_over_files() {
     for driver in ["json-file", "k8s-file"] {
-        let (folder, config) = (Folder::new(), config(driver, &[("max-size", "1k"), ("max-file", "2")]));
+        let folder = Folder::new();
+        let config = config(driver, &[("max-size", "1k"), ("max-file", "2")]);
         let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
         let flood: String = (0..5000).map(|number| format!("line {number}\n")).collect();
         writer.write(Stream::Stdout, T0, flood.as_bytes()).unwrap();
@@ -151,7 +156,8 @@ fn labels_variables_and_the_tag_are_written_beside_each_line() {
 
 #[test]
 fn follower_keeps_up_with_several_rotations_between_reads() {
-    let (folder, config) = (Folder::new(), config("json-file", &[("max-size", "1k"), ("max-file", "4")]));
+    let folder = Folder::new();
+    let config = config("json-file", &[("max-size", "1k"), ("max-file", "4")]);
     let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
     let mut next = 0;
     let mut write = |count: usize| {
@@ -165,7 +171,8 @@ fn follower_keeps_up_with_several_rotations_between_reads() {
     // three bursts fit in the four retained files. The last burst does not, so some of its lines
     // are lost.
     let mut bursts = [10, 30, 20, 200].into_iter();
-    let (mut got, mut gaps) = (Vec::new(), Vec::new());
+    let mut got = Vec::new();
+    let mut gaps = Vec::new();
     let query = Query::default();
     query
         .read_and_follow(
@@ -196,7 +203,8 @@ fn follower_keeps_up_with_several_rotations_between_reads() {
 
 #[test]
 fn the_last_lines_are_found_from_the_end_over_blocks_and_files() {
-    let (folder, config) = (Folder::new(), config("json-file", &[("max-size", "200k"), ("max-file", "3")]));
+    let folder = Folder::new();
+    let config = config("json-file", &[("max-size", "200k"), ("max-file", "3")]);
     let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
     let filler = "x".repeat(1000);
     for number in 0..300u64 {
@@ -274,7 +282,8 @@ fn long_line() -> String {
 #[test]
 fn a_long_line_stays_whole() {
     for driver in ["json-file", "k8s-file"] {
-        let (folder, config) = (Folder::new(), config(driver, &[("max-size", "40k"), ("max-file", "9")]));
+        let folder = Folder::new();
+        let config = config(driver, &[("max-size", "40k"), ("max-file", "9")]);
         let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
         let long = long_line();
         // Write the long stdout line in chunks, as it would arrive from a pipe, and insert a stderr
@@ -302,7 +311,8 @@ fn a_long_line_stays_whole() {
 
 #[test]
 fn reading_resumes_at_a_position_despite_identical_lines() {
-    let (folder, config) = (Folder::new(), config("json-file", &[("max-size", "1k"), ("max-file", "4")]));
+    let folder = Folder::new();
+    let config = config("json-file", &[("max-size", "1k"), ("max-file", "4")]);
     let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
     let mut written = 0;
     let mut write = |count: usize| {
@@ -346,7 +356,8 @@ fn reading_resumes_at_a_position_despite_identical_lines() {
 
 #[test]
 fn until_stops_reading_at_the_first_later_line() {
-    let (folder, config) = (Folder::new(), config("json-file", &[("max-size", "200k"), ("max-file", "9")]));
+    let folder = Folder::new();
+    let config = config("json-file", &[("max-size", "200k"), ("max-file", "9")]);
     let mut writer = Writer::open(&config, &folder.0, &Origin::default(), None).unwrap();
     for number in 0..10_000 {
         writer.write(Stream::Stdout, T0 + number, b"line\n").unwrap();

@@ -107,7 +107,8 @@ impl Listeners {
 /// the targets.
 pub(super) fn lead(forwards: &[Forward], inside: Option<&Path>) -> Result<Vec<ProxyThread>, Error> {
     let leading = forwards.chunks(PORTS_A_THREAD).take(FORWARDS_MAX / PORTS_A_THREAD).map(|part| {
-        let (part, inside) = (part.to_vec(), inside.map(Path::to_owned));
+        let part = part.to_vec();
+        let inside = inside.map(Path::to_owned);
         ProxyThread::begin(move |over| {
             // Give this thread its own file descriptor table, so that the open file limit applies
             // to it separately. Ignore a failure: the proxy still works, but can serve fewer ports.

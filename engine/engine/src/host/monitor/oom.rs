@@ -23,8 +23,8 @@ impl Oom {
     pub(super) fn watch(path: &str) -> Option<Self> {
         let folder = cgroup::folder("memory", path);
         let v1 = || -> io::Result<OwnedFd> {
-            let (control, signal) =
-                (File::open(folder.join("memory.oom_control"))?, kernel::descriptor::event_counter()?);
+            let control = File::open(folder.join("memory.oom_control"))?;
+            let signal = kernel::descriptor::event_counter()?;
             let order = format!("{} {}", signal.as_raw_fd(), control.as_raw_fd());
             fs::write(folder.join("cgroup.event_control"), order)?;
             Ok(signal)

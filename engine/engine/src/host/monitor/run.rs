@@ -449,7 +449,9 @@ impl Monitor {
 
     fn open_log(&self) -> Result<Writer, String> {
         let Plan { id, name, image, log, log_attributes, data, .. } = &self.plan;
-        let (id, name, image) = (id.clone(), name.clone(), image.clone());
+        let id = id.clone();
+        let name = name.clone();
+        let image = image.clone();
         let origin = Origin { id, name, image, attributes: log_attributes.clone() };
         Writer::open(log, data, &origin, sampler::rotated_logs(&self.plan))
             .map_err(|error| format!("initialize the log driver {}: {error}", log.driver()))

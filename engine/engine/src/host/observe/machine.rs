@@ -196,7 +196,8 @@ mod tests {
         let run = std::env::temp_dir().join(format!("shoal-host-sampler-{}", std::process::id()));
         std::fs::create_dir_all(&run).unwrap();
         let setup = Setup { data: run.clone(), run: run.clone(), ..Setup::default() };
-        let (mut first, mut second) = (HostSampler::default(), HostSampler::default());
+        let mut first = HostSampler::default();
+        let mut second = HostSampler::default();
         assert!(first.tick(&setup, 10).is_none() && second.tick(&setup, 11).is_none());
         drop(first);
         // A process that another test forks may share the lock until it executes its program.

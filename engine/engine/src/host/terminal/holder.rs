@@ -49,7 +49,8 @@ impl Holder {
 /// descriptor 1 a socket connected to the client.
 pub fn hold() -> io::Result<()> {
     kernel::descriptor::close_inherited();
-    let (given, client) = (io::stdin().as_fd().try_clone_to_owned()?, io::stdout());
+    let given = io::stdin().as_fd().try_clone_to_owned()?;
+    let client = io::stdout();
     let null = std::fs::File::options().write(true).open("/dev/null")?;
     std::env::set_current_dir("/")?;
     kernel::process::daemonize()?;

@@ -91,7 +91,8 @@ impl Volumes {
     /// # Errors
     /// When there is no such volume.
     pub fn measure(&self, name: &str) -> Result<(u64, Option<String>), Error> {
-        let (mut bytes, mut changed) = (0, None);
+        let mut bytes = 0;
+        let mut changed = None;
         walk(&self.path(&self.find(name)?), 0, &mut bytes, &mut changed);
         Ok((bytes, changed.map(rfc3339)))
     }

@@ -191,7 +191,8 @@ impl Extractor {
             let name = format!("/proc/self/fd/{}", fd.as_raw_fd());
             rustix::fs::readlink(name, Vec::new()).map(std::ffi::CString::into_bytes).unwrap_or_default()
         };
-        let (root, path) = (path(&self.root), path(directory));
+        let root = path(&self.root);
+        let path = path(directory);
         let path = path.strip_prefix(root.as_slice()).unwrap_or(&path);
         path.strip_prefix(b"/").unwrap_or(path).to_vec()
     }

@@ -209,11 +209,13 @@ impl Repository {
         from: u64,
         watch: &dyn Watch,
     ) -> Result<()> {
-        let (mut place, mut offset) = (first, from);
+        let mut place = first;
+        let mut offset = from;
         // Track the highest offset reached, and reset the failure count only when the upload gets
         // past it. Otherwise a registry that repeatedly discards the upload would cause endless
         // retries.
-        let (mut furthest, mut failures) = (from, 0);
+        let mut furthest = from;
+        let mut failures = 0;
         loop {
             watch.moves_to(&place);
             let length = self.pieces.size().min(blob.size - offset);
@@ -367,7 +369,8 @@ pub(super) async fn accepted(response: Response) -> Result<HeaderMap> {
     if !matches!(response.status().as_u16(), 200 | 201 | 202 | 204) {
         return Err(transport::refused(&Method::PUT, response).await);
     }
-    let (url, headers) = (response.url().clone(), response.headers().clone());
+    let url = response.url().clone();
+    let headers = response.headers().clone();
     // Read the body to check whether a proxy answered with a login page. The status already shows
     // success, so treat an unreadable body as empty.
     let body = transport::bounded(response, ANSWER_MAX).await.unwrap_or_default();

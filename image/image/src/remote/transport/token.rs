@@ -223,7 +223,8 @@ impl Transport {
             }
         };
         let response = request.send().await.map_err(|error| Error::exchange(&realm, error))?;
-        let (status, html) = (response.status(), is_html(response.headers()));
+        let status = response.status();
+        let html = is_html(response.headers());
         let wait = retry_after_of(response.headers());
         let body = bounded(response, TOKEN_BODY_MAX).await?;
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST) {

@@ -61,7 +61,8 @@ impl Draft {
 
     /// Turns the directory into a layer by renaming it. Nothing may write to it any more.
     pub fn freeze(self) -> Result<Layer, StoreError> {
-        let (tree, mut below) = (self.tree(), Below::default());
+        let tree = self.tree();
+        let mut below = Below::default();
         let checked = sys::open_dir(&tree).and_then(|root| normalize(&root, 0, &mut below));
         checked.map_err(StoreError::io("make a layer of", &tree))?;
         if let Some(contexts) = label::Contexts::host() {

@@ -39,7 +39,8 @@ impl Store {
     }
 
     fn write_pin(&self, name: &str, digests: Vec<Digest>) -> Result<(), StoreError> {
-        let (dir, path) = (self.path().join("pins"), self.pin_path(name)?);
+        let dir = self.path().join("pins");
+        let path = self.pin_path(name)?;
         sys::create_dirs(&dir).map_err(StoreError::io("create", &dir))?;
         self.write_record(&path, &Pin { version: PIN_VERSION, digests })
     }

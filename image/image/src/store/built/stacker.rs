@@ -83,8 +83,9 @@ impl Stack {
     /// Mounts an overlay of the layers with `draft` on top. `label` is an SELinux context. To read
     /// a stack through a mount, pass a draft and drop it afterwards.
     pub fn mount<'a>(&self, draft: &'a Draft, label: Option<&str>) -> Result<Mounted<'a>, StoreError> {
-        let (upper, work, target) =
-            (draft.tree(), draft.scratch().join("overlay-work"), draft.scratch().join("overlay"));
+        let upper = draft.tree();
+        let work = draft.scratch().join("overlay-work");
+        let target = draft.scratch().join("overlay");
         // An earlier volatile mount of this draft has left a marker that would refuse this one.
         remove_tree(&work).map_err(StoreError::io("remove", &work))?;
         for dir in [&work, &target] {

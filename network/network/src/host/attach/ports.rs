@@ -235,7 +235,9 @@ fn candidates(mapping: &PortMapping, container: &str) -> impl Iterator<Item = Pu
         Some(_) => 0,
         None => plan::spread(&[container, &mapping.container_port.to_string()]) % size,
     };
-    let (host_ip, container_port, protocol) = (mapping.host_ip, mapping.container_port, mapping.protocol);
+    let host_ip = mapping.host_ip;
+    let container_port = mapping.container_port;
+    let protocol = mapping.protocol;
     (0..size).map(move |step| {
         let offset = u16::try_from((first + step) % size).expect("a range of ports has at most 65,536");
         PublishedPort { host_ip, host_port: low + offset, container_port, protocol }

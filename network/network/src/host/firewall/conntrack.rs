@@ -68,8 +68,8 @@ pub(crate) fn forget_tcp(is_gone: impl Fn(u16, IpAddr) -> bool) -> io::Result<us
 /// destination port before DNAT and the destination address after DNAT. Returns `None` for any
 /// other entry.
 fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
-    let (original, answer) =
-        (Attributes::find(attributes, CTA_TUPLE_ORIG)?, Attributes::find(attributes, CTA_TUPLE_REPLY)?);
+    let original = Attributes::find(attributes, CTA_TUPLE_ORIG)?;
+    let answer = Attributes::find(attributes, CTA_TUPLE_REPLY)?;
     let by = address(answer, SOURCE)?;
     // Skip conntrack entries of connections that are already closed. There may be thousands, and
     // deleting them would gain nothing.

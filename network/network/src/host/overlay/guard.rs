@@ -252,7 +252,8 @@ fn between(batch: &mut Batch<'_>, local: &Local) {
 /// Writes the cluster members and published ports of `wanted` into the nftables sets. If the
 /// previous state is given in `before`, unchanged sets are skipped.
 pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Wanted) {
-    let (old, new) = (before.map(elements), elements(wanted));
+    let old = before.map(elements);
+    let new = elements(wanted);
     for (at, (set, list)) in new.iter().enumerate() {
         let had = old.as_ref().map(|old| &old[at].1);
         if had == Some(list) {

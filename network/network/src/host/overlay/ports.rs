@@ -127,7 +127,8 @@ fn fill_map(batch: &mut Batch<'_>, chain: &str, family: u8, map: &str, list: &[B
 }
 
 fn close(batch: &mut Batch<'_>, port: &HostPort) {
-    let (name, (map, element)) = (chain_name(port), entry(port, Data::None));
+    let name = chain_name(port);
+    let (map, element) = entry(port, Data::None);
     batch.remove(map, &[element]).chain_flush(&name).chain_remove(&name).set_remove(&name).set_remove(&six(&name));
 }
 

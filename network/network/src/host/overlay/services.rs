@@ -88,7 +88,8 @@ pub(super) fn change(batch: &mut Batch<'_>, before: Option<&Services>, wanted: &
         }
     }
     for address in before.keys().filter(|address| !wanted.addresses.contains_key(address)) {
-        let (name, element) = (name(*address), Element { key: octets(*address), data: Data::None, range_end: false });
+        let name = name(*address);
+        let element = Element { key: octets(*address), data: Data::None, range_end: false };
         batch.remove(map_of(*address), &[element]).chain_flush(&name).chain_remove(&name).set_remove(&name);
     }
 }

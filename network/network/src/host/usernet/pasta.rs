@@ -128,7 +128,8 @@ mod tests {
     fn port(text: &str) -> PublishedPort {
         let mapping = container::port::parse(text).unwrap().remove(0);
         let host_port = mapping.host_ports.unwrap().0;
-        let (host_ip, container_port) = (mapping.host_ip, mapping.container_port);
+        let host_ip = mapping.host_ip;
+        let container_port = mapping.container_port;
         PublishedPort { host_ip, host_port, container_port, protocol: mapping.protocol }
     }
 

@@ -86,7 +86,9 @@ pub(super) fn start(
 
 /// Translates podman-style options into slirp4netns flags.
 fn flags(options: &[String]) -> Result<Vec<String>, UsernetError> {
-    let (mut mtu, mut loopback, mut ipv6) = (MTU, false, false);
+    let mut mtu = MTU;
+    let mut loopback = false;
+    let mut ipv6 = false;
     for option in options {
         let refuse =
             |reason: &str| UsernetError::Invalid { text: format!("slirp4netns:{option}"), reason: reason.to_owned() };

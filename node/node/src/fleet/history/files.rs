@@ -122,7 +122,8 @@ pub(super) fn oldest(folder: &Path, now: Millis) -> Millis {
 /// Returns the state at the time `at`, or `None` if the node did not run then.
 pub(super) fn state_at(folder: &Path, at: Millis) -> Option<State> {
     let (_, path) = files(folder).into_iter().rfind(|(start, _)| *start <= at)?;
-    let (mut state, mut last) = (State::default(), None);
+    let mut state = State::default();
+    let mut last = None;
     for (time, changes) in lines(&path).map_while(|line| parse(&line)).take_while(|(time, _)| *time <= at) {
         state.apply(changes);
         last = Some(time);
@@ -143,7 +144,9 @@ mod tests {
     const START: Millis = 1_800_000_000_000;
 
     fn state(generation: u64) -> State {
-        let (id, revision, image) = ("s1".to_owned(), String::new(), String::new());
+        let id = "s1".to_owned();
+        let revision = String::new();
+        let image = String::new();
         let deployment = Deployment { id, generation, at_ms: 0, revision, image, replicas: None, rolled_back: false };
         State { services: [("s1".to_owned(), deployment)].into(), ..State::default() }
     }

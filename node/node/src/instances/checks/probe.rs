@@ -170,7 +170,8 @@ async fn grpc(
 
 /// Encodes a `HealthCheckRequest`, whose field 1 is the name of the service.
 fn grpc_request(service: &str) -> Result<Bytes, Cause> {
-    let (mut message, mut length) = (vec![0x0a], service.len());
+    let mut message = vec![0x0a];
+    let mut length = service.len();
     while length >= 0x80 {
         message.push(length.to_le_bytes()[0] | 0x80);
         length >>= 7;

@@ -158,7 +158,8 @@ pub(super) async fn select_versions(
     unchanged: &[FileRef],
 ) -> Result<(), Problem> {
     for file in files {
-        let (kind, name) = (file.kind, file.source.clone());
+        let kind = file.kind;
+        let name = file.source.clone();
         let record = context.worker.secrets().get(kind, &name).await?;
         file.templated = record.as_ref().map_or(file.templated, |record| record.templated);
         let text = if file.version.is_empty() {

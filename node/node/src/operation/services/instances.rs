@@ -47,7 +47,8 @@ impl Operation for request::Instances {
 impl Operation for request::ServiceLogs {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<LogView>, Problem> {
         let id = find(context, &self.name).await?.service.id;
-        let (tail, since) = (self.tail.unwrap_or(usize::MAX), self.since);
+        let tail = self.tail.unwrap_or(usize::MAX);
+        let since = self.since;
         let after = positions(self.after.as_deref().unwrap_or_default())?;
         // Fetch one line more than the response limit, in order to detect that the log had to be
         // truncated.
@@ -65,7 +66,8 @@ impl Operation for request::ServiceLogs {
         // An instance without a container has no log yet.
         let wrote = |view: &InstanceView| view.instance.phase > Phase::Starting || view.instance.container.is_some();
         let pending = views.into_iter().filter(wrote).map(|view| {
-            let (me, log_query) = (me.clone(), log_query(&view.instance.id));
+            let me = me.clone();
+            let log_query = log_query(&view.instance.id);
             let goes_on = log_query.after.is_some();
             async move {
                 let part = if view.node_liveness != NodeLiveness::Alive {

@@ -19,7 +19,8 @@ const JOB_GUARANTEE: &str = "at least once: a task that is known to have complet
 
 /// Finds a service by name, id or id prefix.
 pub(crate) async fn find(context: &Context, wanted: &str) -> Result<ServiceView, Problem> {
-    let (name, cluster) = (wanted.to_owned(), context.mesh.cluster().to_string());
+    let name = wanted.to_owned();
+    let cluster = context.mesh.cluster().to_string();
     let query = move |core: &Core, now: Ms| -> Vec<ServiceView> {
         if let Some((row, service)) = core.service(&name) {
             return with_addresses(core, &cluster, vec![view(core, row, service, now)]);

@@ -162,7 +162,8 @@ impl Run {
     /// Returns the mesh's account at the directory, and creates it if there is none.
     async fn account(&self, is_lost: bool) -> Result<Account, CertificateError> {
         let Acme { directory, email, ca_file: _, challenge: _, dns_hook: _, eab_file } = &self.acme;
-        let (name, contact) = (format!("{}{}", store::ACCOUNTS, self.order.directory), format!("mailto:{email}"));
+        let name = format!("{}{}", store::ACCOUNTS, self.order.directory);
+        let contact = format!("mailto:{email}");
         let (account, credentials) = match self.store.secrets.get_internal(&name).await?.filter(|_| !is_lost) {
             // The key of a secret is missing if a backup was restored without its passphrase.
             Some(record) if self.store.secrets.can_decrypt(&record) => {
@@ -203,7 +204,8 @@ impl Run {
             ChallengeKind::TlsAlpn => ChallengeType::TlsAlpn01,
             ChallengeKind::Dns => ChallengeType::Dns01,
         };
-        let (url, mut authorizations) = (order.url().to_owned(), order.authorizations());
+        let url = order.url().to_owned();
+        let mut authorizations = order.authorizations();
         // An order for one name has one authorization. The authority may reuse a valid one.
         let authorization = authorizations.next().await.transpose()?;
         let Some(mut authorization) = authorization.filter(|it| it.status == AuthorizationStatus::Pending) else {
@@ -212,13 +214,15 @@ impl Run {
         let unoffered =
             || CertificateError::Refused("the authority does not offer the configured challenge".to_owned());
         let mut challenge = authorization.challenge(wanted).ok_or_else(unoffered)?;
-        let (proof, is_new) = (challenge.key_authorization(), challenge.status == ChallengeStatus::Pending);
+        let proof = challenge.key_authorization();
+        let is_new = challenge.status == ChallengeStatus::Pending;
         let record = format!("_acme-challenge.{}.", names::without_wildcard(&self.order.name));
         let hook = self.acme.dns_hook.clone().filter(|_| kind == ChallengeKind::Dns);
         let mut result = if let Some(hook) = &hook {
             hook::run(hook, "present", &record, &proof.dns_value()).await
         } else {
-            let (token, key_authorization) = (challenge.token.clone(), proof.as_str().to_owned());
+            let token = challenge.token.clone();
+            let key_authorization = proof.as_str().to_owned();
             self.record(&url, Some(Challenge { kind, token, key_authorization })).await?;
             self.confirmed.everywhere(&self.store.mesh, proof.as_str()).await
         };
@@ -258,7 +262,8 @@ async fn verdict(order: &mut instant_acme::Order) -> Result<(), CertificateError
 
 /// Returns the reason why an order is not ready. The challenge has the most useful one.
 async fn refusal(order: &mut instant_acme::Order) -> CertificateError {
-    let (status, mut problem) = (order.state().status, order.state().error.clone());
+    let status = order.state().status;
+    let mut problem = order.state().error.clone();
     if let Some(Ok(mut authorization)) = order.authorizations().next().await
         && let Ok(state) = authorization.refresh().await
     {

@@ -34,7 +34,8 @@ pub(super) async fn run(path: &Path, verb: &'static str, record: &str, value: &s
 async fn wait(command: &mut Command) -> io::Result<(ExitStatus, Vec<u8>)> {
     let mut running = Running(command.spawn()?);
     let mut stderr = pipe::Receiver::from_owned_fd(running.0.stderr.take().expect("stderr is piped").into())?;
-    let (mut tail, mut buffer) = (Vec::new(), [0; 4_096]);
+    let mut tail = Vec::new();
+    let mut buffer = [0; 4_096];
     loop {
         // Check for the exit first, so that the read sees everything that the hook wrote.
         let status = running.0.try_wait()?;

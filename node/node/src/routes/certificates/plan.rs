@@ -173,7 +173,9 @@ fn next_order(now: Ms, facts: &Facts, index: &Index<'_>) -> Option<Action> {
             }
             Some(_) => return None,
         };
-        let (name, directory, node) = (name.clone(), directory.clone(), facts.me.clone());
+        let name = name.clone();
+        let directory = directory.clone();
+        let node = facts.me.clone();
         let order = Order { v: model::FORMAT, name, directory, node, at_ms: now, failures, state, delay: None };
         Some(Action::Order { before: before.cloned(), order })
     })

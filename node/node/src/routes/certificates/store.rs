@@ -95,7 +95,8 @@ impl Store {
         actor: &Actor,
     ) -> Result<Durability, CertificateError> {
         self.secrets.check_access().await?;
-        let (before, now_ms) = (self.secrets.get_internal(name).await?, self.clock.unix_ms());
+        let before = self.secrets.get_internal(name).await?;
+        let now_ms = self.clock.unix_ms();
         let value = Some(value.as_bytes());
         let edit =
             Edit { kind: FileKind::Secret, name, before: before.as_ref(), labels, value, templated: false, now_ms };
@@ -116,8 +117,10 @@ impl Store {
     /// Writes an order. Fails if its row is not `before`, for example because another node has
     /// taken the order over, or because a newer version of shoal wrote the row.
     pub(super) async fn put_order(&self, before: Option<Order>, order: &Order) -> Result<(), CertificateError> {
-        let (key, body) = (order_key(order), Body::json(order).expect("the value serializes to JSON"));
-        let (checked, before) = (key.clone(), before.map(|before| Order { delay: None, ..before }));
+        let key = order_key(order);
+        let body = Body::json(order).expect("the value serializes to JSON");
+        let checked = key.clone();
+        let before = before.map(|before| Order { delay: None, ..before });
         if let Some(delay) = order.delay {
             self.put_delay(order, delay, None).await?;
         }

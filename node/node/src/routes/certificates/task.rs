@@ -65,7 +65,8 @@ impl Task {
         if self.handle.query(|core, _| core.settled()).await != Some(true) {
             return Ok(BUSY_EVERY);
         }
-        let (facts, now) = (self.facts(is_ordering).await?, self.certificates.0.store.clock.unix_ms());
+        let facts = self.facts(is_ordering).await?;
+        let now = self.certificates.0.store.clock.unix_ms();
         for action in self.planner.plan(now, &facts) {
             self.act(action, now).await?;
         }

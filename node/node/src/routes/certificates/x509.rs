@@ -136,7 +136,8 @@ fn to_pem(der: &[u8]) -> String {
 /// Generates the root of the internal authority `id`. Its name constraints (RFC 5280, section
 /// 4.2.1.10) keep a stolen key from being used against other sites.
 pub(super) fn new_root(id: &str, now: Ms) -> Result<Certificate, CertificateError> {
-    let (mut params, key) = (root_params(id), new_key()?);
+    let mut params = root_params(id);
+    let key = new_key()?;
     set_validity(&mut params, now, ROOT_MS);
     let addresses = [CidrSubnet::from_v4_prefix([0; 4], 0), CidrSubnet::from_v6_prefix([0; 16], 0)];
     params.name_constraints = Some(NameConstraints {
@@ -160,7 +161,8 @@ fn root_params(id: &str) -> CertificateParams {
 
 /// Generates a certificate for `name`, signed by the internal authority `id`.
 pub(super) fn new_leaf(name: &str, id: &str, root_key: &str, now: Ms) -> Result<Certificate, CertificateError> {
-    let (mut params, key) = (server_params(name)?, new_key()?);
+    let mut params = server_params(name)?;
+    let key = new_key()?;
     set_validity(&mut params, now, LEAF_MS);
     params.distinguished_name.push(DnType::OrganizationName, "shoal");
     params.is_ca = IsCa::ExplicitNoCa;
@@ -173,7 +175,8 @@ pub(super) fn new_leaf(name: &str, id: &str, root_key: &str, now: Ms) -> Result<
 
 /// Generates the certificate that answers a tls-alpn-01 challenge (RFC 8737, section 3).
 pub(super) fn new_validation(name: &str, key_authorization: &str) -> Result<Certificate, CertificateError> {
-    let (mut params, key) = (server_params(name)?, new_key()?);
+    let mut params = server_params(name)?;
+    let key = new_key()?;
     params.distinguished_name.push(DnType::OrganizationName, "shoal");
     params.custom_extensions = vec![CustomExtension::new_acme_identifier(&Sha256::digest(key_authorization))];
     Ok(Certificate { names: vec![name.to_owned()], chain: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
@@ -237,7 +240,8 @@ mod tests {
     #[test]
     fn unusable_chains_and_keys_are_refused() {
         use CertificateError as E;
-        let ((root, leaf), (namesake, other)) = (issue("shop.mesh"), issue("shop.mesh"));
+        let (root, leaf) = issue("shop.mesh");
+        let (namesake, other) = issue("shop.mesh");
         let with = |issuer: &str| check(&format!("{}{issuer}", leaf.chain), &leaf.key, NOW);
         assert!(matches!(with(&namesake.chain), Err(E::Chain(_))));
         assert!(matches!(with(&new_root("b", NOW).unwrap().chain), Err(E::Order { position: 2 })));

@@ -67,7 +67,8 @@ impl Edge {
     /// Waits for a round that begins after this call, and returns its state. The proxy then serves
     /// all earlier changes, unless the state has an error. Returns `None` if no round ends in time.
     pub(crate) async fn refresh(&self) -> Option<Arc<State>> {
-        let (wanted, mut states) = (self.invalidate(), self.0.state.subscribe());
+        let wanted = self.invalidate();
+        let mut states = self.0.state.subscribe();
         self.0.hurry.notify_one();
         let fresh = states.wait_for(|state| state.as_ref().is_some_and(|state| state.invalidations >= wanted));
         tokio::time::timeout(REFRESH_WITHIN, fresh).await.ok()?.ok()?.clone()

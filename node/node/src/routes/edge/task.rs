@@ -123,7 +123,8 @@ impl Task {
     }
 
     fn watch_containers(&self) {
-        let (edge, mesh) = (self.context.edge.clone(), self.context.mesh.clone());
+        let edge = self.context.edge.clone();
+        let mesh = self.context.mesh.clone();
         let changed = move |is_container: bool| {
             if is_container {
                 edge.invalidate();
@@ -146,7 +147,8 @@ impl Task {
         let query = self.context.handle.query(move |core, _| core.settled().then(|| Cluster::of(core, &me)));
         // Until the node has its tables and has heard its peers, the proxy keeps its last backends.
         let Some(cluster) = query.await? else { return Some(()) };
-        let (names, all) = (Names::new(&cluster, &containers), self.entry_points());
+        let names = Names::new(&cluster, &containers);
+        let all = self.entry_points();
         let plan = plan::derive(&self.stored.routes, &names, &all);
         let failing = self.context.checks.update(&plan.routes, &plan::checked_containers(&plan, &names));
         let pools = plan::pools(&plan, &names, &failing);
@@ -159,7 +161,8 @@ impl Task {
             self.offer(ports(&all).collect(), choice.releasable);
             self.context.certificates.confirm(&snapshot.challenges);
         }
-        let (pid, closed) = (self.process.pid(), choice.closed);
+        let pid = self.process.pid();
+        let closed = choice.closed;
         self.publish(State { plan, snapshot, pid, error, closed, invalidations });
         self.announce();
         Some(())
@@ -295,7 +298,9 @@ impl Task {
         if self.containers.is_none() || std::mem::replace(&mut self.announced, facts) == self.announced {
             return;
         }
-        let (mesh, edge, me) = (mesh.clone(), edge.clone(), self.me.clone());
+        let mesh = mesh.clone();
+        let edge = edge.clone();
+        let me = self.me.clone();
         handle.tasks.spawn("facts", async move {
             // Write the newest facts, because these tasks may run in any order.
             let newest = || edge.state().map(|state| state.plan.facts.clone());

@@ -77,7 +77,8 @@ fn beside_traefik_other_routes_do_not_get_the_pages_that_labels_protect() {
     let office = ("traefik.http.middlewares.office.ipallowlist.sourcerange", "10.0.0.0/8");
     let admin = ("traefik.http.routers.admin.middlewares", "office");
     let containers = [container("shop", "web", 1, &[RULE, office, admin]), traefik];
-    let (cluster, all) = (Cluster::default(), ProxySettings::default().entry_points());
+    let cluster = Cluster::default();
+    let all = ProxySettings::default().entry_points();
     assert_eq!(derive(&cluster, &containers).0.routes, []);
     let plan = plan::derive(&[Route::from_address("shop.test").unwrap()], &Names::new(&cluster, &containers), &all);
     let routes: Vec<_> = plan.routes.iter().map(|route| (route.name.as_str(), route.fault.is_some())).collect();
@@ -88,7 +89,8 @@ fn beside_traefik_other_routes_do_not_get_the_pages_that_labels_protect() {
 fn forward_authentication_prefers_the_own_project() {
     let address = ("traefik.http.middlewares.login.forwardauth.address", "http://auth:9091/verify");
     let web = container("shop", "web", 1, &[RULE, address, ("traefik.http.routers.shop.middlewares", "login")]);
-    let (cluster, foreign) = (cluster("sso", "auth"), container("other", "auth", 3, &[]));
+    let cluster = cluster("sso", "auth");
+    let foreign = container("other", "auth", 3, &[]);
     let (_, pools) = derive(&cluster, &[foreign.clone(), web.clone(), container("shop", "auth", 2, &[])]);
     assert_eq!(pools, ["shop_auth:9091 shop-auth-2", "shop_web:80 shop-web-1"]);
     assert_eq!(derive(&cluster, &[foreign.clone(), web.clone()]).1, ["shop_web:80 shop-web-1"]);
@@ -157,8 +159,11 @@ fn only_routes_from_labels_give_up_an_open_port() {
 
 #[test]
 fn a_port_stays_closed_for_a_while_after_its_holder_has_gone() {
-    let (all, routes) = (ProxySettings::default().entry_points(), [Route::from_address("shop.test").unwrap()]);
-    let (mut holders, start, none) = (Holders::default(), Instant::now(), BTreeSet::new());
+    let all = ProxySettings::default().entry_points();
+    let routes = [Route::from_address("shop.test").unwrap()];
+    let mut holders = Holders::default();
+    let start = Instant::now();
+    let none = BTreeSet::new();
     assert_eq!(holders.update(vec![(HostPort::any(80, Protocol::Tcp), "the container web".to_owned())], start), []);
     let mut closed_at = |seconds| {
         let reserved = holders.update(Vec::new(), start + Duration::from_secs(seconds));
@@ -171,7 +176,8 @@ fn a_port_stays_closed_for_a_while_after_its_holder_has_gone() {
 #[tokio::test]
 async fn only_a_waiting_caller_ends_the_pause_between_rounds() {
     use futures::FutureExt as _;
-    let (edge, pause) = (super::Edge::new(None), Some(Duration::from_secs(3600)));
+    let edge = super::Edge::new(None);
+    let pause = Some(Duration::from_secs(3600));
     edge.invalidate();
     assert!(edge.woken(pause).now_or_never().is_none());
     assert!(edge.refresh().now_or_never().is_none());

@@ -130,7 +130,8 @@ fn list(dir: Dir<'_>, name: &str) -> Result<Vec<u16>, CgroupError> {
     let mut found = Vec::new();
     for part in text.trim().split(',').filter(|part| !part.is_empty()) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (u16, u16) = (first.parse().map_err(|_| wrong())?, last.parse().map_err(|_| wrong())?);
+        let first: u16 = first.parse().map_err(|_| wrong())?;
+        let last: u16 = last.parse().map_err(|_| wrong())?;
         found.extend(first..=last);
     }
     Ok(found)
@@ -308,7 +309,8 @@ fn rdma(dir: Dir<'_>, stats: &mut Stats) -> Answer {
             let Some(device) = words.next() else { continue };
             let pairs = words.filter_map(|word| word.split_once('='));
             let value = |key| pairs.clone().find(|pair| pair.0 == key).and_then(|pair| number(pair.1)).unwrap_or(0);
-            let (hca_handles, hca_objects) = (value("hca_handle"), value("hca_object"));
+            let hca_handles = value("hca_handle");
+            let hca_objects = value("hca_object");
             to.push(RdmaEntry { device: device.to_owned(), hca_handles, hca_objects });
         }
     }

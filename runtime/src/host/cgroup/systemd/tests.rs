@@ -81,7 +81,8 @@ fn job_completion_is_seen_even_before_the_method_reply() {
             "StartTransientUnit" => {
                 assert_eq!(call.signature, "ssa(sv)a(sa(sv))");
                 assert_eq!(Reader::new(&call.body).string().unwrap(), "x.scope");
-                let (end, answer) = (removed("/job/5", "done"), reply(call, "o", text("/job/5")));
+                let end = removed("/job/5", "done");
+                let answer = reply(call, "o", text("/job/5"));
                 let other = removed("/job/4", "failed");
                 if early { vec![other, end, answer] } else { vec![answer, other, end] }
             }

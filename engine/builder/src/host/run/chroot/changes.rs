@@ -30,7 +30,8 @@ struct Stamp {
 impl Scan {
     /// Scans `root`, except for the paths in `skipped` and everything below them.
     pub(super) fn of(root: &Path, skipped: &[&Path]) -> io::Result<Self> {
-        let (mut stamps, mut pending) = (BTreeMap::new(), vec![PathBuf::new()]);
+        let mut stamps = BTreeMap::new();
+        let mut pending = vec![PathBuf::new()];
         while let Some(directory) = pending.pop() {
             for entry in fs::read_dir(root.join(&directory))? {
                 let entry = entry?;

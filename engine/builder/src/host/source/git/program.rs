@@ -99,7 +99,8 @@ impl Program {
         let Some(url) = Url::parse(&address.remote).ok().filter(|url| url.scheme().starts_with("http")) else {
             return Ok(());
         };
-        let (origin, host) = (url.origin().ascii_serialization(), url.authority());
+        let origin = url.origin().ascii_serialization();
+        let host = url.authority();
         if let Some(header) = secret(run, "GIT_AUTH_HEADER", host)? {
             self.settings.push((format!("http.{origin}/.extraHeader"), format!("Authorization: {header}")));
             // git would send the header to the target of a redirect too.
@@ -139,7 +140,8 @@ impl Program {
     }
 
     fn execute(&self, directory: &Path, arguments: &[&str], task: Task<'_>) -> io::Result<String> {
-        let (output, messages) = (self.home().join("stdout"), self.home().join("stderr"));
+        let output = self.home().join("stdout");
+        let messages = self.home().join("stderr");
         let mut command = self.command(directory)?;
         let mut child =
             command.args(arguments).stdout(File::create(&output)?).stderr(File::create(&messages)?).spawn()?;

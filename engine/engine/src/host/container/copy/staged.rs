@@ -27,7 +27,8 @@ impl StagedCopy {
     /// Writes the file or directory `source` of this host to `out`, with the same entry names as
     /// [`crate::Engine::copy_out_tar`]. With `follow`, a final symlink is followed.
     pub fn pack(source: &Path, follow: bool, out: impl Write) -> io::Result<()> {
-        let (root, path) = (Rootfs::open(Path::new("/"))?, absolute(source)?);
+        let root = Rootfs::open(Path::new("/"))?;
+        let path = absolute(source)?;
         let from = End { root: &root, path: &path };
         let found = from.spot(follow)?;
         if found.stat.is_none() {
@@ -65,11 +66,13 @@ impl StagedCopy {
             let text = format!("{} is a symbolic link: remove it, or name the file it points to", to.display());
             return Err(io::Error::other(text));
         }
-        let (user, group) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+        let user = nix::unistd::geteuid().as_raw();
+        let group = nix::unistd::getegid().as_raw();
         let own = move |_: u32, _: u32| (user, group);
         let owners: Owners<'_> = if options.archive { SAME } else { &own };
         let merge = Merge { owners, attributes: options.archive, unpacked: None };
-        let (staged, host) = (Rootfs::open(&self.folder)?, Rootfs::open(Path::new("/"))?);
+        let staged = Rootfs::open(&self.folder)?;
+        let host = Rootfs::open(Path::new("/"))?;
         copy(&End { root: &staged, path: &self.name }, &End { root: &host, path: &absolute(to)? }, false, merge)
     }
 }
@@ -90,7 +93,8 @@ mod tests {
         }
         fs::write(scratch.join("sent/wanted"), "wanted").unwrap();
         fs::write(scratch.join("sent/.profile"), "unwanted").unwrap();
-        let (mut archive, options) = (Vec::new(), CopyOptions::default());
+        let mut archive = Vec::new();
+        let options = CopyOptions::default();
         StagedCopy::pack(&scratch.join("sent/."), false, &mut archive).unwrap();
         let staged = StagedCopy::unpack(&archive[..], Path::new("/etc/wanted"), scratch.join("staged"), options);
         staged.unwrap().copy_to(&scratch.join("target"), options).unwrap();

@@ -154,7 +154,9 @@ impl Engine {
         let (ours, theirs) = UnixStream::pair()?;
         let mut client = Client::over(ours)?;
         if !instance.options.detach {
-            let (stdin, stdout, stderr) = (instance.options.interactive, instance.stdout, instance.stderr);
+            let stdin = instance.options.interactive;
+            let stdout = instance.stdout;
+            let stderr = instance.stderr;
             client.send(&Request::Attach { stdin, stdout, stderr })?;
         }
         // This path names the running program even after an upgrade has replaced its file.

@@ -31,7 +31,9 @@ impl Pipes {
     /// Sets up the command's standard streams. Without `interactive`, stdin is `/dev/null`.
     pub(super) fn lay(command: &mut Command, interactive: bool) -> io::Result<Self> {
         let mut pipes = Self::default();
-        let (stdin, stdout, stderr) = (io::stdin(), io::stdout(), io::stderr());
+        let stdin = io::stdin();
+        let stdout = io::stdout();
+        let stderr = io::stderr();
         match interactive {
             false => drop(command.stdin(Stdio::null())),
             true if is_harmless(stdin.as_fd()) => drop(command.stdin(Stdio::inherit())),
@@ -65,8 +67,11 @@ impl Pipes {
     /// status.
     pub(super) fn carry(mut self, child: &mut Child) -> io::Result<ExitStatus> {
         let ended = kernel::process::pidfd_open(i32::try_from(child.id()).map_err(io::Error::other)?)?;
-        let (mut block, mut waiting, mut over) = (vec![0; BLOCK_BYTES], Vec::new(), false);
-        let (mut failed, mut last_reads) = (Ok(()), 0);
+        let mut block = vec![0; BLOCK_BYTES];
+        let mut waiting = Vec::new();
+        let mut over = false;
+        let mut failed = Ok(());
+        let mut last_reads = 0;
         while !(self.outputs.is_empty() && (self.input.is_none() || over)) {
             let ready = self.ready(&ended, over, waiting.is_empty())?;
             let mut readable = ready.outputs.iter();

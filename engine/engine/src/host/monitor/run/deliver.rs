@@ -21,7 +21,8 @@ pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Calls `clean_up` if no confirmation arrives within `timeout`. Returns true if the resources have
 /// been released neither by a client nor by `clean_up`; the caller must then release them.
 pub(super) fn deliver(mut connections: Vec<Connection>, timeout: Duration, clean_up: impl FnOnce()) -> bool {
-    let (mut cleaned, due) = (false, Instant::now() + timeout);
+    let mut cleaned = false;
+    let due = Instant::now() + timeout;
     let mut clean_up = Some(clean_up);
     loop {
         if !cleaned

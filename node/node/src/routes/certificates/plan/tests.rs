@@ -19,7 +19,8 @@ fn facts(rank: usize, wanted: &[&str]) -> Facts {
         dns_hook: None,
         eab_file: None,
     };
-    let (me, wanted) = (me.unwrap().clone(), wanted.iter().map(|name| (*name).to_owned()).collect());
+    let me = me.unwrap().clone();
+    let wanted = wanted.iter().map(|name| (*name).to_owned()).collect();
     Facts { me, members, wanted, acme: Some(acme), ..Facts::default() }
 }
 
@@ -50,7 +51,8 @@ fn first_order(now: Ms, facts: &Facts) -> Option<Order> {
 
 #[test]
 fn the_second_node_orders_only_if_the_first_does_not() {
-    let (mut second, mut planner) = (facts(1, &[NAME, "www.shop.org"]), Planner::default());
+    let mut second = facts(1, &[NAME, "www.shop.org"]);
+    let mut planner = Planner::default();
     assert_eq!(order(&mut planner, START, &second), None);
     assert!(order(&mut planner, START + ORDER_PATIENCE_MS, &second).is_some());
     second.orders = vec![first_order(START, &facts(0, &[NAME])).unwrap()];
@@ -60,7 +62,8 @@ fn the_second_node_orders_only_if_the_first_does_not() {
 #[test]
 fn the_next_node_continues_the_order_of_a_dead_node_a_bounded_number_of_times() {
     let running = |takeovers| OrderState::Running { url: Some("url".to_owned()), takeovers, challenge: None };
-    let (first, mut second) = (facts(0, &[NAME]), facts(1, &[NAME]));
+    let first = facts(0, &[NAME]);
+    let mut second = facts(1, &[NAME]);
     second.orders = vec![Order { state: running(0), ..first_order(START, &first).unwrap() }];
     second.members.remove(&first.me);
     for takeovers in 1..=TAKEOVERS_MAX {
@@ -81,7 +84,8 @@ fn a_restarted_node_closes_its_order_if_the_certificate_is_stored() {
 
 #[test]
 fn failed_orders_are_repeated_after_doubling_hours_across_restarts_and_takeovers() {
-    let (mut now, mut last) = (START, first_order(START, &facts(0, &[NAME])).unwrap());
+    let mut now = START;
+    let mut last = first_order(START, &facts(0, &[NAME])).unwrap();
     for (turn, hours) in [1, 2, 4, 8, 16, 32, 32].into_iter().enumerate() {
         let mut facts = facts(turn % 3, &[NAME]);
         facts.members.retain(|member| *member == facts.me);
@@ -128,7 +132,8 @@ fn an_own_certificate_or_a_wildcard_makes_an_order_unnecessary() {
 fn warnings_start_14_days_before_the_end_and_repeat_daily() {
     for origin in [Origin::Acme, Origin::Own] {
         let facts = Facts { held: vec![held(origin, NAME, 90)], acme: None, ..facts(1, &[NAME]) };
-        let (mut planner, first) = (Planner::default(), START + 76 * DAY_MS);
+        let mut planner = Planner::default();
+        let first = START + 76 * DAY_MS;
         let warning = [Action::Warn { name: NAME.to_owned(), not_after_ms: START + 90 * DAY_MS }];
         assert_eq!(planner.plan(first - 1, &facts), []);
         assert_eq!(planner.plan(first, &facts), warning);
@@ -140,7 +145,8 @@ fn warnings_start_14_days_before_the_end_and_repeat_daily() {
 #[test]
 fn an_expired_certificate_stays_while_a_route_needs_it() {
     let mut facts = Facts { held: vec![held(Origin::Acme, NAME, 90)], acme: None, ..facts(0, &[NAME]) };
-    let (forget, later) = (Action::ForgetCertificate(NAME.to_owned()), START + 200 * DAY_MS);
+    let forget = Action::ForgetCertificate(NAME.to_owned());
+    let later = START + 200 * DAY_MS;
     assert!(!Planner::default().plan(later, &facts).contains(&forget));
     facts.wanted.clear();
     assert_eq!(Planner::default().plan(later, &facts), [forget]);
