@@ -8,30 +8,21 @@
 //! - `hold-namespaces`: keep a user namespace alive.
 //! - `hold-console`: keep the terminal of an exec open after its client has exited.
 
-#![cfg_attr(not(test), no_main)]
-
 use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
 use engine::host::terminal::holder;
-#[cfg(not(test))]
-use runtime::host::sys::process::RawArgv;
 use std::ffi::OsString;
+use std::process::ExitCode;
 
-/// The C entry point. It bypasses Rust's start-up code, which reads procfs.
-#[cfg(not(test))]
-#[expect(unsafe_code, reason = "libc needs the unmangled symbol; no other `main` exists")]
-#[unsafe(no_mangle)]
-extern "C" fn main(count: std::ffi::c_int, words: RawArgv) -> std::ffi::c_int {
-    runtime::host::sys::process::begin();
-    command(&words.read(count)).into()
+fn main() -> ExitCode {
+    // A panic in any thread ends the process, so that the engine sees that the monitor is gone.
+    std::panic::set_hook(Box::new(|defect| {
+        eprintln!("shoal-monitor: please report this defect: {defect}");
+        std::process::abort()
+    }));
+    command(&std::env::args_os().skip(1).collect::<Vec<_>>()).into()
 }
 
-#[cfg(test)]
-fn main() {
-    command(&std::env::args_os().collect::<Vec<_>>());
-}
-
-fn command(words: &[OsString]) -> u8 {
-    let Some(arguments) = words.get(1..) else { return FAILED };
+fn command(arguments: &[OsString]) -> u8 {
     if arguments.first().is_some_and(|first| first == "--init" || first == "--") {
         return engine::host::init::main(&arguments[1..]);
     }
