@@ -2,16 +2,16 @@
 
 use crate::call::Call;
 use crate::handlers::{Backend, Route};
-use crate::relay;
 use crate::reply::{self, Answer};
 use crate::router::{self, Dispatch};
+use crate::{browser, relay};
 use access::Role;
 use axum::body::Body;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::{Request, Response};
-use node::operation::{Context, Principal};
+use node::operation::{Context, Principal, tokens};
 use p2p::mesh::Actor;
 use serve::{Limits, WhenFull};
 use std::net::SocketAddr;
@@ -99,8 +99,11 @@ pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request:
 impl Dispatch for Context {
     fn dispatch(self: Arc<Self>, route: &'static Route, call: Call) -> BoxFuture<'static, Answer> {
         Box::pin(async move {
-            if self.needs_member(route.endpoint).await? {
-                return relay::ask_member(&self, &call).await;
+            if route.endpoint.role == Role::Reader && self.needs_member(route.endpoint).await? {
+                let response = relay::ask_member(&self, &call).await?;
+                // The member does not know the caller's token, so this node must end the stream.
+                let who = call.principal.actor.who;
+                return Ok(browser::stream_until(response, async move { tokens::ended(&self, &who).await }));
             }
             router::run(route, Backend::Node(self), call).await
         })

@@ -4,27 +4,38 @@
 mod idle;
 
 use client::remote::{Trust, connect_tls};
-use client::view::ApiTokenAsk;
+use client::view::{ApiTokenAsk, TokenAsk};
 use client::{Client, Request as _, request};
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full};
+use p2p::mesh::Intent;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 struct Bench {
     client: Client,
-    _process: node::Process,
+    process: node::Process,
     runtime: tokio::runtime::Runtime,
     _folder: tempfile::TempDir,
 }
 
 impl Bench {
     fn start() -> Self {
+        Self::start_as("n1", Intent::ResumeOrCreate)
+    }
+
+    fn add_reader(&self) -> Self {
+        let body = TokenAsk { role: p2p::membership::Role::Reader, ..TokenAsk::default() };
+        Self::start_as("n2", Intent::Join(self.client.call(&request::TokenCreate { body }).unwrap().token))
+    }
+
+    fn start_as(name: &str, intent: Intent) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let address = "127.0.0.1:0".to_owned();
         let mesh = p2p::mesh::Config {
             dir: folder.path().join("mesh"),
-            name: "n1".to_owned(),
+            name: name.to_owned(),
+            intent,
             listen: vec![address.clone()],
             ..Default::default()
         };
@@ -40,7 +51,7 @@ impl Bench {
         let journal = Arc::new(node::journal::Journal::new(node::Clock::start()));
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let process = runtime.block_on(crate::start(options, Some(listen), Arc::new(idle::Idle::default()), journal));
-        Self { client, _process: process.unwrap(), runtime, _folder: folder }
+        Self { client, process: process.unwrap(), runtime, _folder: folder }
     }
 }
 
@@ -95,4 +106,32 @@ fn a_connection_is_upgraded_over_tls_too() {
         let echo = tokio::time::timeout(Duration::from_secs(20), stream.read_u8()).await.expect("in time");
         assert_eq!(echo.unwrap(), 7);
     });
+}
+
+#[test]
+fn a_reader_node_refuses_a_change_to_a_stack_itself() {
+    let member = Bench::start();
+    let remove = request::StackRemove { name: "shop".to_owned(), dry_run: true };
+    let error = member.add_reader().client.call(&remove).unwrap_err();
+    assert_eq!(error.to_string(), "this node is a reader; ask a member");
+}
+
+#[test]
+fn a_relayed_watch_ends_when_its_token_is_gone() {
+    let member = Bench::start();
+    let reader = member.add_reader();
+    let actor = p2p::mesh::Actor { who: "api token gone".to_owned(), from: "test".to_owned() };
+    let principal = node::operation::Principal { actor, role: access::Role::Reader, is_page: false };
+    let watch = async {
+        loop {
+            let request = hyper::Request::get("/v1/rows/service?watch=1").body(axum::body::Body::empty()).unwrap();
+            match crate::router::route(reader.process.context().clone(), principal.clone(), request).await {
+                Ok(response) if response.status() == 200 => break response.into_body().collect().await,
+                // The reader does not know a live member yet.
+                _ => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    let ended = reader.runtime.block_on(async { tokio::time::timeout(Duration::from_secs(30), watch).await });
+    assert!(ended.expect("the stream ends").is_ok());
 }

@@ -77,9 +77,9 @@ pub struct Endpoint {
     /// False for endpoints that hand out lasting credentials or act on the node process. The
     /// session of a web page thus cannot be traded for a token.
     pub for_page: bool,
-    /// True if a node with the role reader lacks the rows for an answer, and passes the request to
-    /// a member. That is the default for the endpoints that readers may call. Backups set it so
-    /// that the member refuses them, because they would silently lack the services.
+    /// True if a node with the role reader lacks the rows for an answer. That is the default for
+    /// the endpoints that readers may call, which it passes to a member. It refuses the others: a
+    /// backup, for example, would silently lack the services.
     pub needs_member: bool,
 }
 

@@ -113,7 +113,7 @@ pub(super) async fn admits(context: &Context, who: &str) -> Result<MeshRole, Pro
 const CHECK_EVERY: std::time::Duration = std::time::Duration::from_secs(15);
 
 /// Waits until the caller's token is no longer valid.
-pub(super) async fn ended(context: &Context, who: &str) {
+pub async fn ended(context: &Context, who: &str) {
     if !who.starts_with(ACTOR) {
         return std::future::pending().await;
     }
