@@ -820,7 +820,7 @@ mod tests {
                 "at {now}: must stay suspect locally after a refutation"
             );
         }
-        assert!((5..=14).contains(&reported.len()), "{said:?}");
+        assert!((5..=14).contains(&reported.len()), "{reported:?}");
         // Once a second node also reports the peer as missing, the local node repeats its own
         // report without waiting for the backoff.
         view.set_watch(third, subject, Verdict::Missing, (1, seq), now);

@@ -152,14 +152,14 @@ async fn a_dead_node_is_noticed_and_its_return_too() {
         })
         .await;
     }
-    let mut changes = Vec::new();
+    let mut states = Vec::new();
     while let Ok(change) = changes.try_recv() {
         // Ignore other nodes, which may briefly become suspect on a busy machine.
         if change.id == id {
-            changes.push(change.liveness);
+            states.push(change.liveness);
         }
     }
-    assert_eq!(changes.last(), Some(&Liveness::Down), "{told:?}");
+    assert_eq!(states.last(), Some(&Liveness::Down), "{states:?}");
     let c = Mesh::start(config(dir.path(), "c", Intent::Resume)).await.unwrap();
     for node in [&a, &b, &c] {
         until("alive again", || async { node.members().await.unwrap().iter().all(|m| m.liveness == Liveness::Alive) })
