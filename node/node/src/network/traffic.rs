@@ -658,8 +658,8 @@ mod tests {
         let b = NodeId::from("b");
         let early = claim(1);
         let late = claim(2);
-        assert_eq!(holders([(&a, &late), (&b, &early)].into_iter()).values().next().unwrap().0, "b");
-        assert_eq!(holders([(&b, &early), (&a, &early)].into_iter()).values().next().unwrap().0, "a");
+        assert_eq!(holders([(&a, &late), (&b, &early)].into_iter()).values().next().unwrap().0, &b);
+        assert_eq!(holders([(&b, &early), (&a, &early)].into_iter()).values().next().unwrap().0, &a);
         assert_eq!(dotted("/ip4/10.77.1.2/tcp/4700"), Some(Ipv4Addr::new(10, 77, 1, 2)));
         assert_eq!(dotted("/dns4/host/tcp/4700"), None);
     }
