@@ -18,6 +18,7 @@ use std::path::PathBuf;
 
 use lexopt::ValueExt;
 use oci::ContainerId;
+use oci::spec::OCI_VERSION;
 use runtime::host::state::Root;
 
 use crate::args::{Global, SPAWNING_COMMANDS};
@@ -33,6 +34,11 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Logs each item as a warning.
+    pub(crate) fn warn_all(&self, warnings: impl IntoIterator<Item = impl ToString>) {
+        warnings.into_iter().for_each(|warning| self.log.warn(&warning.to_string()));
+    }
+
     /// Returns the state directory: `--root` if given, otherwise `/run/shoal-runtime` for root and
     /// a directory under `XDG_RUNTIME_DIR` or `/tmp` for other users.
     pub(crate) fn root(&self) -> Root {
@@ -95,35 +101,24 @@ pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<
         "list" => inspect::list(&context, parser),
         "kill" => delete::kill(&context, parser),
         "delete" => delete::delete(&context, parser),
-        "version" => {
-            println!("shoal-runtime version {}\nspec: {}", env!("CARGO_PKG_VERSION"), oci::spec::OCI_VERSION);
+        other => {
+            print!("{}", documentation(other, topic.as_deref())?);
             Ok(0)
         }
-        "man" => {
-            print!("{}", crate::manual::page());
-            Ok(0)
-        }
-        "completion" => match crate::manual::completion(&topic.unwrap_or_default()) {
-            Some(text) => {
-                print!("{text}");
-                Ok(0)
-            }
-            None => Err(Failure::usage("unsupported shell: expected bash, zsh or fish")),
-        },
-        "help" | "h" => match topic {
-            None => {
-                print!("{}", GLOBAL.help());
-                Ok(0)
-            }
-            Some(topic) => match Usage::of(&topic) {
-                Some(usage) => {
-                    print!("{}", usage.help());
-                    Ok(0)
-                }
-                None => Err(no_topic(&topic)),
-            },
-        },
-        other => Err(no_topic(other)),
+    }
+}
+
+/// Returns the text of a command that only describes the runtime.
+fn documentation(command: &str, topic: Option<&str>) -> Result<String, Failure> {
+    match (command, topic) {
+        ("version", _) => Ok(format!("shoal-runtime version {}\nspec: {OCI_VERSION}\n", env!("CARGO_PKG_VERSION"))),
+        ("man", _) => Ok(crate::manual::page()),
+        ("completion", shell) => shell
+            .and_then(crate::manual::completion)
+            .ok_or_else(|| Failure::usage("unsupported shell: expected bash, zsh or fish")),
+        ("help" | "h", None) => Ok(GLOBAL.help()),
+        ("help" | "h", Some(topic)) => Usage::of(topic).map(Usage::help).ok_or_else(|| no_topic(topic)),
+        (other, _) => Err(no_topic(other)),
     }
 }
 

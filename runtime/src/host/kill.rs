@@ -52,7 +52,7 @@ pub(super) fn signal_first(record: &Record, signal: i32) -> Result<()> {
 
 /// Opens a pidfd for the init process, if it is alive. The check comes second, because the pid may
 /// have been reused before the pidfd was opened.
-fn open_init(record: &Record) -> Option<OwnedFd> {
+pub(super) fn open_init(record: &Record) -> Option<OwnedFd> {
     pidfd_open(record.pid).ok().filter(|_| state::is_alive(record))
 }
 

@@ -19,8 +19,7 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 
-use super::state::{Directory, NOTIFY_FOLDER, NOTIFY_SOCKET, Record, is_alive};
-use super::sys::clone::pidfd_open;
+use super::state::{Directory, NOTIFY_FOLDER, NOTIFY_SOCKET, Record};
 use crate::error::{During, Result};
 
 /// The sd_notify variables that are forwarded to the host.
@@ -111,10 +110,7 @@ impl Relay {
 
     /// Relays notifications until the container is ready or its init process exits.
     pub fn until_ready(&self, record: &Record) -> Result<()> {
-        let pidfd = match pidfd_open(record.pid) {
-            Ok(pidfd) if is_alive(record) => Some(pidfd),
-            _ => None,
-        };
+        let pidfd = super::kill::open_init(record);
         loop {
             if self.pass_on()? {
                 return self.barrier();
@@ -184,12 +180,8 @@ fn wait_for_end(read: &PipeReader) {
 /// `true` if it contains `READY=1`. In that case `MAINPID` is appended.
 fn passed(datagram: &[u8], main: u32) -> (String, bool) {
     let text = String::from_utf8_lossy(datagram);
-    let mut lines: Vec<&str> = Vec::new();
-    for line in text.lines() {
-        if line.split_once('=').is_some_and(|(name, _)| PASSED.contains(&name)) {
-            lines.push(line);
-        }
-    }
+    let is_passed = |line: &&str| line.split_once('=').is_some_and(|(name, _)| PASSED.contains(&name));
+    let mut lines: Vec<&str> = text.lines().filter(is_passed).collect();
     let ready = lines.contains(&"READY=1");
     let main = format!("MAINPID={main}");
     if ready {

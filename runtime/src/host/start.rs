@@ -135,10 +135,7 @@ pub fn until_ready(relay: Option<&Relay>, directory: &Directory, record: &Record
 /// Asks the init process to execute its program and waits until it has.
 pub fn release(directory: &Directory) -> Result<()> {
     let not_created = || Error::state("cannot start an already running container");
-    // The path through procfs always fits in a socket address, but is slower to look up.
-    let direct = UnixStream::connect(directory.path().join(START_SOCKET));
-    let mut stream =
-        direct.or_else(|_| UnixStream::connect(directory.socket_path(START_SOCKET))).map_err(|_| not_created())?;
+    let mut stream = UnixStream::connect(directory.socket_path(START_SOCKET)).map_err(|_| not_created())?;
     stream.write_all(&[GO]).during(|| "send the start request")?;
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {

@@ -234,11 +234,6 @@ fn read_record(text: &[u8]) -> Result<Record> {
 }
 
 impl Directory {
-    /// Returns the directory's path.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Releases the lock, so that other commands can use the container while this one waits.
     pub fn unlock(&self) -> Result<()> {
         self.fd.unlock().during(|| format!("unlock {}", self.path.display()))
@@ -343,21 +338,13 @@ impl Directory {
     pub fn remove(self) -> Result<()> {
         let operation = || format!("remove {}", self.path.display());
         for name in [CONFIG, RECORD, START_SOCKET, DRAFT, "config.json.new"] {
-            if name == START_SOCKET && std::fs::remove_dir(&self.path).is_ok() {
-                // The directory was empty after unlinking `config.json` and `state.json`, which is
-                // the usual case. It is now removed, so skip the remaining file names.
-                return Ok(());
-            }
             match nix::unistd::unlinkat(&self.fd, name, UnlinkatFlags::NoRemoveDir) {
                 Ok(()) | Err(nix::Error::ENOENT) => {}
                 Err(errno) => return Err(errno).during(operation),
             }
         }
         self.remove_notify().during(operation)?;
-        match std::fs::remove_dir(&self.path) {
-            Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed.during(operation),
-        }
+        absent(std::fs::remove_dir(&self.path)).map(drop).during(operation)
     }
 }
 
@@ -476,7 +463,7 @@ mod tests {
             assert_eq!(stored(), [100; 2]);
             directory.save(&record(length)).unwrap();
             assert_eq!(stored(), [length; 2]);
-            assert!(!directory.path().join(DRAFT).exists());
+            assert!(!directory.path.join(DRAFT).exists());
             directory.remove().unwrap();
         }
         std::fs::remove_dir(root.path()).unwrap();

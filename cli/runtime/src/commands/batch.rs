@@ -52,8 +52,7 @@ pub(crate) fn run(context: &Context<'_>, flags: &Flags) -> Result<u8, Failure> {
                 Line { id, pid: None, error: Some(failure.error) }
             }
         };
-        let text = serde_json::to_string(&line).map_err(|cause| Failure::usage(cause.to_string()))?;
-        println!("{text}");
+        println!("{}", serde_json::to_string(&line)?);
     }
     Ok(code)
 }

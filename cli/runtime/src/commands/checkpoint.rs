@@ -63,9 +63,7 @@ pub(crate) fn checkpoint(context: &Context<'_>, mut parser: Parser) -> Result<u8
             other => return Err(other.unexpected().into()),
         }
     }
-    for error in checkpoint::checkpoint(&context.root(), &need_id(id)?, &options)? {
-        context.log.warn(&error.to_string());
-    }
+    context.warn_all(checkpoint::checkpoint(&context.root(), &need_id(id)?, &options)?);
     Ok(0)
 }
 
@@ -102,13 +100,12 @@ pub(crate) fn restore(context: &Context<'_>, mut parser: Parser) -> Result<u8, F
     let prepared = prepare(context, &request)?;
     let signals = if flags.detach { None } else { Some(Signals::take()?) };
     let wants_relay = prepared.plan.process.terminal && request.console_socket.is_none() && !flags.detach;
-    let (relay, terminal) =
-        if wants_relay { foreground::relay().map(|(a, b)| (Some(a), Some(b)))? } else { (None, None) };
+    let (relay, terminal) = wants_relay.then(foreground::relay).transpose()?.unzip();
     if !flags.detach && !flags.no_subreaper {
         foreground::become_subreaper()?;
     }
     let restored = checkpoint::restore(&request, &prepared, terminal, &options)?;
-    restored.warnings.iter().for_each(|warning| context.log.warn(warning));
+    context.warn_all(&restored.warnings);
     let Some(signals) = signals else { return Ok(0) };
     let ended =
         foreground::supervise(&restored.spawned, &signals, relay.as_ref(), None, || restored.directory.unlock());
@@ -117,8 +114,6 @@ pub(crate) fn restore(context: &Context<'_>, mut parser: Parser) -> Result<u8, F
     }
     let odd = delete::destroy(restored.directory, &restored.record);
     let code = ended?;
-    for error in odd? {
-        context.log.warn(&error.to_string());
-    }
+    context.warn_all(odd?);
     Ok(u8::try_from(code).unwrap_or(1))
 }

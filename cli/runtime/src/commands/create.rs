@@ -101,9 +101,7 @@ impl Flags {
 /// the configuration.
 pub(crate) fn prepare(context: &Context<'_>, request: &Request) -> Result<Prepared, Failure> {
     let prepared = launch::prepare(request)?;
-    for warning in &prepared.plan.warnings {
-        context.log.warn(warning);
-    }
+    context.warn_all(&prepared.plan.warnings);
     for name in prepared.plan.process.unknown_calls() {
         context.log.debug(&format!("seccomp: skipping unknown system call {name}"));
     }
@@ -112,8 +110,7 @@ pub(crate) fn prepare(context: &Context<'_>, request: &Request) -> Result<Prepar
 
 /// Prints the container's planned setup steps as JSON, for `--plan`.
 pub(crate) fn print_plan(prepared: &Prepared) -> Result<u8, Failure> {
-    let text = serde_json::to_string_pretty(&prepared.plan).map_err(|cause| Failure::usage(cause.to_string()))?;
-    println!("{text}");
+    println!("{}", serde_json::to_string_pretty(&prepared.plan)?);
     Ok(0)
 }
 
@@ -126,7 +123,7 @@ pub(crate) fn create(context: &Context<'_>, parser: Parser) -> Result<u8, Failur
         return print_plan(&prepared);
     }
     let launched = launch::launch(&request, &prepared, None, true)?;
-    launched.warnings.iter().for_each(|warning| context.log.warn(warning));
+    context.warn_all(&launched.warnings);
     Ok(0)
 }
 
@@ -134,21 +131,19 @@ pub(crate) fn create(context: &Context<'_>, parser: Parser) -> Result<u8, Failur
 pub(crate) fn start(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let id = only_id(parser)?;
     context.log.debug(&format!("starting the init process of {id}"));
-    for error in release::start(&context.root(), &id)? {
-        context.log.warn(&error.to_string());
-    }
+    context.warn_all(release::start(&context.root(), &id)?);
     Ok(0)
 }
 
 /// Creates and starts a detached container. Returns the pid of its init process.
 pub(crate) fn detached(context: &Context<'_>, request: &Request, prepared: &Prepared) -> Result<i32, Failure> {
     let launched = launch::launch(request, prepared, None, false)?;
-    launched.warnings.iter().for_each(|warning| context.log.warn(warning));
+    context.warn_all(&launched.warnings);
     let started = notify::Relay::listen(&launched.directory, &launched.record, launched.spawned.pid.unsigned_abs())
         .and_then(|relay| Ok((relay, launched.start()?)));
     let relay = match started {
         Ok((relay, odd)) => {
-            odd.iter().for_each(|error| context.log.warn(&error.to_string()));
+            context.warn_all(&odd);
             relay
         }
         Err(error) => {

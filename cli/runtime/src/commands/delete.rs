@@ -16,9 +16,7 @@ pub(crate) fn delete(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fa
             other => return Err(other.unexpected().into()),
         }
     }
-    for error in host::delete::delete(&context.root(), &need_id(id)?, force)? {
-        context.log.warn(&error.to_string());
-    }
+    context.warn_all(host::delete::delete(&context.root(), &need_id(id)?, force)?);
     Ok(0)
 }
 

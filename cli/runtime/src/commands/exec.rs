@@ -37,13 +37,11 @@ fn execute(context: &Context<'_>, request: &Request, detach: bool) -> Result<u8,
     let trace = context.log.trace();
     trace.say(|| format!("read the state of {}", request.id));
     let prepared = exec::prepare(request)?;
-    for warning in &prepared.warnings {
-        context.log.warn(warning);
-    }
+    context.warn_all(&prepared.warnings);
     let launch = |console| {
         trace.say(|| "create a process in the container's namespaces and cgroup");
         exec::launch(request, &prepared, console).inspect(|launched| {
-            launched.warnings.iter().for_each(|warning| context.log.warn(warning));
+            context.warn_all(&launched.warnings);
             trace.say(|| format!("process {} is set up; execute its program", launched.spawned.pid));
         })
     };
@@ -53,8 +51,7 @@ fn execute(context: &Context<'_>, request: &Request, detach: bool) -> Result<u8,
     }
     let signals = Signals::take()?;
     let wants_relay = prepared.process.terminal && request.console_socket.is_none();
-    let (relay, console) =
-        if wants_relay { foreground::relay().map(|(a, b)| (Some(a), Some(b)))? } else { (None, None) };
+    let (relay, console) = wants_relay.then(foreground::relay).transpose()?.unzip();
     let launched = launch(console)?;
     let code = foreground::supervise(&launched.spawned, &signals, relay.as_ref(), None, || launched.start())?;
     Ok(u8::try_from(code).unwrap_or(NOT_EXECUTED))
@@ -77,15 +74,15 @@ fn read(context: &Context<'_>, mut parser: Parser) -> Result<(Request, bool), Fa
             Arg::Long("pidfd-socket") => pidfd_socket = Some(parser.value()?.into()),
             Arg::Long("cwd") => changes.cwd = Some(parser.value()?.string()?),
             Arg::Short('e') | Arg::Long("env") => changes.env.push(parser.value()?.string()?),
-            Arg::Short('t') | Arg::Long("tty") => changes.terminal = !is_false(&mut parser)?,
+            Arg::Short('t') | Arg::Long("tty") => changes.terminal = is_on(&mut parser)?,
             Arg::Short('u') | Arg::Long("user") => changes.user = Some(parser.value()?.string()?),
             Arg::Short('g') | Arg::Long("additional-gids") => changes.additional_gids.push(parser.value()?.parse()?),
             Arg::Short('p') | Arg::Long("process") => file = Some(parser.value()?.into()),
-            Arg::Short('d') | Arg::Long("detach") => detach = !is_false(&mut parser)?,
+            Arg::Short('d') | Arg::Long("detach") => detach = is_on(&mut parser)?,
             Arg::Long("pid-file") => pid_file = Some(parser.value()?.into()),
             Arg::Long("process-label") => changes.selinux_label = Some(parser.value()?.string()?),
             Arg::Long("apparmor") => changes.apparmor_profile = Some(parser.value()?.string()?),
-            Arg::Long("no-new-privs") => changes.no_new_privileges = Some(!is_false(&mut parser)?),
+            Arg::Long("no-new-privs") => changes.no_new_privileges = Some(is_on(&mut parser)?),
             Arg::Short('c') | Arg::Long("cap") => changes.capabilities.push(parser.value()?.string()?),
             Arg::Long("preserve-fds") => preserve_fds = parser.value()?.parse()?,
             Arg::Long("cgroup") => cgroup = Some(parser.value()?.string()?),
@@ -121,14 +118,9 @@ fn read(context: &Context<'_>, mut parser: Parser) -> Result<(Request, bool), Fa
     Ok((request, detach))
 }
 
-/// Returns `true` if the current flag was given as `--flag=false`.
-fn is_false(parser: &mut Parser) -> Result<bool, Failure> {
-    match parser.optional_value() {
-        None => Ok(false),
-        Some(value) => match value.string()?.as_str() {
-            "true" | "1" => Ok(false),
-            "false" | "0" => Ok(true),
-            other => Err(Failure::usage(format!("{other:?} is neither true nor false"))),
-        },
-    }
+/// Reads the optional value of a switch. A switch without a value is on.
+fn is_on(parser: &mut Parser) -> Result<bool, Failure> {
+    let Some(value) = parser.optional_value() else { return Ok(true) };
+    let value = value.string()?;
+    text::boolean(&value).ok_or_else(|| Failure::usage(format!("{value:?} is neither true nor false")))
 }

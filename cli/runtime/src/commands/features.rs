@@ -10,6 +10,6 @@ pub(crate) fn features(_context: &Context<'_>, mut parser: Parser) -> Result<u8,
         return Err(arg.unexpected().into());
     }
     let text = serde_json::to_string_pretty(&runtime::features::features());
-    println!("{}", text.map_err(|cause| Failure::usage(cause.to_string()))?);
+    println!("{}", text?);
     Ok(0)
 }

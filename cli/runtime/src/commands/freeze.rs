@@ -45,8 +45,7 @@ pub(crate) fn ps(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failur
     let mut pids = processes::list(&context.root(), &need_id(id)?)?;
     pids.sort_unstable();
     if json {
-        let text = serde_json::to_string(&pids).map_err(|cause| Failure::usage(cause.to_string()))?;
-        println!("{text}");
+        println!("{}", serde_json::to_string(&pids)?);
         return Ok(0);
     }
     if options.is_empty() {

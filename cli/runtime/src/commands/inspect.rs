@@ -58,8 +58,7 @@ pub(crate) fn state(context: &Context<'_>, parser: Parser) -> Result<u8, Failure
     let mut entry = entry(context, &only_id(parser)?)?;
     // Like runc, `state` prints an empty `owner`. Only `list` fills it in.
     entry.owner = String::new();
-    let text = serde_json::to_string_pretty(&entry).map_err(|cause| Failure::usage(cause.to_string()))?;
-    println!("{text}");
+    println!("{}", serde_json::to_string_pretty(&entry)?);
     Ok(0)
 }
 
@@ -91,7 +90,7 @@ pub(crate) fn list(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fail
     // Skip containers that are being created or deleted concurrently.
     let entries: Vec<Entry> = ids.iter().filter_map(|id| entry(context, id).ok()).collect();
     if json {
-        let text = serde_json::to_string(&entries).map_err(|cause| Failure::usage(cause.to_string()))?;
+        let text = serde_json::to_string(&entries)?;
         println!("{}", if entries.is_empty() { "null" } else { &text });
         return Ok(0);
     }

@@ -39,9 +39,7 @@ pub(crate) fn update(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fa
     if let Some(from) = document {
         change.document(&from, &update::read(&from)?)?;
     }
-    for warning in limits::update(&context.root(), &id, &change)? {
-        context.log.warn(&warning);
-    }
+    context.warn_all(limits::update(&context.root(), &id, &change)?);
     Ok(0)
 }
 

@@ -22,17 +22,13 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
     }
     let mut signals = Signals::take()?;
     signals.term_kills = prepared.is_transient();
-    let (relay, console) = if prepared.plan.process.terminal && request.console_socket.is_none() {
-        let (relay, console) = foreground::relay()?;
-        (Some(relay), Some(console))
-    } else {
-        (None, None)
-    };
+    let wants_relay = prepared.plan.process.terminal && request.console_socket.is_none();
+    let (relay, console) = wants_relay.then(foreground::relay).transpose()?.unzip();
     if !flags.no_subreaper {
         foreground::become_subreaper()?;
     }
     let launched = launch::launch(&request, &prepared, console, false)?;
-    launched.warnings.iter().for_each(|warning| context.log.warn(warning));
+    context.warn_all(&launched.warnings);
     // If systemd expects notifications, report the runtime's own pid as the service's `MAINPID`.
     // This is accurate because a runtime in the foreground runs for as long as the container does.
     let main = if launched.record.notify.is_some() { std::process::id() } else { 0 };
@@ -44,9 +40,7 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
         }
     };
     let ended = foreground::supervise(&launched.spawned, &signals, relay.as_ref(), notify.as_ref(), || {
-        for error in launched.start()? {
-            context.log.warn(&error.to_string());
-        }
+        context.warn_all(launched.start()?);
         launched.directory.unlock()
     });
     if flags.keep && ended.is_ok() {
@@ -57,8 +51,6 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
     }
     let odd = delete::destroy(launched.directory, &launched.record);
     let code = ended?;
-    for error in odd? {
-        context.log.warn(&error.to_string());
-    }
+    context.warn_all(odd?);
     Ok(u8::try_from(code).unwrap_or(1))
 }

@@ -22,7 +22,7 @@ pub(crate) fn spec(_context: &Context<'_>, mut parser: Parser) -> Result<u8, Fai
     let path = bundle.join("config.json");
     let (uid, gid) = runtime::host::probe::effective_ids();
     let spec = runtime::template::spec(rootless.then_some((uid, gid)), runtime::host::cgroup::is_v2_alone());
-    let mut text = serde_json::to_vec_pretty(&spec).map_err(|cause| Failure::usage(cause.to_string()))?;
+    let mut text = serde_json::to_vec_pretty(&spec)?;
     text.push(b'\n');
     let file = std::fs::File::options().write(true).create_new(true).open(&path);
     let written = file.and_then(|mut file| std::io::Write::write_all(&mut file, &text));

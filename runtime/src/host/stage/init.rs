@@ -12,7 +12,7 @@ use oci::spec::{Hooks, State, Status};
 
 use super::super::cgroup::{CgroupMount, TaskFiles};
 use super::super::procfs::Procfs;
-use super::super::sys::clone::{setns, unshare};
+use super::super::sys::clone::unshare;
 use super::super::sys::{network, process as sys, schedule};
 use super::super::{console, hooks, start, unsupported};
 use super::become_process::{self, Labels};
@@ -122,9 +122,7 @@ fn set_up<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
 fn namespaces<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
     let plan = init.plan;
     let wanted = &init.plan.namespaces;
-    for (kind, fd) in std::mem::take(&mut init.joins) {
-        setns(fd.as_fd(), kind.flag()).during(|| format!("join the {} namespace", kind.word()))?;
-    }
+    std::mem::take(&mut init.joins).iter().try_for_each(parent::enter)?;
     if wanted.creates(Kind::User) {
         init.channel.send(&FromChild::Unmapped)?;
         init.channel.expect(|message| matches!(message, ToChild::Mapped).then_some(()))?;

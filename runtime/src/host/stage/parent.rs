@@ -103,9 +103,7 @@ pub fn spawn(
         return through_intermediate(cgroup, spawn_child, || child(Vec::new()));
     }
     let (outer, inner): (Vec<_>, Vec<_>) = joins.into_iter().partition(|(kind, _)| around(*kind));
-    for (kind, fd) in &outer {
-        setns(fd.as_fd(), kind.flag()).during(|| format!("join the {} namespace", kind.word()))?;
-    }
+    outer.iter().try_for_each(enter)?;
     let (side, placed) = clone_child(flags(namespaces), cgroup);
     if matches!(side, Ok(Side::Child)) {
         exit_now(child(inner));
@@ -119,7 +117,7 @@ pub fn spawn(
     }
 }
 
-fn enter((kind, fd): &(Kind, OwnedFd)) -> Result<()> {
+pub(super) fn enter((kind, fd): &(Kind, OwnedFd)) -> Result<()> {
     setns(fd.as_fd(), kind.flag()).during(|| format!("join the {} namespace", kind.word()))
 }
 

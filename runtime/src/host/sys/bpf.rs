@@ -117,37 +117,17 @@ pub fn load_device_program(instructions: &[u64], name: &str) -> io::Result<Owned
 
 /// Attaches a program to a cgroup, keeping any existing ones.
 pub fn attach(cgroup: &impl AsFd, program: &impl AsFd) -> io::Result<()> {
-    let mut attributes = Attach {
-        target_fd: number(cgroup),
-        attach_fd: number(program),
-        attach_type: BPF_CGROUP_DEVICE,
-        attach_flags: BPF_F_ALLOW_MULTI,
-        ..Attach::default()
-    };
-    call(BPF_PROG_ATTACH, &mut attributes).map(drop)
+    change(BPF_PROG_ATTACH, cgroup, program, BPF_F_ALLOW_MULTI, 0)
 }
 
 /// Atomically replaces the attached program `old` (Linux 5.6+).
 pub fn replace(cgroup: &impl AsFd, program: &impl AsFd, old: &impl AsFd) -> io::Result<()> {
-    let mut attributes = Attach {
-        target_fd: number(cgroup),
-        attach_fd: number(program),
-        attach_type: BPF_CGROUP_DEVICE,
-        attach_flags: BPF_F_ALLOW_MULTI | BPF_F_REPLACE,
-        replace_fd: number(old),
-    };
-    call(BPF_PROG_ATTACH, &mut attributes).map(drop)
+    change(BPF_PROG_ATTACH, cgroup, program, BPF_F_ALLOW_MULTI | BPF_F_REPLACE, number(old))
 }
 
 /// Detaches a program from a cgroup.
 pub fn detach(cgroup: &impl AsFd, program: &impl AsFd) -> io::Result<()> {
-    let mut attributes = Attach {
-        target_fd: number(cgroup),
-        attach_fd: number(program),
-        attach_type: BPF_CGROUP_DEVICE,
-        ..Attach::default()
-    };
-    call(BPF_PROG_DETACH, &mut attributes).map(drop)
+    change(BPF_PROG_DETACH, cgroup, program, 0, 0)
 }
 
 /// Returns the ids of the device programs attached directly to a cgroup.
@@ -182,4 +162,11 @@ pub fn program_name(program: &impl AsFd) -> io::Result<String> {
     let name = &buffer[INFO_NAME_AT..];
     let end = name.iter().position(|byte| *byte == 0).unwrap_or(name.len());
     Ok(String::from_utf8_lossy(&name[..end]).into_owned())
+}
+
+fn change(command: i32, cgroup: &impl AsFd, program: &impl AsFd, attach_flags: u32, replace_fd: u32) -> io::Result<()> {
+    let target_fd = number(cgroup);
+    let attach_fd = number(program);
+    let mut attributes = Attach { target_fd, attach_fd, attach_type: BPF_CGROUP_DEVICE, attach_flags, replace_fd };
+    call(command, &mut attributes).map(drop)
 }

@@ -171,11 +171,7 @@ fn memory_v2(dir: Dir<'_>, stats: &mut Stats) -> Answer {
         usage: swap.usage.saturating_add(memory.usage.usage),
         ..swap
     };
-    for (key, value) in pairs_if(dir, "memory.events")? {
-        if key == "max" {
-            memory.usage.failcnt = value;
-        }
-    }
+    memory.usage.failcnt = dir.value_of("memory.events", "max")?.unwrap_or(0);
     memory.psi = psi(dir, "memory.pressure")?;
     Ok(())
 }
