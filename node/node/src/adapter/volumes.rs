@@ -365,6 +365,14 @@ impl Read for Unpacked<'_> {
     }
 }
 
+/// Answers one transfer, and reports a failure to the other side.
+fn serve(engine: &Engine, stream: UnixStream) {
+    let Ok(mut talk) = talk(stream) else { return };
+    if let Err(error) = answer(engine, &mut talk) {
+        talk.refuse(error.to_string());
+    }
+}
+
 impl traits::Volumes for Host {
     fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError> {
         let source = instance.filled(&mount.source)?;
@@ -469,10 +477,7 @@ impl traits::Volumes for Host {
     }
 
     fn serve_volume(&self, stream: UnixStream) {
-        let Ok(mut talk) = talk(stream) else { return };
-        if let Err(error) = answer(&self.engine, &mut talk) {
-            talk.refuse(error.to_string());
-        }
+        serve(&self.engine, stream);
     }
 }
 

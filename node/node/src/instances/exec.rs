@@ -285,6 +285,7 @@ pub struct Incoming<T> {
 }
 
 impl<T: AsyncRead> Incoming<T> {
+    /// Reads frames from `reader`.
     pub fn new(reader: ReadHalf<T>) -> Self {
         Self { reader, frames: Frames::default() }
     }
