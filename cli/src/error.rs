@@ -127,7 +127,7 @@ pub(crate) fn plain(text: &str) -> String {
 
 /// Conversions from the errors of other crates.
 impl Error {
-    /// Converts any error. Errors of the engine, projects, builds and the node's client get their hints.
+    /// Converts any error, with hints for the engine, projects, builds and the node's client.
     pub(crate) fn of(error: &(dyn std::error::Error + 'static)) -> Self {
         if let Some(Wrapped(error)) = error.downcast_ref() {
             return error.clone();

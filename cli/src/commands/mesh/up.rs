@@ -91,7 +91,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
     let docker_api =
         match up.settings.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose() {
-            // Another program has taken the saved socket since the last start. Services matter more.
+            // Another program took the saved socket since the last start. Services matter more.
             Err(error) if !is_docker_api_new => {
                 error.context("the node starts without the Docker API").report();
                 None

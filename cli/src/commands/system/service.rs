@@ -41,7 +41,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let path = args.listen.clone().unwrap_or_else(|| default_path(engine.roots()));
     let explain = |error| explain(error, "--listen");
     if args.check {
-        return Socket::check(&path).map(|()| ()).map_err(explain);
+        return Socket::check(&path).map_err(explain);
     }
     let socket = activated.map_or_else(|| Socket::bind(&path, args.group.as_deref()), Ok).map_err(explain)?;
     eprintln!("Serving the Docker API. Clients use DOCKER_HOST=unix://{}", socket.path().display());
