@@ -311,7 +311,7 @@ fn rebuild(
             _ => Ok(()),
         })?;
     record.pid = answer.pid;
-    record.start_time = state::stat(answer.pid).map_or(0, |(_, start)| start);
+    record.start_time = kernel::process::ProcessId::of(answer.pid).map_or(0, |init| init.start);
     let pidfd = pidfd_open(answer.pid).during(|| "open the restored process")?;
     directory.save(record)?;
     let resources = spec.linux.as_ref().and_then(|linux| linux.resources.clone()).unwrap_or_default();

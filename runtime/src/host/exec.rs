@@ -144,15 +144,10 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
 pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) -> Result<Launched> {
     // In a PID namespace whose init exits, `fork` fails with ENOMEM and new processes are killed.
     // Both look like a lack of memory.
-    create_process(request, prepared, relay).map_err(|error| match has_stopped(prepared.record.pid) {
+    create_process(request, prepared, relay).map_err(|error| match state::init_process(&prepared.record).is_ending() {
         true => Error::state("cannot exec in a stopped container"),
         false => error,
     })
-}
-
-/// Returns true if a process is gone, is exiting or has been killed.
-fn has_stopped(pid: i32) -> bool {
-    super::procfs::stat_line(pid).ok().is_none_or(|stat| kernel::process::is_exiting(stat.as_bytes()))
 }
 
 fn create_process(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) -> Result<Launched> {

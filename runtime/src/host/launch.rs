@@ -319,7 +319,7 @@ fn build(
     drop(ends);
     trace.say(|| format!("process {} was created; wait until it is set up", spawned.pid));
     record.pid = spawned.pid;
-    record.start_time = super::state::stat(spawned.pid).map_or(0, |(_, start)| start);
+    record.start_time = kernel::process::ProcessId::of(spawned.pid).map_or(0, |init| init.start);
     let hooks = container.spec.hooks.clone().unwrap_or_default();
     let state = state_of(record, Status::Creating);
     let limits = &plan.process.rlimits;

@@ -29,11 +29,6 @@ fn read_all(file: OwnedFd) -> std::io::Result<String> {
     String::from_utf8(text).map_err(|_| nix::Error::EILSEQ.into())
 }
 
-/// Reads `/proc/PID/stat`.
-pub fn stat_line(pid: i32) -> Result<String> {
-    read_file(&format!("/proc/{pid}/stat"))
-}
-
 /// Returns the canonical path of a directory, with all symlinks resolved by the kernel.
 pub fn real_path(path: &Path) -> nix::Result<PathBuf> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
@@ -84,8 +79,7 @@ impl Procfs {
         openat2(self.root.as_fd(), path.as_bytes(), libc::O_WRONLY, 0, RESOLVE)
     }
 
-    /// Reads `path`, relative to `/proc`. Each line must be shorter than 2 KiB, or the result may
-    /// be truncated.
+    /// Reads `path`, relative to `/proc`.
     pub fn read(&self, path: &str) -> Result<String> {
         let operation = || format!("read /proc/{path}");
         let file = openat2(self.root.as_fd(), path.as_bytes(), libc::O_RDONLY, 0, RESOLVE).during(operation)?;

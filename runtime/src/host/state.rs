@@ -32,6 +32,7 @@ use super::cgroup::{Cgroup, CgroupState};
 use super::sys::open::openat2;
 use crate::error::{During, Error, Result};
 use kernel::file::absent;
+use kernel::process::ProcessId;
 
 /// The version of [`Record`]; see docs/internals/formats.md.
 pub const VERSION: u32 = 1;
@@ -401,22 +402,12 @@ pub fn is_paused(record: &Record) -> bool {
 
 /// Returns `true` if any thread of the recorded init process is running. Zombies count as dead.
 pub fn is_alive(record: &Record) -> bool {
-    record.pid > 0 && stat(record.pid).is_some_and(|(runs, start)| runs && start == record.start_time)
+    init_process(record).alive()
 }
 
-/// Reads `/proc/PID/stat` and returns whether the process is running, and its start time in clock
-/// ticks since boot.
-///
-/// A zombie that still has other threads counts as running. The kernel marks a process as a zombie
-/// as soon as its main thread exits.
-pub fn stat(pid: i32) -> Option<(bool, u64)> {
-    let text = super::procfs::stat_line(pid).ok()?;
-    // Start parsing after the last `)`, because the process name before it may contain spaces and
-    // parentheses.
-    let mut fields = text[text.rfind(')')? + 1..].split_ascii_whitespace();
-    let has_ended = matches!(fields.next()?, "Z" | "X");
-    let threads: u64 = fields.nth(16)?.parse().ok()?;
-    Some((!has_ended || threads > 1, fields.nth(1)?.parse().ok()?))
+/// Returns the identity of the recorded init process.
+pub(super) fn init_process(record: &Record) -> ProcessId {
+    ProcessId { pid: record.pid, start: record.start_time }
 }
 
 /// Builds the OCI state document of a container.
@@ -450,6 +441,13 @@ fn is_waiting(socket: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_process_whose_name_is_not_utf8_is_alive() {
+        let init = ProcessId::of(nix::unistd::gettid().as_raw()).unwrap();
+        nix::sys::prctl::set_name(c"caf\xc3").unwrap();
+        assert!(is_alive(&Record { pid: init.pid, start_time: init.start, ..Record::default() }));
+    }
 
     #[test]
     fn a_planned_record_is_readable_and_is_replaced_by_one_of_any_length() {
