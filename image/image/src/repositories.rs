@@ -24,8 +24,7 @@ pub(crate) mod leftovers;
 use crate::source::Blobs;
 use crate::store::StoreError;
 use crate::store::layout::same_file;
-use kernel::file::absent;
-use kernel::file::{self, Durable, sync_folder};
+use kernel::file::{self, Durable, absent, sync_folder};
 use oci::descriptor::Descriptor;
 use oci::digest::{Algorithm, Digest};
 use oci::manifest::Manifest;
@@ -157,11 +156,8 @@ impl Storage {
     /// that garbage collection keeps it for another [`ORPHAN_GRACE`].
     pub fn renew_blob(&self, name: &str, digest: &Digest) -> io::Result<Option<u64>> {
         let path = link(&self.repository(name).join("_blobs"), digest);
-        match fs::File::options().write(true).open(&path) {
-            Ok(file) => file.set_modified(SystemTime::now())?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        }
+        let Some(file) = absent(fs::File::options().write(true).open(&path))? else { return Ok(None) };
+        file.set_modified(SystemTime::now())?;
         if self.blobs.keep(digest)? { self.blobs.size(digest) } else { Ok(None) }
     }
 
@@ -476,11 +472,7 @@ fn read_descriptor(path: &Path) -> io::Result<Option<Descriptor>> {
 }
 
 fn remove(path: &Path) -> io::Result<bool> {
-    match fs::remove_file(path) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(absent(fs::remove_file(path))?.is_some())
 }
 
 /// Returns the sorted names in `folder` without temporary files. A missing folder counts as empty.

@@ -132,10 +132,7 @@ impl State {
         self.open.remove(id);
         let folder = storage.uploads().join(id);
         let free = File::open(folder.join("data")).map_or(true, |file| file.try_lock().is_ok());
-        free && match fs::remove_dir_all(folder) {
-            Ok(()) => true,
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        }
+        free && absent(fs::remove_dir_all(folder)).is_ok()
     }
 
     fn insert(&mut self, upload: Upload) -> Shared {

@@ -237,7 +237,7 @@ pub struct LivenessChange {
 }
 
 /// The membership as one node sees it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct View {
     me: NodeId,
     my_site: String,
@@ -263,19 +263,7 @@ impl View {
     /// Creates an empty view for node `me` in `site`.
     #[must_use]
     pub fn new(me: NodeId, site: String) -> Self {
-        Self {
-            me,
-            my_site: site,
-            peers: BTreeMap::new(),
-            rings: Rings::default(),
-            moved: BTreeSet::new(),
-            observers: Vec::new(),
-            leaves: Vec::new(),
-            watched: BTreeMap::new(),
-            due_ms: None,
-            hurry: false,
-            accused: BTreeSet::new(),
-        }
+        Self { me, my_site: site, ..Self::default() }
     }
 
     /// Returns all current members, including those that are down.

@@ -20,7 +20,7 @@ pub(crate) struct MountArgs {
 pub(crate) fn mount(global: &Global, args: &MountArgs) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let image = store.find(&args.image)?;
-    let rootfs = rootfs::prepare(&store, &image, &request(global, &args.dir)?, &Silent)?;
+    let rootfs = rootfs::prepare(&store, &image, &request(global, &args.dir)?, None, &Silent)?;
     println!("{}", rootfs.path.display());
     Ok(())
 }

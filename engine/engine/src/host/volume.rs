@@ -18,7 +18,7 @@ use crate::roots::Roots;
 use crate::volume::options::{self, Source};
 use crate::volume::{ANONYMOUS, Error, Step, VERSION, Volume, check_name, is_name};
 use image::store::{clear_tree, label, remove_tree};
-use kernel::file::{is_full, sync_folder};
+use kernel::file::{absent, is_full, sync_folder};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, Flock, FlockArg, OFlag, RenameFlags, renameat2};
 use std::collections::BTreeMap;
@@ -167,10 +167,8 @@ impl Volumes {
 
     /// Lists the volumes, sorted by name.
     pub fn list(&self) -> Result<Vec<Volume>, Error> {
-        let entries = match fs::read_dir(&self.data) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(source) => return Err(Error::Io { step: format!("list {}", self.data.display()), source }),
+        let Some(entries) = absent(fs::read_dir(&self.data)).step(|| format!("list {}", self.data.display()))? else {
+            return Ok(Vec::new());
         };
         let mut volumes = Vec::new();
         for entry in entries {
@@ -470,10 +468,8 @@ impl Volumes {
 
     fn read(&self, name: &str) -> Result<Option<Volume>, Error> {
         let path = self.data.join(name).join("volume.json");
-        let file = match File::open(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(Error::Io { step: format!("open {}", path.display()), source }),
+        let Some(file) = absent(File::open(&path)).step(|| format!("open {}", path.display()))? else {
+            return Ok(None);
         };
         let mut text = String::new();
         file.take(RECORD_BYTES_MAX).read_to_string(&mut text).step(|| format!("read {}", path.display()))?;

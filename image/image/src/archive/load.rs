@@ -198,11 +198,8 @@ impl Files {
     fn load_oci(&self, store: &Store) -> Result<Vec<Loaded>, StoreError> {
         let (digest, _) = self.blobs["index.json"];
         let raw = store.read_blob(&digest, DOCUMENT_BYTES_MAX)?;
-        let index: ImageIndex = serde_json::from_slice(&raw).map_err(|source| StoreError::Document {
-            what: "the archive's index.json",
-            digest: digest.to_string(),
-            source,
-        })?;
+        let index: ImageIndex =
+            serde_json::from_slice(&raw).map_err(StoreError::document("the archive's index.json", digest))?;
         name_all(store, &index)
     }
 
@@ -226,11 +223,7 @@ impl Files {
     fn docker_images(&self, store: &Store) -> Result<Vec<DockerImage>, StoreError> {
         let Some((digest, _)) = self.find(DOCKER_MANIFEST) else { return Ok(Vec::new()) };
         let raw = store.read_blob(&digest, DOCUMENT_BYTES_MAX)?;
-        serde_json::from_slice(&raw).map_err(|source| StoreError::Document {
-            what: "the archive's manifest.json",
-            digest: digest.to_string(),
-            source,
-        })
+        serde_json::from_slice(&raw).map_err(StoreError::document("the archive's manifest.json", digest))
     }
 
     /// Loads one image of a docker archive. Docker archives contain no registry-style image
@@ -240,11 +233,7 @@ impl Files {
         let missing = |path: &str| refused(format!("manifest.json names {path}, which is not in the archive"));
         let (config_digest, config_size) = self.find(&image.config).ok_or_else(|| missing(&image.config))?;
         let raw = store.read_blob(&config_digest, CONFIG_BYTES_MAX)?;
-        let config = ImageConfig::parse(&raw).map_err(|source| StoreError::Document {
-            what: "the image config",
-            digest: config_digest.to_string(),
-            source,
-        })?;
+        let config = ImageConfig::parse(&raw).map_err(StoreError::document("the image config", config_digest))?;
         let paths = image.layers.as_deref().unwrap_or_default();
         if paths.len() != config.rootfs.diff_ids.len() {
             return Err(StoreError::Invalid {

@@ -239,21 +239,7 @@ fn described(path: &[u8], stat: &Stat) -> Entry {
 /// Returns the tar entry for a whiteout, the marker that records a deleted file in a layer. It is
 /// an empty file owned by root with mtime 0.
 fn plain(path: Vec<u8>) -> Entry {
-    Entry {
-        path,
-        kind: Kind::File,
-        link: Vec::new(),
-        mode: 0o600,
-        uid: 0,
-        gid: 0,
-        size: 0,
-        mtime: (0, 0),
-        device: (0, 0),
-        xattrs: Vec::new(),
-        data_offset: 0,
-        stored: 0,
-        sparse: None,
-    }
+    Entry { path, mode: 0o600, ..Entry::default() }
 }
 
 #[cfg(test)]

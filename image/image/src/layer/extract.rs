@@ -599,7 +599,7 @@ fn failed(step: &'static str, path: &[u8]) -> impl FnOnce(io::Error) -> ExtractE
     move |source| ExtractError::Io { step, path, source }
 }
 
-fn refused(entry: &Entry, reason: &str) -> ExtractError {
+pub(crate) fn refused(entry: &Entry, reason: &str) -> ExtractError {
     ExtractError::Refused { path: String::from_utf8_lossy(&entry.path).into_owned(), reason: reason.to_owned() }
 }
 

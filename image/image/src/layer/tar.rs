@@ -67,8 +67,9 @@ pub enum TarError {
 }
 
 /// The file type of an entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Kind {
+    #[default]
     File,
     HardLink,
     Symlink,
@@ -91,7 +92,7 @@ pub struct Extent {
 }
 
 /// The metadata of one tar entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entry {
     /// The path below the root: no leading or trailing slash, no `.`, no `..`; empty for the root
     /// itself.
@@ -222,31 +223,16 @@ impl<R: Read> Reader<R> {
         if want == 0 {
             return Ok(0);
         }
-        loop {
-            match self.inner.read(&mut buffer[..want]) {
-                Ok(0) => return Err(TarError::Truncated { at: self.position }),
-                Ok(read) => {
-                    self.position += read as u64;
-                    self.remaining -= read as u64;
-                    return Ok(read);
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(source) => return Err(TarError::Read { at: self.position, source }),
-            }
-        }
+        let read = self.read_some(&mut buffer[..want])?;
+        self.remaining -= read as u64;
+        if read == 0 { Err(TarError::Truncated { at: self.position }) } else { Ok(read) }
     }
 
     /// Reads and discards the rest of the stream, including any bytes after the archive.
     pub fn drain(&mut self) -> Result<(), TarError> {
         let mut buffer = vec![0; 64 * 1024];
-        loop {
-            match self.inner.read(&mut buffer) {
-                Ok(0) => return Ok(()),
-                Ok(read) => self.position += read as u64,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(source) => return Err(TarError::Read { at: self.position, source }),
-            }
-        }
+        while self.read_some(&mut buffer)? > 0 {}
+        Ok(())
     }
 
     fn entry(
@@ -498,18 +484,24 @@ impl<R: Read> Reader<R> {
     fn fill_or_end(&mut self, buffer: &mut [u8]) -> Result<bool, TarError> {
         let mut filled = 0;
         while filled < buffer.len() {
-            match self.inner.read(&mut buffer[filled..]) {
-                Ok(0) if filled == 0 => return Ok(false),
-                Ok(0) => return Err(TarError::Truncated { at: self.position }),
-                Ok(read) => {
-                    filled += read;
-                    self.position += read as u64;
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(source) => return Err(TarError::Read { at: self.position, source }),
+            match self.read_some(&mut buffer[filled..])? {
+                0 if filled == 0 => return Ok(false),
+                0 => return Err(TarError::Truncated { at: self.position }),
+                read => filled += read,
             }
         }
         Ok(true)
+    }
+
+    fn read_some(&mut self, buffer: &mut [u8]) -> Result<usize, TarError> {
+        let read = loop {
+            match self.inner.read(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                read => break read.map_err(|source| TarError::Read { at: self.position, source })?,
+            }
+        };
+        self.position += read as u64;
+        Ok(read)
     }
 }
 

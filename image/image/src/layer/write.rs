@@ -165,21 +165,7 @@ impl<'a> Fields<'a> {
 
 /// Returns an entry owned by root, with mtime 0 and no xattrs.
 fn plain(path: &str, kind: Kind, mode: u32, size: u64) -> Entry {
-    Entry {
-        path: path.as_bytes().to_vec(),
-        kind,
-        link: Vec::new(),
-        mode,
-        uid: 0,
-        gid: 0,
-        size,
-        mtime: (0, 0),
-        device: (0, 0),
-        xattrs: Vec::new(),
-        data_offset: 0,
-        stored: size,
-        sparse: None,
-    }
+    Entry { path: path.as_bytes().to_vec(), kind, mode, size, stored: size, ..Entry::default() }
 }
 
 /// Splits a path at a slash into the ustar `prefix` field (up to 155 bytes) and `name` field (up to

@@ -5,7 +5,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use kernel::file::Durable;
+use kernel::file::{Durable, absent};
 use serde_json::{Map, Value};
 use std::fmt;
 use std::io::Write as _;
@@ -122,13 +122,9 @@ pub fn default_files(explicit: Option<&Path>, env: impl Fn(&str) -> Option<Strin
 
 fn read(path: &Path) -> Result<Option<Map<String, Value>>, AuthError> {
     let file_error = |source| AuthError::File { action: "read", path: path.to_owned(), source };
-    let size = match std::fs::metadata(path) {
-        Ok(metadata) => metadata.len(),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(file_error(error)),
-    };
+    let Some(metadata) = absent(std::fs::metadata(path)).map_err(file_error)? else { return Ok(None) };
     let invalid = |reason: String| AuthError::Invalid { path: path.to_owned(), reason };
-    if size > FILE_MAX {
+    if metadata.len() > FILE_MAX {
         return Err(invalid(format!("it is larger than {FILE_MAX} bytes")));
     }
     let bytes = std::fs::read(path).map_err(file_error)?;

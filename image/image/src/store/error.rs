@@ -119,6 +119,11 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Returns a function that reports invalid JSON in the blob or file `name`.
+    pub(crate) fn document(what: &'static str, name: impl ToString) -> impl FnOnce(serde_json::Error) -> Self {
+        move |source| Self::Document { what, digest: name.to_string(), source }
+    }
+
     /// Returns `true` if this error means that the blob exists but is not a manifest. Returns
     /// `false` for a missing blob or a digest mismatch.
     pub(crate) fn is_no_manifest(&self) -> bool {

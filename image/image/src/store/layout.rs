@@ -142,11 +142,7 @@ impl Layout {
             let reason = "it has no file index.json".to_owned();
             return Err(StoreError::NotALayout { path: self.path.clone(), reason });
         };
-        serde_json::from_slice(&raw).map_err(|source| StoreError::Document {
-            what: "the index",
-            digest: self.path.join("index.json").display().to_string(),
-            source,
-        })
+        serde_json::from_slice(&raw).map_err(StoreError::document("the index", self.path.join("index.json").display()))
     }
 
     /// Applies `change` to `index.json` under a lock and replaces the file atomically. Writes

@@ -155,11 +155,7 @@ impl Store {
     /// Reads an image's config.
     pub fn config(&self, record: &ImageRecord) -> Result<ImageConfig, StoreError> {
         let raw = self.read_blob(&record.config.digest, CONFIG_BYTES_MAX)?;
-        ImageConfig::parse(&raw).map_err(|source| StoreError::Document {
-            what: "the image config",
-            digest: record.config.digest.to_string(),
-            source,
-        })
+        ImageConfig::parse(&raw).map_err(StoreError::document("the image config", record.config.digest))
     }
 
     /// Returns the platform from the image's config, if it specifies one.

@@ -3,16 +3,13 @@
 use crate::store::{Store, StoreError};
 use kernel::file::absent;
 use oci::Digest;
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Reads a JSON file. Returns `None` if it is missing or invalid, as it can be after a crash.
 pub(crate) fn read_record<T: serde::de::DeserializeOwned>(path: &Path) -> Result<Option<T>, StoreError> {
-    match std::fs::read(path) {
-        Ok(raw) => Ok(serde_json::from_slice(&raw).ok()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(StoreError::io("read", path)(error)),
-    }
+    let raw = absent(std::fs::read(path)).map_err(StoreError::io("read", path))?;
+    Ok(raw.and_then(|raw| serde_json::from_slice(&raw).ok()))
 }
 
 impl Store {

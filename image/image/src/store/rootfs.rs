@@ -85,16 +85,6 @@ pub(crate) struct Use {
     pub(crate) is_persistent: bool,
 }
 
-/// Mounts the rootfs of `image` for a container, creating missing layers and directories.
-pub fn prepare(
-    store: &Store,
-    image: &ImageRecord,
-    request: &RootfsRequest,
-    progress: &dyn Progress,
-) -> Result<Rootfs, StoreError> {
-    make(store, image, request, None, progress)
-}
-
 /// Records that a container uses `image`, so that garbage collection keeps its layers. Nothing is
 /// mounted. Used for containers that are created but not yet started.
 pub fn claim(store: &Store, image: &ImageRecord, request: &RootfsRequest) -> Result<(), StoreError> {
@@ -103,22 +93,12 @@ pub fn claim(store: &Store, image: &ImageRecord, request: &RootfsRequest) -> Res
     write_use(store, image, request, &diff_ids)
 }
 
-/// Like [`prepare`], for a container with its own user namespace.
+/// Mounts the rootfs of `image` for a container, creating missing layers and directories.
 ///
-/// The rootfs uses idmapped mounts, so files on disk keep the owners from the image and need no
-/// chown. This requires idmapped mount support in overlayfs and in the layers' file system (Linux
-/// 5.19 and 6.5).
-pub fn prepare_mapped(
-    store: &Store,
-    image: &ImageRecord,
-    request: &RootfsRequest,
-    mapping: Mapping<'_>,
-    progress: &dyn Progress,
-) -> Result<Rootfs, StoreError> {
-    make(store, image, request, Some(mapping), progress)
-}
-
-fn make(
+/// With the `mapping` of a user namespace, the rootfs uses idmapped mounts, so files on disk keep
+/// the owners from the image and need no chown. This requires idmapped mount support in overlayfs
+/// and in the layers' file system (Linux 5.19 and 6.5).
+pub fn prepare(
     store: &Store,
     image: &ImageRecord,
     request: &RootfsRequest,
@@ -258,11 +238,8 @@ fn read_use(path: &Path) -> Result<Option<Use>, StoreError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(StoreError::io("read the layer usage record", path)(error)),
     };
-    let used: Use = serde_json::from_slice(&raw).map_err(|source| StoreError::Document {
-        what: "the layer usage record",
-        digest: path.display().to_string(),
-        source,
-    })?;
+    let used: Use =
+        serde_json::from_slice(&raw).map_err(StoreError::document("the layer usage record", path.display()))?;
     if used.version != USE_VERSION {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let reason = format!("uses/{name} has version {}, which a newer shoal wrote", used.version);

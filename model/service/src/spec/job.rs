@@ -6,12 +6,7 @@ impl Mode {
     /// Returns docker's name for the mode.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Replicated { .. } => "replicated",
-            Self::Global => "global",
-            Self::ReplicatedJob { .. } => "replicated-job",
-            Self::GlobalJob => "global-job",
-        }
+        self.into()
     }
 
     /// Returns true if the service's tasks run to completion.

@@ -41,11 +41,8 @@ fn share(dir: &Path) -> io::Result<()> {
                 Ok(())
             }
         });
-        match shared {
-            // The predecessor has just rotated its log or closed a socket.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            shared => shared?,
-        }
+        // The predecessor may just have rotated its log or closed a socket.
+        kernel::file::absent(shared)?;
     }
     Ok(())
 }

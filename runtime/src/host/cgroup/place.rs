@@ -26,6 +26,11 @@ pub struct Location {
 }
 
 impl Location {
+    fn new(hierarchy: &Hierarchy, dir: PathBuf) -> Self {
+        let controllers = hierarchy.controllers.clone();
+        Self { version: hierarchy.version, controllers, dir, mount: hierarchy.mount.clone(), made: false }
+    }
+
     /// Returns `true` if this hierarchy has `controller`.
     pub fn has(&self, controller: &str) -> bool {
         self.controllers.iter().any(|name| name == controller)
@@ -85,27 +90,13 @@ pub(super) fn relative(text: &str) -> Result<PathBuf, CgroupError> {
 /// Returns a container's cgroup directory in each hierarchy, for the case where the runtime creates
 /// cgroups itself instead of through systemd.
 pub(super) fn locations(layout: &Layout, path: &CgroupsPath) -> Vec<Location> {
-    let location = |hierarchy: &Hierarchy| Location {
-        version: hierarchy.version,
-        controllers: hierarchy.controllers.clone(),
-        dir: path.dir(hierarchy, layout.mode()),
-        mount: hierarchy.mount.clone(),
-        made: false,
-    };
-    layout.hierarchies.iter().map(location).collect()
+    layout.hierarchies.iter().map(|hierarchy| Location::new(hierarchy, path.dir(hierarchy, layout.mode()))).collect()
 }
 
 /// Returns the cgroup directories of a container that systemd manages. `unit_path` is the path of
 /// its systemd unit, which is the same in every hierarchy.
 pub(super) fn unit_locations(layout: &Layout, unit_path: &Path) -> Vec<Location> {
-    let location = |hierarchy: &Hierarchy| Location {
-        version: hierarchy.version,
-        controllers: hierarchy.controllers.clone(),
-        dir: below(&hierarchy.mount, unit_path),
-        mount: hierarchy.mount.clone(),
-        made: false,
-    };
-    layout.hierarchies.iter().map(location).collect()
+    layout.hierarchies.iter().map(|hierarchy| Location::new(hierarchy, below(&hierarchy.mount, unit_path))).collect()
 }
 
 pub(super) fn refused(path: &str, reason: &'static str) -> CgroupError {

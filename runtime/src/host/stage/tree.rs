@@ -418,15 +418,6 @@ impl Tree {
         self.root_dir.directory(path, 0o755).during(operation)
     }
 
-    /// Opens or creates the parent directory of `path`, and returns it with the last name.
-    fn parent<'a>(&self, path: &'a str) -> nix::Result<(OwnedFd, &'a str)> {
-        let (directory, name) = path.rsplit_once('/').ok_or(Errno::EINVAL)?;
-        if name.is_empty() || name == ".." {
-            return Err(Errno::EINVAL);
-        }
-        Ok((self.root_dir.directory(directory, 0o755)?, name))
-    }
-
     /// Creates a device node.
     pub fn device(&mut self, node: &Node) -> Result<()> {
         let operation = || format!("create the device {}", node.path);
@@ -438,7 +429,7 @@ impl Tree {
         let number = makedev(node.major, node.minor);
         let kind = SFlag::from_bits_truncate(node.kind);
         let mode = Mode::from_bits_truncate(node.mode);
-        let (parent, name) = self.parent(&node.path).during(operation)?;
+        let (parent, name) = self.root_dir.parent(&node.path).during(operation)?;
         match mknodat(&parent, name, kind, mode, number) {
             Ok(()) => {}
             Err(Errno::EEXIST) => {
@@ -476,7 +467,7 @@ impl Tree {
     /// Creates a symlink.
     pub fn link(&mut self, target: &str, path: &str, replace: bool) -> Result<()> {
         let operation = || format!("create the link {path}");
-        let (parent, name) = self.parent(path).during(operation)?;
+        let (parent, name) = self.root_dir.parent(path).during(operation)?;
         match symlinkat(target, &parent, name) {
             Err(Errno::EEXIST) if replace && readlinkat(&parent, name).is_ok_and(|there| there == target) => Ok(()),
             Err(Errno::EEXIST) if replace => {

@@ -169,11 +169,7 @@ impl Core {
                 v: 1,
                 service_id: service.id.clone(),
                 revision,
-                generation: if step.roll_back || rollout.is_none() {
-                    service.generation
-                } else {
-                    rollout.map_or(0, |row| row.generation)
-                },
+                generation: rollout.filter(|_| !step.roll_back).map_or(service.generation, |row| row.generation),
                 state,
                 message: message.clone(),
                 failure: match state {

@@ -136,8 +136,6 @@ fn header(entry: &Entry, path: Vec<u8>) -> tar::Entry {
         mtime: entry.metadata.mtime,
         device: (rustix::fs::major(entry.device), rustix::fs::minor(entry.device)),
         xattrs: entry.metadata.xattrs.clone(),
-        data_offset: 0,
-        stored: 0,
-        sparse: None,
+        ..tar::Entry::default()
     }
 }

@@ -118,7 +118,7 @@ impl Engine {
         // Without the shared mount points, the runtime creates its own in the writable layer.
         let bottom = mount_points::shared(&self.roots().data).ok();
         let request = RootfsRequest { label, bottom, ..self.rootfs_request(record) };
-        let plain = || rootfs::prepare(&store, &image, &request, &Silent).map_err(failed);
+        let plain = || rootfs::prepare(&store, &image, &request, None, &Silent).map_err(failed);
         if uids.is_empty() {
             return plain();
         }
@@ -142,7 +142,7 @@ impl Engine {
             let zero =
                 |map: &[LinuxIdMapping]| map.iter().find(|one| one.container_id == 0).map_or(0, |one| one.host_id);
             let mapping = rootfs::Mapping { userns: userns.as_fd(), user: zero(&uids), group: zero(&gids) };
-            if let Ok(made) = rootfs::prepare_mapped(&store, &image, &request, mapping, &Silent) {
+            if let Ok(made) = rootfs::prepare(&store, &image, &request, Some(mapping), &Silent) {
                 return Ok(made);
             }
         }

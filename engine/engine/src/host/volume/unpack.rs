@@ -130,10 +130,7 @@ pub(super) fn unpack(folder: OwnedFd, input: &mut (dyn Read + Send)) -> io::Resu
     let (plain, _) = compression::plain(input)?;
     let mut reader = tar::Reader::new(Tail { inner: plain, zeros: 0 });
     let mut extractor = Extractor::new(folder, options);
-    extractor.layer(&mut reader).map_err(|error| {
-        let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
-        io::Error::other(format!("{error}{cause}"))
-    })?;
+    extractor.layer(&mut reader).map_err(|error| io::Error::other(text::error::chain(&error)))?;
     // Read to the end of the stream even though the tar archive is complete. `input` may verify a
     // checksum, and can report corrupt data only at its end.
     let mut tail = reader.into_inner();

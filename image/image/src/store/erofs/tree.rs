@@ -180,10 +180,7 @@ impl Tree {
 
     fn link(&mut self, parent: usize, name: &[u8], entry: &Entry) -> Result<(), TreeError> {
         let (directory, target) = split(&entry.link);
-        let found = match self.resolve(0, directory, &mut 0, entry)? {
-            Some(node) => self.child(node, target),
-            None => None,
-        };
+        let found = self.resolve(0, directory, &mut 0, entry)?.and_then(|node| self.child(node, target));
         let Some(node) = found.filter(|node| !matches!(self.nodes[*node].content, Content::Whiteout)) else {
             return Err(below(entry, "it is a hard link to a file that this layer does not have"));
         };
@@ -379,10 +376,7 @@ fn below(entry: &Entry, reason: &str) -> TreeError {
 }
 
 fn refused(entry: &Entry, reason: &str) -> TreeError {
-    TreeError::Extract(ExtractError::Refused {
-        path: String::from_utf8_lossy(&entry.path).into_owned(),
-        reason: reason.to_owned(),
-    })
+    TreeError::Extract(crate::layer::extract::refused(entry, reason))
 }
 
 #[cfg(test)]

@@ -16,11 +16,7 @@ pub(in super::super) fn apply(dir: Dir<'_>, pids: &LinuxPids) -> Result<(), Cgro
 /// runtime-spec 1.3, 0 is a real limit that forbids new processes. As in runc, it is written as 1,
 /// which has the same effect.
 pub(in super::super) fn limit(pids: &LinuxPids) -> Option<String> {
-    match pids.limit {
-        None => None,
-        Some(limit) if limit < 0 => Some("max".to_owned()),
-        Some(limit) => Some(limit.max(1).to_string()),
-    }
+    pids.limit.map(|limit| if limit < 0 { "max".to_owned() } else { limit.max(1).to_string() })
 }
 
 #[cfg(test)]

@@ -146,27 +146,14 @@ fn unified(resources: &LinuxResources, all: &mut Vec<Property>) -> Result<(), Cg
 
 /// Converts a range list such as `0-3,7` to a little-endian bit mask.
 fn bits(text: &str) -> Result<Vec<u8>, CgroupError> {
-    let wrong = || CgroupError::Invalid {
+    let words = crate::plan::schedule::list("cpuset", text).unwrap_or_default();
+    let mask: Vec<u8> = words.into_iter().flat_map(u64::to_le_bytes).collect();
+    let last = mask.iter().rposition(|byte| *byte != 0).ok_or_else(|| CgroupError::Invalid {
         what: "list of cpus or memory nodes",
         value: text.to_owned(),
         reason: "expected numbers and ranges below 8192, such as 0-3,7".to_owned(),
-    };
-    let mut mask = Vec::new();
-    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let first: usize = first.trim().parse().map_err(|_| wrong())?;
-        let last: usize = last.trim().parse().map_err(|_| wrong())?;
-        if first > last || last >= 8192 {
-            return Err(wrong());
-        }
-        for number in first..=last {
-            if mask.len() <= number / 8 {
-                mask.resize(number / 8 + 1, 0);
-            }
-            mask[number / 8] |= 1 << (number % 8);
-        }
-    }
-    if mask.is_empty() { Err(wrong()) } else { Ok(mask) }
+    })?;
+    Ok(mask[..=last].to_vec())
 }
 
 /// Converts the container's device rules to systemd unit properties. Without them,

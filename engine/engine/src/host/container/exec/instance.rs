@@ -128,10 +128,7 @@ impl Engine {
         let step = || EngineError::io(format!("start exec {}", instance.id));
         let folder = self.instance_folder(instance);
         // The supervisor inherits this lock, so only one of two concurrent starts gets past here.
-        let held = match lock::take(&folder) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            taken => taken.map_err(step())?,
-        };
+        let held = file::absent(lock::take(&folder)).map_err(step())?.flatten();
         let is_new = |saved: ExecInstance| saved.process.pid == 0 && saved.exit_code.is_none();
         let (Some(held), true) = (held, load(&folder)?.is_some_and(is_new)) else { return Ok(None) };
         self.save_instance(instance)?;

@@ -151,14 +151,10 @@ fn kill_all(list: impl Fn() -> Vec<i32>) -> bool {
 /// Removes a cgroup and its children. Returns true if it is gone, and false while it contains
 /// processes.
 fn remove(folder: &Path) -> bool {
-    let gone = |removed: io::Result<()>| match removed {
-        Ok(()) => true,
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
-    };
-    if gone(fs::remove_dir(folder)) {
+    if file::absent(fs::remove_dir(folder)).is_ok() {
         return true;
     }
     let below = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let below: Vec<PathBuf> = below.filter(|path| path.is_dir()).collect();
-    !below.is_empty() && below.iter().all(|path| remove(path)) && gone(fs::remove_dir(folder))
+    !below.is_empty() && below.iter().all(|path| remove(path)) && file::absent(fs::remove_dir(folder)).is_ok()
 }
