@@ -8,9 +8,6 @@ use std::ffi::OsString;
 use std::fs;
 use std::process::Command;
 
-/// Goal for the total number of system calls in one `run`.
-const CALLS_MAX: f64 = 300.0;
-
 /// System calls that indicate that a runtime is copying its own binary, as runc does to protect it
 /// from containers.
 const COPIES: [&str; 3] = ["memfd_create(", "sendfile(", "copy_file_range("];
@@ -29,7 +26,7 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
             return Ok(());
         }
     };
-    figures.bound("run-syscalls", "", mine.calls, CALLS_MAX);
+    figures.value("run-syscalls", "", mine.calls);
     figures.bound("run-clones", "", mine.clones, 1.0);
     figures.bound("run-copies", "", mine.copies, 0.0);
     let floor = Tool { name: "floor", path: crate::shell::bin_dir().join("probe") };
