@@ -186,6 +186,8 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
 
 /// Sends a request that changes a stack, prints its warnings and returns its steps.
 fn change<R: client::Request<Response = StackChange>>(client: &Client, request: &R) -> Result<Vec<StackStep>, Error> {
+    // A node that hangs must fail the command within the client's usual timeout.
+    client.call_as::<client::Binary>(&request::Status)?;
     let StackChange { steps, warnings } = match client.clone().with_timeout(CHANGE_WITHIN).call(request) {
         Err(error) if error.status() == Some(404) => {
             let is_older = client
@@ -245,4 +247,20 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
         let name = cell(&stack["name"]);
         Entry { id: name.clone(), name: name.clone(), cells: vec![name, cell(&stack["services"])] }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_node_does_not_get_the_long_timeout() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("node.sock");
+        let _listener = client::socket::listen(&socket).unwrap();
+        let client = Client::new(socket).with_timeout(Duration::from_millis(50));
+        let (sender, failed) = std::sync::mpsc::sync_channel(1);
+        std::thread::spawn(move || sender.send(change(&client, &request::StackRemove::default()).is_err()));
+        assert_eq!(failed.recv_timeout(Duration::from_secs(60)), Ok(true));
+    }
 }

@@ -175,12 +175,28 @@ async fn write(context: &Arc<Context>, call: &Call, step: Step) -> Result<Vec<St
     Ok(view.warnings)
 }
 
-/// Adds the objects that a failed deploy has changed to its error.
+/// Adds the objects that a failed deploy has changed, and its warnings, to its error. The next
+/// deploy finds these objects unchanged, and would not warn again.
 fn with_progress(mut problem: Problem, done: &StackChange) -> Problem {
     let changed = done.steps.iter().filter(|step| step.action != StackAction::Unchanged);
     let subjects: Vec<String> = changed.map(StackStep::subject).collect();
     if !subjects.is_empty() {
         problem.detail += &format!(" (already changed: {})", subjects.join(", "));
     }
+    problem.detail.extend(done.warnings.iter().map(|warning| format!("\nWARNING: {warning}")));
     problem
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_deploy_reports_its_changes_and_warnings() {
+        let step = |action, name: &str| StackStep { action, kind: None, name: name.to_owned() };
+        let steps = vec![step(StackAction::Unchanged, "db"), step(StackAction::Create, "web")];
+        let done = StackChange { steps, warnings: vec!["port 80 is held".to_owned()] };
+        let expected = Problem::conflict("app: exists (already changed: web)\nWARNING: port 80 is held");
+        assert_eq!(with_progress(Problem::conflict("app: exists"), &done), expected);
+    }
 }
