@@ -32,6 +32,7 @@ pub(crate) mod volume;
 
 use crate::error::Error;
 use crate::log::Log;
+use crate::output::listing::Output;
 use crate::remote::selection::Selection;
 use clap::{ArgMatches, Args, FromArgMatches};
 use std::path::PathBuf;
@@ -95,12 +96,16 @@ macro_rules! containers {
             command!("create", container::create::run(container::create::Args)).with_codes_of_the_container(),
             command!("start", container::attach::start(&container::attach::StartArgs)),
             command!("stop", container::lifecycle::stop(&container::lifecycle::StopArgs)),
-            command!("restart", container::lifecycle::restart(&container::lifecycle::RestartArgs)),
+            command!("restart", container::lifecycle::restart(&container::lifecycle::StopArgs))
+                .about("Restart containers"),
             command!("kill", container::lifecycle::kill(&container::lifecycle::KillArgs)),
-            command!("pause", container::lifecycle::pause(&container::lifecycle::PauseArgs)),
-            command!("unpause", container::lifecycle::unpause(&container::lifecycle::UnpauseArgs)),
+            command!("pause", container::lifecycle::pause(&container::lifecycle::Names))
+                .about("Pause all processes in containers"),
+            command!("unpause", container::lifecycle::unpause(&container::lifecycle::Names))
+                .about("Resume paused containers"),
             command!("rm", container::lifecycle::rm(&container::lifecycle::RmArgs)),
-            command!("wait", container::lifecycle::wait(&container::lifecycle::WaitArgs)),
+            command!("wait", container::lifecycle::wait(&container::lifecycle::Names))
+                .about("Wait for containers to exit and print their exit codes"),
             command!("rename", container::update::rename(&container::update::RenameArgs)),
             command!("update", container::update::run(&container::update::Args)),
             $($row),*
@@ -345,7 +350,7 @@ const IMAGE: &[Command] = &[
 
 const MIRROR: &[Command] = &[
     command!("add", image::mirror::continuous::add(image::mirror::continuous::Add)),
-    command!("ls" | "list", image::mirror::continuous::ls(&image::mirror::continuous::Ls)),
+    command!("ls" | "list", image::mirror::continuous::ls(&Output)).about("List continuous mirrors"),
     command!("status", image::mirror::continuous::status(&image::mirror::continuous::Status)),
     command!("rm" | "remove", image::mirror::continuous::rm(&image::mirror::continuous::Rm)),
 ];
@@ -391,11 +396,9 @@ const MESH: &[Command] = &[
     command!("leave", mesh::leave(&mesh::Confirm)).about("Leave the mesh permanently and stop the node"),
     command!("down", mesh::down(&mesh::Down)),
     command!("status", mesh::status::status(&mesh::status::Status)),
-    command!("members", mesh::status::members(&mesh::status::List)).about("List mesh members and their status"),
-    command!("rtt", mesh::status::rtt(&mesh::status::List))
-        .about("Show round-trip times to mesh members, nearest first"),
-    command!("sites", mesh::status::sites(&mesh::status::List))
-        .about("List sites with their latency and free capacity"),
+    command!("members", mesh::status::members(&Output)).about("List mesh members and their status"),
+    command!("rtt", mesh::status::rtt(&Output)).about("Show round-trip times to mesh members, nearest first"),
+    command!("sites", mesh::status::sites(&Output)).about("List sites with their latency and free capacity"),
     Command::group("token", "Manage tokens for joining the mesh", TOKEN),
     command!("evict", mesh::evict(&mesh::Evict)),
     command!("rotate-keys", mesh::recovery::rotate_keys(&mesh::Confirm))
@@ -419,8 +422,7 @@ const TOKEN: &[Command] = &[
 ];
 
 const CONFLICTS: &[Command] = &[
-    command!("ls" | "list", mesh::status::conflicts(&mesh::status::List))
-        .about("List conflicts between concurrent writes"),
+    command!("ls" | "list", mesh::status::conflicts(&Output)).about("List conflicts between concurrent writes"),
     command!("show", mesh::status::conflict(&mesh::status::OneConflict)),
     command!("resolve", mesh::status::resolve(&mesh::status::Resolve)),
 ];
@@ -460,7 +462,7 @@ const STACK: &[Command] = &[
     command!("deploy" | "up", stack::deploy(&stack::Deploy)),
     command!("plan", stack::plan(&stack::Plan)),
     command!("config", stack::config(&stack::Config)),
-    command!("ls" | "list", stack::ls(&stack::Ls)),
+    command!("ls" | "list", stack::ls(&Output)).about("List stacks"),
     command!("ps", stack::ps(&stack::Ps)),
     command!("services", stack::services(&stack::One)).about("List the services of a stack"),
     command!("logs", stack::logs(&stack::Logs)),
@@ -470,7 +472,7 @@ const STACK: &[Command] = &[
 const ROUTE: &[Command] = &[
     command!("add", route::change::add(route::change::Add))
         .about("Add a route that leads requests to a service, or replace one"),
-    command!("ls" | "list", route::list::ls(&route::list::Ls))
+    command!("ls" | "list", route::list::ls(&Output))
         .about("List routes, including those from compose files and Traefik's labels"),
     command!("inspect", route::list::inspect(&route::list::Inspect))
         .about("Show the settings, backends and problems of routes"),
@@ -497,7 +499,7 @@ const SECRET: &[Command] = &[
 
 const CERTIFICATE: &[Command] = &[
     command!("add", route::cert::add(&route::cert::Add)),
-    command!("ls" | "list", route::cert::ls(&route::cert::Ls)),
+    command!("ls" | "list", route::cert::ls(&Output)).about("List certificates, and the names that still lack one"),
     command!("rm" | "remove", route::cert::rm(&route::cert::Rm)),
     command!("retry", route::cert::retry(&route::cert::Retry)),
     command!("ca", route::cert::ca(&route::cert::Ca)),
@@ -599,17 +601,7 @@ impl Command {
         arguments: fn(clap::Command) -> clap::Command,
         run: Run,
     ) -> Self {
-        Self {
-            name,
-            aliases,
-            about: None,
-            hidden: false,
-            exit_code: None,
-            own_log: false,
-            compose_flags: false,
-            action: Some(Action { arguments, run }),
-            commands: &[],
-        }
+        Self { aliases, about: None, action: Some(Action { arguments, run }), ..Self::group(name, "", &[]) }
     }
 
     const fn group(name: &'static str, about: &'static str, commands: &'static [Self]) -> Self {

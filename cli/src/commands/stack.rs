@@ -41,13 +41,7 @@ enum ResolveImage {
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
     #[command(flatten)]
-    file: File,
-    /// Remove the stack's services that are no longer in the compose file
-    #[arg(long)]
-    prune: bool,
-    /// When to resolve image tags to digests
-    #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
-    resolve_image: ResolveImage,
+    plan: Plan,
     /// Show what would change without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -55,8 +49,6 @@ pub(crate) struct Deploy {
     wait: Wait,
     #[command(flatten)]
     at: HostFlag,
-    /// Name of the stack [default: the `name` in the compose file]
-    stack: Option<String>,
 }
 
 /// Show what `stack deploy` would change; exit with code 10 if there are changes
@@ -64,7 +56,7 @@ pub(crate) struct Deploy {
 pub(crate) struct Plan {
     #[command(flatten)]
     file: File,
-    /// Include the removal of services that are no longer in the compose file
+    /// Remove the stack's services that are no longer in the compose file
     #[arg(long)]
     prune: bool,
     /// When to resolve image tags to digests
@@ -81,13 +73,6 @@ pub(crate) struct Config {
     file: File,
     /// Name of the stack [default: the `name` in the compose file]
     stack: Option<String>,
-}
-
-/// List stacks
-#[derive(Debug, Args)]
-pub(crate) struct Ls {
-    #[command(flatten)]
-    output: Output,
 }
 
 /// Arguments shared by `stack services` and `stack ps`.
@@ -130,7 +115,7 @@ pub(crate) struct Rm {
 }
 
 pub(crate) fn plan(client: &Client, plan: &Plan) -> Result<ExitCode, Error> {
-    let steps = send(client, plan.file.read(plan.stack.as_deref())?, plan.resolve_image, plan.prune, true)?;
+    let steps = send(client, plan.file.read(plan.stack.as_deref())?, plan, true)?;
     Ok(if steps.iter().all(|step| step.action == StackAction::Unchanged) {
         ExitCode::SUCCESS
     } else {
@@ -140,13 +125,13 @@ pub(crate) fn plan(client: &Client, plan: &Plan) -> Result<ExitCode, Error> {
 
 pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
     let client = deploy.at.client(global)?;
-    let stack = deploy.file.read(deploy.stack.as_deref())?;
+    let stack = deploy.plan.file.read(deploy.plan.stack.as_deref())?;
     stack.services.iter().for_each(|spec| warn_of_missing_sources(spec, &deploy.at));
     let mut labels =
         stack.services.iter().flat_map(|spec| spec.labels.keys().chain(spec.template.container.labels.keys()));
     let has_routers = labels.any(|key| key.starts_with("traefik."));
     let names: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();
-    send(&client, stack, deploy.resolve_image, deploy.prune, deploy.dry_run)?;
+    send(&client, stack, &deploy.plan, deploy.dry_run)?;
     if deploy.dry_run {
         return Ok(());
     }
@@ -157,22 +142,16 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
 }
 
 /// Asks the node to deploy `stack`, and prints and returns its steps.
-fn send(
-    client: &Client,
-    stack: Stack,
-    when: ResolveImage,
-    prune: bool,
-    dry_run: bool,
-) -> Result<Vec<StackStep>, Error> {
+fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<Vec<StackStep>, Error> {
     let Stack { name, services, files } = stack;
     let files = files.into_iter().map(file::definition).collect::<Result<_, _>>()?;
-    let resolve_image = match when {
+    let resolve_image = match plan.resolve_image {
         ResolveImage::Always => view::ResolveImage::Always,
         ResolveImage::Changed => view::ResolveImage::Changed,
         ResolveImage::Never => view::ResolveImage::Never,
     };
     let body = StackDefinition { services, files, resolve_image };
-    let steps = change(client, &request::StackDeploy { name, prune, dry_run, body })?;
+    let steps = change(client, &request::StackDeploy { name, prune: plan.prune, dry_run, body })?;
     steps.iter().for_each(|step| println!("{step}"));
     Ok(steps)
 }
@@ -232,7 +211,7 @@ fn services_of(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> 
     Ok(services)
 }
 
-pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     let all = client.call(&request::ServiceList)?;
     let mut stacks: BTreeMap<String, usize> = BTreeMap::new();
     for view in &all {
@@ -243,7 +222,7 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
 
     let values: Vec<serde_json::Value> =
         stacks.iter().map(|(name, count)| serde_json::json!({"name": name, "services": count})).collect();
-    ls.output.print(&["NAME", "SERVICES"], &values, |stack| {
+    output.print(&["NAME", "SERVICES"], &values, |stack| {
         let name = cell(&stack["name"]);
         Entry { id: name.clone(), name: name.clone(), cells: vec![name, cell(&stack["services"])] }
     })

@@ -1,7 +1,7 @@
 //! `shoal create`, and the steps it shares with `run`: pulling the image, checking the name and
 //! writing the ID file.
 
-use super::flags::Flags;
+use super::flags::{CreateOptions, Flags};
 use super::open;
 use crate::commands::Global;
 use crate::error::Error;
@@ -12,7 +12,6 @@ use engine::{Created, Engine, EngineError};
 use kernel::process::DeferredSignals;
 use std::fs;
 use std::io::Write;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 /// Create a container without starting it
@@ -25,29 +24,11 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: Args) -> Result<(), Error> {
     let engine = open(global)?;
-    let how = CreateOptions::of(&args.flags);
+    let how = args.flags.creation.clone();
     let config = args.flags.config()?;
     let (made, _signals) = create(global, &engine, &config, &how, Engine::create)?;
     println!("{}", made.id);
     Ok(())
-}
-
-/// Creation options that are not part of the container's configuration.
-#[derive(Debug)]
-pub(crate) struct CreateOptions {
-    /// The pull policy: `always`, `missing` or `never`.
-    pull: String,
-    quiet: bool,
-    cidfile: Option<PathBuf>,
-    replace: bool,
-}
-
-impl CreateOptions {
-    pub(crate) fn of(flags: &Flags) -> Self {
-        let pull = flags.pull.clone();
-        let cidfile = flags.cidfile.as_deref().map(caller::id_file);
-        Self { pull, quiet: flags.quiet, cidfile, replace: flags.replace }
-    }
 }
 
 /// Creates a container with `operation`, pulling its image first if the pull policy requires it.
@@ -65,11 +46,11 @@ pub(crate) fn create(
     };
     let fail = |error| Error::from(error).code(125);
     let pull = how.pull.as_str();
-    let cidfile = match &how.cidfile {
+    let cidfile = match how.cidfile.as_deref().map(caller::id_file) {
         // Create the `--cidfile` exclusively before creating the container. If two commands race
         // with the same path, the loser fails here and creates no container.
         Some(path) => Some((
-            fs::OpenOptions::new().write(true).create_new(true).open(path).map_err(|error| {
+            fs::OpenOptions::new().write(true).create_new(true).open(&path).map_err(|error| {
                 Error::from(error).context(format!("container ID file {}", path.display())).code(125)
             })?,
             path,

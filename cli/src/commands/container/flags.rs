@@ -106,18 +106,11 @@ pub(crate) struct Flags {
     /// Override the image's entrypoint (an empty string clears it)
     #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
-    /// When to pull the image
-    #[arg(long, value_name = "WHEN", default_value = "missing", value_parser = ["always", "missing", "never"])]
-    pub(crate) pull: String,
-    /// Do not print progress while pulling the image
-    #[arg(short, long)]
-    pub(crate) quiet: bool,
+    #[command(flatten)]
+    pub(crate) creation: CreateOptions,
     /// Platform of the image, such as linux/arm64
     #[arg(long, value_name = "OS/ARCH", env = "DOCKER_DEFAULT_PLATFORM", hide_env_values = true)]
     platform: Option<oci::Platform>,
-    /// Write the container ID to this file, which must not exist yet
-    #[arg(long, value_name = "FILE")]
-    pub(crate) cidfile: Option<PathBuf>,
     #[command(flatten)]
     health: HealthFlags,
     /// Seconds to wait for the container to stop before killing it (-1 waits indefinitely)
@@ -126,9 +119,6 @@ pub(crate) struct Flags {
     /// Kill the container after it has run for this many seconds
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
-    /// Replace an existing container with the same name
-    #[arg(long)]
-    pub(crate) replace: bool,
     /// Treat IMAGE as a host directory that contains the root file system
     #[arg(long)]
     rootfs: bool,
@@ -238,45 +228,14 @@ struct MetadataFlags {
 /// Flags for resource limits.
 #[derive(Debug, clap::Args)]
 struct LimitFlags {
-    /// Memory limit, such as 512m
-    #[arg(short, long, value_name = "BYTES", value_parser = parse_bytes)]
-    memory: Option<u64>,
-    /// Limit on memory plus swap (-1 for unlimited swap)
-    #[arg(long, value_name = "BYTES", allow_hyphen_values = true, value_parser = parse_limit)]
-    memory_swap: Option<i64>,
-    /// Soft memory limit
-    #[arg(long, value_name = "BYTES", value_parser = size)]
-    memory_reservation: Option<i64>,
+    #[command(flatten)]
+    updatable: UpdatableLimits,
     /// Memory swappiness of the container, from 0 to 100
     #[arg(long, value_name = "N", allow_hyphen_values = true, value_parser = clap::value_parser!(i64).range(-1..=100))]
     memory_swappiness: Option<i64>,
     /// Disable the OOM killer for the container
     #[arg(long)]
     oom_kill_disable: bool,
-    /// Maximum number of CPUs to use, such as 1.5
-    #[arg(long, value_name = "N", value_parser = parse_cpus)]
-    cpus: Option<u64>,
-    /// CPU shares (weight relative to other containers)
-    #[arg(short = 'c', long, value_name = "N")]
-    cpu_shares: Option<u64>,
-    /// Length of the CPU scheduling period, in microseconds
-    #[arg(long, value_name = "US")]
-    cpu_period: Option<u64>,
-    /// CPU time allowed per scheduling period, in microseconds
-    #[arg(long, value_name = "US", allow_hyphen_values = true)]
-    cpu_quota: Option<i64>,
-    /// CPUs the container may run on, such as 0-2,4
-    #[arg(long, value_name = "LIST")]
-    cpuset_cpus: Option<String>,
-    /// NUMA memory nodes the container may use, such as 0-1
-    #[arg(long, value_name = "LIST")]
-    cpuset_mems: Option<String>,
-    /// Maximum number of processes (-1 for unlimited)
-    #[arg(long, value_name = "N", allow_hyphen_values = true)]
-    pids_limit: Option<i64>,
-    /// Relative block I/O weight, from 10 to 1000
-    #[arg(long, value_name = "N")]
-    blkio_weight: Option<u16>,
     /// Relative block I/O weight for one device: /dev/DEVICE:WEIGHT
     #[arg(long, value_name = "SPEC", value_parser = reason_only(DeviceRate::from_str))]
     blkio_weight_device: Vec<DeviceRate>,
@@ -352,12 +311,69 @@ struct SecurityFlags {
     cgroupns: Option<NamespaceMode>,
 }
 
-/// Flags for the health check.
+/// The resource limits that `update` can also change.
 #[derive(Debug, clap::Args)]
-struct HealthFlags {
-    /// Shell command that checks the container's health
-    #[arg(long, value_name = "COMMAND")]
-    health_cmd: Option<String>,
+pub(crate) struct UpdatableLimits {
+    /// Memory limit, such as 512m
+    #[arg(short, long, value_name = "BYTES", value_parser = parse_bytes)]
+    memory: Option<u64>,
+    /// Limit on memory plus swap (-1 for unlimited swap)
+    #[arg(long, value_name = "BYTES", allow_hyphen_values = true, value_parser = parse_limit)]
+    memory_swap: Option<i64>,
+    /// Soft memory limit
+    #[arg(long, value_name = "BYTES", value_parser = size)]
+    memory_reservation: Option<i64>,
+    /// Maximum number of CPUs to use, such as 1.5
+    #[arg(long, value_name = "N", value_parser = parse_cpus)]
+    cpus: Option<u64>,
+    /// CPU shares (weight relative to other containers)
+    #[arg(short = 'c', long, value_name = "N")]
+    cpu_shares: Option<u64>,
+    /// Length of the CPU scheduling period, in microseconds
+    #[arg(long, value_name = "US")]
+    cpu_period: Option<u64>,
+    /// CPU time allowed per scheduling period, in microseconds
+    #[arg(long, value_name = "US", allow_hyphen_values = true)]
+    cpu_quota: Option<i64>,
+    /// CPUs the container may run on, such as 0-2,4
+    #[arg(long, value_name = "LIST")]
+    cpuset_cpus: Option<String>,
+    /// NUMA memory nodes the container may use, such as 0-1
+    #[arg(long, value_name = "LIST")]
+    cpuset_mems: Option<String>,
+    /// Maximum number of processes (-1 for unlimited)
+    #[arg(long, value_name = "N", allow_hyphen_values = true)]
+    pids_limit: Option<i64>,
+    /// Relative block I/O weight, from 10 to 1000
+    #[arg(long, value_name = "N")]
+    blkio_weight: Option<u16>,
+}
+
+impl UpdatableLimits {
+    /// Sets the limits that were given.
+    pub(crate) fn apply(&self, limits: &mut Limits) {
+        // As in docker, a value of 0 leaves the limit unchanged.
+        limits.memory_bytes = given(self.memory).unwrap_or(limits.memory_bytes);
+        limits.memory_swap = given(self.memory_swap).or(limits.memory_swap);
+        limits.memory_reservation = given(self.memory_reservation).or(limits.memory_reservation);
+        limits.cpu_nanos = given(self.cpus).unwrap_or(limits.cpu_nanos);
+        limits.cpu_shares = given(self.cpu_shares).or(limits.cpu_shares);
+        limits.cpu_period = given(self.cpu_period).or(limits.cpu_period);
+        limits.cpu_quota = given(self.cpu_quota).or(limits.cpu_quota);
+        limits.pids = self.pids_limit.map_or(limits.pids, pids);
+        limits.blkio_weight = given(self.blkio_weight).or(limits.blkio_weight);
+        if let Some(cpus) = &self.cpuset_cpus {
+            limits.cpuset_cpus.clone_from(cpus);
+        }
+        if let Some(mems) = &self.cpuset_mems {
+            limits.cpuset_mems.clone_from(mems);
+        }
+    }
+}
+
+/// The timing of a health check, for containers and services.
+#[derive(Debug, Default, PartialEq, clap::Args)]
+pub(crate) struct HealthTiming {
     /// Time between health checks
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     health_interval: Option<u64>,
@@ -373,6 +389,44 @@ struct HealthFlags {
     /// Time between health checks during the startup period
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     health_start_interval: Option<u64>,
+}
+
+impl HealthTiming {
+    /// Sets the values that were given.
+    pub(crate) fn apply(&self, check: &mut HealthCheck) {
+        check.interval = self.health_interval.unwrap_or(check.interval);
+        check.timeout = self.health_timeout.unwrap_or(check.timeout);
+        check.retries = self.health_retries.unwrap_or(check.retries);
+        check.start_period = self.health_start_period.unwrap_or(check.start_period);
+        check.start_interval = self.health_start_interval.unwrap_or(check.start_interval);
+    }
+}
+
+/// Creation options that are not part of the container's configuration.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct CreateOptions {
+    /// When to pull the image
+    #[arg(long, value_name = "WHEN", default_value = "missing", value_parser = ["always", "missing", "never"])]
+    pub(crate) pull: String,
+    /// Do not print progress while pulling the image
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+    /// Write the container ID to this file, which must not exist yet
+    #[arg(long, value_name = "FILE")]
+    pub(crate) cidfile: Option<PathBuf>,
+    /// Replace an existing container with the same name
+    #[arg(long)]
+    pub(crate) replace: bool,
+}
+
+/// Flags for the health check.
+#[derive(Debug, clap::Args)]
+struct HealthFlags {
+    /// Shell command that checks the container's health
+    #[arg(long, value_name = "COMMAND")]
+    health_cmd: Option<String>,
+    #[command(flatten)]
+    timing: HealthTiming,
     /// Disable the image's health check
     #[arg(long)]
     no_healthcheck: bool,
@@ -432,16 +486,21 @@ impl Flags {
             (Some(line), _) => vec!["CMD-SHELL".to_owned(), line.clone()],
             (None, _) => Vec::new(),
         };
-        let health = HealthCheck {
-            test,
-            interval: self.health.health_interval.unwrap_or(0),
-            timeout: self.health.health_timeout.unwrap_or(0),
-            start_period: self.health.health_start_period.unwrap_or(0),
-            start_interval: self.health.health_start_interval.unwrap_or(0),
-            retries: self.health.health_retries.unwrap_or(0),
-        };
+        let mut health = HealthCheck { test, ..HealthCheck::default() };
+        self.health.timing.apply(&mut health);
         let seccomp_profile = seccomp_profile(&self.security.security_opt, Path::new(""))?;
         let (devices, cdi_devices) = DeviceOption::split(self.security.device);
+        let mut limits = Limits {
+            memory_swappiness: self.limits.memory_swappiness.and_then(|share| u64::try_from(share).ok()),
+            oom_kill_disable: self.limits.oom_kill_disable,
+            weights: self.limits.blkio_weight_device,
+            read_bps: self.limits.device_read_bps,
+            write_bps: self.limits.device_write_bps,
+            read_iops: self.limits.device_read_iops,
+            write_iops: self.limits.device_write_iops,
+            ..Limits::default()
+        };
+        self.limits.updatable.apply(&mut limits);
         let mut common = ContainerConfig::default();
         self.common.apply(&mut common);
         Ok(ContainerConfig {
@@ -511,29 +570,7 @@ impl Flags {
             userns: self.security.userns.unwrap_or_default(),
             cgroupns: self.security.cgroupns.unwrap_or_default(),
             cgroup_parent: self.limits.cgroup_parent.unwrap_or_default(),
-            resources: Resources {
-                reservations: Amount::default(),
-                limits: Limits {
-                    memory_bytes: self.limits.memory.unwrap_or(0),
-                    memory_swap: given(self.limits.memory_swap),
-                    memory_reservation: given(self.limits.memory_reservation),
-                    memory_swappiness: self.limits.memory_swappiness.and_then(|share| u64::try_from(share).ok()),
-                    oom_kill_disable: self.limits.oom_kill_disable,
-                    cpu_nanos: self.limits.cpus.unwrap_or(0),
-                    cpu_shares: given(self.limits.cpu_shares),
-                    cpu_period: given(self.limits.cpu_period),
-                    cpu_quota: given(self.limits.cpu_quota),
-                    cpuset_cpus: self.limits.cpuset_cpus.unwrap_or_default(),
-                    cpuset_mems: self.limits.cpuset_mems.unwrap_or_default(),
-                    pids: self.limits.pids_limit.map_or(0, pids),
-                    blkio_weight: given(self.limits.blkio_weight),
-                    weights: self.limits.blkio_weight_device,
-                    read_bps: self.limits.device_read_bps,
-                    write_bps: self.limits.device_write_bps,
-                    read_iops: self.limits.device_read_iops,
-                    write_iops: self.limits.device_write_iops,
-                },
-            },
+            resources: Resources { reservations: Amount::default(), limits },
             oom_score_adj: self.limits.oom_score_adj,
             platform: self.platform.map(|platform| platform.to_string()).unwrap_or_default(),
         })
@@ -546,7 +583,7 @@ pub(crate) fn given<T: Default + PartialEq>(limit: Option<T>) -> Option<T> {
 }
 
 /// Normalizes `--pids-limit`: zero and negative values become -1 (unlimited).
-pub(crate) fn pids(limit: i64) -> i64 {
+fn pids(limit: i64) -> i64 {
     if limit > 0 { limit } else { -1 }
 }
 

@@ -21,13 +21,6 @@ pub(crate) struct StopArgs {
     containers: Vec<String>,
 }
 
-/// Restart containers
-#[derive(Debug, clap::Args)]
-pub(crate) struct RestartArgs {
-    #[command(flatten)]
-    stop: StopArgs,
-}
-
 /// Send a signal to containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct KillArgs {
@@ -39,17 +32,9 @@ pub(crate) struct KillArgs {
     containers: Vec<String>,
 }
 
-/// Pause all processes in containers
+/// Arguments of the commands that take only containers.
 #[derive(Debug, clap::Args)]
-pub(crate) struct PauseArgs {
-    /// Container names or IDs
-    #[arg(required = true)]
-    containers: Vec<String>,
-}
-
-/// Resume paused containers
-#[derive(Debug, clap::Args)]
-pub(crate) struct UnpauseArgs {
+pub(crate) struct Names {
     /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
@@ -69,14 +54,6 @@ pub(crate) struct RmArgs {
     containers: Vec<String>,
 }
 
-/// Wait for containers to exit and print their exit codes
-#[derive(Debug, clap::Args)]
-pub(crate) struct WaitArgs {
-    /// Container names or IDs
-    #[arg(required = true)]
-    containers: Vec<String>,
-}
-
 pub(crate) fn stop(engine: &Engine, args: &StopArgs) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| {
         engine.stop(name, args.signal.as_deref(), args.timeout)?;
@@ -84,8 +61,7 @@ pub(crate) fn stop(engine: &Engine, args: &StopArgs) -> Result<ExitCode, Error> 
     })
 }
 
-pub(crate) fn restart(engine: &Engine, args: &RestartArgs) -> Result<ExitCode, Error> {
-    let args = &args.stop;
+pub(crate) fn restart(engine: &Engine, args: &StopArgs) -> Result<ExitCode, Error> {
     // Restart sequentially, because one container may share the namespaces of another.
     each(&args.containers, |name| {
         warn(&engine.restart(name, args.signal.as_deref(), args.timeout)?);
@@ -100,14 +76,14 @@ pub(crate) fn kill(engine: &Engine, args: &KillArgs) -> Result<ExitCode, Error> 
     })
 }
 
-pub(crate) fn pause(engine: &Engine, args: &PauseArgs) -> Result<ExitCode, Error> {
+pub(crate) fn pause(engine: &Engine, args: &Names) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| {
         engine.pause(name)?;
         Ok(Some(name.to_owned()))
     })
 }
 
-pub(crate) fn unpause(engine: &Engine, args: &UnpauseArgs) -> Result<ExitCode, Error> {
+pub(crate) fn unpause(engine: &Engine, args: &Names) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| {
         engine.unpause(name)?;
         Ok(Some(name.to_owned()))
@@ -145,6 +121,6 @@ pub(crate) fn rm(engine: &Engine, args: &RmArgs) -> Result<ExitCode, Error> {
     Ok(code)
 }
 
-pub(crate) fn wait(engine: &Engine, args: &WaitArgs) -> Result<ExitCode, Error> {
+pub(crate) fn wait(engine: &Engine, args: &Names) -> Result<ExitCode, Error> {
     each_at_once(&args.containers, |name| Ok(Some(engine.wait(name)?.to_string())))
 }

@@ -1,7 +1,7 @@
 //! `shoal run`: creates, starts and attaches to a container, or runs an OCI bundle.
 
 use super::attach::finish;
-use super::create::{CreateOptions, create};
+use super::create::create;
 use super::flags::Flags;
 use super::open;
 use crate::commands::Global;
@@ -58,7 +58,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
             .hint("leave -t out when stdin is a pipe or a file")
             .code(125));
     }
-    let how = CreateOptions::of(&args.flags);
+    let how = args.flags.creation.clone();
     let mut config = args.flags.config().map_err(|error| error.code(125))?;
     config.detach = args.detach;
     let wants =

@@ -9,7 +9,7 @@ use image::copy::{CopyOptions, Place, copy};
 use image::pull::PullOptions;
 use image::remote::Settings;
 use image::remote::auth::Credentials;
-use oci::{Platform, Reference};
+use oci::Platform;
 use std::path::PathBuf;
 
 /// Copy an image between registries, archives, directories and the local store
@@ -33,20 +33,14 @@ pub(crate) struct Args {
     /// Also copy signatures, SBOMs and other artifacts that refer to the image
     #[arg(long)]
     referrers: bool,
-    /// Credentials for the source registry
-    #[arg(long, value_name = "USER:PASSWORD")]
-    src_creds: Option<String>,
-    /// Credentials for the destination registry
-    #[arg(long, value_name = "USER:PASSWORD")]
-    dest_creds: Option<String>,
+    #[command(flatten)]
+    registries: Registries,
     /// Signature policy file [default: the user's policy.json, then /etc/containers/policy.json]
     #[arg(long, value_name = "FILE")]
     signature_policy: Option<PathBuf>,
     /// Write the image's digest to this file
     #[arg(long, value_name = "FILE")]
     digestfile: Option<PathBuf>,
-    #[command(flatten)]
-    registry: RegistryArgs,
     #[command(flatten)]
     progress: ProgressArgs,
 }
@@ -55,19 +49,14 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let store = super::open_store(global)?;
     let from: Place = args.source.parse()?;
     let to: Place = args.destination.parse()?;
-    if let (Place::Registry(from), Place::Registry(to)) = (&from, &to) {
-        one_side(&args.registry, (from, args.src_creds.is_some()), (to, args.dest_creds.is_some()))?;
-    }
+    let (source, destination) = args.registries.settings(&from, &to)?;
     let options = CopyOptions {
         from: PullOptions {
             platform: args.platform.clone(),
             all_platforms: args.all,
-            ..PullOptions::new(
-                sided(&args.registry, args.src_creds.as_deref())?,
-                policy(args.signature_policy.as_ref())?,
-            )
+            ..PullOptions::new(source, policy(args.signature_policy.as_ref())?)
         },
-        to: sided(&args.registry, args.dest_creds.as_deref())?,
+        to: destination,
         all: args.all,
         referrers: args.referrers,
     };
@@ -81,34 +70,40 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns an error if `--creds` would be sent to two different registries, the source and the
-/// destination. That would leak one registry's password to the other.
-///
-/// `from_own` is `true` if `--src-creds` was given, and `to_own` is `true` if `--dest-creds` was
-/// given.
-pub(crate) fn one_side(
-    registry: &RegistryArgs,
-    (from, from_own): (&Reference, bool),
-    (to, to_own): (&Reference, bool),
-) -> Result<(), Error> {
-    if registry.creds.is_some() && !from_own && !to_own && from.registry() != to.registry() {
-        let names = (from.registry(), to.registry());
-        return Err(Error::new(format!(
-            "--creds (SHOAL_REGISTRY_CREDS) would be sent to both {} and {}",
-            names.0, names.1
-        ))
-        .hint("pass credentials per registry: --src-creds USER:PASSWORD, --dest-creds USER:PASSWORD")
-        .code(2));
-    }
-    Ok(())
+/// The flags for the registries on both sides of a copy.
+#[derive(Debug, clap::Args)]
+pub(super) struct Registries {
+    /// Credentials for the source registry
+    #[arg(long, value_name = "USER:PASSWORD")]
+    src_creds: Option<String>,
+    /// Credentials for the destination registry
+    #[arg(long, value_name = "USER:PASSWORD")]
+    dest_creds: Option<String>,
+    #[command(flatten)]
+    registry: RegistryArgs,
 }
 
-/// Returns the registry settings for one side of the copy. `own` is the value of `--src-creds` or
-/// `--dest-creds`; if present, it overrides `--creds`.
-pub(crate) fn sided(registry: &RegistryArgs, own: Option<&str>) -> Result<Settings, Error> {
-    let mut settings = registry.settings()?;
-    if let Some(pair) = own {
-        settings.identity.explicit = Some(Credentials::from_pair(pair));
+impl Registries {
+    /// Returns the settings for the source and the destination. Fails if `--creds` would be sent
+    /// to two different registries, which would leak one registry's password to the other.
+    pub(super) fn settings(&self, from: &Place, to: &Place) -> Result<(Settings, Settings), Error> {
+        let is_shared = self.registry.creds.is_some() && self.src_creds.is_none() && self.dest_creds.is_none();
+        if let (Place::Registry(from), Place::Registry(to)) = (from, to)
+            && is_shared
+            && from.registry() != to.registry()
+        {
+            let both = format!("{} and {}", from.registry(), to.registry());
+            return Err(Error::new(format!("--creds (SHOAL_REGISTRY_CREDS) would be sent to both {both}"))
+                .hint("pass credentials per registry: --src-creds USER:PASSWORD, --dest-creds USER:PASSWORD")
+                .code(2));
+        }
+        Ok((self.side(self.src_creds.as_deref())?, self.side(self.dest_creds.as_deref())?))
     }
-    Ok(settings)
+
+    /// Returns the settings for one side, whose `own` credentials override `--creds`.
+    fn side(&self, own: Option<&str>) -> Result<Settings, Error> {
+        let mut settings = self.registry.settings()?;
+        settings.identity.explicit = own.or(self.registry.creds.as_deref()).map(Credentials::from_pair);
+        Ok(settings)
+    }
 }

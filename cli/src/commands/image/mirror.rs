@@ -3,8 +3,8 @@
 
 pub(in crate::commands) mod continuous;
 
-use super::copy::{one_side, sided};
-use super::registry_args::{ProgressArgs, RegistryArgs, block_on, policy};
+use super::copy::Registries;
+use super::registry_args::{ProgressArgs, block_on, policy};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::progress::Reporter;
@@ -41,14 +41,8 @@ pub(crate) struct Args {
     /// Show what would be copied without copying it
     #[arg(long)]
     dry_run: bool,
-    /// Credentials for the source registry
-    #[arg(long, value_name = "USER:PASSWORD")]
-    src_creds: Option<String>,
-    /// Credentials for the destination registry
-    #[arg(long, value_name = "USER:PASSWORD")]
-    dest_creds: Option<String>,
     #[command(flatten)]
-    registry: RegistryArgs,
+    registries: Registries,
     #[command(flatten)]
     progress: ProgressArgs,
 }
@@ -57,11 +51,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let from = side(&args.source)?;
     let to = side(&args.destination)?;
     let store = super::open_store(global)?;
-    if let (Place::Registry(from), Place::Registry(to)) = (&from, &to) {
-        one_side(&args.registry, (from, args.src_creds.is_some()), (to, args.dest_creds.is_some()))?;
-    }
-    let mut source = sided(&args.registry, args.src_creds.as_deref())?;
-    let mut destination = sided(&args.registry, args.dest_creds.as_deref())?;
+    let (mut source, mut destination) = args.registries.settings(&from, &to)?;
     source.limits.bandwidth = args.bandwidth;
     destination.limits.bandwidth = args.bandwidth;
     let options = MirrorOptions {

@@ -27,13 +27,6 @@ pub(crate) struct Status {
     output: Form,
 }
 
-/// Arguments shared by the commands that print a list.
-#[derive(Debug, Args)]
-pub(crate) struct List {
-    #[command(flatten)]
-    output: Output,
-}
-
 /// Show the winning and the losing version of a write conflict
 #[derive(Debug, Args)]
 pub(crate) struct OneConflict {
@@ -135,23 +128,23 @@ fn distance(rtt_us: Option<u64>) -> String {
 }
 
 /// Prints the members.
-pub(crate) fn members(client: &Client, list: &List) -> Result<(), Error> {
+pub(crate) fn members(client: &Client, output: &Output) -> Result<(), Error> {
     let members = client.call(&request::Members)?;
-    print_members(list, &members)
+    print_members(output, &members)
 }
 
 /// Prints the members, nearest first.
-pub(crate) fn rtt(client: &Client, list: &List) -> Result<(), Error> {
+pub(crate) fn rtt(client: &Client, output: &Output) -> Result<(), Error> {
     let mut members = client.call(&request::Members)?;
     members.sort_by_key(|view| (!view.member.is_self, view.member.rtt_us.unwrap_or(u64::MAX)));
-    print_members(list, &members)
+    print_members(output, &members)
 }
 
 /// Prints a table of the mesh's sites (groups of nodes at one location) with their free resources.
-pub(crate) fn sites(client: &Client, list: &List) -> Result<(), Error> {
+pub(crate) fn sites(client: &Client, output: &Output) -> Result<(), Error> {
     let sites = client.call(&request::Sites)?;
     let headings = ["SITE", "ALIVE", "RTT", "CPUS", "BUSY", "MEMORY FREE", "ON ONE HOST", "DISK FREE"];
-    list.output.print(&headings, &sites, |site| {
+    output.print(&headings, &sites, |site| {
         let free = |of: fn(&Summary) -> String| site.summary.as_ref().map_or_else(|| "-".to_owned(), of);
         let mark = if site.is_own { " *" } else { "" };
         Entry {
@@ -171,8 +164,8 @@ pub(crate) fn sites(client: &Client, list: &List) -> Result<(), Error> {
     })
 }
 
-fn print_members(list: &List, members: &[MemberView]) -> Result<(), Error> {
-    list.output.print(
+fn print_members(output: &Output, members: &[MemberView]) -> Result<(), Error> {
+    output.print(
         &["ID", "NAME", "SITE", "STATUS", "ROLE", "RTT", "BUSY", "MEMORY FREE", "DISK FREE", "ADDRESS"],
         members,
         |MemberView { member, absence, means, path }| {
@@ -200,7 +193,7 @@ fn print_members(list: &List, members: &[MemberView]) -> Result<(), Error> {
             }
         },
     )?;
-    if list.output.output == Form::Table && list.output.format.is_none() && !list.output.quiet {
+    if output.output == Form::Table && output.format.is_none() && !output.quiet {
         for view in members.iter().filter(|view| view.member.liveness == Liveness::Alive) {
             if let Some(trouble) = view.path.trouble() {
                 eprintln!("{}: {}: {}", view.member.name, trouble.what, trouble.hint);
@@ -211,13 +204,13 @@ fn print_members(list: &List, members: &[MemberView]) -> Result<(), Error> {
 }
 
 /// Lists the unresolved write conflicts in the replicated table.
-pub(crate) fn conflicts(client: &Client, list: &List) -> Result<(), Error> {
+pub(crate) fn conflicts(client: &Client, output: &Output) -> Result<(), Error> {
     let all: Vec<serde_json::Value> = client.call_as(&request::ConflictList)?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or("-").to_owned();
-    list.output.print(&["ID", "ROW", "LOSER"], &all, |conflict| {
+    output.print(&["ID", "ROW", "LOSER"], &all, |conflict| {
         let id = text(&conflict["id"]);
         let lost = text(&conflict["lost"]["writer"]);
-        Entry { name: id.clone(), cells: vec![short(&id, list.output.no_trunc), text(&conflict["key"]), lost], id }
+        Entry { name: id.clone(), cells: vec![short(&id, output.no_trunc), text(&conflict["key"]), lost], id }
     })
 }
 

@@ -29,13 +29,6 @@ pub(crate) struct Add {
     name: Option<String>,
 }
 
-/// List certificates, and the names that still lack one
-#[derive(Debug, Args)]
-pub(crate) struct Ls {
-    #[command(flatten)]
-    output: Output,
-}
-
 /// Remove certificates and failed orders; shoal obtains new ones if routes still need them
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
@@ -68,10 +61,10 @@ pub(crate) fn add(client: &Client, add: &Add) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     let views = client.call(&request::CertificateList)?;
     let now_ms = node::Clock::start().unix_ms();
-    ls.output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &views, |view| entry(view, now_ms))
+    output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &views, |view| entry(view, now_ms))
 }
 
 fn entry(view: &CertificateView, now_ms: u64) -> Entry {

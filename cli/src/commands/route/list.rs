@@ -14,13 +14,6 @@ const HEADINGS: [&str; 6] = ["NAME", "RULE", "TARGET", "TLS", "SOURCE", "STATUS"
 /// The most characters of a rule in the table, so that one long rule does not widen all rows.
 const RULE_WIDTH: usize = 60;
 
-/// Arguments of `route ls`.
-#[derive(Debug, Args)]
-pub(crate) struct Ls {
-    #[command(flatten)]
-    output: Output,
-}
-
 /// Arguments of `route inspect`.
 #[derive(Debug, Args)]
 pub(crate) struct Inspect {
@@ -34,10 +27,10 @@ pub(crate) struct Inspect {
     document: Document,
 }
 
-pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     let RouteList { routes, warnings, .. } = client.call(&request::HttpRouteList)?;
-    let whole = ls.output.no_trunc || ls.output.format.is_some();
-    ls.output.print(&HEADINGS, &routes, |details| entry(details, whole))?;
+    let whole = output.no_trunc || output.format.is_some();
+    output.print(&HEADINGS, &routes, |details| entry(details, whole))?;
     warnings.iter().for_each(warn);
     routes.iter().for_each(warn_of_problems);
     Ok(())

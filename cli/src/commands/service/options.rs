@@ -2,7 +2,7 @@
 //! a service spec.
 
 use super::container_flags::{ContainerFlags, add, set};
-use crate::commands::container::flags::{Common, here, pair};
+use crate::commands::container::flags::{Common, HealthTiming, here, pair};
 use crate::error::Error;
 use crate::remote::caller;
 use clap::{Args, ValueEnum};
@@ -10,7 +10,7 @@ use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol, Set
 use network::PortMapping;
 use service::{EndpointMode, FailureAction, Port, PortMode, RestartCondition, ServiceSpec, UpdateConfig, UpdateOrder};
 use std::path::Path;
-use text::quantity::{parse_bytes, parse_cpus, parse_duration_ms, parse_duration_nanos};
+use text::quantity::{parse_bytes, parse_cpus, parse_duration_ms};
 
 /// Flags shared by `create` and `update`. Unset flags leave the spec unchanged.
 #[derive(Debug, Default, Args)]
@@ -73,21 +73,8 @@ pub(crate) struct Shared {
     /// Shell command that checks an instance's health
     #[arg(long, value_name = "COMMAND", conflicts_with = "no_healthcheck")]
     pub(crate) health_cmd: Option<String>,
-    /// Time between health checks
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
-    pub(crate) health_interval: Option<u64>,
-    /// Maximum time one health check may take
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
-    pub(crate) health_timeout: Option<u64>,
-    /// Consecutive failed health checks before an instance is marked unhealthy
-    #[arg(long, value_name = "N")]
-    pub(crate) health_retries: Option<u32>,
-    /// Startup period during which failed health checks are not counted
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
-    pub(crate) health_start_period: Option<u64>,
-    /// Time between health checks during the startup period
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
-    pub(crate) health_start_interval: Option<u64>,
+    #[command(flatten)]
+    health_timing: HealthTiming,
     /// Disable the image's health check
     #[arg(long)]
     pub(crate) no_healthcheck: bool,
@@ -237,8 +224,7 @@ impl Shared {
     }
 
     fn apply_health(&self, spec: &mut ServiceSpec) {
-        let times = [self.health_interval, self.health_timeout, self.health_start_period, self.health_start_interval];
-        let given = self.health_cmd.is_some() || self.health_retries.is_some() || times.iter().any(Option::is_some);
+        let given = self.health_cmd.is_some() || self.health_timing != HealthTiming::default();
         let none = || HealthCheck {
             test: vec!["NONE".to_owned()],
             interval: 30_000_000_000,
@@ -262,11 +248,7 @@ impl Shared {
         if let Some(command) = &self.health_cmd {
             check.test = vec!["CMD-SHELL".to_owned(), command.clone()];
         }
-        set(&mut check.interval, self.health_interval);
-        set(&mut check.timeout, self.health_timeout);
-        set(&mut check.retries, self.health_retries);
-        set(&mut check.start_period, self.health_start_period);
-        set(&mut check.start_interval, self.health_start_interval);
+        self.health_timing.apply(check);
     }
 }
 

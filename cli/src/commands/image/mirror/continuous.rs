@@ -49,13 +49,6 @@ pub(crate) struct Add {
     site: Option<String>,
 }
 
-/// List continuous mirrors
-#[derive(Debug, Args)]
-pub(crate) struct Ls {
-    #[command(flatten)]
-    output: Output,
-}
-
 /// Show the synchronization status of a mirror
 #[derive(Debug, Args)]
 pub(crate) struct Status {
@@ -98,9 +91,9 @@ pub(crate) fn add(client: &Client, add: Add) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     let views = client.call(&request::MirrorList)?;
-    print(&ls.output, &views)
+    print(output, &views)
 }
 
 pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
