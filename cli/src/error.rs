@@ -63,11 +63,9 @@ impl Error {
 
     /// Adds `hint` if it is `Some`.
     #[must_use]
-    pub(crate) fn maybe_hint(self, hint: Option<String>) -> Self {
-        match hint {
-            Some(hint) => self.hint(hint),
-            None => self,
-        }
+    pub(crate) fn maybe_hint(mut self, hint: Option<String>) -> Self {
+        self.hints.extend(hint);
+        self
     }
 
     /// Sets the error's location in a file. `line` and `column` are 1-based.
@@ -238,16 +236,9 @@ impl<E: std::error::Error + 'static> From<E> for Error {
 }
 
 /// An [`Error`] on its way through the `project` crate. [`Error::of`] unwraps it.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.message)]
 struct Wrapped(Error);
-
-impl std::fmt::Display for Wrapped {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str(&self.0.message)
-    }
-}
-
-impl std::error::Error for Wrapped {}
 
 impl From<Error> for project::Error {
     fn from(error: Error) -> Self {

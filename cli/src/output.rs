@@ -118,6 +118,11 @@ pub(crate) fn now_ms() -> u64 {
     kernel::time::now() / 1_000_000
 }
 
+/// Describes how long ago a time in Unix milliseconds was.
+pub(crate) fn ago(time_ms: u64) -> String {
+    text::quantity::show_ago(std::time::Duration::from_millis(now_ms().saturating_sub(time_ms)))
+}
+
 /// Prints the document of each name as docker's `inspect` does: as indented or compact JSON, or
 /// through a template. Reports the names that `find` fails on, and prints the others.
 pub(crate) fn inspect(

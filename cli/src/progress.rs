@@ -7,8 +7,9 @@ use image::progress::{Content, Event, Progress};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kernel::sync::locked;
 use oci::Digest;
+use serde_json::json;
 use std::collections::HashMap;
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -114,24 +115,20 @@ impl Bars {
 }
 
 fn plain(sizes: &mut HashMap<Digest, u64>, event: &Event<'_>) {
-    let mut err = std::io::stderr().lock();
-    // Ignore write errors: a closed stderr must not abort the transfer.
-    let _ = match event {
-        Event::Queued { digest, size, .. } => {
-            sizes.insert(**digest, *size);
-            Ok(())
-        }
-        Event::Exists { digest } => writeln!(err, "{}: Already exists", digest.short()),
+    // Our `eprintln!` ignores write errors: a closed stderr must not abort the transfer.
+    match event {
+        Event::Queued { digest, size, .. } => _ = sizes.insert(**digest, *size),
+        Event::Exists { digest } => eprintln!("{}: Already exists", digest.short()),
         Event::Retry { digest, cause, wait_ms } => {
-            writeln!(err, "{}: Retrying in {wait_ms} ms: {cause}", digest.short())
+            eprintln!("{}: Retrying in {wait_ms} ms: {cause}", digest.short())
         }
         Event::Done { digest } => {
             let size = sizes.get(*digest).copied().unwrap_or_default();
-            writeln!(err, "{}: Complete ({})", digest.short(), indicatif::DecimalBytes(size))
+            eprintln!("{}: Complete ({})", digest.short(), indicatif::DecimalBytes(size))
         }
-        Event::Message(text) => writeln!(err, "{text}"),
-        Event::Moved { .. } | Event::Unpacking { .. } => Ok(()),
-    };
+        Event::Message(text) => eprintln!("{text}"),
+        Event::Moved { .. } | Event::Unpacking { .. } => {}
+    }
 }
 
 fn json(last: &mut HashMap<Digest, Instant>, event: &Event<'_>) {
@@ -143,22 +140,22 @@ fn json(last: &mut HashMap<Digest, Instant>, event: &Event<'_>) {
     }
     let line = match event {
         Event::Queued { digest, size, content } => {
-            serde_json::json!({"event": "queued", "digest": digest.to_string(), "size": size, "content": format!("{content:?}").to_lowercase()})
+            json!({"event": "queued", "digest": digest, "size": size, "content": format!("{content:?}").to_lowercase()})
         }
-        Event::Exists { digest } => serde_json::json!({"event": "exists", "digest": digest.to_string()}),
+        Event::Exists { digest } => json!({"event": "exists", "digest": digest}),
         Event::Moved { digest, done, size } => {
-            serde_json::json!({"event": "moved", "digest": digest.to_string(), "done": done, "size": size})
+            json!({"event": "moved", "digest": digest, "done": done, "size": size})
         }
         Event::Unpacking { digest, done, size } => {
-            serde_json::json!({"event": "unpacking", "digest": digest.to_string(), "done": done, "size": size})
+            json!({"event": "unpacking", "digest": digest, "done": done, "size": size})
         }
         Event::Retry { digest, cause, wait_ms } => {
-            serde_json::json!({"event": "retry", "digest": digest.to_string(), "cause": cause, "wait_ms": wait_ms})
+            json!({"event": "retry", "digest": digest, "cause": cause, "wait_ms": wait_ms})
         }
-        Event::Done { digest } => serde_json::json!({"event": "done", "digest": digest.to_string()}),
-        Event::Message(text) => serde_json::json!({"event": "message", "text": text}),
+        Event::Done { digest } => json!({"event": "done", "digest": digest}),
+        Event::Message(text) => json!({"event": "message", "text": text}),
     };
-    let _ = writeln!(std::io::stderr().lock(), "{line}");
+    eprintln!("{line}");
 }
 
 /// A progress bar for a single transfer, shown only on a terminal.

@@ -139,7 +139,7 @@ fn reference(command: clap::Command) -> String {
     for group in GROUPS {
         let _ = write!(out, "\n## {}\n", group.title);
         for name in group.commands.iter().filter(|command| !command.hidden).map(|command| command.name) {
-            if let Some(found) = command.find_subcommand_mut(name) {
+            if let Some(found) = command.find_subcommand(name) {
                 section(found, &format!("shoal {name}"), &mut out);
             }
         }
@@ -148,19 +148,12 @@ fn reference(command: clap::Command) -> String {
 }
 
 /// Appends the help of a command and its subcommands to `out`.
-fn section(command: &mut clap::Command, path: &str, out: &mut String) {
+fn section(command: &clap::Command, path: &str, out: &mut String) {
     let help = command.clone().term_width(REFERENCE_WIDTH).render_help().to_string();
     let lines: Vec<&str> = help.trim_end().lines().map(str::trim_end).collect();
     let _ = write!(out, "\n### {path}\n\n```text\n{}\n```\n", lines.join("\n"));
-    let below: Vec<String> = command
-        .get_subcommands()
-        .filter(|command| !command.is_hide_set() && command.get_name() != "help")
-        .map(|command| command.get_name().to_owned())
-        .collect();
-    for name in below {
-        if let Some(found) = command.find_subcommand_mut(&name) {
-            section(found, &format!("{path} {name}"), out);
-        }
+    for below in command.get_subcommands().filter(|below| !below.is_hide_set() && below.get_name() != "help") {
+        section(below, &format!("{path} {}", below.get_name()), out);
     }
 }
 

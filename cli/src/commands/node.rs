@@ -125,7 +125,7 @@ pub(crate) fn ps(client: &Client, ps: &Ps) -> Result<(), Error> {
     for node in &ps.nodes {
         views.extend(client.call(&request::Instances { node: Some(node.to_owned()), service: None })?);
     }
-    print_instances(&ps.output, &views)
+    print_instances(&ps.output, &views, Vec::new())
 }
 
 pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
@@ -246,10 +246,7 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
             "name" => view.name.contains(value),
             "id" => view.id.starts_with(value),
             "role" => view.reader == (value == "worker"),
-            _ => match value.split_once('=') {
-                Some((key, value)) => view.labels.get(key).is_some_and(|label| label == value),
-                None => view.labels.contains_key(value),
-            },
+            _ => engine::filter::has_label(&view.labels, value),
         })
     });
     let headings = [

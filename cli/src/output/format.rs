@@ -46,14 +46,7 @@ impl Format {
     ) -> Result<String, TemplateError> {
         match self {
             Self::Json => Ok(rows.iter().map(|row| format!("{}\n", without_methods(row))).collect()),
-            Self::Template(template) => {
-                let mut text = String::new();
-                for row in rows {
-                    text.push_str(&template.render(row)?);
-                    text.push('\n');
-                }
-                Ok(text)
-            }
+            Self::Template(template) => rows.iter().map(|row| template.render(row).map(|line| line + "\n")).collect(),
             Self::Table => {
                 let mut table = vec![all.iter().map(|(_, heading)| (*heading).to_owned()).collect()];
                 for row in rows {

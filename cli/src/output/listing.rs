@@ -1,6 +1,6 @@
 //! Output formatting for mesh commands: docker-style tables or `-o json|yaml|name`.
 
-use super::{conditions, now_ms};
+use super::{ago, conditions};
 use crate::error::Error;
 use crate::output::format::Format;
 use crate::output::template::Template;
@@ -10,8 +10,6 @@ use serde::Serialize;
 use serde_json::Value;
 use service::{Absence, AbsenceKind, NodeLiveness};
 use std::collections::BTreeSet;
-use std::time::Duration;
-use text::quantity::show_ago;
 
 /// Output flags of list commands.
 #[derive(Debug, Clone, Default, Args)]
@@ -191,7 +189,7 @@ fn yaml<T: Serialize + ?Sized>(value: &T) -> Result<String, Error> {
 /// Without such an announcement, returns the plain status text `word`.
 pub(crate) fn absent(word: &str, absence: Option<Absence>) -> String {
     let Some(Absence { kind, since_ms }) = absence else { return word.to_owned() };
-    let ago = show_ago(Duration::from_millis(now_ms().saturating_sub(since_ms))).to_lowercase();
+    let ago = ago(since_ms).to_lowercase();
     match kind {
         AbsenceKind::Process => format!("Away, stopped {ago}"),
         AbsenceKind::Reboot => format!("{word}, reboot announced {ago}"),
@@ -201,6 +199,16 @@ pub(crate) fn absent(word: &str, absence: Option<Absence>) -> String {
 /// Truncates an ID to 12 characters, as docker does, unless `no_trunc` is set.
 pub(crate) fn short(id: &str, no_trunc: bool) -> String {
     if no_trunc { id.to_owned() } else { id.chars().take(12).collect() }
+}
+
+/// Formats an image as docker does, omitting the digest of a tagged image unless `no_trunc` is set.
+pub(crate) fn shown_image(image: &str, no_trunc: bool) -> String {
+    match image.split_once('@') {
+        Some((name, _)) if !no_trunc && name.rsplit('/').next().is_some_and(|last| last.contains(':')) => {
+            name.to_owned()
+        }
+        _ => image.to_owned(),
+    }
 }
 
 /// Returns the docker-style status name for a node's liveness.

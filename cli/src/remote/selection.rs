@@ -3,6 +3,7 @@
 use super::context::{DEFAULT, Store};
 use super::endpoint::{self, Endpoint};
 use crate::error::Error;
+use builder::host::environment::variable;
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -88,10 +89,6 @@ pub(crate) fn split_flag(word: &str) -> (&str, Option<&str>) {
         Some((flag, value)) if !value.is_empty() => (flag, Some(value.strip_prefix('=').unwrap_or(value))),
         _ => (word, None),
     }
-}
-
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 #[cfg(test)]

@@ -135,10 +135,8 @@ fn cgroups(mounts: &str) -> Check {
     let trees: Vec<&str> = mounts
         .lines()
         .filter_map(|line| {
-            let mut words = line.split(' ').skip(1);
-            let point = words.next()?;
-            let kind = words.next()?;
-            let options = words.next()?;
+            let words: Vec<&str> = line.split(' ').collect();
+            let [_, point, kind, options, ..] = words[..] else { return None };
             let named = options.split(',').any(|word| word.starts_with("name="));
             (kind.starts_with("cgroup") && !named).then_some(point)
         })
@@ -185,20 +183,11 @@ fn writes(data: &Path) -> Check {
     }
 }
 
-/// Checks the free space and inodes of the data directory using df(1).
+/// Checks the free space and inodes of the data directory.
 fn disk_space(data: &Path) -> Option<Check> {
-    let ask = |column: &str| -> Option<u64> {
-        let output = Command::new("df")
-            .args(["--block-size=1", &format!("--output={column}")])
-            .arg(nearest(data))
-            .output()
-            .ok()?;
-        String::from_utf8_lossy(&output.stdout).lines().nth(1)?.trim().parse().ok()
-    };
-    let bytes = ask("avail")?;
-    let inodes = ask("iavail")?;
-    let files = ask("itotal")?;
-    Some(check_disk_space(&data.display().to_string(), bytes, inodes, files))
+    let disk = nix::sys::statvfs::statvfs(nearest(data)).ok()?;
+    let bytes = disk.blocks_available().saturating_mul(disk.fragment_size());
+    Some(check_disk_space(&data.display().to_string(), bytes, disk.files_free(), disk.files()))
 }
 
 /// Compares free space and inodes with their thresholds. `files` is the total inode count, or 0 if
@@ -331,14 +320,9 @@ fn silence(address: SocketAddr, answer: Result<(), std::io::ErrorKind>) -> Strin
 
 /// Parses a multiaddr that starts with `/ip4/ADDR/tcp/PORT` or `/ip6/ADDR/tcp/PORT`.
 fn dialled(address: &str) -> Option<SocketAddr> {
-    let mut words = address.split('/').skip(1);
-    let family = words.next()?;
-    let ip = words.next()?;
-    let transport = words.next()?;
-    let port = words.next()?;
-    (matches!(family, "ip4" | "ip6") && transport == "tcp")
-        .then(|| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?)))
-        .flatten()
+    let words: Vec<&str> = address.split('/').collect();
+    let [_, "ip4" | "ip6", ip, "tcp", port, ..] = words[..] else { return None };
+    Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?))
 }
 
 #[cfg(test)]

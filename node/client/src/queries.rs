@@ -2,7 +2,7 @@
 
 use crate::request::{ObserveLogs, ObserveMetrics};
 use observe::logs::Search;
-use observe::metrics::{Aggregate, MetricsQuery};
+use observe::metrics::MetricsQuery;
 use observe::series::Millis;
 use text::time::Nanos;
 
@@ -48,18 +48,13 @@ impl From<&MetricsQuery> for ObserveMetrics {
     fn from(query: &MetricsQuery) -> Self {
         let MetricsQuery { selector, since, until, step_ms: _, rate, aggregate, by } = query;
         let seconds = |time: Millis| format!("{}.{:03}", time / 1000, time % 1000);
-        let aggregate = aggregate.map(|aggregate| match aggregate {
-            Aggregate::Sum => "sum",
-            Aggregate::Avg => "avg",
-            Aggregate::Max => "max",
-        });
         Self {
             r#match: selector.to_string(),
             since: Some(seconds(*since)),
             until: Some(seconds(*until)),
             step: Some(format!("{}ms", query.step())),
             rate: *rate,
-            aggregate: aggregate.map(str::to_owned),
+            aggregate: serde_json::json!(aggregate).as_str().map(str::to_owned),
             by: non_empty(&by.join(",")),
             node: None,
         }

@@ -126,17 +126,6 @@ pub(crate) enum Input {
     Query(Query),
 }
 
-impl std::fmt::Debug for Input {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Event(_) => "Event",
-            Self::Reserve(..) => "Reserve",
-            Self::Release(..) => "Release",
-            Self::Query(_) => "Query",
-        })
-    }
-}
-
 /// A handle for sending messages to the scheduler task and for spawning background tasks.
 #[derive(Debug, Clone)]
 pub(crate) struct Handle {

@@ -68,7 +68,7 @@ impl Facts {
 
 /// Returns a container's network attachments. A container that has exited has none, even before
 /// its cleanup has released them.
-fn attachments(engine: &Engine, container: &Container) -> Vec<Attachment> {
+pub fn attachments(engine: &Engine, container: &Container) -> Vec<Attachment> {
     if container.state.status.is_active() { engine.attachments(container) } else { Vec::new() }
 }
 

@@ -71,7 +71,7 @@ struct Selection {
 
 pub(crate) fn du(global: &Global, args: &DuArgs) -> Result<(), Error> {
     let wanted = filters(&args.selection.filter)?;
-    let mut items = list(&open(global)?)?;
+    let mut items = cache::list(&open(global)?)?;
     items.retain(|item| {
         wanted.kind.is_none_or(|kind| kind == item.kind)
             && wanted.id.as_ref().is_none_or(|id| item.id.starts_with(id))
@@ -99,7 +99,7 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
     if let Some(wanted) = args.min_free_space {
         let disk = nix::sys::statvfs::statvfs(&engine.roots().data)?;
         let missing = wanted.saturating_sub(disk.blocks_available().saturating_mul(disk.fragment_size()));
-        let keep = list(&engine)?.iter().map(Item::reclaimable).sum::<u64>().saturating_sub(missing);
+        let keep = cache::list(&engine)?.iter().map(Item::reclaimable).sum::<u64>().saturating_sub(missing);
         options.keep_bytes = Some(options.keep_bytes.map_or(keep, |given| given.min(keep)));
     }
     let removed = cache::prune(&engine, &options)?;
@@ -124,11 +124,6 @@ pub(crate) fn prune_for_system(engine: &Engine, all: bool, given: &[String]) -> 
         println!();
     }
     Ok(removed.iter().map(Item::reclaimable).sum())
-}
-
-/// Lists the cache, most recently used first.
-pub(crate) fn list(engine: &Engine) -> Result<Vec<Item>, Error> {
-    cache::list(engine).map_err(Error::from)
 }
 
 /// Formats entries as a table, or with one line for each property.

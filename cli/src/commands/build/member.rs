@@ -1,6 +1,5 @@
 //! The process that a node starts to answer the build of another member.
 
-use crate::commands::Global;
 use crate::error::Error;
 use std::io;
 
@@ -8,9 +7,8 @@ use std::io;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args;
 
-pub(crate) fn serve(global: &Global, _: &Args) -> Result<(), Error> {
-    let engine = crate::commands::container::open(global)?;
+pub(crate) fn serve(engine: &engine::Engine, _: &Args) -> Result<(), Error> {
     let platforms = || client::builders::own_platforms(engine.roots());
-    builder::host::mesh::serve(&engine, &platforms, io::stdin(), io::stdout())?;
+    builder::host::mesh::serve(engine, &platforms, io::stdin(), io::stdout())?;
     Ok(())
 }

@@ -4,7 +4,7 @@ use super::console;
 use super::lifecycle::Services;
 use crate::commands::Global;
 use crate::commands::container::{open, ps};
-use crate::commands::image::list::age;
+use crate::commands::image::list::since;
 use crate::error::Error;
 use crate::output::table::aligned_to;
 use crate::output::{Column, Format};
@@ -15,7 +15,7 @@ use oci::Reference;
 use project::Member;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use text::quantity::{show_ago, show_size};
+use text::quantity::show_size;
 
 /// The values of `--status`.
 const STATUSES: [&str; 7] = ["paused", "restarting", "removing", "running", "dead", "created", "exited"];
@@ -234,10 +234,7 @@ pub(crate) fn images(global: &Global, args: &Images) -> Result<(), Error> {
             "ID": record.image_id, "ContainerName": member.name(), "Repository": repository, "Tag": tag,
             "Platform": platform, "Size": bytes,
         }));
-        let since = match created(&store.config(&image)?) {
-            0 => "N/A".to_owned(),
-            time => show_ago(age(time)),
-        };
+        let since = since(created(&store.config(&image)?));
         let id = image_id(member).chars().take(12).collect();
         rows.push([member.name().to_owned(), repository, tag, platform, id, show_size(bytes), since]);
     }

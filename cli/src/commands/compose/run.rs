@@ -137,63 +137,47 @@ impl Overrides {
         mut config: ContainerConfig,
         command: &[String],
     ) -> Result<ContainerConfig, Error> {
-        let Self {
-            cap_add,
-            cap_drop,
-            detach,
-            entrypoint,
-            env,
-            env_from_file,
-            label,
-            name,
-            publish,
-            rm,
-            service_ports,
-            use_aliases,
-            user,
-            volume,
-            workdir,
-            terminal,
-        } = self;
         let project = &session.files()?.project;
-        config.cap_add.retain(|capability| !cap_drop.contains(capability));
-        config.cap_drop.retain(|capability| !cap_add.contains(capability));
-        config.cap_add.extend_from_slice(cap_add);
-        config.cap_drop.extend_from_slice(cap_drop);
-        (config.detach, config.remove, config.restart_policy) = (*detach, *rm, RestartPolicy::No);
-        (config.interactive, config.tty) = (terminal.interactive, terminal.has_tty());
-        if let Some(entrypoint) = entrypoint {
+        config.cap_add.retain(|capability| !self.cap_drop.contains(capability));
+        config.cap_drop.retain(|capability| !self.cap_add.contains(capability));
+        config.cap_add.extend_from_slice(&self.cap_add);
+        config.cap_drop.extend_from_slice(&self.cap_drop);
+        (config.detach, config.remove, config.restart_policy) = (self.detach, self.rm, RestartPolicy::No);
+        (config.interactive, config.tty) = (self.terminal.interactive, self.terminal.has_tty());
+        if let Some(entrypoint) = &self.entrypoint {
             config.entrypoint = Some(
                 compose::split_command(entrypoint).map_err(|reason| Error::new(format!("--entrypoint: {reason}")))?,
             );
         }
-        if entrypoint.is_some() || !command.is_empty() {
+        if self.entrypoint.is_some() || !command.is_empty() {
             config.args = command.to_vec();
         }
-        for file in env_from_file {
+        for file in &self.env_from_file {
             let mut report = compose::Report::default();
             let variables = project.variables_of(&file.to_string_lossy(), &flags::read(file)?, &mut report);
             config.env.extend(
                 compose_files::finish(&report, Some(variables))?.iter().map(|(name, value)| format!("{name}={value}")),
             );
         }
-        config.env.extend(env.iter().map(|entry| session.with_value(entry.clone())));
-        for (key, value) in label.iter().map(|text| text.split_once('=').unwrap_or((text, ""))) {
+        config.env.extend(self.env.iter().map(|entry| session.with_value(entry.clone())));
+        for (key, value) in self.label.iter().map(|text| text.split_once('=').unwrap_or((text, ""))) {
             if !(key.starts_with(labels::PREFIX) && config.labels.contains_key(key)) {
                 config.labels.insert(key.to_owned(), value.to_owned());
             }
         }
-        if !service_ports {
-            config.publish = publish.iter().map(Into::into).collect();
+        if !self.service_ports {
+            config.publish = self.publish.iter().map(Into::into).collect();
         }
-        if !use_aliases {
+        if !self.use_aliases {
             config.network_aliases.clear();
             config.endpoints.values_mut().for_each(|endpoint| endpoint.aliases.clear());
         }
-        for (field, value) in [(&mut config.name, name), (&mut config.user, user), (&mut config.workdir, workdir)] {
+        for (field, value) in
+            [(&mut config.name, &self.name), (&mut config.user, &self.user), (&mut config.workdir, &self.workdir)]
+        {
             value.iter().for_each(|value| field.clone_from(value));
         }
-        for text in volume {
+        for text in &self.volume {
             let mut mount = container::parse_volume(text, &caller::directory()?)?;
             if let Some(declared) = project.volumes.get(&mount.source).filter(|_| mount.kind == MountKind::Volume) {
                 mount.source.clone_from(&declared.name);

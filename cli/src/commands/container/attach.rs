@@ -87,23 +87,12 @@ pub(crate) fn start(engine: &Engine, args: &StartArgs) -> Result<ExitCode, Error
 /// exited and will not be restarted, also releases its resources.
 pub(crate) fn finish(engine: &Engine, mut launch: Launch, options: &AttachOptions) -> Result<ExitCode, Error> {
     let end = engine::proxy(&mut launch.client, options)?;
-    let code = match end {
-        AttachEnd::Exited { code, last: true } => {
-            clean_up(engine, launch);
-            code
-        }
-        AttachEnd::Exited { code, last: false } => code,
-        AttachEnd::Detached => {
-            engine.event(&launch.container.record, "detach", &[]);
-            0
-        }
-        AttachEnd::Lost => {
-            let code = lost(engine, &launch);
-            clean_up(engine, launch);
-            code?
-        }
-    };
-    Ok(ExitCode::from(u8::try_from(code & 0xff).unwrap_or(255)))
+    let has_ended = matches!(end, AttachEnd::Exited { last: true, .. } | AttachEnd::Lost);
+    let code = exit_code(engine, &launch, end);
+    if has_ended {
+        clean_up(engine, launch);
+    }
+    code
 }
 
 /// Handles an unexpected disconnect from the container's monitor.
@@ -136,13 +125,19 @@ fn clean_up(engine: &Engine, launch: Launch) {
 }
 
 fn finish_foreign(engine: &Engine, mut launch: Launch, options: &AttachOptions) -> Result<ExitCode, Error> {
-    let code = match engine::proxy(&mut launch.client, options)? {
+    let end = engine::proxy(&mut launch.client, options)?;
+    exit_code(engine, &launch, end)
+}
+
+/// Returns the command's exit code, and records the event for a detach.
+fn exit_code(engine: &Engine, launch: &Launch, end: AttachEnd) -> Result<ExitCode, Error> {
+    let code = match end {
         AttachEnd::Exited { code, .. } => code,
         AttachEnd::Detached => {
             engine.event(&launch.container.record, "detach", &[]);
             0
         }
-        AttachEnd::Lost => lost(engine, &launch)?,
+        AttachEnd::Lost => lost(engine, launch)?,
     };
     Ok(ExitCode::from(u8::try_from(code & 0xff).unwrap_or(255)))
 }

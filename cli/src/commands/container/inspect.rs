@@ -1,7 +1,5 @@
 //! `shoal inspect`: prints docker's inspect JSON of containers and other objects.
 
-use super::open;
-use crate::commands::Global;
 use crate::error::Error;
 use docker::document::container::document;
 use engine::{Engine, EngineError};
@@ -32,17 +30,16 @@ pub(crate) struct ContainerArgs {
     names: Vec<String>,
 }
 
-pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    show(global, &args.common, args.r#type.as_deref())
+pub(crate) fn run(engine: &Engine, args: &Args) -> Result<ExitCode, Error> {
+    show(engine, &args.common, args.r#type.as_deref())
 }
 
-pub(crate) fn containers(global: &Global, args: &ContainerArgs) -> Result<ExitCode, Error> {
-    show(global, args, Some("container"))
+pub(crate) fn containers(engine: &Engine, args: &ContainerArgs) -> Result<ExitCode, Error> {
+    show(engine, args, Some("container"))
 }
 
-fn show(global: &Global, args: &ContainerArgs, kind: Option<&str>) -> Result<ExitCode, Error> {
-    let engine = open(global)?;
-    crate::output::inspect(&args.names, args.format.as_deref(), &|name| one(&engine, name, args, kind))
+fn show(engine: &Engine, args: &ContainerArgs, kind: Option<&str>) -> Result<ExitCode, Error> {
+    crate::output::inspect(&args.names, args.format.as_deref(), &|name| one(engine, name, args, kind))
 }
 
 fn one(engine: &Engine, name: &str, args: &ContainerArgs, kind: Option<&str>) -> Result<Value, Error> {

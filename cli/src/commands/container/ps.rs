@@ -4,6 +4,7 @@ use super::ports;
 use crate::error::Error;
 use crate::output::{Column, Format};
 use container::MountKind;
+use docker::document::container::attachments;
 use engine::{Container, Engine, Filter, Listed};
 use network::Attachment;
 use serde_json::{Value, json};
@@ -189,11 +190,6 @@ fn ports_text(container: &Container, attachments: &[Attachment]) -> String {
     ports::column(&published, record.declared_ports())
 }
 
-/// Returns a container's network attachments. A stopped container has none.
-fn attachments(engine: &Engine, container: &Container) -> Vec<Attachment> {
-    if container.state.status.is_active() { engine.attachments(container) } else { Vec::new() }
-}
-
 fn size_text((own, whole): (u64, u64)) -> String {
     format!("{} (virtual {})", show_size(own), show_size(whole))
 }
@@ -229,9 +225,7 @@ fn short_image(image: &str) -> String {
     if let Some(id) = image.strip_prefix("sha256:") {
         return id.chars().take(12).collect();
     }
-    let tagged = |name: &str| name.rsplit('/').next().is_some_and(|last| last.contains(':'));
-    let name = image.split_once('@').map(|(name, _)| name).filter(|name| tagged(name));
-    name.unwrap_or(image).to_owned()
+    crate::output::listing::shown_image(image, false)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use crate::output::{Column, Format};
 use engine::host::cgroup::counters::BlockDevice;
 use engine::{Container, Engine, Filter, Interface, Sample};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 use text::quantity::{show_memory, show_size};
@@ -75,21 +76,14 @@ pub(crate) fn show(
     choose: &dyn Fn() -> Result<Vec<Container>, Error>,
 ) -> Result<(), Error> {
     let format = Format::parse(args.format.as_deref())?;
-    let mut before: Vec<(String, Sample)> =
-        choose()?.iter().map(|container| (container.record.id.clone(), engine.sample(container))).collect();
+    let sample = |container: &Container| (container.id().to_owned(), engine.sample(container));
+    let mut before: BTreeMap<_, _> = choose()?.iter().map(sample).collect();
     loop {
         std::thread::sleep(PERIOD);
         let containers = choose()?;
-        let samples: Vec<(String, Sample)> =
-            containers.iter().map(|container| (container.record.id.clone(), engine.sample(container))).collect();
-        let rows: Vec<Value> = containers
-            .iter()
-            .zip(&samples)
-            .map(|(container, (id, sample))| {
-                let earlier = before.iter().find(|(known, _)| known == id).map(|(_, sample)| sample);
-                row(container, sample, earlier, args.no_trunc)
-            })
-            .collect();
+        let samples: BTreeMap<_, _> = containers.iter().map(sample).collect();
+        let rows: Vec<Value> =
+            containers.iter().map(|one| row(one, &samples[one.id()], before.get(one.id()), args.no_trunc)).collect();
         if !args.no_stream && std::io::stdout().is_terminal() {
             print!("\x1b[2J\x1b[H");
         }

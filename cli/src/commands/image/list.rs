@@ -6,8 +6,7 @@ use crate::output::{Column, Format};
 use engine::host::images::{ImageFilter, created, size};
 use image::{ImageRecord, Store};
 use serde_json::{Value, json};
-use std::time::Duration;
-use text::quantity::{show_ago, show_size};
+use text::quantity::show_size;
 use text::time::Nanos;
 
 /// List images
@@ -76,10 +75,7 @@ fn rows(
     filters: &ImageFilter,
     args: &Args,
 ) -> Result<Vec<Value>, Error> {
-    let since = match created {
-        0 => "N/A".to_owned(),
-        created => show_ago(age(created)),
-    };
+    let since = since(created);
     let at = store.config(image)?.created.unwrap_or_default();
     let row = |repository: String, tag: String, digest: String| {
         json!({
@@ -117,9 +113,9 @@ fn rows(
     Ok(rows)
 }
 
-/// Returns the time elapsed since `created`.
-pub(crate) fn age(created: Nanos) -> Duration {
-    Duration::from_nanos(kernel::time::now().saturating_sub(created))
+/// Describes how long ago an image was created. Zero stands for an unknown time.
+pub(crate) fn since(created: Nanos) -> String {
+    if created == 0 { "N/A".to_owned() } else { crate::output::ago(created / 1_000_000) }
 }
 
 #[cfg(test)]

@@ -113,14 +113,11 @@ fn access_log(path: &Path) -> Result<impl Fn(&str) + Send + Sync + use<>, Error>
         Some(file.map_err(Error::io("open", path))?)
     };
     Ok(move |line: &str| {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let now = kernel::time::now() / 1_000_000_000;
         // Insert a `time` field (Unix seconds) at the start of the JSON object.
         let line = format!("{{\"time\":{now},{}\n", line.strip_prefix('{').unwrap_or(line));
-        let written = match &file {
-            Some(file) => {
-                let mut file: &std::fs::File = file;
-                file.write_all(line.as_bytes())
-            }
+        let written = match file.as_ref() {
+            Some(mut file) => file.write_all(line.as_bytes()),
             None => std::io::stderr().write_all(line.as_bytes()),
         };
         if let Err(error) = written {
@@ -129,15 +126,21 @@ fn access_log(path: &Path) -> Result<impl Fn(&str) + Send + Sync + use<>, Error>
     })
 }
 
+/// Catches SIGINT and SIGTERM from now on, and returns a future that waits for one of them.
+pub(crate) fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
+}
+
 /// Waits for SIGINT or SIGTERM.
 pub(crate) async fn stopped() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut interrupt), Ok(mut terminate)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
-    else {
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
+    let Ok(signal) = stop_signal() else { return std::future::pending().await };
+    signal.await;
 }

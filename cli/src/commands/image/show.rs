@@ -1,6 +1,6 @@
 //! `shoal image inspect`, `shoal history`.
 
-use super::list::age;
+use super::list::since;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::{Column, Format};
@@ -8,7 +8,7 @@ use engine::host::images;
 use image::{ImageRecord, Store};
 use serde_json::{Value, json};
 use std::process::ExitCode;
-use text::quantity::{show_ago, show_size};
+use text::quantity::show_size;
 use text::words::shorten;
 
 /// Show details of images
@@ -76,13 +76,9 @@ pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<(), Error> 
         // The texts come from the image, and must not control the terminal.
         let [by, at, comment] = [&step.created_by, &step.created, &step.comment]
             .map(|text| text.as_deref().unwrap_or_default().replace(char::is_control, " "));
-        let since = match made {
-            0 => "N/A".to_owned(),
-            made => show_ago(age(made)),
-        };
         rows.push(json!({
             "ID": "<missing>",
-            "CreatedSince": if args.human { since } else { at.clone() },
+            "CreatedSince": if args.human { since(made) } else { at.clone() },
             "CreatedAt": at,
             "CreatedBy": if args.no_trunc { by } else { shorten(&by, 45) },
             "Size": if args.human { show_size(size) } else { size.to_string() },

@@ -179,10 +179,7 @@ fn print_members(output: &Output, members: &[MemberView]) -> Result<(), Error> {
                     member.name.clone(),
                     member.site.clone(),
                     absent(&status_text(member.liveness, *path), *absence),
-                    serde_json::to_value(member.role)
-                        .ok()
-                        .and_then(|role| Some(role.as_str()?.to_owned()))
-                        .unwrap_or_default(),
+                    member.role.to_string(),
                     rtt_text(member),
                     free(|means| format!("{}%", means.cpu_busy.div_ceil(10))),
                     free(|means| show_memory(means.memory_free_bytes)),

@@ -1,6 +1,7 @@
 //! `shoal mesh token`: manages join tokens and, with `--api`, access tokens for the TLS API.
 
 use crate::error::Error;
+use crate::output::format::cell;
 use crate::output::listing::{Entry, Output};
 use crate::output::{each, now_ms};
 use clap::{Args, ValueEnum};
@@ -136,11 +137,7 @@ fn create_for_api(client: &Client, create: &Create) -> Result<(), Error> {
 
 pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
     let tokens = list(client, ls.api)?;
-    let text = |value: &serde_json::Value| match value {
-        serde_json::Value::String(text) => text.clone(),
-        serde_json::Value::Null => "-".to_owned(),
-        other => other.to_string(),
-    };
+    let text = |value: &serde_json::Value| if value.is_null() { "-".to_owned() } else { cell(value) };
     ls.output.print(&["ID", "ROLE", "USES", "EXPIRES", "ISSUER"], &tokens, |token| Entry {
         id: text(&token["id"]),
         name: text(&token["id"]),

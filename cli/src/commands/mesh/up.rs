@@ -4,6 +4,7 @@ use super::acme_flags::CLEAR_SETTING;
 use super::saved_settings::{SavedSettings, is_member};
 use crate::commands::Global;
 use crate::commands::connection::{local_client, roots};
+use crate::commands::image::serve::stop_signal;
 use crate::commands::system::service;
 use crate::error::Error;
 use clap::Args;
@@ -142,18 +143,6 @@ fn tls_listener(settings: &SavedSettings, roots: &engine::Roots) -> Option<ApiLi
     })
 }
 
-fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    })
-}
-
 /// Fills in unset flags from the settings saved by the previous start.
 fn resumed(global: &Global, mut settings: SavedSettings) -> Result<SavedSettings, Error> {
     // Load the saved settings even if --join is given. A host that is already a member does not
@@ -238,10 +227,7 @@ fn options(global: &Global, settings: &SavedSettings, join: Option<&str>) -> Res
     if let Some(site) = &settings.site {
         ::service::check_name(site).map_err(|reason| Error::new(format!("--site: {reason}")).code(2))?;
     }
-    let name = match &settings.name {
-        Some(name) => name.clone(),
-        None => kernel::machine::hostname(),
-    };
+    let name = settings.name.clone().unwrap_or_else(kernel::machine::hostname);
     ::service::check_name(&name).map_err(|reason| Error::new(format!("--name: {reason}")).code(2))?;
     let intent = match join {
         Some(FROM_STDIN) => Intent::Join(token_from(std::io::stdin().lock())?),

@@ -3,9 +3,9 @@
 use super::BASE64;
 use crate::commands::service::list::Filters;
 use crate::error::Error;
+use crate::output::ago;
 use crate::output::format::{Format, LABEL};
 use crate::output::listing::{Entry, Output};
-use crate::output::now_ms;
 use base64::Engine as _;
 use client::view::FileView;
 use docker::document::model::time;
@@ -14,8 +14,6 @@ use engine::filter::has_label;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use service::FileKind;
-use std::time::Duration;
-use text::quantity::show_ago;
 
 /// The columns of `secret ls`, as template field and heading. `config ls` has no `Driver`.
 const COLUMNS: [(&str, &str); 5] =
@@ -87,7 +85,6 @@ pub(super) fn table(kind: FileKind, output: &Output, views: &[FileView]) -> Resu
 
 /// Returns the fields that docker offers to the templates of `ls --format`.
 fn row(view: &FileView) -> Value {
-    let ago = |ms| show_ago(Duration::from_millis(now_ms().saturating_sub(ms)));
     json!({
         "ID": view.id,
         "Name": view.name,

@@ -111,10 +111,7 @@ pub(crate) fn run(global: &Global, create: Create) -> Result<(), Error> {
 }
 
 fn spec(create: &Create) -> Result<ServiceSpec, Error> {
-    let name = match &create.name {
-        Some(name) => name.clone(),
-        None => name_of(&create.image),
-    };
+    let name = create.name.clone().unwrap_or_else(|| name_of(&create.image));
     let mut spec = ServiceSpec::new(&name, &create.image);
     spec.mode = mode(create)?;
     spec.labels = create.label.iter().map(|label| pair(label)).collect();

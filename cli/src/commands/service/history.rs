@@ -1,15 +1,13 @@
 //! `shoal service history|rollback`.
 
-use super::list::{shown_image, warn};
+use super::list::warn;
 use super::wait::{Wait, wait_for};
 use crate::error::Error;
-use crate::output::listing::{Entry, Form, Output, print_document};
-use crate::output::now_ms;
+use crate::output::ago;
+use crate::output::listing::{Entry, Form, Output, print_document, shown_image};
 use clap::Args;
 use client::{Client, request};
 use service::history::RevisionSummary;
-use std::time::Duration;
-use text::quantity::show_ago;
 
 /// List the revisions of a service
 #[derive(Debug, Args)]
@@ -43,7 +41,7 @@ pub(crate) fn history(client: &Client, history: &History) -> Result<(), Error> {
         name: revision.number.to_string(),
         cells: vec![
             revision.number.to_string(),
-            show_ago(Duration::from_millis(now_ms().saturating_sub(revision.created_ms))),
+            ago(revision.created_ms),
             shown_image(&revision.image, history.output.no_trunc),
             format!("{}{}", revision.outcome.word(), if revision.current { " (current)" } else { "" }),
             revision.restores.map_or_else(|| revision.changes.join(", "), |number| format!("rollback to {number}")),

@@ -3,7 +3,7 @@
 use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::conditions;
-use crate::output::listing::{Entry, Inspection, Output, short};
+use crate::output::listing::{Entry, Inspection, Output, short, shown_image};
 use clap::Args;
 use client::convergence::{job_progress, state_word};
 use client::view::{InstanceView, ServiceView};
@@ -114,16 +114,6 @@ pub(crate) fn warn(view: &ServiceView) {
     view.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
 }
 
-/// Formats an image as docker does, omitting the digest of a tagged image unless `no_trunc` is set.
-pub(super) fn shown_image(image: &str, no_trunc: bool) -> String {
-    match image.split_once('@') {
-        Some((name, _)) if !no_trunc && name.rsplit('/').next().is_some_and(|last| last.contains(':')) => {
-            name.to_owned()
-        }
-        _ => image.to_owned(),
-    }
-}
-
 fn mode(view: &ServiceView) -> &'static str {
     view.service.spec.mode.name()
 }
@@ -212,16 +202,12 @@ pub(crate) fn ps_of(client: &Client, services: &[String], filter: &[String], out
     if !filter.is_empty() || output.quiet {
         pending.clear();
     }
-    print_with(output, &all, pending)
+    print_instances(output, &all, pending)
 }
 
-/// Prints instances in the format of `docker service ps`. Each replica's newest instance comes
-/// first, followed by its older instances prefixed with `\_`.
-pub(crate) fn print_instances(output: &Output, views: &[InstanceView]) -> Result<(), Error> {
-    print_with(output, views, Vec::new())
-}
-
-fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> Result<(), Error> {
+/// Prints instances in the format of `docker service ps`, and then the `pending` replicas. Each
+/// replica's newest instance comes first, followed by its older instances prefixed with `\_`.
+pub(crate) fn print_instances(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> Result<(), Error> {
     let mut last = String::new();
     let entries: Vec<Entry> = views
         .iter()

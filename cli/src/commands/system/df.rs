@@ -58,7 +58,7 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
         print!("\nContainers space usage:\n\n{}", Format::Table.render(&rows, &CONTAINERS, &[])?);
         let rows: Vec<Value> = volumes(engine)?.into_iter().map(|volume| volume.row).collect();
         print!("\nLocal Volumes space usage:\n\n{}", Format::Table.render(&rows, &VOLUMES, &[])?);
-        let cached = cache::list(engine)?;
+        let cached = builder::host::cache::list(engine)?;
         let total = show_total(cached.iter().map(|item| item.private()).sum());
         print!("\nBuild cache usage: {total}\n\n{}", cache::table(&cached, false)?);
         return Ok(());
@@ -84,7 +84,7 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
 }
 
 fn build_cache(engine: &engine::Engine) -> Result<Value, Error> {
-    let items = cache::list(engine)?;
+    let items = builder::host::cache::list(engine)?;
     let counts = (items.len(), items.iter().filter(|item| item.in_use).count());
     let bytes = (items.iter().map(|item| item.private()).sum(), items.iter().map(|item| item.reclaimable()).sum());
     Ok(row("Build Cache", counts, bytes))

@@ -9,21 +9,13 @@ use serde_json::{Value, json};
 
 /// Show system information
 #[derive(Debug, clap::Args)]
-pub(crate) struct InfoArgs {
+pub(crate) struct Args {
     /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
 }
 
-/// Show version information
-#[derive(Debug, clap::Args)]
-pub(crate) struct VersionArgs {
-    /// Output format: json or a Go template
-    #[arg(short, long, value_name = "FORMAT")]
-    format: Option<String>,
-}
-
-pub(crate) fn version(_global: &Global, args: &VersionArgs) -> Result<(), Error> {
+pub(crate) fn version(_global: &Global, args: &Args) -> Result<(), Error> {
     let version = env!("CARGO_PKG_VERSION");
     let kernel = document::info::kernel_version();
     let arch = oci::platform::Platform::host().architecture;
@@ -34,7 +26,7 @@ pub(crate) fn version(_global: &Global, args: &VersionArgs) -> Result<(), Error>
     })
 }
 
-pub(crate) fn info(engine: &Engine, args: &InfoArgs) -> Result<(), Error> {
+pub(crate) fn info(engine: &Engine, args: &Args) -> Result<(), Error> {
     let mut value = document::info::info(engine)?;
     // Scripts written for Docker read this field to detect swarm mode. shoal's equivalent is the
     // mesh, so report "active" if the mesh node's socket exists on this host.

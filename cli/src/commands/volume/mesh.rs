@@ -20,7 +20,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use text::quantity::{show_ago, show_total};
+use text::quantity::show_total;
 
 /// Interval for polling the progress of a copy.
 const ASK_EVERY: Duration = Duration::from_millis(300);
@@ -108,10 +108,7 @@ fn size(view: &VolumeView) -> String {
 }
 
 fn ago(time_ms: u64) -> String {
-    match time_ms {
-        0 => "never".to_owned(),
-        time => show_ago(Duration::from_nanos(kernel::time::now().saturating_sub(time * 1_000_000))),
-    }
+    if time_ms == 0 { "never".to_owned() } else { crate::output::ago(time_ms) }
 }
 
 /// Removes volumes that no service needs from all nodes, after confirmation.

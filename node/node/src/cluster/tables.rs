@@ -190,9 +190,7 @@ impl KnownKeys {
         let present: BTreeSet<&Key> = rows.iter().filter(|row| !row.deleted).map(|row| &row.key).collect();
         let missing: Vec<Key> =
             self.0.iter().filter(|key| key.table == table && !present.contains(key)).cloned().collect();
-        for key in &missing {
-            self.0.remove(key);
-        }
+        self.0.retain(|key| key.table != table);
         self.0.extend(present.into_iter().cloned());
         missing
     }

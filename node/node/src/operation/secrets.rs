@@ -72,8 +72,7 @@ file_operations!(Config: ConfigList, ConfigGet, ConfigCreate, ConfigUpdate, Conf
 pub(super) async fn list(context: &Context, kind: FileKind) -> Result<Vec<FileView>, Problem> {
     let records = store(context).list(kind).await?;
     let consumers = consumers(context).await?;
-    let views: Vec<FileView> = records.into_iter().map(|record| view(context, kind, record, &consumers)).collect();
-    Ok(views)
+    Ok(records.into_iter().map(|record| view(context, kind, record, &consumers)).collect())
 }
 
 async fn get(context: &Context, kind: FileKind, name: &str) -> Result<FileView, Problem> {

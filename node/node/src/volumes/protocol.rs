@@ -96,7 +96,7 @@ impl Adder {
 #[derive(Debug)]
 pub struct Transfer<S> {
     stream: S,
-    spoke: Instant,
+    last_sent: Instant,
     /// True if resuming a transfer failed, because the data that the receiver already has differs
     /// from the start of the content being sent.
     changed: bool,
@@ -116,14 +116,14 @@ fn bad(reason: impl Into<String>) -> io::Error {
 impl<S: Read + Write> Transfer<S> {
     /// Starts the protocol on a stream.
     pub fn new(stream: S) -> Self {
-        Self { stream, spoke: Instant::now(), changed: false }
+        Self { stream, last_sent: Instant::now(), changed: false }
     }
 
     fn frame(&mut self, kind: u8, body: &[u8]) -> io::Result<()> {
         let length = u32::try_from(body.len()).map_err(|_| bad("a frame is too long"))?;
         self.stream.write_all(&[&[kind][..], &length.to_be_bytes()].concat())?;
         self.stream.write_all(body)?;
-        self.spoke = Instant::now();
+        self.last_sent = Instant::now();
         Ok(())
     }
 
@@ -148,7 +148,7 @@ impl<S: Read + Write> Transfer<S> {
 
     /// Sends [`Control::Busy`] if this end has sent nothing for a few seconds.
     pub fn busy(&mut self) -> io::Result<()> {
-        if self.spoke.elapsed() < BUSY_EVERY { Ok(()) } else { self.say(&Control::Busy) }
+        if self.last_sent.elapsed() < BUSY_EVERY { Ok(()) } else { self.say(&Control::Busy) }
     }
 
     fn hear(&mut self) -> io::Result<Frame> {

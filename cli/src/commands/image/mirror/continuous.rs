@@ -2,14 +2,13 @@
 
 use super::bandwidth;
 use crate::error::Error;
+use crate::output::ago;
 use crate::output::listing::{Entry, Output};
-use crate::output::now_ms;
 use clap::{ArgAction, Args};
 use client::view::MirrorView;
 use client::{Client, request};
 use scheduler::mirror::Policy;
-use std::time::Duration;
-use text::quantity::{parse_duration_ms, show_ago};
+use text::quantity::parse_duration_ms;
 
 /// Default interval at which a mirror polls its source repository for new images, in milliseconds.
 const EVERY_MS: u64 = 15_000;
@@ -120,7 +119,7 @@ fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
     output.print(&["NAME", "SOURCE", "DESTINATION", "NODE", "STATE", "TAGS", "LAST", "ERROR"], views, |view| {
         let (last, tags) = match &view.state {
             Some(state) if state.ended_ms > 0 || state.running => (
-                show_ago(Duration::from_millis(now_ms().saturating_sub(state.ended_ms.max(state.began_ms)))),
+                ago(state.ended_ms.max(state.began_ms)),
                 format!("{}/{}", state.report.tags - state.report.failed, state.report.tags),
             ),
             _ => ("never".to_owned(), "-".to_owned()),
