@@ -77,18 +77,16 @@ impl Server {
     }
 
     async fn accept(&self, idle: Option<Duration>) -> io::Result<()> {
-        let connection = |stream, _, slot| {
+        let connection = |stream, socket, slot| {
             self.connected.notify_one();
-            let task = self.open(stream);
+            let task = self.open(stream, socket);
             async move {
-                match task {
-                    Ok(task) => task.await,
-                    Err(error) => tracing::warn!("failed to accept a connection to the Docker API: {error}"),
-                }
+                task.await;
                 drop(slot);
             }
         };
-        serve::accept(self.socket.listener()?, Limits::new(CONNECTIONS_MAX), self.idle_for(idle), connection).await;
+        let listener = DuplicatingListener(self.socket.listener()?);
+        serve::accept(listener, Limits::new(CONNECTIONS_MAX), self.idle_for(idle), connection).await;
         Ok(())
     }
 
@@ -100,8 +98,7 @@ impl Server {
     }
 
     /// Returns the task that serves a new connection.
-    fn open(&self, stream: tokio::net::UnixStream) -> io::Result<impl Future<Output = ()> + use<>> {
-        let socket = Arc::new(UnixStream::from(stream.as_fd().try_clone_to_owned()?));
+    fn open(&self, stream: tokio::net::UnixStream, socket: Arc<UnixStream>) -> impl Future<Output = ()> + use<> {
         let (hijacks, mut hijack_requests) = mpsc::channel(1);
         let connection = Connection {
             context: self.context.clone(),
@@ -120,7 +117,7 @@ impl Server {
         // Scripts pipe a request into `nc` or `socat`, which stop sending before the answer comes.
         // Some of them also compare header names in docker's spelling.
         builder.half_close(true).title_case_headers(true);
-        Ok(async move {
+        async move {
             let (reader, writer) = stream.into_split();
             let mut reader = BufReader::new(reader);
             let Ok(line) = escaped_request_line(&mut reader).await else { return };
@@ -140,7 +137,22 @@ impl Server {
             if let Ok(Ok(socket)) = reader.into_inner().reunite(writer).map(tokio::net::UnixStream::into_std) {
                 handler.send(Hijacked { socket, early_input }).ok();
             }
-        })
+        }
+    }
+}
+
+/// Returns each connection with a second descriptor. If there is none left, the server pauses
+/// instead of dropping all waiting clients.
+struct DuplicatingListener(tokio::net::UnixListener);
+
+impl serve::Listener for DuplicatingListener {
+    type Stream = tokio::net::UnixStream;
+    type Peer = Arc<UnixStream>;
+
+    async fn next(&mut self) -> io::Result<(tokio::net::UnixStream, Arc<UnixStream>)> {
+        let (stream, _) = self.0.accept().await?;
+        let duplicate = UnixStream::from(stream.as_fd().try_clone_to_owned()?);
+        Ok((stream, Arc::new(duplicate)))
     }
 }
 

@@ -166,10 +166,10 @@ pub async fn accept<L: Listener, F: Future<Output = ()> + Send + 'static>(
     loop {
         tokio::select! {
             biased;
+            () = &mut stop => return tasks,
             (stream, peer, slot) = slots.admit(&mut listener) => {
                 spawn(&mut tasks, Box::pin(connection(stream, peer, slot)));
             }
-            () = &mut stop => return tasks,
         }
     }
 }
@@ -269,6 +269,21 @@ mod tests {
     use super::*;
     use http_body_util::Full;
     use tokio::io::AsyncReadExt as _;
+
+    #[tokio::test]
+    async fn waiting_clients_do_not_delay_the_stop() {
+        struct Flood;
+        impl Listener for Flood {
+            type Stream = tokio::io::Empty;
+            type Peer = ();
+
+            async fn next(&mut self) -> io::Result<(tokio::io::Empty, ())> {
+                Ok((tokio::io::empty(), ()))
+            }
+        }
+        let tasks = accept(Flood, Limits::new(1), async {}, |_, (), slot| async move { drop(slot) }).await;
+        assert!(tasks.is_empty());
+    }
 
     #[test]
     fn slots_are_limited_in_total_and_by_address() {
