@@ -298,3 +298,12 @@ fn userns_auto_preserves_file_owners_inside_and_on_disk() {
     let _ = place.ok("rm -f box");
     assert!(integration::scratch::mounts_below(&place.host.root().join("run/containers")).is_empty());
 }
+
+#[test]
+fn a_command_starts_with_no_ignored_signals() {
+    let place = Place::new("ignored-signals");
+    for run in ["run", "run --init"] {
+        let line = place.ok(&format!("{run} --rm BB grep SigIgn /proc/self/status"));
+        assert_eq!(line, "SigIgn:\t0000000000000000", "{run}");
+    }
+}

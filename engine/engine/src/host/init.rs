@@ -20,8 +20,11 @@ pub fn main(arguments: &[OsString]) -> u8 {
         eprintln!("docker-init: no command");
         return 125;
     };
-    let started = Command::new(program).args(rest).process_group(0).spawn();
-    let child = match started {
+    let mut command = Command::new(program);
+    // This hook also makes `spawn` fork. glibc's `posix_spawn` would start the command with signals
+    // 32 and 33 ignored.
+    kernel::child::end_with_thread(&mut command);
+    let child = match command.args(rest).process_group(0).spawn() {
         Ok(child) => child,
         Err(error) => {
             eprintln!("docker-init: {}: {error}", program.display());
