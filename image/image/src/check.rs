@@ -167,7 +167,10 @@ impl Store {
                 continue;
             };
             // The files of a layer that depends on lower layers exist only in a merged directory.
-            if form != Form::Tree && layer.meta.below.needs.is_some() {
+            // A layer that has files is verified, whatever its metadata claims.
+            let has_files =
+                matches!(form, Form::Tree | Form::Merged) || layer.tree().exists() || layer.index().exists();
+            if !has_files && layer.meta.below.needs.is_some() {
                 continue;
             }
             match layer::verify(&store, &layer, sources) {

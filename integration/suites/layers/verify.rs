@@ -14,6 +14,15 @@ const DAMAGES: &[(&str, &str)] = &[
     ("mknod fs/hidden c 0 0", "/.wh.hidden was added"),
 ];
 
+/// Claims in the metadata that the layer has no files of its own, and adds one.
+const CONCEALED: (&str, &str) = (
+    r#"touch fs/extra; python3 -c "import json
+meta = json.load(open('meta.json'))
+meta.setdefault('below', {})['needs'] = 'x'
+json.dump(meta, open('meta.json', 'w'))""#,
+    "/extra was added",
+);
+
 fn base(scratch: &Scratch) -> Vec<u8> {
     archive(scratch, "base", "mkdir -m 700 d; echo good > d/file", "d d/file")
 }
@@ -44,7 +53,7 @@ fn damage_to_an_unpacked_layer_is_found() {
     let scratch = Scratch::new("verify-directory");
     load(&scratch, &[base(&scratch)]);
     make_layers(&scratch, "directory");
-    expect_reports(&scratch, "d", DAMAGES);
+    expect_reports(&scratch, "d", &[DAMAGES, &[CONCEALED]].concat());
 }
 
 #[test]
@@ -54,7 +63,7 @@ fn damage_to_merged_layers_is_found() {
     let top = archive(&scratch, "top", "mkdir d; echo top > d/top", "d/top");
     load(&scratch, &[base(&scratch), top]);
     make_layers(&scratch, "directory");
-    expect_reports(&scratch, "c", DAMAGES);
+    expect_reports(&scratch, "c", &[DAMAGES, &[CONCEALED]].concat());
 }
 
 #[test]
