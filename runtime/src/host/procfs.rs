@@ -26,7 +26,18 @@ const FILE_LEN_MAX: u64 = 16 << 20;
 fn read_all(file: OwnedFd) -> std::io::Result<String> {
     let mut text = Vec::with_capacity(FIRST);
     File::from(file).take(FILE_LEN_MAX).read_to_end(&mut text)?;
-    String::from_utf8(text).map_err(|_| nix::Error::EILSEQ.into())
+    Ok(escape_invalid(&text))
+}
+
+/// Writes bytes that are not UTF-8 as the octal escapes of mountinfo. Replacing them would lose the
+/// path of a mount that must be unmounted.
+fn escape_invalid(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|byte| format!("\\{byte:03o}")));
+    }
+    text
 }
 
 /// Returns the canonical path of a directory, with all symlinks resolved by the kernel.
@@ -99,5 +110,13 @@ impl Procfs {
         // `RESOLVE_NO_MAGICLINKS` would reject them.
         let path = format!("{pid}/ns/{name}");
         openat2(self.root.as_fd(), path.as_bytes(), libc::O_RDONLY, 0, 0).during(|| format!("open /proc/{path}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_mount_point_need_not_be_utf8() {
+        assert_eq!(super::escape_invalid(b"/caf\xc3\xa9 /caf\xe9 rw"), r"/café /caf\351 rw");
     }
 }

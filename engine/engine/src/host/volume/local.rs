@@ -29,7 +29,7 @@ pub fn is_local(path: &Path) -> io::Result<bool> {
     if !found.is_dir() {
         return Ok(false);
     }
-    let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
+    let mountinfo = String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned();
     // Treat a device number that is missing from mountinfo as local. This happens on btrfs, where
     // each subvolume has its own device number.
     Ok(type_of(&mountinfo, (libc::major(found.dev()), libc::minor(found.dev()))).is_none_or(stays))
