@@ -156,6 +156,14 @@ mod tests {
     }
 
     #[test]
+    fn metrics_are_the_only_text_for_readers() {
+        let media_type = Text::MEDIA_TYPE.split(';').next().unwrap();
+        let public = SCHEMAS.contents.iter().filter(|(_, content)| content.get(media_type).is_some());
+        let names: Vec<&str> = public.map(|(name, _)| *name).collect();
+        assert_eq!(names, ["ClusterMetrics", "Metrics", "NodeMetrics"], "text is not redacted");
+    }
+
+    #[test]
     fn every_type_with_text_states_whether_it_is_public() {
         fn has_unmarked_text(schema: &Value) -> bool {
             match schema {

@@ -1,6 +1,6 @@
 //! Tests of the API through its sockets, on a real node with a fake engine.
 
-// A link to the node's fake engine.
+#[path = "../../../node/node/src/host/idle.rs"]
 mod idle;
 
 use client::remote::{Trust, connect_tls};
@@ -134,4 +134,15 @@ fn a_relayed_watch_ends_when_its_token_is_gone() {
     };
     let ended = reader.runtime.block_on(async { tokio::time::timeout(Duration::from_secs(30), watch).await });
     assert!(ended.expect("the stream ends").is_ok());
+}
+
+#[test]
+fn the_node_exits_with_the_name_of_a_failed_api_task() {
+    for name in ["API", "API over TLS", "API for readers"] {
+        let bench = Bench::start();
+        bench.process.tasks().abort(name);
+        let deadline = async { tokio::time::sleep(Duration::from_secs(20)).await };
+        let outcome = bench.runtime.block_on(bench.process.run(deadline, |_, _| {}));
+        assert!(matches!(&outcome, Err(node::NodeError::Task(exit)) if exit.task == name), "{name}: {outcome:?}");
+    }
 }

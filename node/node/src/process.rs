@@ -103,6 +103,11 @@ impl Process {
         &self.context
     }
 
+    /// Returns the long-lived tasks, so that the tests of an API can make one fail.
+    pub fn tasks(&self) -> &Supervisor {
+        &self.tasks
+    }
+
     /// Adds a long-lived task, such as a server. The node exits if the task ends.
     pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(name, task);

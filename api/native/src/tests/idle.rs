@@ -1,1 +1,0 @@
-../../../../node/node/src/host/idle.rs
