@@ -53,7 +53,8 @@ impl Peer {
 
     fn config(&self) -> Result<Arc<ClientConfig>, rustls::Error> {
         let mut config = serve::tls::client_config(match &self.trust {
-            Trust::Any => serve::tls::any_certificate(),
+            // Any key will do, but the backend must prove that it holds it.
+            Trust::Any => serve::tls::pinned_key(|_| true),
             Trust::Authorities(pem) => serve::tls::authorities(crate::tls::roots(pem))?,
             Trust::System => Arc::new(rustls_platform_verifier::Verifier::new(default_provider().into())?),
         })?;
