@@ -218,7 +218,7 @@ const POLL_INTERVAL_MS: u16 = 20;
 
 fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
     let ended = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&ended);
+    let ended_flag = Arc::clone(&ended);
     let reader = std::thread::spawn(move || {
         let mut bytes = Vec::new();
         let mut buffer = [0; 64 * 1024];
@@ -245,7 +245,7 @@ fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
                     }
                 },
             }
-            if seen.is_none() && told.load(Ordering::Acquire) {
+            if seen.is_none() && ended_flag.load(Ordering::Acquire) {
                 seen = Some(Instant::now());
             }
         }

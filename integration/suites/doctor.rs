@@ -35,7 +35,7 @@ fn doctor_reports_every_misconfiguration() {
         for point in $(awk '$3 ~ /^cgroup/ {print $2}' /proc/mounts); do mount -o remount,bind,ro $point; done
         mount -t tmpfs -o size=64k none \"$FULL\"; head -c 100000 /dev/zero > $FULL/all 2>/dev/null
         ulimit -n 512; SHOAL_ROOT=$FULL/root SHOAL_RUNTIME=/no/such exec \"$SHOAL\" mesh doctor";
-    let told = host
+    let report = host
         .cmd("unshare")
         .args(["-m", "sh", "-c", script])
         .env("FULL", scratch.path())
@@ -51,9 +51,9 @@ fn doctor_reports_every_misconfiguration() {
         ("port 4700 is taken (tcp)", "ss -lntup"),
         ("no node answers on this host", "shoal mesh up"),
     ] {
-        let at = told.lines().position(|line| line.starts_with("BAD") && line.contains(what));
-        let below = at.and_then(|at| told.lines().nth(at + 1));
-        assert!(below.is_some_and(|line| line.contains("hint:") && line.contains(hint)), "{what}\n{told}");
+        let at = report.lines().position(|line| line.starts_with("BAD") && line.contains(what));
+        let below = at.and_then(|at| report.lines().nth(at + 1));
+        assert!(below.is_some_and(|line| line.contains("hint:") && line.contains(hint)), "{what}\n{report}");
     }
 }
 
@@ -80,13 +80,13 @@ fn doctor_distinguishes_stopped_node_from_firewalled_node() {
     let _ = hosts[1].shoal(["mesh", "down"]).deadline(PATIENCE).ok();
     let rules = "add table ip block; add chain ip block in { type filter hook input priority 0; policy drop; }";
     let _ = hosts[2].cmd("nft").arg(rules).ok();
-    let told = eventually("both nodes are reported unreachable", PATIENCE, || {
-        let told = doctor();
-        (told.contains("n2 does not answer") && told.contains("n3 does not answer")).then_some(told)
+    let report = eventually("both nodes are reported unreachable", PATIENCE, || {
+        let report = doctor();
+        (report.contains("n2 does not answer") && report.contains("n3 does not answer")).then_some(report)
     });
     for host in [&hosts[0], &hosts[2]] {
         let _ = host.shoal(["mesh", "down"]).deadline(PATIENCE).attempt();
     }
-    assert!(told.contains("refuses (the host is up, the node is not)"), "{told}");
-    assert!(told.contains(":4700 (the host is off, or a firewall drops it)"), "{told}");
+    assert!(report.contains("refuses (the host is up, the node is not)"), "{report}");
+    assert!(report.contains(":4700 (the host is off, or a firewall drops it)"), "{report}");
 }

@@ -21,8 +21,8 @@ mod apparmor {
         let place = Place::new("apparmor");
         // shoal's AppArmor profile is not loaded yet. The first `shoal run` must print a warning
         // that explains how to load it, and the second must not repeat the warning.
-        let said = place.run("run --rm --network none BB true").expect_success().stderr;
-        assert!(said.contains("shoal generate apparmor | apparmor_parser -r"), "{said}");
+        let output = place.run("run --rm --network none BB true").expect_success().stderr;
+        assert!(output.contains("shoal generate apparmor | apparmor_parser -r"), "{output}");
         assert_eq!(place.run("run --rm --network none BB true").expect_success().stderr, "");
         parser("-r");
         assert!(place.ok("info").contains("name=apparmor,profile=shoal-default"));

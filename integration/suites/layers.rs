@@ -386,8 +386,8 @@ fn import_names_the_damage_of_a_compressed_file() {
     for (format, start) in
         [("xz", &b"\xfd7zXZ\0\0\x04"[..]), ("bzip2", &b"BZh91AY&SY"[..]), ("gzip", &b"\x1f\x8b\x08\0\0\0"[..])]
     {
-        let said = shoal(&scratch, &["import", "-"]).input(start).run().expect_failure().stderr;
-        assert!(said.contains(&format!("the {format} data is damaged or cut short")), "{said}");
+        let printed = shoal(&scratch, &["import", "-"]).input(start).run().expect_failure().stderr;
+        assert!(printed.contains(&format!("the {format} data is damaged or cut short")), "{printed}");
     }
 }
 
@@ -397,8 +397,8 @@ fn an_archive_that_is_cut_within_padding_is_refused() {
     let scratch = Scratch::new("cutpadding");
     let whole = archive(&scratch, "whole", "echo marker > f", "f");
     let data = whole.windows(6).position(|bytes| bytes == b"marker").expect("the archive is not compressed");
-    let said = shoal(&scratch, &["import", "-"]).input(&whole[..data + 100]).run().expect_failure().stderr;
-    assert!(said.contains("within an entry"), "{said}");
+    let printed = shoal(&scratch, &["import", "-"]).input(&whole[..data + 100]).run().expect_failure().stderr;
+    assert!(printed.contains("within an entry"), "{printed}");
 }
 
 #[test]

@@ -369,8 +369,8 @@ fn cloned_node_key_is_detected_and_reported() {
     let (node, named) = eventually("a node reports the cloned key", PATIENCE, || {
         // Ignore the exit status of `mesh status`. The node being asked may have exited, because a
         // node shuts down when it is rejected for using a duplicate key.
-        let said = |node: &Node| node.shoal(["mesh", "status", "-o", "json"]).run().stdout;
-        mesh.nodes.iter().map(|node| (node, said(node))).find(|(_, text)| text.contains("cloned-key"))
+        let output = |node: &Node| node.shoal(["mesh", "status", "-o", "json"]).run().stdout;
+        mesh.nodes.iter().map(|node| (node, output(node))).find(|(_, text)| text.contains("cloned-key"))
     });
     let tells = |text: &str| text.contains("two machines") || text.contains("another machine");
     assert!(tells(&named), "{named}");
@@ -535,9 +535,9 @@ fn two_of_three_are_killed_and_the_last_takes_writes_at_once() {
         }
         let last = &mesh.nodes[3 - pair[0] - pair[1]];
         let began = Instant::now();
-        let said = last.put("alone", &last.name);
+        let output = last.put("alone", &last.name);
         let took = began.elapsed();
-        assert!(said.contains("(local)"), "{said}");
+        assert!(output.contains("(local)"), "{output}");
         // A write must not block for long while waiting for acknowledgements from the killed nodes.
         assert!(took < integration::scaled(Duration::from_secs(15)), "{took:?}");
         for back in pair {

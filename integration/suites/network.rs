@@ -319,8 +319,8 @@ fn resolver_ignores_queries_from_other_networks() {
     let address = one.ip(&host, "web").to_string();
     assert!(dig(&one.netns, &[]).contains(&address) && dig(&host.netns_path(), &[]).contains(&address));
     for protocol in ["+notcp", "+tcp"] {
-        let said = dig(&other.netns, &["+time=1", "+tries=1", protocol]);
-        assert!(said.contains("no servers could be reached"), "{said}");
+        let output = dig(&other.netns, &["+time=1", "+tries=1", protocol]);
+        assert!(output.contains("no servers could be reached"), "{output}");
     }
 }
 
@@ -346,8 +346,8 @@ fn dns_is_forwarded_to_a_server_on_the_hosts_loopback() {
     let line = host.cmd("unshare").args(["--mount", "--propagation", "slave", "--", "sh", "-c", script]).arg(&conf);
     let shoal = host.shoal(["run", "--rm", "localhost/net:1", "nslookup", "-type=a", "somewhere.example."]);
     let words: Vec<String> = shoal.line().split(' ').map(str::to_owned).collect();
-    let said = line.args(words).run();
-    assert!(said.stdout.contains("192.0.2.77"), "{}{}", said.stdout, said.stderr);
+    let output = line.args(words).run();
+    assert!(output.stdout.contains("192.0.2.77"), "{}{}", output.stdout, output.stderr);
 }
 
 #[test]
@@ -367,10 +367,10 @@ fn a_running_container_is_connected_and_disconnected() {
     // and after `network disconnect` it cannot. Lines that the container added to `/etc/hosts` must
     // be preserved.
     let _ = host.shoal(["exec", "web", "sh", "-c", "echo 192.0.2.7 mine >> /etc/hosts"]).ok();
-    let asked = || host.shoal(["exec", "web", "nslookup", "db"]).run().stdout;
-    assert!(asked().contains(&address.to_string()), "{}", asked());
+    let query = || host.shoal(["exec", "web", "nslookup", "db"]).run().stdout;
+    assert!(query().contains(&address.to_string()), "{}", query());
     let _ = host.shoal(["network", "disconnect", "back", "web"]).ok();
-    assert!(!asked().contains(&address.to_string()));
+    assert!(!query().contains(&address.to_string()));
     let hosts = host.shoal(["exec", "web", "cat", "/etc/hosts"]).ok();
     assert!(hosts.contains("192.0.2.7 mine") && !hosts.contains("10.93."), "{hosts}");
     assert_eq!(ask(&web.netns, address, 80), None);
@@ -487,8 +487,8 @@ fn container_dns_works_when_host_port_53_is_in_use() {
     let one = run(&host, &["--network", "web", "--name", "one"]);
     let _ = run(&host, &["--network", "web", "--name", "two"]);
     let known = |name: &str, of: &Box| {
-        let said = host.shoal(["exec", "two", "nslookup", name]).run().stdout;
-        assert!(said.contains(&of.ip(&host, "web").to_string()), "{name}: {said}");
+        let output = host.shoal(["exec", "two", "nslookup", name]).run().stdout;
+        assert!(output.contains(&of.ip(&host, "web").to_string()), "{name}: {output}");
     };
     known("one", &one);
     let _ = host.shoal(["rm", "-f", "one"]).ok();
@@ -500,7 +500,7 @@ fn container_dns_works_when_host_port_53_is_in_use() {
         let dns = run(&host, &["--network", "web", "--name", name, "-p", "53:53/udp", "-p", "53:53"]);
         dns.serve_udp(53, "dns");
         eventually(name, PATIENCE, || {
-            ask_udp(&client.netns_path(), address, 53).filter(|said| said.starts_with("dns "))
+            ask_udp(&client.netns_path(), address, 53).filter(|output| output.starts_with("dns "))
         });
         known(name, &dns);
         let _ = host.shoal(["rm", "-f", name, "two"]).ok();
@@ -514,19 +514,19 @@ fn foreign_drop_policy_is_reported_with_the_rule_to_add() {
     let _ = host.cmd("nft").args(["add", "table", "ip", "filter"]).ok();
     let chain = "{ type filter hook forward priority 0 ; policy drop ; }";
     let _ = host.cmd("nft").args(["add", "chain", "ip", "filter", "FORWARD", chain]).ok();
-    let told = host.shoal(["run", "--rm", "localhost/net:1", "true"]).run().expect_success();
-    assert!(told.stderr.contains("iptables -I FORWARD"), "{}", told.stderr);
-    assert!(!told.stderr.contains("dport 53"), "unexpected DNS hint: {}", told.stderr);
+    let report = host.shoal(["run", "--rm", "localhost/net:1", "true"]).run().expect_success();
+    assert!(report.stderr.contains("iptables -I FORWARD"), "{}", report.stderr);
+    assert!(!report.stderr.contains("dport 53"), "unexpected DNS hint: {}", report.stderr);
     let rules = host.cmd("nft").args(["list", "table", "ip", "filter"]).ok();
     assert!(!rules.contains("accept"), "foreign rules were modified: {rules}");
     let chain = "{ type filter hook input priority 0 ; policy drop ; }";
     let _ = host.cmd("nft").args(["add", "chain", "ip", "filter", "INPUT", chain]).ok();
     let _ = host.shoal(["network", "create", "names"]).ok();
-    let told = || host.shoal(["run", "--rm", "--network", "names", "localhost/net:1", "true"]).run().expect_success();
-    assert!(told().stderr.contains("iptables -I INPUT -i 'sh-+' -p udp --dport 53"), "{}", told().stderr);
+    let report = || host.shoal(["run", "--rm", "--network", "names", "localhost/net:1", "true"]).run().expect_success();
+    assert!(report().stderr.contains("iptables -I INPUT -i 'sh-+' -p udp --dport 53"), "{}", report().stderr);
     let rule = ["add", "rule", "ip", "filter", "INPUT", "iifname", "sh-*", "udp", "dport", "53", "accept"];
     let _ = host.cmd("nft").args(rule).ok();
-    assert!(!told().stderr.contains("dport 53"), "{}", told().stderr);
+    assert!(!report().stderr.contains("dport 53"), "{}", report().stderr);
 }
 
 #[test]
@@ -702,8 +702,8 @@ fn host_ipv6_and_loopback_reach_containers_with_and_without_ipv6() {
     plain.serve_udp(53, "plain");
     let netns = host.netns_path();
     for port in [8080, 8081] {
-        let said = ask(&netns, Ipv6Addr::LOCALHOST, port).unwrap_or_else(|| panic!("[::1]:{port} does not answer"));
-        assert!(said.starts_with("plain "), "{said}");
+        let output = ask(&netns, Ipv6Addr::LOCALHOST, port).unwrap_or_else(|| panic!("[::1]:{port} does not answer"));
+        assert!(output.starts_with("plain "), "{output}");
     }
     let answer = at(&netns, || {
         let socket = UdpSocket::bind("[::1]:0").ok()?;
@@ -713,8 +713,8 @@ fn host_ipv6_and_loopback_reach_containers_with_and_without_ipv6() {
         let (length, from) = socket.recv_from(&mut buffer).ok()?;
         Some((String::from_utf8_lossy(&buffer[..length]).into_owned(), from.port()))
     });
-    let (said, port) = answer.expect("a datagram comes back");
-    assert!(said.starts_with("plain ") && port == 5353, "{said} from {port}");
+    let (output, port) = answer.expect("a datagram comes back");
+    assert!(output.starts_with("plain ") && port == 5353, "{output} from {port}");
     let _ = host.cmd("ip").args(["-6", "addr", "add", "fd99::1/64", "dev", "lo"]).ok();
     assert!(ask(&netns, "fd99::1".parse::<Ipv6Addr>().expect("an address"), 8080).is_some());
     // Check that another program cannot bind the published port on `::1`, because shoal has
@@ -725,7 +725,7 @@ fn host_ipv6_and_loopback_reach_containers_with_and_without_ipv6() {
         host.shoal(["network", "create", "--ipv6", "--subnet", "10.94.0.0/24", "--subnet", "fd94::/64", "six"]).ok();
     let six = run(&host, &["--name", "six", "--network", "six", "-p", "8090:80"]);
     six.serve_tcp(80, "six");
-    assert!(ask(&netns, Ipv6Addr::LOCALHOST, 8090).is_some_and(|said| said.starts_with("six ")));
+    assert!(ask(&netns, Ipv6Addr::LOCALHOST, 8090).is_some_and(|output| output.starts_with("six ")));
     assert!(ask(&netns, "fd99::1".parse::<Ipv6Addr>().expect("an address"), 8090).is_some());
 }
 

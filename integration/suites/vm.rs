@@ -57,8 +57,8 @@ fn runtime_suite_passes_on_pure_cgroup_v2() {
     let suite = suite.display();
     let skips: String = ABSENT.iter().map(|(case, _)| format!(" --skip {case}")).collect();
     let parts: String = PARTS.iter().map(|part| format!("{suite} {part}{skips} || failed=1; ")).collect();
-    let said: String = ABSENT.iter().map(|(case, _)| format!("{suite} --exact {case}; ")).collect();
-    let script = format!("export RUST_BACKTRACE=0; failed=0; {parts} {said} echo the parts: $failed");
+    let commands: String = ABSENT.iter().map(|(case, _)| format!("{suite} --exact {case}; ")).collect();
+    let script = format!("export RUST_BACKTRACE=0; failed=0; {parts} {commands} echo the parts: $failed");
     let outcome = Cmd::new(env!("CARGO"))
         .args(["run", "-q", "-p", "xtask", "--", "vm", "--", "sh", "-c", &script])
         .folder(Path::new(env!("CARGO_MANIFEST_DIR")))

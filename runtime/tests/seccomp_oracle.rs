@@ -213,7 +213,7 @@ const MULTIPLEXED: [&str; 32] = [
 fn libseccomp_gives_the_same_verdicts() {
     let oracle = oracle();
     let names = names();
-    let mut asked = 0u64;
+    let mut queries = 0u64;
     let mut differing = Vec::new();
     for seed in 1..=PROFILES {
         let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
@@ -235,7 +235,7 @@ fn libseccomp_gives_the_same_verdicts() {
                     let call = Call { number, arch, args };
                     let expected = if too_new(&profile, &call) { 0x0005_0026 } else { run(&theirs, &call) };
                     let found = run(&ours.program, &call);
-                    asked += 1;
+                    queries += 1;
                     if found != expected {
                         differing.push(format!("seed {seed}: {call:x?}: ours {found:#x}, libseccomp {expected:#x}"));
                     }
@@ -245,7 +245,7 @@ fn libseccomp_gives_the_same_verdicts() {
     }
     assert!(
         differing.is_empty(),
-        "{} of {asked} differ, first:\n{}",
+        "{} of {queries} differ, first:\n{}",
         differing.len(),
         differing[..differing.len().min(10)].join("\n")
     );

@@ -220,8 +220,8 @@ fn a_single_operation_causes_no_message_storm() {
 fn every_injected_bug_is_caught_by_its_checker() {
     for class in inject::CLASSES {
         assert_eq!(class.without(), Ok(()), "{} without the bug", class.name);
-        let said = class.caught().unwrap_or_else(|| panic!("{} was not caught", class.name));
-        assert!(class.checkers.iter().any(|checker| said.starts_with(checker)), "{}: {said}", class.name);
+        let violation = class.caught().unwrap_or_else(|| panic!("{} was not caught", class.name));
+        assert!(class.checkers.iter().any(|checker| violation.starts_with(checker)), "{}: {violation}", class.name);
     }
 }
 

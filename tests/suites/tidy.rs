@@ -133,10 +133,14 @@ fn every_dependency_is_used() {
     for folder in &members {
         let manifest = manifest(folder);
         let files = || sources.iter().filter(|(file, _)| member_of(file) == Some(folder)).map(|(_, text)| text);
+        // A `#[path]` may climb to the top folder and include a file of another crate.
+        let paths = files().flat_map(|text| text.lines()).filter_map(|line| line.strip_prefix("#[path = \""));
+        let included: Vec<&String> =
+            paths.filter_map(|path| sources.get(path.trim_start_matches("../").strip_suffix("\"]")?)).collect();
         for section in ["[dependencies]", "[dev-dependencies]", "[build-dependencies]"] {
             for name in declared(&manifest, section) {
                 inherited.push(name.to_owned());
-                if !files().any(|text| names_crate(text, &name.replace('-', "_"))) {
+                if !files().chain(included.iter().copied()).any(|text| names_crate(text, &name.replace('-', "_"))) {
                     found.push(format!("{folder}/Cargo.toml: {name} in {section}"));
                 }
             }

@@ -37,7 +37,7 @@ impl Global {
         let mut parser = match GLOBAL.check(global.words.iter().skip(1).cloned().collect()) {
             Ok(plain) => Parser::from_args(plain),
             Err(ParseStop::Help) => return Ok((global, "help".into(), Vec::new())),
-            Err(ParseStop::Said(error)) => return Err(incorrect(&GLOBAL, error)),
+            Err(ParseStop::Invalid(error)) => return Err(incorrect(&GLOBAL, error)),
         };
         while let Some(arg) = parser.next()? {
             match arg {

@@ -69,7 +69,7 @@ pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<
                 print!("{}", usage.help());
                 return Ok(0);
             }
-            Err(ParseStop::Said(error)) => return Err(incorrect(usage, error)),
+            Err(ParseStop::Invalid(error)) => return Err(incorrect(usage, error)),
         };
     }
     let topic = rest.first().map(|word| word.to_string_lossy().into_owned());

@@ -37,7 +37,7 @@ pub(crate) enum ParseStop {
     /// The user passed `-h` or `--help`. This is not an error.
     Help,
     /// The arguments are invalid. Holds the error message.
-    Said(String),
+    Invalid(String),
 }
 
 const ID: (&str, Arity) = ("<container-id>", Arity::Exactly(1));
@@ -304,7 +304,7 @@ impl Usage {
             Arity::Between(_, limit) if words > limit => format!("requires a maximum of {limit} argument(s)"),
             _ => return Ok(plain),
         };
-        Err(ParseStop::Said(format!("shoal-runtime: {name:?} {problem}")))
+        Err(ParseStop::Invalid(format!("shoal-runtime: {name:?} {problem}")))
     }
 
     fn flag(
@@ -325,13 +325,13 @@ impl Usage {
         let shown = || String::from_utf8_lossy(name).into_owned();
         let known = self.flags().find(|(long, short, ..)| name == long.as_bytes() || name == short.as_bytes());
         let Some((long, _, takes_value, _)) = known else {
-            return Err(ParseStop::Said(format!("flag provided but not defined: -{}", shown())));
+            return Err(ParseStop::Invalid(format!("flag provided but not defined: -{}", shown())));
         };
         let long_word = OsString::from(format!("--{long}"));
         match (takes_value, value) {
             (true, None) => {
                 let value = given.next();
-                let value = value.ok_or_else(|| ParseStop::Said(format!("flag needs an argument: -{}", shown())))?;
+                let value = value.ok_or_else(|| ParseStop::Invalid(format!("flag needs an argument: -{}", shown())))?;
                 plain.push(joined(&long_word, value.as_bytes()));
             }
             (true, Some(value)) => plain.push(joined(&long_word, value)),
@@ -346,7 +346,7 @@ impl Usage {
             }
             (false, Some(value)) => {
                 let value = String::from_utf8_lossy(value).into_owned();
-                return Err(ParseStop::Said(format!("invalid boolean value {value:?} for -{}", shown())));
+                return Err(ParseStop::Invalid(format!("invalid boolean value {value:?} for -{}", shown())));
             }
         }
         Ok(())
@@ -369,7 +369,7 @@ mod tests {
     }
 
     fn refusal(text: &str) -> Result<String, ParseStop> {
-        Err(ParseStop::Said(text.to_owned()))
+        Err(ParseStop::Invalid(text.to_owned()))
     }
 
     #[test]

@@ -85,16 +85,16 @@ impl<'a> History<'a> {
             Some(selector) => {
                 collector.add_series(selector, self.selection.rate, are_named.then_some(&subjects[..]))?
             }
-            None => collector.add_subjects(subjects, are_named, (!form.is_asked()).then_some(screen))?,
+            None => collector.add_subjects(subjects, are_named, (!form.is_requested()).then_some(screen))?,
         }
         let report = &collector.report;
-        if form.is_asked() {
+        if form.is_requested() {
             form.print(report)?;
         } else {
             print!("{}", collector.draw(screen));
         }
         report.warnings.iter().for_each(warn);
-        if !form.is_asked() && report.subjects.iter().all(|subject| subject.metrics.is_empty()) {
+        if !form.is_requested() && report.subjects.iter().all(|subject| subject.metrics.is_empty()) {
             eprintln!("shoal: {}", self.no_samples);
         }
         Ok(())

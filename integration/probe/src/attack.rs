@@ -56,12 +56,12 @@ pub fn peek(args: &[&str]) -> ExitCode {
                 continue;
             }
             let Ok(program) = std::fs::read_link(entry.path().join("exe")) else { continue };
-            let told = |word: &str| {
+            let report = |word: &str| {
                 let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
                 String::from_utf8_lossy(&line).contains(word)
             };
             let own = program.ends_with("probe") || program.ends_with("busybox");
-            if !own && args.first().is_none_or(|word| told(word)) {
+            if !own && args.first().is_none_or(|word| report(word)) {
                 println!("{name} {}", program.display());
                 return ExitCode::SUCCESS;
             }

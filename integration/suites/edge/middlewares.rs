@@ -86,10 +86,10 @@ fn forward_auth_passes_only_what_its_server_approves() {
     let refused = post("X-Forwarded-Uri: /public");
     assert_eq!(refused.status(), 302);
     assert_eq!(refused.header("location").unwrap(), format!("http://localhost:{}/login", server.port()));
-    let asked = refused.echoed();
-    assert!(asked.head.starts_with("GET /check?v=1 "), "{}", asked.head);
+    let auth_request = refused.echoed();
+    assert!(auth_request.head.starts_with("GET /check?v=1 "), "{}", auth_request.head);
     let facts = ["x-forwarded-method", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-uri", "x-forwarded-for"];
-    assert_eq!(values(&asked, facts), ["POST", "http", HOST, "/p?q", "127.0.0.1"]);
+    assert_eq!(values(&auth_request, facts), ["POST", "http", HOST, "/p?q", "127.0.0.1"]);
 
     let passed = post("Cookie: ok\r\nX-User: a\r\nX-Role: a\r\nX_Role: a\r\nRemote_User: a");
     assert!(passed.header("set-cookie") == Some("s=1") && passed.body.ends_with(b"body"));
@@ -98,9 +98,9 @@ fn forward_auth_passes_only_what_its_server_approves() {
 
     config["settings"]["trusted_proxies"] = json!(["127.0.0.0/8"]);
     proxy.apply(&config);
-    let asked = post("X-Forwarded-For: 10.0.0.1, 192.0.2.1\r\nX-Forwarded-Proto: https").echoed();
+    let auth_request = post("X-Forwarded-For: 10.0.0.1, 192.0.2.1\r\nX-Forwarded-Proto: https").echoed();
     let origin = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-port"];
-    assert_eq!(values(&asked, origin), ["192.0.2.1", "https", "443"]);
+    assert_eq!(values(&auth_request, origin), ["192.0.2.1", "https", "443"]);
 
     config["routes"][0]["middlewares"][0]["forward_auth"]["endpoint"] = json!({"service": "auth", "port": 80});
     proxy.apply(&config);

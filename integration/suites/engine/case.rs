@@ -120,9 +120,9 @@ impl Place {
     /// Waits until a field of the container's `State` equals `wanted`. The container need not exist
     /// yet.
     pub(crate) fn await_state(&self, name: &str, field: &str, wanted: &str) {
-        let asked = format!("inspect -f '{{{{.State.{field}}}}}' {name}");
+        let query = format!("inspect -f '{{{{.State.{field}}}}}' {name}");
         integration::eventually(&format!("{name}: {field} is {wanted}"), PATIENCE, || {
-            (self.cmd(&asked).run().stdout.trim() == wanted).then_some(())
+            (self.cmd(&query).run().stdout.trim() == wanted).then_some(())
         });
     }
 

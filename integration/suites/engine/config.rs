@@ -21,8 +21,8 @@ fn flags_override_defaults_from_the_config_file() {
 fn invalid_config_is_rejected_with_its_line_number() {
     let place = Place::new("config-bad");
     let _ = place.file("config.toml", "version = 1\n\n[run]\nhostnme = \"x\"\n");
-    let said = place.refused("run --rm BB true", 125, "hostnme").stderr;
-    assert!(said.contains("config.toml:4:1") && said.contains("did you mean \"hostname\"?"), "{said}");
+    let output = place.refused("run --rm BB true", 125, "hostnme").stderr;
+    assert!(output.contains("config.toml:4:1") && output.contains("did you mean \"hostname\"?"), "{output}");
     place.refused("ps", 1, "config.toml:4:1");
     let _ = place.file("config.toml", "version = 3\n");
     place.refused("ps", 1, "version 1");

@@ -335,8 +335,8 @@ fn images_attaches_and_execs_have_events() {
     let line = format!("stty rows 31 cols 97; {} run --rm --name tty -t localhost/bb:1 stty size", program.display());
     let seen = place.host.cmd("script").args(["-qec", &line, "/dev/null"]).ok();
     assert!(seen.contains("31 97"), "{seen:?}");
-    let told = list("--filter container=tty");
-    assert!(told.starts_with("create, attach, start") && told.ends_with("die, destroy"), "{told}");
+    let report = list("--filter container=tty");
+    assert!(report.starts_with("create, attach, start") && report.ends_with("die, destroy"), "{report}");
     assert!(!place.run("events --filter type=colour").status.success());
 }
 
@@ -356,13 +356,13 @@ fn unsupported_options_and_invalid_updates_are_rejected() {
     place.refused("run --rm -v ~:/o:U BB true", 125, "not supported");
     place.refused("run --rm --log-opt tag={{.Colour}} BB true", 125, "tag");
     let _ = place.ok("create --name box BB true");
-    for (change, said) in [
+    for (change, output) in [
         ("", "nothing to update"),
         ("-m 1k", "512k"),
         ("--cpus 1000", "--cpus"),
         ("--cpus 1 --cpu-quota 5000", "cannot be used together"),
     ] {
-        place.refused(&format!("update {change} box"), 1, said);
+        place.refused(&format!("update {change} box"), 1, output);
     }
     let _ = place.ok("start -a box");
 }

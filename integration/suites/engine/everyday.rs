@@ -80,8 +80,8 @@ fn prune_removes_only_stopped_containers() {
     let gone = place.run("run -d BB true").expect_success().stdout;
     let _ = place.ok("run -d --name stays BB sleep 1000");
     place.await_state(gone.trim(), "Status", "exited");
-    let said = place.ok("container prune -f");
-    assert!(said.contains(gone.trim()), "{said}");
+    let output = place.ok("container prune -f");
+    assert!(output.contains(gone.trim()), "{output}");
     assert_eq!(place.ok("ps -a --format '{{.Names}}'"), "stays");
 }
 
@@ -300,8 +300,8 @@ fn containers_of_one_network_find_each_other_by_name() {
     let _ =
         place.ok("run -d --name server --network web BB sh -c 'mkdir /w; echo hello > /w/index.html; httpd -f -h /w'");
     eventually("it answers by its name", PATIENCE, || {
-        let said = place.run("run --rm --network web BB wget -q -O - http://server/");
-        (said.stdout == "hello\n").then_some(())
+        let output = place.run("run --rm --network web BB wget -q -O - http://server/");
+        (output.stdout == "hello\n").then_some(())
     });
 }
 
@@ -380,8 +380,8 @@ fn save_and_load_go_through_pipes() {
     let _ = place.ok("save -o ~/saved.tar BB");
     let bytes = std::fs::read(&saved).expect("saved");
     let _ = place.ok("rmi BB");
-    let said = place.cmd("load").input(bytes).run().expect_success();
-    assert!(said.stdout.contains("bb:1"), "{said:?}");
+    let output = place.cmd("load").input(bytes).run().expect_success();
+    assert!(output.stdout.contains("bb:1"), "{output:?}");
     assert_eq!(place.ok("run --rm BB echo back"), "back");
 }
 

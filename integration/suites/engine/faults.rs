@@ -147,16 +147,16 @@ fn log_flood_is_bounded_and_does_not_stall_other_containers() {
         logs.filter_map(|entry| entry.metadata().ok()).map(|meta| meta.len()).sum()
     };
     let mut ticks = place.ok("logs other").lines().count();
-    let mut most = 0;
+    let mut peak = 0;
     eventually("the container exits", Duration::from_secs(600), || {
-        most = most.max(bytes());
+        peak = peak.max(bytes());
         let begun = std::time::Instant::now();
         eventually("the other goes on", PATIENCE, || (place.ok("logs other").lines().count() > ticks).then_some(()));
         assert!(begun.elapsed() < integration::scaled(PATIENCE));
         ticks = place.ok("logs other").lines().count();
         (place.state("flood", "Status") == "exited").then_some(())
     });
-    assert!(most <= 11 << 20, "{most} bytes of log");
+    assert!(peak <= 11 << 20, "{peak} bytes of log");
     assert_eq!(place.ok("logs --tail 1 flood"), "over");
 }
 

@@ -297,12 +297,12 @@ fn invalid_flags_are_reported_before_pulling() {
     let _ = place.ok("create --name taken BB true");
     // Each of these invalid flags must be rejected before shoal tries to pull the image. A pull
     // attempt would print "Unable to find image" to stderr.
-    for (flags, said) in [
+    for (flags, message) in [
         ("--mount type=bind,source=~/nothing,target=/x", "does not exist"),
         ("--name taken", "already in use"),
         ("--network nowhere", "nowhere"),
     ] {
-        let outcome = place.refused(&format!("run --rm {flags} 127.0.0.1:1/none:1"), 125, said);
+        let outcome = place.refused(&format!("run --rm {flags} 127.0.0.1:1/none:1"), 125, message);
         assert!(!outcome.stderr.contains("Unable to find image"), "{}", outcome.stderr);
     }
     place.refused("run --rm --pull never localhost/bb:7 true", 125, "did you mean \"localhost/bb:1\"");
@@ -319,12 +319,12 @@ fn missing_image_is_pulled_and_quiet_hides_the_progress() {
     eventually("the push succeeds", PATIENCE, || {
         place.run("push -q 127.0.0.1:5000/bb:1").status.success().then_some(())
     });
-    for (flags, told) in [("--pull missing", true), ("-q", false)] {
+    for (flags, is_reported) in [("--pull missing", true), ("-q", false)] {
         let _ = place.ok("rmi 127.0.0.1:5000/bb:1");
         let outcome = place.run(&format!("run --rm {flags} 127.0.0.1:5000/bb:1 echo hello")).expect_success();
         assert_eq!(outcome.stdout, "hello\n");
-        assert_eq!(outcome.stderr.contains("Unable to find image"), told, "{}", outcome.stderr);
-        assert!(told || outcome.stderr.is_empty(), "{}", outcome.stderr);
+        assert_eq!(outcome.stderr.contains("Unable to find image"), is_reported, "{}", outcome.stderr);
+        assert!(is_reported || outcome.stderr.is_empty(), "{}", outcome.stderr);
     }
     let _ = serve.kill();
     let _ = serve.wait();

@@ -109,12 +109,12 @@ fn events_can_be_listed_and_followed() {
         .expect("shoal starts");
     let follower = Watched(follower);
     let _ = place.run("run --rm --name box BB sh -c 'exit 2'").expect_code(2);
-    let told = place.ok("events --since 1h --until 0s --format '{{.Action}} {{.Actor.Attributes.name}}'");
+    let report = place.ok("events --since 1h --until 0s --format '{{.Action}} {{.Actor.Attributes.name}}'");
     let fields =
         "events --since 1h --until 0s --filter event=die --format '{{.Type}} {{.Status}} {{.From}} {{.Scope}}'";
     assert_eq!(place.ok(fields).lines().next(), Some("container die localhost/bb:1 local"));
     for action in ["create box", "start box", "die box", "destroy box"] {
-        assert!(told.lines().any(|line| line == action), "{action}: {told}");
+        assert!(report.lines().any(|line| line == action), "{action}: {report}");
     }
     assert_eq!(
         place.ok("events --since 1h --until 0s --filter event=die --format '{{.Actor.Attributes.exitCode}}'"),
@@ -131,7 +131,7 @@ impl Watched {
     fn says(mut self, wanted: &'static str) {
         use std::io::BufRead;
         let pipe = self.0.stdout.take().expect("stdout is piped");
-        let (sender, said) = std::sync::mpsc::channel();
+        let (sender, output) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let found = std::io::BufReader::new(pipe).lines().map_while(Result::ok).any(|line| line == wanted);
             // Ignore a send error: it only means that the test has timed out and dropped the
@@ -139,7 +139,7 @@ impl Watched {
             let _ = sender.send(found);
         });
         assert_eq!(
-            said.recv_timeout(integration::scaled(crate::engine::case::PATIENCE)),
+            output.recv_timeout(integration::scaled(crate::engine::case::PATIENCE)),
             Ok(true),
             "{wanted:?} was not written"
         );

@@ -36,9 +36,9 @@ fn exceeding_the_memory_limit_is_reported_as_oom_kill() {
 fn oom_kill_of_a_child_is_reported_while_the_container_runs() {
     let place = Place::new("oom-live");
     let _ = place.ok("run -d --name hog -m 32m --memory-swap 32m BB sh -c 'probe hog 200; sleep 1000'");
-    let told = || place.ok("events --since 1h --until 0s --filter event=oom --format '{{.Actor.Attributes.name}}'");
+    let report = || place.ok("events --since 1h --until 0s --filter event=oom --format '{{.Actor.Attributes.name}}'");
     integration::eventually("the kill is reported", crate::engine::case::PATIENCE, || {
-        told().lines().any(|name| name == "hog").then_some(())
+        report().lines().any(|name| name == "hog").then_some(())
     });
     place.await_state("hog", "OOMKilled", "true");
     assert_eq!(place.state("hog", "Status"), "running");

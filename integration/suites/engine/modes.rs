@@ -40,8 +40,8 @@ fn no_other_user_reaches_anything_below_the_root_folders() {
     let mode = |path: &Path| std::fs::symlink_metadata(path).expect("the path exists").permissions().mode() & 0o777;
     assert_eq!([mode(&root.join("data")), mode(&root.join("run"))], [0o700; 2]);
     let mut closed = BTreeSet::new();
-    look(&root.join("data"), root, &mut closed);
-    look(&root.join("run"), root, &mut closed);
+    collect_closed(&root.join("data"), root, &mut closed);
+    collect_closed(&root.join("run"), root, &mut closed);
     let wanted: BTreeSet<String> = PRIVATE.iter().map(|line| (*line).to_owned()).collect();
     let gone: Vec<&String> = wanted.difference(&closed).collect();
     assert!(gone.is_empty(), "no longer private: {gone:#?}; private: {closed:#?}");
@@ -56,7 +56,7 @@ fn no_other_user_reaches_anything_below_the_root_folders() {
 }
 
 /// Collects the paths that other users may neither read, write nor enter.
-fn look(folder: &Path, root: &Path, closed: &mut BTreeSet<String>) {
+fn collect_closed(folder: &Path, root: &Path, closed: &mut BTreeSet<String>) {
     for entry in std::fs::read_dir(folder).expect("root may read").flatten() {
         let Ok(meta) = entry.path().symlink_metadata() else { continue };
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -76,7 +76,7 @@ fn look(folder: &Path, root: &Path, closed: &mut BTreeSet<String>) {
         }
         assert!(!meta.file_type().is_socket() || plain.starts_with("run/containers/ID/"), "{plain}: a new socket");
         if meta.is_dir() {
-            look(&path, root, closed);
+            collect_closed(&path, root, closed);
         }
     }
 }

@@ -31,8 +31,8 @@ fn cp_of_a_tar_preserves_unlisted_parent_directories() {
     let script = "mkdir -p ~/t/spool ~/t/home/app/new; echo x > ~/t/spool/f; echo y > ~/t/home/app/new/key;
         tar -C ~/t -cf - spool/f home/app/new/key | SHOAL cp - box:/";
     let _ = shell(&place, script).expect_success();
-    let asked = "exec box stat -c '%a %u' /spool /home/app /home/app/new";
-    assert_eq!(place.ok(asked), "1777 0\n700 1000\n755 0");
+    let query = "exec box stat -c '%a %u' /spool /home/app /home/app/new";
+    assert_eq!(place.ok(query), "1777 0\n700 1000\n755 0");
     assert_eq!(place.ok("exec box cat /spool/f /home/app/new/key"), "x\ny");
 }
 
@@ -121,10 +121,10 @@ fn stop_handles_created_paused_and_orphaned_containers() {
     is_up(&place, "slow");
     std::thread::scope(|scope| {
         let stopped = scope.spawn(|| place.ok("stop -t 60 slow"));
-        let mut said = String::new();
+        let mut output = String::new();
         eventually("pause is rejected", PATIENCE, || {
-            said = place.run("pause slow").stderr;
-            (!said.is_empty()).then_some(())
+            output = place.run("pause slow").stderr;
+            (!output.is_empty()).then_some(())
         });
         assert_eq!(stopped.join().expect("it stops"), "slow");
     });
@@ -255,8 +255,8 @@ fn failed_start_keeps_state_and_start_attaches_to_a_running_container() {
         .ok("run -d --name box --restart always --mount type=bind,src=~/source,dst=/s BB sh -c 'echo up; sleep 1000'");
     let attached =
         place.cmd("start -a box").command().stdout(std::process::Stdio::piped()).spawn().expect("shoal starts");
-    let asked = "events --since 1h --until 0s --filter event=attach --format '{{.Action}}'";
-    eventually("it is attached", PATIENCE, || (!place.ok(asked).is_empty()).then_some(()));
+    let query = "events --since 1h --until 0s --filter event=attach --format '{{.Action}}'";
+    eventually("it is attached", PATIENCE, || (!place.ok(query).is_empty()).then_some(()));
     let _ = place.ok("kill box");
     assert!(
         attached.wait_with_output().expect("the command exits").status.code() == Some(137),

@@ -162,9 +162,9 @@ fn answers_of_the_hosts_dns_server_reach_a_container_through_pasta() {
         }
     });
     eventually("the answer arrives", PATIENCE, || {
-        let asked =
+        let query =
             place.run(&["run", "--rm", "--network", "pasta", IMAGE, "busybox", "nslookup", "-type=a", "absent.test"]);
-        asked.stdout.contains("NXDOMAIN").then_some(())
+        query.stdout.contains("NXDOMAIN").then_some(())
     });
 }
 
@@ -257,16 +257,16 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
         let run = ["run", "-d", "--name", "web", "--network", program].into_iter().chain(ports);
         let _ = place.ok(&run.chain([IMAGE, "probe", "serve", "80"]).collect::<Vec<_>>());
         let get = |host: &Host, url: &str| {
-            let said = host.cmd("curl").args(["-s", "-m", "2", url]).run().stdout;
-            (!said.is_empty()).then_some(said)
+            let output = host.cmd("curl").args(["-s", "-m", "2", url]).run().stdout;
+            (!output.is_empty()).then_some(output)
         };
         let answers =
             |host: &Host, url: &str| eventually(&format!("{program} forwards {url}"), PATIENCE, || get(host, url));
         for url in ["http://127.0.0.1:18080/", "http://[::1]:18080/", "http://[::1]:18090/"] {
             let _ = answers(&place.host, url);
         }
-        let said = answers(&client, &format!("http://{own}:18090/"));
-        assert!(program != "pasta" || said.trim().ends_with(&other), "the client's address: {said}");
+        let output = answers(&client, &format!("http://{own}:18090/"));
+        assert!(program != "pasta" || output.trim().ends_with(&other), "the client's address: {output}");
         let ask = "echo who | nc -u -w 1 127.0.0.1 18053";
         eventually("a datagram is answered", PATIENCE, || {
             (!place.host.cmd("sh").args(["-c", ask]).run().stdout.is_empty()).then_some(())
@@ -384,9 +384,13 @@ fn run_directory_in_tmp_owned_by_another_user_is_rejected() {
         .expect("the test has permission");
     let home = format!("HOME={}", place.host.root().display());
     let words = place.user.words(&["PATH=/usr/bin:/bin", &home]);
-    let said = Cmd::new(&words[0]).args(&words[1..]).arg(&place.shoal).arg("ps").run();
+    let output = Cmd::new(&words[0]).args(&words[1..]).arg(&place.shoal).arg("ps").run();
     let made = std::fs::read_dir(&folder).expect("the path exists").count();
     std::fs::remove_dir_all(&folder).expect("made above");
-    assert!(said.stderr.contains("belongs to user 0") && said.stderr.contains("XDG_RUNTIME_DIR"), "{}", said.stderr);
-    assert_eq!((said.status.success(), made), (false, 0));
+    assert!(
+        output.stderr.contains("belongs to user 0") && output.stderr.contains("XDG_RUNTIME_DIR"),
+        "{}",
+        output.stderr
+    );
+    assert_eq!((output.status.success(), made), (false, 0));
 }

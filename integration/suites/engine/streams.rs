@@ -34,21 +34,21 @@ fn binary_input_arrives_unchanged() {
 fn large_input_and_output_do_not_deadlock() {
     let place = Place::new("both");
     let bytes: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
-    let said = pipeline(&place, "head -c 3000000 /dev/urandom | SHOAL run --rm -i localhost/bb:1 od -v -c | wc -l");
+    let printed = pipeline(&place, "head -c 3000000 /dev/urandom | SHOAL run --rm -i localhost/bb:1 od -v -c | wc -l");
     // `od` prints the 3,000,000 input bytes at 16 per line, plus a final line with the length. That
     // makes 187,501 lines.
-    assert_eq!(said.expect_success().stdout.trim(), "187501");
+    assert_eq!(printed.expect_success().stdout.trim(), "187501");
     assert_eq!(place.cmd("run --rm -i BB wc -c").input(bytes).ok().trim(), "4000000");
 }
 
 #[test]
 fn a_reader_that_comes_late_gets_everything_and_nothing_is_left() {
     let place = Place::new("late");
-    let said = pipeline(
+    let printed = pipeline(
         &place,
         "SHOAL run --rm --name box -p 18099:80 localhost/bb:1 sh -c 'head -c 400000 /dev/zero; exit 3' | (sleep 4; wc -c)",
     );
-    assert_eq!((said.status.code(), said.stdout.trim()), (Some(3), "400000"), "{}", said.stderr);
+    assert_eq!((printed.status.code(), printed.stdout.trim()), (Some(3), "400000"), "{}", printed.stderr);
     assert_eq!(place.ok("ps -aq"), "");
     // Check that the container is reported as exited even while a slow client has not yet read all
     // of its output.
@@ -102,11 +102,11 @@ fn closed_stdout_does_not_fail_a_command() {
         let _ = place.ok(&format!("run -d --name {name} BB sleep 1000"));
     }
     for verb in ["ps -a", "inspect one", "network ls", "info", "images", "top one", "events --since 1h"] {
-        let said = pipeline(&place, &format!("(sleep 0.2; SHOAL {verb}) | true"));
-        assert_eq!((said.status.code(), said.stderr.as_str()), (Some(0), ""), "{verb}");
+        let printed = pipeline(&place, &format!("(sleep 0.2; SHOAL {verb}) | true"));
+        assert_eq!((printed.status.code(), printed.stderr.as_str()), (Some(0), ""), "{verb}");
     }
-    let said = pipeline(&place, "(sleep 0.3; SHOAL rm -f one two three) | true");
-    assert_eq!((said.status.code(), said.stderr.as_str()), (Some(0), ""));
+    let printed = pipeline(&place, "(sleep 0.3; SHOAL rm -f one two three) | true");
+    assert_eq!((printed.status.code(), printed.stderr.as_str()), (Some(0), ""));
     assert_eq!(place.ok("ps -aq"), "");
 }
 
@@ -184,8 +184,8 @@ fn details_of_run_and_exec_match_docker() {
     assert_eq!(place.ok("inspect -f '{{.Config.StopTimeout}}' box"), "-1");
     assert!(place.ok("exec -u user box id -G").split(' ').any(|group| group == "29"));
     place.refused("exec -u nosuch box true", 126, "nosuch");
-    let said = place.run("exec box no-such").expect_code(127).stderr;
-    assert_eq!(said.matches("no-such").count(), 1, "{said}");
+    let printed = place.run("exec box no-such").expect_code(127).stderr;
+    assert_eq!(printed.matches("no-such").count(), 1, "{printed}");
     place.refused("run -p 18096:80 -p 18096:81 BB true", 125, "18096");
     let _ = place.cmd("exec -d box sh -c 'sleep 1000; :'").arg("\u{1b}[31mRED").ok();
     let seen = eventually("it runs", PATIENCE, || Some(place.ok("top box")).filter(|text| text.contains("RED")));
@@ -194,8 +194,8 @@ fn details_of_run_and_exec_match_docker() {
     fs::create_dir(&comma).expect("the test has permission");
     fs::write(comma.join("file"), "kept").expect("the test has permission");
     let mount = format!("type=bind,\"src={}\",dst=/c", comma.display());
-    let said = place.cmd("run --rm --mount").arg(mount).args([crate::engine::case::IMAGE, "cat", "/c/file"]).ok();
-    assert_eq!(said, "kept");
+    let printed = place.cmd("run --rm --mount").arg(mount).args([crate::engine::case::IMAGE, "cat", "/c/file"]).ok();
+    assert_eq!(printed, "kept");
 }
 
 #[test]
@@ -203,8 +203,8 @@ fn detached_execs_and_health_checks_emit_exec_die() {
     let place = Place::new("background");
     let _ = place.ok("run -d --name box --health-cmd 'exit 5' --health-interval 200ms BB sleep 1000");
     let ends = |code: &str| {
-        let asked = "events --since 1h --until 0s --filter event=exec_die --format '{{.Actor.Attributes.exitCode}}'";
-        place.ok(asked).lines().any(|line| line == code)
+        let query = "events --since 1h --until 0s --filter event=exec_die --format '{{.Actor.Attributes.exitCode}}'";
+        place.ok(query).lines().any(|line| line == code)
     };
     let _ = place.ok("exec -d box sh -c 'exit 7'");
     eventually("exec_die for a detached exec", PATIENCE, || ends("7").then_some(()));

@@ -240,8 +240,8 @@ fn conflicting_entry_sizes_match_gnu_tar_or_are_rejected() {
 fn run_with_peak_memory(cmd: &Cmd) -> (bool, String, u64) {
     let script = "import resource, subprocess, sys\nrun = subprocess.run(sys.argv[1:], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)\n\
                   print(run.returncode, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)\nsys.stdout.write(run.stderr.decode())";
-    let said = Cmd::new("python3").args(["-c", script, "sh", "-c", &cmd.line()]).ok();
-    let (first, rest) = said.split_once('\n').expect("the script prints a status line");
+    let output = Cmd::new("python3").args(["-c", script, "sh", "-c", &cmd.line()]).ok();
+    let (first, rest) = output.split_once('\n').expect("the script prints a status line");
     let (code, kib) = first.split_once(' ').expect("two numbers");
     (code == "0", rest.to_owned(), kib.parse().expect("a number"))
 }
@@ -274,12 +274,12 @@ fn bombs_of_gzip_and_zstd_are_refused_in_bounded_time_and_memory_and_leave_nothi
             let path = case.join(form).display().to_string();
             let mount = shoal(&case, &["image", "mount", "layers:1", &path]);
             let line = format!("SHOAL_LAYER_FORM={form} {}", mount.line());
-            let (took, said, kib) = run_with_peak_memory(&Cmd::new(line));
-            assert!(!took && !said.contains("panicked"), "{name}, {form}: {said}");
+            let (took, output, kib) = run_with_peak_memory(&Cmd::new(line));
+            assert!(!took && !output.contains("panicked"), "{name}, {form}: {output}");
             let expected = ["decompression bomb", "read the layer", "too much memory", "but the image config expects"];
-            assert!(expected.iter().any(|words| said.contains(words)), "{name}, {form}: {said}");
+            assert!(expected.iter().any(|words| output.contains(words)), "{name}, {form}: {output}");
             assert!(kib < MEMORY_KIB_MAX, "{name}, {form}: {kib} KiB");
-            println!("{name} {form}: {kib} KiB, {}", said.lines().last().unwrap_or_default());
+            println!("{name} {form}: {kib} KiB, {}", output.lines().last().unwrap_or_default());
         }
         let layers = std::fs::read_dir(case.join("root/data/images/layers")).expect("a store");
         let left: Vec<_> =

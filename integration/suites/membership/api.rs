@@ -30,9 +30,9 @@ fn tls_api_requires_a_token_and_enforces_its_role() {
     eventually("the second node has ended", PATIENCE, || two.agent().is_none().then_some(()));
     let host = two.address.rsplit_once(':').expect("HOST:PORT").0;
     let _ = two.up_with(&["--api", &format!("{host}:4702")]).ok();
-    let told = two.status()["api"].clone();
-    let url = told["url"].as_str().expect("an address");
-    let pin = told["pin"].as_str().expect("a pin");
+    let report = two.status()["api"].clone();
+    let url = report["url"].as_str().expect("an address");
+    let pin = report["pin"].as_str().expect("a pin");
     assert_eq!(url, format!("https://{host}:4702"));
     assert!(two.shoal(["mesh", "status"]).ok().contains(pin), "mesh status must show the pin");
 
@@ -64,7 +64,7 @@ fn tls_api_requires_a_token_and_enforces_its_role() {
     // certificate with `--cacert` must work as an alternative to pinning.
     let other = format!("sha256//{}=", "A".repeat(43));
     assert_eq!(ask(one, &other, Some(&operator), "GET", &status).0, "000");
-    let file = told["certificate"].as_str().expect("a file");
+    let file = report["certificate"].as_str().expect("a file");
     let authorised = format!("Authorization: Bearer {operator}");
     let trusted = one.host.cmd("curl").args(["-s", "--max-time", "10", "--cacert", file, "-H", &authorised, &status]);
     assert!(trusted.deadline(PATIENCE).ok().contains("\"cluster\""));

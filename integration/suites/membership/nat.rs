@@ -36,15 +36,15 @@ const ROUTER: &str = "
 ";
 
 impl NatMesh {
-    /// Creates the relay node and the two nodes behind NAT. If `told` is `true`, those two are
-    /// given the relay's address explicitly; otherwise they must discover the relay themselves.
-    fn new(told: bool) -> Self {
+    /// Creates the relay node and the two nodes behind NAT. If `knows_relay` is `true`, those two
+    /// are given the relay's address explicitly; otherwise they must discover the relay themselves.
+    fn new(knows_relay: bool) -> Self {
         let mesh = Mesh::new(1);
         let relay = &mesh.nodes[0];
         let address: SocketAddr = relay.address.parse().expect("an address");
         let peer = eventually("the relay's peer id", PATIENCE, || {
-            let told = relay.status()["peer"].as_str()?.to_owned();
-            (!told.is_empty()).then_some(told)
+            let id = relay.status()["peer"].as_str()?.to_owned();
+            (!id.is_empty()).then_some(id)
         });
         let circuit = format!("/ip4/{}/tcp/{}/p2p/{peer}/p2p-circuit", address.ip(), address.port());
         let token = relay.token(&[]);
@@ -68,7 +68,7 @@ impl NatMesh {
             let _ = router.cmd("sysctl").args(["-qw", "net.ipv4.ip_forward=1"]).ok();
             let _ = router.cmd("nft").args(["-f", "-"]).input(ROUTER).ok();
             let node = Node { host, name: format!("n{number}"), address: format!("{subnet}.2:4700"), plug: 0 };
-            let relay: &[&str] = if told { &["--listen", &circuit] } else { &[] };
+            let relay: &[&str] = if knows_relay { &["--listen", &circuit] } else { &[] };
             let _ = node.up_with(&[relay, &["--join", &token]].concat()).ok();
             inner.push((node, router));
         }

@@ -230,15 +230,15 @@ fn no_acknowledged_write_is_ever_missing() {
             // by mistake, some nodes might route to it and miss writes.
             for node in &mesh.nodes {
                 let held = soon(SLOW, || read(&mesh, node));
-                let said = || node.shoal(["service", "explain", "db"]).run().stdout;
-                let held =
-                    held.unwrap_or_else(|| panic!("round {round}, {event:?}: no answer by {}: {}", node.name, said()));
+                let output = || node.shoal(["service", "explain", "db"]).run().stdout;
+                let held = held
+                    .unwrap_or_else(|| panic!("round {round}, {event:?}: no answer by {}: {}", node.name, output()));
                 let missing: Vec<&u64> = wanted.difference(&held).take(10).collect();
                 assert!(
                     missing.is_empty(),
                     "round {round}, {event:?}, by {}: {missing:?}… are gone: {}",
                     node.name,
-                    said()
+                    output()
                 );
             }
             eventually("writes go on", PATIENCE, || (log.acknowledged().len() > wanted.len()).then_some(()));

@@ -33,13 +33,13 @@ fn alive(node: &Node) -> u64 {
 }
 
 /// Polls `check` until it returns a value. After `limit`, panics with a message that includes the
-/// diagnostic text returned by the `told` callback.
-fn eventually_or<T>(what: &str, limit: Duration, told: impl Fn() -> String, check: impl Fn() -> Option<T>) -> T {
-    soon(limit, check).unwrap_or_else(|| panic!("timed out after {limit:?} waiting for: {what}: {}", told()))
+/// diagnostic text returned by the `report` callback.
+fn eventually_or<T>(what: &str, limit: Duration, report: impl Fn() -> String, check: impl Fn() -> Option<T>) -> T {
+    soon(limit, check).unwrap_or_else(|| panic!("timed out after {limit:?} waiting for: {what}: {}", report()))
 }
 
 /// Returns a node's member list and service instances, for failure messages.
-fn said(node: &Node, name: &str) -> String {
+fn output(node: &Node, name: &str) -> String {
     let members = node.shoal(["mesh", "members"]).run().stdout;
     format!("{members}\n{}", node.shoal(["service", "ps", "--no-trunc", name]).run().stdout)
 }
@@ -89,8 +89,8 @@ fn service_updated_on_both_sides_of_a_partition_converges() {
     eventually("exactly three replicas run", PATIENCE, || (everywhere(&mesh, "web") == 3).then_some(()));
     println!("a cut of 1 against 2 healed: extra replicas gone after {:?}", began.elapsed());
     let named = || -> Vec<BTreeSet<String>> { mesh.nodes.iter().map(|node| addresses(node, "tasks.web")).collect() };
-    let told = || format!("{:?} {}", named(), said(first, "web"));
-    let named = eventually_or("every node knows the same three addresses", PATIENCE, told, || {
+    let report = || format!("{:?} {}", named(), output(first, "web"));
+    let named = eventually_or("every node knows the same three addresses", PATIENCE, report, || {
         let all = named();
         (all[0].len() == 3 && all.iter().all(|one| *one == all[0])).then(|| all[0].clone())
     });
@@ -107,18 +107,18 @@ fn service_updated_on_both_sides_of_a_partition_converges() {
     // The update made on the two-node side of the partition ("near") must win over the one made on
     // the isolated node n3. The three replicas must also be spread over more than one node again.
     assert!(spec.contains("VERSION=near"), "{spec}");
-    assert!(mesh.nodes.iter().all(|node| here(node, "web").len() < 3), "{}", said(first, "web"));
+    assert!(mesh.nodes.iter().all(|node| here(node, "web").len() < 3), "{}", output(first, "web"));
     for node in &mesh.nodes {
         for _ in 0..4 {
-            let said = mesh.answers(node, 8090);
-            assert!(said.contains(" near "), "{}: {said}", node.name);
+            let output = mesh.answers(node, 8090);
+            assert!(output.contains(" near "), "{}: {output}", node.name);
         }
         let conflicts = node.shoal(["mesh", "conflicts", "ls"]).ok();
         assert!(conflicts.contains("service") && conflicts.contains("web"), "{}: {conflicts}", node.name);
-        for look in [&["ls"][..], &["ps", "web"], &["explain", "web"]] {
-            let told = node.shoal(["service"].iter().chain(look)).run();
-            let text = format!("{}{}", told.stdout, told.stderr);
-            assert!(text.contains("written on n3, which saw no other member alive, lost"), "{look:?}: {text}");
+        for arguments in [&["ls"][..], &["ps", "web"], &["explain", "web"]] {
+            let report = node.shoal(["service"].iter().chain(arguments)).run();
+            let text = format!("{}{}", report.stdout, report.stderr);
+            assert!(text.contains("written on n3, which saw no other member alive, lost"), "{arguments:?}: {text}");
         }
     }
     // The write conflict must stay listed in `mesh conflicts ls` until it is resolved.
@@ -150,7 +150,7 @@ fn a_layer_without_a_blob_reaches_a_peer() {
     let _ = first.shoal(["commit", "box", "localhost/made:1"]).ok();
     let create = ["service", "create", "-d", "--name", "made", "--constraint", "node.name == n3"];
     let _ = third.shoal(create).args(["localhost/made:1", "sleep", "1000"]).ok();
-    eventually_or("it runs", SLOW, || said(third, "made"), || (here(third, "made").len() == 1).then_some(()));
+    eventually_or("it runs", SLOW, || output(third, "made"), || (here(third, "made").len() == 1).then_some(()));
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn image_transfer_recovers_when_a_peer_dies() {
     eventually_or(
         "it runs with what the other holder had",
         SLOW,
-        || said(third, "both"),
+        || output(third, "both"),
         || (here(third, "both").len() == 1).then_some(()),
     );
     println!("a holder of two died during a pull: runs after {:?}", began.elapsed());
@@ -220,7 +220,7 @@ fn image_transfer_recovers_when_a_peer_dies() {
     eventually_or(
         "it runs when the holder is back",
         SLOW,
-        || said(third, "alone"),
+        || output(third, "alone"),
         || (here(third, "alone").len() == 1).then_some(()),
     );
     let verify = third.shoal(["image", "verify"]).ok();
@@ -244,8 +244,8 @@ fn nodes_are_not_overcommitted_and_crash_loops_back_off() {
     // Count the containers of both services with a single `ps` call. With two calls, one container
     // could be replaced by another in between, and the node would seem to run both at once.
     let big = |node: &Node| {
-        let said = node.shoal(["ps", "--format", "{{.Label \"shoal.service\"}}"]).run().stdout;
-        said.lines().filter(|name| ["left", "right"].contains(name)).count()
+        let output = node.shoal(["ps", "--format", "{{.Label \"shoal.service\"}}"]).run().stdout;
+        output.lines().filter(|name| ["left", "right"].contains(name)).count()
     };
     eventually("three run", PATIENCE, || {
         let counts: Vec<usize> = mesh.nodes.iter().map(big).collect();
@@ -384,9 +384,9 @@ fn traffic_reaches_only_listening_instances_and_templates_expand() {
         for _ in 0..10 {
             // Every request must succeed on the first try, because the load balancer must not route
             // to a container that is not listening yet.
-            let said = mesh.ask(node, 8094).unwrap_or_else(|| panic!("no answer through {}", node.name));
-            let words: Vec<&str> = said.split_whitespace().collect();
-            assert_eq!(words[1], "web/linux", "{said}");
+            let output = mesh.ask(node, 8094).unwrap_or_else(|| panic!("no answer through {}", node.name));
+            let words: Vec<&str> = output.split_whitespace().collect();
+            assert_eq!(words[1], "web/linux", "{output}");
             hosts.insert(words[0].to_owned());
         }
     }

@@ -48,8 +48,8 @@ impl Store {
             let read = mesh.nodes[*at].shoal(["exec", id, "cat", "/data/row"]).run();
             read.status.success().then_some(read.stdout)
         };
-        let said = || mesh.nodes[self.home].shoal(["service", "ps", "--no-trunc", NAME]).run().stdout;
-        let read = soon(SLOW, reads).unwrap_or_else(|| panic!("{when}: it does not run: {}", said()));
+        let output = || mesh.nodes[self.home].shoal(["service", "ps", "--no-trunc", NAME]).run().stdout;
+        let read = soon(SLOW, reads).unwrap_or_else(|| panic!("{when}: it does not run: {}", output()));
         assert_eq!(read.trim(), ROW, "{when}: the volume has different data");
     }
 

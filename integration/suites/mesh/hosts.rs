@@ -40,23 +40,23 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
         let run = first.shoal(["run", "-d", "--name", "plain", "-p", "8086:8000", IMAGE]).args(SERVE).run();
         run.status.success().then_some(())
     });
-    let said = second.shoal(["service", "create", "-d", "-p", "8086:8000", IMAGE]).run().expect_failure().stderr;
-    assert!(said.contains("port 8086/tcp is held by container plain on n1"), "{said}");
+    let output = second.shoal(["service", "create", "-d", "-p", "8086:8000", IMAGE]).run().expect_failure().stderr;
+    assert!(output.contains("port 8086/tcp is held by container plain on n1"), "{output}");
     let warning = second.shoal(["service", "rollback", "-d", "old"]).run().expect_success().stderr;
     assert!(warning.contains("port 8086/tcp is held by container plain on n1"), "{warning}");
     let _ = second.shoal(["service", "rm", "old"]).ok();
     let _ = first.shoal(["rm", "-f", "plain"]).ok();
 
     let file = format!("services: {{a: {{image: '{IMAGE}', ports: ['8087:1'], deploy: {{replicas: 0}}}}}}");
-    let said =
+    let output =
         second.shoal(["stack", "deploy", "-d", "-c", "-", "s"]).input(file.as_str()).run().expect_success().stderr;
-    assert!(said.contains("port 8087/tcp is held by probe ("), "{said}");
+    assert!(output.contains("port 8087/tcp is held by probe ("), "{output}");
     let _ = second.shoal(["stack", "rm", "s"]).ok();
 
-    let said = create("web", &["-p", "8087:8000"]);
+    let output = create("web", &["-p", "8087:8000"]);
     assert!(
-        said.contains("port 8087/tcp is held by probe (") && said.contains(" on n1: the service does not answer"),
-        "{said}"
+        output.contains("port 8087/tcp is held by probe (") && output.contains(" on n1: the service does not answer"),
+        "{output}"
     );
     assert!(mesh.answers(second, 8087).contains(" service "));
     assert!(mesh.answers(first, 8087).contains(" own "));
@@ -64,8 +64,8 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     // Publish a service on port 53. shoal's own DNS resolvers already listen on port 53, on each
     // network's gateway address. shoal must not report them as a port conflict, and they must keep
     // working.
-    let said = create("dns", &["-p", "53:8000/udp", "-p", "53:8000"]);
-    assert!(!said.contains("held"), "{said}");
+    let output = create("dns", &["-p", "53:8000/udp", "-p", "53:8000"]);
+    assert!(!output.contains("held"), "{output}");
     for node in &mesh.nodes {
         let text = eventually(&format!("port 53 answers through {}", node.name), PATIENCE, || {
             ask_udp(&mesh.client.netns_path(), node.address, 53)
@@ -76,8 +76,8 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     for node in &mesh.nodes {
         let Some(id) = node.shoal(["ps", "-q", "--no-trunc"]).ok().lines().next().map(str::to_owned) else { continue };
         eventually(&format!("names are answered on {}", node.name), PATIENCE, || {
-            let said = node.shoal(["exec", &id, "nslookup", "web"]).run().stdout;
-            (addresses_in(&said, false).len() == 1).then_some(())
+            let output = node.shoal(["exec", &id, "nslookup", "web"]).run().stdout;
+            (addresses_in(&output, false).len() == 1).then_some(())
         });
     }
 
@@ -120,8 +120,8 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     for (mut inside, mut outside) in connections {
         outside.write_all(b"late").expect("the connection is open");
         inside.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");
-        let mut said = [0; 4];
-        inside.read_exact(&mut said).expect("the server's data arrives");
+        let mut output = [0; 4];
+        inside.read_exact(&mut output).expect("the server's data arrives");
     }
 }
 

@@ -104,12 +104,16 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
         &["service", "create", "-d", "--name", "late", IMAGE, "sleep", "1000"][..],
         &["service", "scale", "-d", "late=2"][..],
     ] {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let _ = first.shoal(words).ok();
         // The command should take about one second, because writes need no quorum and wait only
         // briefly for the dead peers. The assertion allows ten seconds for slow test machines.
-        println!("two of three killed: {words:?} took {:?}", asked.elapsed());
-        assert!(asked.elapsed() < integration::scaled(Duration::from_secs(10)), "{words:?} took {:?}", asked.elapsed());
+        println!("two of three killed: {words:?} took {:?}", requested_at.elapsed());
+        assert!(
+            requested_at.elapsed() < integration::scaled(Duration::from_secs(10)),
+            "{words:?} took {:?}",
+            requested_at.elapsed()
+        );
     }
     eventually("the last node runs all three", PATIENCE, || {
         (first.shoal(["ps", "-q"]).ok().split_whitespace().count() == 5).then_some(())
@@ -180,10 +184,10 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
             ["mesh", "up", "--detach", "--name", "n2", "--listen", &format!("{}:4700", last.address), "--join", token];
         last.shoal(args).run().expect_failure().stderr
     };
-    let said = join(&token[..60]);
-    assert!(said.contains("its end is missing"), "{said}");
-    let said = join(token);
-    assert!(said.contains("a living node of the mesh is called n2 already"), "{said}");
+    let output = join(&token[..60]);
+    assert!(output.contains("its end is missing"), "{output}");
+    let output = join(token);
+    assert!(output.contains("a living node of the mesh is called n2 already"), "{output}");
     last.name = "n4".to_owned();
     last.up(Some(token));
     eventually("three members again", PATIENCE, || {

@@ -46,7 +46,7 @@ const REPLICAS: usize = 5;
 #[derive(Default)]
 struct Seen {
     stop: AtomicBool,
-    asked: AtomicUsize,
+    request_count: AtomicUsize,
     failed: Mutex<Vec<Failure>>,
     /// Time of the most recent response, keyed by the node address that the client connected to and
     /// the name of the container that responded.
@@ -69,7 +69,7 @@ impl Seen {
         while !self.stop.load(Ordering::Relaxed) {
             let began = Instant::now();
             let reused = kept.is_some();
-            self.asked.fetch_add(1, Ordering::Relaxed);
+            self.request_count.fetch_add(1, Ordering::Relaxed);
             let answer = request(&mut kept, node, keep, give_up);
             let took = began.elapsed();
             let failure = match answer {
@@ -101,8 +101,8 @@ impl Seen {
         answers.iter().filter(|((by, _), at)| *by == node && **at > then).map(|((_, name), _)| name.clone()).collect()
     }
 
-    fn asked(&self) -> usize {
-        self.asked.load(Ordering::Relaxed)
+    fn request_count(&self) -> usize {
+        self.request_count.load(Ordering::Relaxed)
     }
 
     fn failures(&self) -> Vec<Failure> {
@@ -182,16 +182,16 @@ fn under_load<T>(
         let _stop = Stop(&seen);
         work(&seen)
     });
-    (done, seen.asked(), seen.failures())
+    (done, seen.request_count(), seen.failures())
 }
 
-fn expect_none_failed(what: &str, asked: usize, failed: &[Failure]) {
+fn expect_none_failed(what: &str, request_count: usize, failed: &[Failure]) {
     let late = failed.iter().filter(|failure| failure.late).count();
-    println!("{what}: {} of {asked} failed, {late} of them late", failed.len());
+    println!("{what}: {} of {request_count} failed, {late} of them late", failed.len());
     let is_long = count("SHOAL_LOAD_REQUESTS", 0) >= 20_000;
-    let allowed = if is_long { asked.div_ceil(LATE_ONE_IN) } else { LATE_MAX * CLIENTS };
+    let allowed = if is_long { request_count.div_ceil(LATE_ONE_IN) } else { LATE_MAX * CLIENTS };
     let texts: Vec<&str> = failed.iter().map(|failure| failure.text.as_str()).collect();
-    assert!(failed.len() == late && late <= allowed, "{what}: {} of {asked} failed: {texts:#?}", failed.len());
+    assert!(failed.len() == late && late <= allowed, "{what}: {} of {request_count} failed: {texts:#?}", failed.len());
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn updates_drains_and_restarts_lose_no_request() {
     let mut round = 0;
     while total < requests {
         round += 1;
-        let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
+        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let scale = ["service", "scale", &format!("web={REPLICAS}"), "--wait"];
             let _ = first.shoal(scale).deadline(slow).ok();
             for order in ["start-first", "stop-first"] {
@@ -219,11 +219,11 @@ fn updates_drains_and_restarts_lose_no_request() {
                 let _ = first.shoal(update).args(["--update-monitor", "1s", "--wait"]).deadline(slow).ok();
             }
         });
-        expect_none_failed("scale and two rolling updates", asked, &failed);
-        total += asked;
+        expect_none_failed("scale and two rolling updates", request_count, &failed);
+        total += request_count;
         assert!(mesh.answers(nodes[2], PORT).contains(&format!(" stop-first-{round} ")));
 
-        let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
+        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let _ = first.shoal(["node", "drain", "n3"]).ok();
             eventually("the drained node is empty", PATIENCE, || {
                 nodes[2].shoal(["ps", "-q"]).ok().trim().is_empty().then_some(())
@@ -231,12 +231,12 @@ fn updates_drains_and_restarts_lose_no_request() {
             let _ = first.shoal(["service", "wait", "web"]).deadline(slow).ok();
             let _ = first.shoal(["node", "activate", "n3"]).ok();
         });
-        expect_none_failed("drain", asked, &failed);
-        total += asked;
+        expect_none_failed("drain", request_count, &failed);
+        total += request_count;
 
         // Kill one node's shoal process but not its containers. The containers must keep serving,
         // and the restarted process must take them over rather than recreate them.
-        let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
+        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let before = nodes[1].shoal(["ps", "-q"]).ok();
             let agent = nodes[1].agent();
             let killed = Instant::now();
@@ -256,8 +256,8 @@ fn updates_drains_and_restarts_lose_no_request() {
             }
             assert!(before == after || !was_quick, "a restarted node adopts what it finds: {before:?} {after:?}");
         });
-        expect_none_failed("agent restart", asked, &failed);
-        total += asked;
+        expect_none_failed("agent restart", request_count, &failed);
+        total += request_count;
 
         let running = || -> Vec<String> { nodes.iter().map(|node| node.shoal(["ps", "-q"]).ok()).collect() };
         let sum = |running: &[String]| running.iter().map(|ids| ids.split_whitespace().count()).sum::<usize>();
@@ -266,7 +266,7 @@ fn updates_drains_and_restarts_lose_no_request() {
         eventually("every replica runs once", PATIENCE, || (sum(&running()) == REPLICAS).then_some(()));
         // Stop a node gracefully with `mesh down`, which notifies the other nodes. They must keep
         // routing requests to its containers, and must not replace those containers.
-        let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
+        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let before = running();
             let _ = nodes[1].shoal(["mesh", "down"]).ok();
             eventually("the node is listed as away", PATIENCE, || {
@@ -277,8 +277,8 @@ fn updates_drains_and_restarts_lose_no_request() {
             mesh.all_alive();
             assert_eq!(before, running(), "a stopped node keeps its replicas");
         });
-        expect_none_failed("announced absence", asked, &failed);
-        total += asked;
+        expect_none_failed("announced absence", request_count, &failed);
+        total += request_count;
 
         // Partition the network until both sides run a full set of replicas, then reconnect it. No
         // request may fail while the surplus replicas are being stopped.
@@ -296,12 +296,12 @@ fn updates_drains_and_restarts_lose_no_request() {
             let to = nodes[other].address;
             eventually("the machines reach each other", PATIENCE, || crate::mesh::rig::ask(&from, to, PORT));
         }
-        let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
+        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             mesh.all_alive();
             eventually("every replica runs once", PATIENCE, || (sum(&running()) == REPLICAS).then_some(()));
         });
-        expect_none_failed("healed cut", asked, &failed);
-        total += asked;
+        expect_none_failed("healed cut", request_count, &failed);
+        total += request_count;
     }
 }
 
@@ -321,24 +321,24 @@ fn an_older_node_and_new_ones_lose_no_request() {
     }
     let slow = Duration::from_secs(90);
     for by in &nodes[..2] {
-        let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
+        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let version = format!("VERSION={}", by.name);
             let update = ["service", "update", "web", "--env-add", &version, "--update-order", "start-first", "--wait"];
             let _ = by.shoal(update).args(["--update-monitor", "1s"]).deadline(slow).ok();
             let _ = by.shoal(["service", "scale", "web=5", "--wait"]).deadline(slow).ok();
             let _ = by.shoal(["service", "scale", "web=3", "--wait"]).deadline(slow).ok();
         });
-        expect_none_failed(&format!("update and scale by {}", by.name), asked, &failed);
+        expect_none_failed(&format!("update and scale by {}", by.name), request_count, &failed);
         assert!(mesh.answers(nodes[2], PORT).contains(&format!(" {} ", by.name)));
     }
     for killed in &nodes[..2] {
-        let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
+        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             kill(Pid::from_raw(killed.agent()), Signal::SIGKILL).expect("the process exists");
             killed.up(None);
             mesh.all_alive();
             let _ = nodes[2].shoal(["service", "wait", "web"]).deadline(slow).ok();
         });
-        expect_none_failed(&format!("node process of {} killed", killed.name), asked, &failed);
+        expect_none_failed(&format!("node process of {} killed", killed.name), request_count, &failed);
     }
     for node in &nodes {
         let status = node.json(&["mesh", "status"]);
@@ -372,10 +372,10 @@ fn connections_from_one_source_port_to_several_nodes_stay_separate() {
                         standing.push(stream);
                         Ok(answer)
                     });
-                    let told = format!("{own} to {node}, keep {keep}, {:?}", began.elapsed());
+                    let label = format!("{own} to {node}, keep {keep}, {:?}", began.elapsed());
                     match answer {
-                        Err(error) => failed.push(format!("{told}: {error}")),
-                        Ok(_) if began.elapsed() > LATE => late.push(told),
+                        Err(error) => failed.push(format!("{label}: {error}")),
+                        Ok(_) if began.elapsed() > LATE => late.push(label),
                         Ok(_) => {}
                     }
                 }
@@ -428,7 +428,7 @@ fn kill_one(mesh: &Mesh, victim: usize) -> Duration {
     // Wait until exactly the desired number of replicas is running.
     let all = || mesh.nodes.iter().map(|node| node.shoal(["ps", "-q"]).ok().split_whitespace().count());
     if soon(PATIENCE, || (all().sum::<usize>() == REPLICAS).then_some(())).is_none() {
-        panic!("{:?} run: {}", all().collect::<Vec<_>>(), said(mesh));
+        panic!("{:?} run: {}", all().collect::<Vec<_>>(), diagnostics(mesh));
     }
     // Give requests a timeout of only one second (`LATE`). Otherwise a client stuck on a dead
     // container would inflate the measured recovery time.
@@ -454,7 +454,7 @@ fn kill_one(mesh: &Mesh, victim: usize) -> Duration {
         }
         began.elapsed()
     });
-    let (_, asked, failed) = under_load(mesh, &nodes, GIVE_UP, |_| {
+    let (_, request_count, failed) = under_load(mesh, &nodes, GIVE_UP, |_| {
         mesh.lan.cable(victim.plug, true);
         victim.up(None);
         mesh.all_alive();
@@ -462,11 +462,11 @@ fn kill_one(mesh: &Mesh, victim: usize) -> Duration {
             victim.shoal(["ps", "-q"]).ok().trim().is_empty().then_some(())
         });
     });
-    expect_none_failed("a node comes back", asked, &failed);
+    expect_none_failed("a node comes back", request_count, &failed);
     took
 }
 
 /// Returns every node's `service ps` output, for failure messages.
-fn said(mesh: &Mesh) -> String {
+fn diagnostics(mesh: &Mesh) -> String {
     mesh.nodes.iter().map(|node| node.shoal(["service", "ps", "web"]).run().stdout).collect()
 }

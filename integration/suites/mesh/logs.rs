@@ -18,19 +18,19 @@ const PASSWORD: &str = "password-of-a-registry-4711";
 fn closed_registry(netns: &Path) -> (String, std::sync::mpsc::Receiver<()>) {
     let listener = at(netns, || TcpListener::bind("127.0.0.1:0").expect("the name or port is unused"));
     let address = listener.local_addr().expect("it listens").to_string();
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let mut head = [0; 4096];
             let read = stream.read(&mut head).unwrap_or(0);
             if String::from_utf8_lossy(&head[..read]).to_lowercase().contains("authorization: basic") {
-                let _ = tell.send(());
+                let _ = sender.send(());
             }
             let answer = "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"x\"\r\nContent-Length: 0\r\n";
             let _ = stream.write_all(format!("{answer}Connection: close\r\n\r\n").as_bytes());
         }
     });
-    (address, told)
+    (address, receiver)
 }
 
 #[test]

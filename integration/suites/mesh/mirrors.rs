@@ -207,7 +207,7 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
     let writes = format!("{}:5000/shop/told", near.address);
     let add = ["image", "mirror", "add", "told", &reads, &writes, "--every", "1h", "--tls-verify=false"];
     let _ = first.shoal(add).ok();
-    let told = |tag: &str| {
+    let report = |tag: &str| {
         let scratch = Scratch::new("told");
         let name = format!("{reads}:{tag}");
         let _ = first.shoal(["load", "-i"]).arg(noise(scratch.path(), &name, 1)).ok();
@@ -219,8 +219,8 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
         });
         println!("a push that was told of was at the other registry after {:?}", pushed.elapsed());
     };
-    told("one");
-    told("two");
+    report("one");
+    report("two");
     own.end();
     let _ = first.shoal(["image", "mirror", "rm", "told"]).ok();
 

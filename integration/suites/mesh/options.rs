@@ -226,8 +226,8 @@ fn a_constraint_cannot_lead_away_from_data_that_no_service_has_used() {
         ]
     };
     for command in commands() {
-        let said = command.run().expect_failure().stderr;
-        assert!(said.contains("shoal volume copy n1:data n2:data"), "{said}");
+        let output = command.run().expect_failure().stderr;
+        assert!(output.contains("shoal volume copy n1:data n2:data"), "{output}");
     }
     let _ = second.shoal(["volume", "create", "data"]).ok();
     for command in commands() {

@@ -20,7 +20,7 @@ fn drop_arriving(node: &Node, which: &str) {
 
 /// Returns the output of `mesh members`, `mesh doctor` and `service explain` on `node`. Each of
 /// these commands reports connectivity problems between nodes.
-fn told(node: &Node) -> [String; 3] {
+fn report(node: &Node) -> [String; 3] {
     let members = node.shoal(["mesh", "members"]).run();
     // Do not require success, because `mesh doctor` exits with 1 when it finds a problem.
     let doctor = node.shoal(["mesh", "doctor"]).run();
@@ -33,7 +33,7 @@ fn told(node: &Node) -> [String; 3] {
 fn names_the_path(node: &Node, other: &str, cause: &str) {
     eventually(&format!("{} names the path to {other}: {cause}", node.name), PATIENCE, || {
         let named = |text: &String| text.lines().any(|line| line.contains(other)) && text.contains(cause);
-        told(node).iter().all(named).then_some(())
+        report(node).iter().all(named).then_some(())
     });
 }
 
@@ -42,8 +42,8 @@ fn names_the_path(node: &Node, other: &str, cause: &str) {
 /// 100,000.
 fn all_answer(mesh: &Mesh, through: Ipv4Addr) {
     for _ in 0..30 {
-        let said = ask(&mesh.client.netns_path(), through, PORT);
-        assert!(said.is_some_and(|text| text.contains(" one ")), "no answer through {through}");
+        let output = ask(&mesh.client.netns_path(), through, PORT);
+        assert!(output.is_some_and(|text| text.contains(" one ")), "no answer through {through}");
     }
 }
 
@@ -85,8 +85,8 @@ fn requests_are_routed_only_to_reachable_nodes() {
     let token = second.shoal(["mesh", "token", "create"]).ok();
     let token = token.split_whitespace().last().expect("a token");
     for (node, addresses) in [&moved[0], &moved[2]] {
-        let said = up(node, addresses, &["--join", token]);
-        assert!(said.contains("this host is a member already"), "{said}");
+        let output = up(node, addresses, &["--join", token]);
+        assert!(output.contains("this host is a member already"), "{output}");
     }
     mesh.all_alive();
     for (node, through) in [(first, near(101)), (second, near(102)), (second, far(102)), (third, far(103))] {

@@ -220,11 +220,11 @@ impl Mesh {
         args.extend(["--wait", "--wait-timeout", "60s", IMAGE]);
         args.extend(SERVE);
         let made = self.nodes[0].shoal(args).deadline(Duration::from_secs(70)).run();
-        let said = |node: &Node| {
+        let output = |node: &Node| {
             let ps = node.shoal(["service", "ps", "--no-trunc", name]).run().stdout;
             format!("{}{}{ps}", node.shoal(["mesh", "members"]).run().stdout, node.shoal(["ps", "-a"]).run().stdout)
         };
-        assert!(made.status.success(), "{}: {}", made.stderr, self.nodes.iter().map(said).collect::<String>());
+        assert!(made.status.success(), "{}: {}", made.stderr, self.nodes.iter().map(output).collect::<String>());
     }
 
     /// Sends a request from the client through `node`. Returns the response body, or `None` on
@@ -241,8 +241,8 @@ impl Mesh {
 
 /// Extracts the IPv4 addresses, or IPv6 addresses if `six`, from the output of busybox's
 /// `nslookup`.
-pub(crate) fn addresses_in(said: &str, six: bool) -> BTreeSet<String> {
-    let found = said.lines().skip(2).filter_map(|line| line.strip_prefix("Address: "));
+pub(crate) fn addresses_in(output: &str, six: bool) -> BTreeSet<String> {
+    let found = output.lines().skip(2).filter_map(|line| line.strip_prefix("Address: "));
     found.filter(|address| address.contains(':') == six).map(str::to_owned).collect()
 }
 

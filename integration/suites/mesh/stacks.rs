@@ -179,9 +179,9 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
                 // names always resolve to all three.
                 let count = if container.is_some() && !name.starts_with("tasks.") { 1 } else { 3 };
                 let found = eventually(&format!("{name} is known on {} {container:?}", node.name), PATIENCE, || {
-                    let said = lookup(node, container, name, gateway.trim());
-                    let four = addresses_in(&said, false);
-                    let six = addresses_in(&said, true);
+                    let output = lookup(node, container, name, gateway.trim());
+                    let four = addresses_in(&output, false);
+                    let six = addresses_in(&output, true);
                     let all = four.len() == count && six.len() == count;
                     all.then(|| four.into_iter().chain(six).collect::<Vec<_>>())
                 });
@@ -222,9 +222,9 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     for (address, node) in on_lan.iter().copied().zip(&mesh.nodes) {
         let mut hosts = BTreeSet::new();
         eventually(&format!("all instances answer IPv6 through {}", node.name), PATIENCE, || {
-            let said =
+            let output =
                 [ask(&mesh.client.netns_path(), address, 8086)?, ask_udp(&mesh.client.netns_path(), address, 8086)?];
-            for text in said {
+            for text in output {
                 assert!(text.trim().ends_with(&client6), "{text}");
                 hosts.insert(text.split_whitespace().next()?.to_owned());
             }
@@ -246,15 +246,15 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let id = node.shoal(["run", "-d", "--network", "plain", IMAGE, "sleep", "1000"]).ok().trim().to_owned();
         let container = node.host.root().join("run/containers").join(&id).join("netns");
         for client in [node.host.netns_path(), container] {
-            let four = mesh.nodes.iter().map(|asked| IpAddr::from(asked.address));
+            let four = mesh.nodes.iter().map(|target| IpAddr::from(target.address));
             for address in four.chain(on_lan.iter().copied().map(IpAddr::from)) {
                 // The interesting case is a request that is routed to the replica on the client's
                 // own host. Each request goes to one of three replicas at random, so six requests
                 // hit that case with a probability of about 91%.
                 for _ in 0..6 {
-                    let said = [ask(&client, address, 8086), ask_udp(&client, address, 8086)];
-                    let told = format!("{address} asked on {} from {}", node.name, client.display());
-                    assert!(said.iter().all(Option::is_some), "{told}: {said:?}");
+                    let output = [ask(&client, address, 8086), ask_udp(&client, address, 8086)];
+                    let label = format!("{address} asked on {} from {}", node.name, client.display());
+                    assert!(output.iter().all(Option::is_some), "{label}: {output:?}");
                 }
             }
         }
@@ -288,8 +288,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     for size in ["1402", "4000"] {
         let _ = here.shoal(["exec", &id, "ping", "-6", "-c", "3", "-W", "5", "-s", size, &to]).ok();
     }
-    let said = here.shoal(["exec", &id, "wget", "-q", "-O", "-", &format!("http://[{to}]:8000/")]).ok();
-    assert!(said.trim().ends_with(&from), "{said} does not end with {from}");
+    let output = here.shoal(["exec", &id, "wget", "-q", "-O", "-", &format!("http://[{to}]:8000/")]).ok();
+    assert!(output.trim().ends_with(&from), "{output} does not end with {from}");
 
     // Check `stack logs` with timestamps, and `service logs --since`.
     let logs = first.shoal(["stack", "logs", "-t", "shop"]).ok();

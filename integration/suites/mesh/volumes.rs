@@ -16,9 +16,9 @@ const WRITER: &str = "[ -e /data/noise ] || { head -c 64m /dev/urandom > /data/p
 fn database(mesh: &Mesh) -> Option<(&Node, String, usize)> {
     mesh.nodes.iter().find_map(|node| {
         let id = node.shoal(["ps", "-q", "--filter", "label=shoal.service=db"]).run().stdout;
-        let look = ["sh", "-c", "md5sum /data/noise; wc -l < /data/rows"];
-        let said = node.shoal(["exec", id.trim()]).args(look).run().stdout;
-        let mut lines = said.lines();
+        let arguments = ["sh", "-c", "md5sum /data/noise; wc -l < /data/rows"];
+        let output = node.shoal(["exec", id.trim()]).args(arguments).run().stdout;
+        let mut lines = output.lines();
         Some((node, lines.next()?.to_owned(), lines.next()?.trim().parse().ok()?))
     })
 }
@@ -33,10 +33,10 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
 
     // Without a terminal, `node drain` cannot ask what to do with the node's volumes. It must fail
     // unless `--move-volumes` or `--leave-volumes` is given.
-    let asked = first.shoal(["node", "drain", &home.name]).run().expect_failure();
-    assert_eq!(asked.status.code(), Some(1), "{}", asked.stderr);
+    let refusal = first.shoal(["node", "drain", &home.name]).run().expect_failure();
+    assert_eq!(refusal.status.code(), Some(1), "{}", refusal.stderr);
     for word in ["data (db.1)", "--move-volumes", "--leave-volumes"] {
-        assert!(asked.stderr.contains(word), "{word}: {}", asked.stderr);
+        assert!(refusal.stderr.contains(word), "{word}: {}", refusal.stderr);
     }
 
     // Drain the node with `--leave-volumes`. The database service must stop, and must wait until

@@ -14,8 +14,8 @@ fn errors_name_a_holder_that_is_not_a_container() {
     let _ = attempt(&[]).expect_success();
     let _ = host.cmd("nft").arg("add element inet shoal port4 { tcp . 81 : 192.0.2.1 . 80 }").ok();
     for (flags, holder) in [(["--ip", "10.71.0.1"], "by the network itself"), (["-p", "81:80"], "by a firewall rule")] {
-        let said = attempt(&flags).expect_failure().stderr;
-        assert!(said.contains(holder), "{said}");
+        let output = attempt(&flags).expect_failure().stderr;
+        assert!(output.contains(holder), "{output}");
     }
 }
 
@@ -40,8 +40,8 @@ fn a_port_that_a_host_program_took_is_reported_and_the_others_stay_reserved() {
     let _ = host.shoal(["network", "disconnect", "bridge", &web.id]).ok();
     let bind = |port: u16| at(&host.netns_path(), move || TcpListener::bind(("0.0.0.0", port)));
     let _program = bind(8080).expect("a container without networks has no ports");
-    let said = host.shoal(["network", "connect", "bridge", &web.id]).run().expect_success().stderr;
-    assert!(said.contains("8080/tcp is in use"), "{said}");
+    let output = host.shoal(["network", "connect", "bridge", &web.id]).run().expect_success().stderr;
+    assert!(output.contains("8080/tcp is in use"), "{output}");
     assert!(bind(8081).is_err());
     assert!(ask(&host.netns_path(), Ipv6Addr::LOCALHOST, 8081).is_some_and(|text| text.starts_with("web")));
 }

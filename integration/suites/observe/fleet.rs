@@ -30,8 +30,8 @@ impl<'a> Client<'a> {
     }
 
     fn send(&self, method: &str, path: &str) -> (u16, Value) {
-        let said = self.curl(path).args(["-X", method, "-w", "\n%{http_code}"]).ok();
-        let (body, status) = said.trim_end().rsplit_once('\n').expect("curl prints the status after the body");
+        let output = self.curl(path).args(["-X", method, "-w", "\n%{http_code}"]).ok();
+        let (body, status) = output.trim_end().rsplit_once('\n').expect("curl prints the status after the body");
         (status.parse().expect("a status"), serde_json::from_str(body).unwrap_or_else(|_| panic!("{path}: {body}")))
     }
 

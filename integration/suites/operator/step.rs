@@ -209,7 +209,7 @@ impl<'a> Step<'a> {
         if outages.is_empty() {
             return;
         }
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let was_down = Service::ALL.map(|service| (service, self.clients.is_down_after(service, self.began)));
         let reports = Report::of_live_nodes(self.site);
         // A report may be clean because the outage has just ended. Only a later failure counts.
@@ -231,7 +231,8 @@ impl<'a> Step<'a> {
             }
             // A node that has just booted has not seen the outage for long. It must report a
             // problem now, and name the cause in a later round.
-            let is_early = |report: &Report| !report.is_success && asked < self.site.booted[report.node] + SILENCE_MAX;
+            let is_early =
+                |report: &Report| !report.is_success && requested_at < self.site.booted[report.node] + SILENCE_MAX;
             let Some(report) = wrong.into_iter().find(|report| !is_early(report)) else { continue };
             eventually("the clients go on", PATIENCE, || self.clients.have_tried_since(answered).then_some(()));
             assert!(

@@ -502,9 +502,9 @@ fn random_pushes_pulls_deletions_and_collections_with_kills_lose_nothing_and_lea
         age(&root.join("data/images/registry"));
         age(&root.join("data/images/partial"));
         let collect = || shoal(root, &["image", "gc", "--partial"]).ok();
-        let said = collect();
+        let output = collect();
         let left = leaked(root);
-        assert!(left.is_empty(), "{} is left in {} after: {said}", left.join(", "), root.display());
+        assert!(left.is_empty(), "{} is left in {} after: {output}", left.join(", "), root.display());
     }
     eventually("nothing is mounted", HANG, || {
         integration::scratch::mounts_below(scratch.path()).is_empty().then_some(())

@@ -158,8 +158,11 @@ fn exec_process_file_defaults_to_the_containers_privileges(subject: &Subject) {
         assert_eq!(short["status"][member], init["status"][member], "{member}");
     }
     assert_eq!(short["limits"]["RLIMIT_NOFILE"], json!({"soft": 1024, "hard": 1024}));
-    let said = report(json!({"args": words, "cwd": "/", "noNewPrivileges": false, "capabilities": {}}));
-    assert_eq!((&said["status"]["NoNewPrivs"], &said["status"]["CapEff"]), (&json!("0"), &json!("0000000000000000")));
+    let output = report(json!({"args": words, "cwd": "/", "noNewPrivileges": false, "capabilities": {}}));
+    assert_eq!(
+        (&output["status"]["NoNewPrivs"], &output["status"]["CapEff"]),
+        (&json!("0"), &json!("0000000000000000"))
+    );
 }
 
 /// Runs the shell command `line` with file descriptor 9 open on the host's `/`. This simulates a

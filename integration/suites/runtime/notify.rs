@@ -25,7 +25,7 @@ const SOON: Duration = Duration::from_secs(20);
 /// A fake service manager that records the datagrams sent to its socket.
 struct Manager {
     path: PathBuf,
-    said: Arc<Mutex<Vec<String>>>,
+    messages: Arc<Mutex<Vec<String>>>,
     _folder: Scratch,
 }
 
@@ -34,8 +34,8 @@ impl Manager {
         let folder = Scratch::new("manager");
         let path = folder.join("notify");
         let socket = UnixDatagram::bind(&path).expect("the directory is writable");
-        let said = Arc::new(Mutex::new(Vec::new()));
-        let heard = Arc::clone(&said);
+        let messages = Arc::new(Mutex::new(Vec::new()));
+        let heard = Arc::clone(&messages);
         // Record incoming datagrams on a background thread until the test process exits.
         //
         // The sender of an sd_notify `BARRIER=1` message waits until we close the descriptor
@@ -48,18 +48,18 @@ impl Manager {
                 heard.lock().expect("the lock is not poisoned").push(text);
             }
         });
-        Self { path, said, _folder: folder }
+        Self { path, messages, _folder: folder }
     }
 
     /// Returns all lines received so far.
     fn lines(&self) -> Vec<String> {
-        let said = self.said.lock().expect("the lock is not poisoned");
-        said.iter().flat_map(|text| text.lines()).map(str::to_owned).collect()
+        let messages = self.messages.lock().expect("the lock is not poisoned");
+        messages.iter().flat_map(|text| text.lines()).map(str::to_owned).collect()
     }
 
     fn hears(&self, line: &str) {
         eventually(&format!("the manager hears {line}; so far {:?}", self.lines()), SOON, || {
-            self.lines().iter().any(|said| said == line).then_some(())
+            self.lines().iter().any(|messages| messages == line).then_some(())
         });
     }
 }
@@ -160,13 +160,13 @@ fn the_socket_of_the_host_is_not_in_the_container(subject: &Subject) {
     bundle.write();
     let _container = subject.container(&bundle);
     let run = subject.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id());
-    let said = run.env("NOTIFY_SOCKET", &manager.path).run().stdout;
-    let lines: Vec<&str> = said.lines().collect();
-    assert!(lines.first().is_some_and(|line| line.starts_with("/run/notify/")), "{said}");
+    let messages = run.env("NOTIFY_SOCKET", &manager.path).run().stdout;
+    let lines: Vec<&str> = messages.lines().collect();
+    assert!(lines.first().is_some_and(|line| line.starts_with("/run/notify/")), "{messages}");
     // The container tried to delete its notification socket and to create a file next to it. Both
     // must have failed, so its `ls /run/notify` must print exactly one name. The `ls` lines are the
     // only output lines without a slash.
-    assert_eq!(lines.iter().filter(|line| !line.contains('/')).count(), 1, "{said}");
-    assert!(!said.contains(&manager.path.display().to_string()), "{said}");
+    assert_eq!(lines.iter().filter(|line| !line.contains('/')).count(), 1, "{messages}");
+    assert!(!messages.contains(&manager.path.display().to_string()), "{messages}");
     manager.hears("READY=1");
 }

@@ -234,8 +234,8 @@ fn cve_2019_5736_the_binary_is_never_writable_during_exec(subject: &Subject) {
     }
     drop(container);
     assert!(std::fs::read(binary).expect("readable") == before, "the host's binary was changed");
-    let said = std::fs::read_to_string(bundle.rootfs().join("tmp/said")).expect("the attacker ran");
-    assert!(!said.contains("written"), "{said}");
+    let output = std::fs::read_to_string(bundle.rootfs().join("tmp/said")).expect("the attacker ran");
+    assert!(!output.contains("written"), "{output}");
 }
 
 fn cve_2016_9962_an_exec_cannot_be_inspected_from_its_user_namespace(subject: &Subject) {
@@ -253,8 +253,8 @@ fn cve_2016_9962_an_exec_cannot_be_inspected_from_its_user_namespace(subject: &S
         let _ = container.exec(&["probe", "true"]).expect_success();
     }
     drop(container);
-    let said = std::fs::read_to_string(bundle.rootfs().join("tmp/said")).expect("the attacker ran");
-    assert!(said.is_empty(), "seen from inside: {said}");
+    let output = std::fs::read_to_string(bundle.rootfs().join("tmp/said")).expect("the attacker ran");
+    assert!(output.is_empty(), "seen from inside: {output}");
 }
 
 /// Returns the bundle of an attacking container that keeps trying to read `/proc/PID/exe` of
@@ -285,8 +285,8 @@ fn seen(subject: &Subject, peeker: &Bundle, container: crate::subject::Container
         let _ = subject.run(bundle).expect_success();
     }
     drop(container);
-    let said = std::fs::read_to_string(peeker.rootfs().join("tmp/said")).expect("the attacker ran");
-    assert!(said.is_empty(), "seen from inside: {said}");
+    let output = std::fs::read_to_string(peeker.rootfs().join("tmp/said")).expect("the attacker ran");
+    assert!(output.is_empty(), "seen from inside: {output}");
 }
 
 fn cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected(subject: &Subject) {

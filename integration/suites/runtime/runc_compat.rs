@@ -170,17 +170,17 @@ fn errors_contain_the_phrases_that_callers_of_runc_match(subject: &Subject) {
     std::fs::write(bundle.rootfs().join("bin/script"), "#!/missing\n").expect("writable");
     std::fs::set_permissions(bundle.rootfs().join("bin/script"), std::fs::Permissions::from_mode(0o755))
         .expect("the test has permission");
-    let said = subject.run(&bundle).expect_failure().stderr;
-    assert!(said.contains("exec /bin/script: no such file or directory"), "{said}");
+    let output = subject.run(&bundle).expect_failure().stderr;
+    assert!(output.contains("exec /bin/script: no such file or directory"), "{output}");
     bundle.config["hooks"] = json!({"prestart": [{"path": "/bin/true"}, {"path": "/bin/false"}]});
-    let said = subject.run(&bundle).expect_failure().stderr;
-    assert!(said.contains("error running prestart hook #1:"), "{said}");
+    let output = subject.run(&bundle).expect_failure().stderr;
+    assert!(output.contains("error running prestart hook #1:"), "{output}");
 }
 
 fn a_list_below_a_missing_root_is_an_error(subject: &Subject) {
     let missing = subject.root().join("missing");
-    let said = Cmd::new(subject.binary()).arg("--root").arg(&missing).arg("list").run().expect_failure();
-    assert!(said.stderr.contains("no such file or directory"), "{}", said.stderr);
+    let output = Cmd::new(subject.binary()).arg("--root").arg(&missing).arg("list").run().expect_failure();
+    assert!(output.stderr.contains("no such file or directory"), "{}", output.stderr);
 }
 
 fn a_bind_mount_on_the_root_replaces_it(subject: &Subject) {
@@ -391,8 +391,8 @@ fn a_destination_loses_the_host_path_of_the_root(subject: &Subject) {
 /// runc 1.4.1 refuses these settings with the same phrases.
 fn refused_settings_are_explained(subject: &Subject) {
     let refused = |bundle: &Bundle, phrase: &str| {
-        let said = subject.run(bundle).expect_failure().stderr;
-        assert!(said.contains(phrase), "{said}");
+        let output = subject.run(bundle).expect_failure().stderr;
+        assert!(output.contains(phrase), "{output}");
     };
     for (field, value, phrase) in [
         ("memoryPolicy", json!({"mode": "MPOL_DEFAULT", "nodes": "0"}), "mode requires 0 nodes but got 1"),

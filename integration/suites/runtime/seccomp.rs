@@ -57,8 +57,8 @@ fn a_default_errno_is_used(subject: &Subject) {
         "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": 31, "architectures": ["SCMP_ARCH_X86_64"],
         "syscalls": [{"names": allowed.split(' ').collect::<Vec<_>>(), "action": "SCMP_ACT_ALLOW"}]
     });
-    let said = subject.run(&bundle).stderr;
-    assert!(said.contains("'/tmp/x': Too many links"), "{said}");
+    let output = subject.run(&bundle).stderr;
+    assert!(output.contains("'/tmp/x': Too many links"), "{output}");
 }
 
 fn argument_conditions_are_evaluated(subject: &Subject) {

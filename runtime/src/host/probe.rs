@@ -24,7 +24,7 @@ pub fn facts(procfs: &Procfs, rootless: Rootless) -> Result<HostFacts> {
     let euid = nix::unistd::geteuid().as_raw();
     let in_user_namespace = !is_whole(&procfs.read("self/uid_map")?);
     let rootless = match rootless {
-        Rootless::Explicit(told) => told,
+        Rootless::Explicit(is_rootless) => is_rootless,
         Rootless::Auto => euid != 0 || in_user_namespace,
     };
     let has_kcore = nix::sys::stat::stat("/proc/kcore").is_ok();

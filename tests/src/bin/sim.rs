@@ -43,7 +43,7 @@ fn main() -> ExitCode {
             let outcome = outcome.and_then(|()| services::healed(seed, nodes.unwrap_or(5).max(2)));
             outcome.map_err(|why| format!("seed {seed}: {why}\n{replay}"))
         } else {
-            random::seed_told(seed, nodes, &mut |line| {
+            random::seed_with_progress(seed, nodes, &mut |line| {
                 if tells {
                     eprintln!("{line}");
                 }
@@ -73,9 +73,10 @@ fn inject(name: &str) -> ExitCode {
     let mut missed = 0;
     for class in classes {
         let without = class.without();
-        let caught = class.caught().filter(|said| class.checkers.iter().any(|checker| said.starts_with(checker)));
-        let said = caught.clone().unwrap_or_else(|| "NOT CAUGHT".to_owned());
-        println!("inject {} without: {} with: {said}", class.name, without.as_ref().err().map_or("ok", |why| why));
+        let caught =
+            class.caught().filter(|violation| class.checkers.iter().any(|checker| violation.starts_with(checker)));
+        let violation = caught.clone().unwrap_or_else(|| "NOT CAUGHT".to_owned());
+        println!("inject {} without: {} with: {violation}", class.name, without.as_ref().err().map_or("ok", |why| why));
         missed += usize::from(caught.is_none() || without.is_err());
     }
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

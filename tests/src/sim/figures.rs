@@ -88,15 +88,15 @@ fn swim_death(count: usize) -> SwimBaseline {
     let start = swim.now_ms();
     swim.kill(3);
     swim.run(60_000);
-    let mut told: Vec<u64> = (0..count)
+    let mut latencies: Vec<u64> = (0..count)
         .filter(|at| *at != 3)
         .map(|at| {
             let first = swim.downs.iter().find(|(subject, observer, _)| (*subject, *observer) == (3, at));
             first.map_or(60_000, |(_, _, when)| when - start)
         })
         .collect();
-    let p99 = percentile(&mut told, 99);
-    let last = percentile(&mut told, 100);
+    let p99 = percentile(&mut latencies, 99);
+    let last = percentile(&mut latencies, 100);
     SwimBaseline { messages, bytes, p99_ms: p99 as f64, last_ms: last as f64 }
 }
 
@@ -185,7 +185,7 @@ fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &S
         let start = world.now_ms();
         world.fault(&fault);
         world.run(16_000);
-        let mut told: Vec<u64> = (0..count)
+        let mut latencies: Vec<u64> = (0..count)
             .filter(|at| world.runs(*at))
             .map(|at| {
                 let seen = world
@@ -197,14 +197,14 @@ fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &S
             .collect();
         figure(
             &format!("g1_{how}_known_p99_ms_{label}_{count}"),
-            percentile(&mut told, 99) as f64,
+            percentile(&mut latencies, 99) as f64,
             Some(("foca", theirs.p99_ms)),
             7_000.0,
             true,
         );
         figure(
             &format!("g1_{how}_known_last_ms_{label}_{count}"),
-            percentile(&mut told, 100) as f64,
+            percentile(&mut latencies, 100) as f64,
             Some(("foca", theirs.last_ms)),
             15_000.0,
             true,

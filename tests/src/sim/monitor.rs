@@ -19,7 +19,7 @@ use p2p::node::Rng;
 /// Number of steps per simulation.
 const STEPS: usize = 300;
 /// Number of recent events included in a failure report.
-const TOLD: usize = 25;
+const HISTORY_MAX: usize = 25;
 /// Maximum number of times in a row that the monitor may ask for an immediate timer tick before the
 /// simulation reports a busy loop. A few immediate ticks are normal. For example, one tick can
 /// unpause a container whose health check is then overdue.
@@ -39,8 +39,8 @@ pub fn seed(seed: u64) -> Result<(), String> {
     let mut host = Host::new(seed);
     let broken = (0..STEPS).try_for_each(|_| host.step()).and_then(|()| host.stops());
     broken.map_err(|broken| {
-        let told: Vec<String> = host.told.into();
-        format!("monitor, seed {seed}: {broken}\n  {}", told.join("\n  "))
+        let history: Vec<String> = host.history.into();
+        format!("monitor, seed {seed}: {broken}\n  {}", history.join("\n  "))
     })
 }
 
@@ -89,7 +89,7 @@ struct Host {
     /// Number of consecutive timer ticks after which the monitor requested another tick
     /// immediately. Used to detect a busy loop.
     idle_ticks: usize,
-    told: VecDeque<String>,
+    history: VecDeque<String>,
 }
 
 impl Host {
@@ -115,7 +115,7 @@ impl Host {
             rest: None,
             is_killable: true,
             idle_ticks: 0,
-            told: VecDeque::new(),
+            history: VecDeque::new(),
         };
         host.launch();
         host
@@ -123,7 +123,7 @@ impl Host {
 
     /// Simulates a user starting the container with a new random configuration.
     fn launch(&mut self) {
-        let ms = |rng: &mut Rng, most: u64| (1 + rng.below(most)) * 1_000_000;
+        let ms = |rng: &mut Rng, maximum: u64| (1 + rng.below(maximum)) * 1_000_000;
         let check = HealthCheck {
             interval: ms(&mut self.rng, 5_000),
             timeout: ms(&mut self.rng, 3_000),
@@ -166,7 +166,7 @@ impl Host {
         Now { clock: self.begin + self.time, time: u64::try_from(self.time.as_nanos()).unwrap_or(u64::MAX) }
     }
 
-    fn tell(&mut self, event: Event) -> Result<(), String> {
+    fn notify(&mut self, event: Event) -> Result<(), String> {
         self.note(format!("{event:?}"));
         let is_tick = matches!(event, Event::Tick);
         self.core.handle(self.now(), event);
@@ -201,10 +201,10 @@ impl Host {
     }
 
     fn note(&mut self, text: String) {
-        if self.told.len() == TOLD {
-            self.told.pop_front();
+        if self.history.len() == HISTORY_MAX {
+            self.history.pop_front();
         }
-        self.told.push_back(format!("{:>9} ms  {text}", self.time.as_millis()));
+        self.history.push_back(format!("{:>9} ms  {text}", self.time.as_millis()));
     }
 
     fn carry_out(&mut self, action: Action) -> Result<Option<Event>, String> {
@@ -269,9 +269,9 @@ impl Host {
             return Ok(Event::NotStarted { code: 0, message: "no".into() });
         }
         let end = (self.rng.below(4) > 0).then(|| {
-            let most = [200, 5_000, 30_000][self.rng.index(3)];
+            let maximum = [200, 5_000, 30_000][self.rng.index(3)];
             let code = i32::try_from(self.rng.below(3)).unwrap_or(0);
-            (self.time + Duration::from_millis(self.rng.below(most)), code)
+            (self.time + Duration::from_millis(self.rng.below(maximum)), code)
         });
         self.process = Some(Process { since: self.time, is_frozen: false, end });
         self.next += 1;
@@ -338,7 +338,7 @@ impl Host {
         self.rest = Some((self.time, Duration::from_millis(state.backoff.pause_ms())));
         self.core = Core::new(Config { takes_over: true, ..self.config.clone() }, state);
         self.client();
-        self.tell(Event::Launch)
+        self.notify(Event::Launch)
     }
 
     /// Advances time to the next scheduled event or, at random, only part of the way.
@@ -360,13 +360,13 @@ impl Host {
             let ran = self.process.take().map(|process| self.time - process.since);
             self.ended(ran.unwrap_or_default());
             self.probe = None;
-            return self.tell(Event::Exited { code });
+            return self.notify(Event::Exited { code });
         }
         if self.probe.take_if(|time| *time <= self.time).is_some() {
             let event = self.probe_ended(Some("probe".into()));
-            return self.tell(event);
+            return self.notify(event);
         }
-        if tick.is_some_and(|due| due <= self.time) { self.tell(Event::Tick) } else { Ok(()) }
+        if tick.is_some_and(|due| due <= self.time) { self.notify(Event::Tick) } else { Ok(()) }
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -382,37 +382,37 @@ impl Host {
         };
         let grace = (self.rng.below(4) > 0).then(|| Duration::from_millis(self.rng.below(3) * 700));
         match self.rng.below(40) {
-            0 | 1 => self.tell(Event::Launch),
+            0 | 1 => self.notify(Event::Launch),
             2 => {
                 self.stopping = Some(client);
-                self.tell(Event::Stop { client, signal: None, grace })
+                self.notify(Event::Stop { client, signal: None, grace })
             }
             3 => {
                 let signal = [SIGKILL, SIGTERM, SIGUSR1][self.rng.index(3)];
                 self.stopping = (signal != SIGUSR1).then_some(client);
-                self.tell(Event::Signal { client, signal })
+                self.notify(Event::Signal { client, signal })
             }
             4 | 5 => {
                 if self.rng.below(2) == 0 {
                     self.freezers.push(client);
-                    self.tell(Event::Freeze { client })?;
+                    self.notify(Event::Freeze { client })?;
                 }
                 self.process.iter_mut().for_each(|process| process.is_frozen = true);
                 // Sometimes kill the client between two steps of a pause: after it has frozen the
                 // container, but before it has told the monitor.
                 let is_killed = self.freezers.contains(&client) && self.rng.below(4) == 0;
-                if is_killed { self.leave(client) } else { self.tell(Event::Paused { client }) }
+                if is_killed { self.leave(client) } else { self.notify(Event::Paused { client }) }
             }
             6 | 7 => {
                 self.process.iter_mut().for_each(|process| process.is_frozen = false);
                 self.freezers.retain(|freezer| *freezer != client);
-                self.tell(Event::Resumed { client })
+                self.notify(Event::Resumed { client })
             }
-            8 => self.tell(Event::Probe { client }),
-            9 => self.tell(Event::OomKill),
+            8 => self.notify(Event::Probe { client }),
+            9 => self.notify(Event::OomKill),
             10 => {
                 self.config.restart = self.policy();
-                self.tell(Event::Policy(self.config.restart))
+                self.notify(Event::Policy(self.config.restart))
             }
             11..=13 => self.leave(client),
             _ => self.wait(),
@@ -423,7 +423,7 @@ impl Host {
         self.clients.retain(|other| *other != client);
         let has_frozen = self.freezers.contains(&client);
         self.freezers.retain(|freezer| *freezer != client);
-        self.tell(Event::ClientLeft { client, remaining: self.clients.len() })?;
+        self.notify(Event::ClientLeft { client, remaining: self.clients.len() })?;
         if has_frozen && self.freezers.is_empty() && self.process.is_some_and(|process| process.is_frozen) {
             return Err("a client that froze the container has gone, and it is still frozen".into());
         }
@@ -434,7 +434,7 @@ impl Host {
     fn stops(&mut self) -> Result<(), String> {
         self.is_killable = false;
         let client = self.client();
-        self.tell(Event::Stop { client, signal: None, grace: Some(Duration::from_secs(1)) })?;
+        self.notify(Event::Stop { client, signal: None, grace: Some(Duration::from_secs(1)) })?;
         let latest = self.time + ENDS_WITHIN;
         while !self.core.is_over() && self.time < latest {
             self.wait()?;

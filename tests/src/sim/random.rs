@@ -42,17 +42,17 @@ impl Length {
 /// # Errors
 /// Returns the violated invariant and a command to replay it.
 pub fn seed(seed: u64, count: Option<usize>) -> Result<(), String> {
-    seed_told(seed, count, &mut |_| ())
+    seed_with_progress(seed, count, &mut |_| ())
 }
 
-/// Like [`seed`], but reports progress. The callback `tell` receives a summary line after each
+/// Like [`seed`], but reports progress. The callback `progress` receives a summary line after each
 /// step, and once per simulated second during the final recovery period.
 ///
 /// # Errors
 /// See [`seed`].
-pub fn seed_told(seed: u64, count: Option<usize>, tell: &mut dyn FnMut(String)) -> Result<(), String> {
+pub fn seed_with_progress(seed: u64, count: Option<usize>, progress: &mut dyn FnMut(String)) -> Result<(), String> {
     let size = count.map_or_else(String::new, |count| format!(" --nodes {count}"));
-    run(seed, count, None, tell)
+    run(seed, count, None, progress)
         .map_err(|broken| format!("seed {seed}: {broken}\nreplay with: cargo xtask sim --seed {seed}{size}"))
 }
 
@@ -73,7 +73,7 @@ fn unknown_row(writer: NodeId) -> Row {
     }
 }
 
-fn run(seed: u64, count: Option<usize>, bug: Option<Bug>, tell: &mut dyn FnMut(String)) -> Result<(), String> {
+fn run(seed: u64, count: Option<usize>, bug: Option<Bug>, progress: &mut dyn FnMut(String)) -> Result<(), String> {
     let mut rng = Rng(seed ^ 0x5eed);
     let drawn = 3 + rng.index(5);
     let count = count.unwrap_or(drawn);
@@ -89,7 +89,7 @@ fn run(seed: u64, count: Option<usize>, bug: Option<Bug>, tell: &mut dyn FnMut(S
     for step in 0..length.steps.0 + rng.below(length.steps.1) {
         act(&mut world, &mut rng, &keys, seed, step);
         world.run(rng.below(length.pause_ms));
-        tell(world.summary());
+        progress(world.summary());
     }
     world.fault(&Fault::Heal);
     world.fault(&Fault::Loss(0));
@@ -98,7 +98,7 @@ fn run(seed: u64, count: Option<usize>, bug: Option<Bug>, tell: &mut dyn FnMut(S
     }
     for _ in 0..length.quiet_ms / 1_000 {
         world.run(1_000);
-        tell(world.summary());
+        progress(world.summary());
     }
     checks::roots_are_equal(&mut world)?;
     if !world.agrees_on_liveness() {
@@ -119,7 +119,7 @@ fn run(seed: u64, count: Option<usize>, bug: Option<Bug>, tell: &mut dyn FnMut(S
     world.run(3_000);
     world.fault(&Fault::Start(off));
     world.run(length.quiet_ms.min(20_000));
-    tell(world.summary());
+    progress(world.summary());
     checks::nothing_deleted_comes_back(&world, &deleted)?;
     checks::roots_are_equal(&mut world)
 }

@@ -72,7 +72,7 @@ struct Worker {
     known: BTreeMap<service::NodeId, u64>,
     members_at: u64,
     /// `true` once the node has published its `NodeFacts` since its last start.
-    told: bool,
+    has_published: bool,
 }
 
 /// A simulated cluster with a scheduler on every machine.
@@ -134,7 +134,7 @@ impl Services {
         }
         if let Fault::Kill(at) | Fault::PowerOff(at) = fault {
             let worker = &mut self.workers[*at];
-            (worker.core, worker.told) = (None, false);
+            (worker.core, worker.has_published) = (None, false);
             worker.claiming.clear();
             worker.start += 1;
         }
@@ -235,8 +235,8 @@ impl Services {
             }
             self.announce(at);
         }
-        self.look_at_capacity();
-        self.look_at_homes();
+        self.check_capacity();
+        self.check_homes();
     }
 
     /// Starts a machine's scheduler and feeds it the stored rows, then the list of containers.
@@ -254,11 +254,11 @@ impl Services {
                 self.feed(at, NodeChange::Row(row));
             }
         }
-        self.tell(at, Event::TablesRead);
+        self.notify(at, Event::TablesRead);
         self.at(LIST_MS, Due::Listed(at, start));
     }
 
-    fn tell(&mut self, at: usize, event: Event) {
+    fn notify(&mut self, at: usize, event: Event) {
         let now = self.world.now_ms();
         if let Some(core) = &mut self.workers[at].core {
             core.handle(now, event);
@@ -278,9 +278,9 @@ impl Services {
         let epoch = node.epoch_of_member(id);
         let name = service::NodeId::new(id);
         if self.workers[at].known.insert(name.clone(), epoch).is_some_and(|before| before < epoch) {
-            self.tell(at, Event::Restarted(name.clone()));
+            self.notify(at, Event::Restarted(name.clone()));
         }
-        self.tell(at, Event::Member { node: name, liveness: tables::liveness(liveness) });
+        self.notify(at, Event::Member { node: name, liveness: tables::liveness(liveness) });
     }
 
     fn feed(&mut self, at: usize, fed: NodeChange) {
@@ -294,16 +294,16 @@ impl Services {
             !matches!(event, Event::Home(_) | Event::HomeGone(_)) || self.world.bug != Some(Bug::ForgetsHomes)
         });
         if let Some(event) = event {
-            self.tell(at, event);
+            self.notify(at, event);
         }
     }
 
     /// Publishes a node's capacity once its scheduler is ready.
     fn announce(&mut self, at: usize) {
-        if self.workers[at].told || !self.workers[at].core.as_ref().is_some_and(Core::ready) {
+        if self.workers[at].has_published || !self.workers[at].core.as_ref().is_some_and(Core::ready) {
             return;
         }
-        self.workers[at].told = true;
+        self.workers[at].has_published = true;
         let id = self.world.machines[at].id;
         let site = self.world.machines[at].site.clone();
         let mut facts = facts(at, &site);
@@ -318,7 +318,7 @@ impl Services {
         match due {
             Due::Event(at, start, event) => {
                 if self.workers[at].start == start {
-                    self.tell(at, *event);
+                    self.notify(at, *event);
                 }
             }
             Due::Listed(at, start) => {
@@ -327,7 +327,7 @@ impl Services {
                     for id in ids {
                         self.report(at, &id);
                     }
-                    self.tell(at, Event::ContainersListed);
+                    self.notify(at, Event::ContainersListed);
                 }
             }
             Due::Claim(at, start, instance) => {
@@ -345,7 +345,7 @@ impl Services {
                 let was_waiting = self.workers[at].claiming.remove(&id);
                 if self.workers[at].containers.remove(&id).is_some() || was_waiting {
                     let seen = Observed::Ended { code: Some(143), message: String::new() };
-                    self.tell(at, Event::Container { id, seen });
+                    self.notify(at, Event::Container { id, seen });
                 }
             }
         }
@@ -363,7 +363,7 @@ impl Services {
         } else {
             Observed::Starting
         };
-        self.tell(at, Event::Container { id: id.to_owned(), seen });
+        self.notify(at, Event::Container { id: id.to_owned(), seen });
     }
 
     fn put(&mut self, at: usize, key: Key, body: &impl serde::Serialize) {
@@ -503,7 +503,7 @@ impl Services {
     }
 
     /// Checks invariant S6: no node reserves more memory than it has.
-    fn look_at_capacity(&mut self) {
+    fn check_capacity(&mut self) {
         for (at, worker) in self.workers.iter().enumerate() {
             let Some(core) = &worker.core else { continue };
             let me = service::NodeId::new(self.world.machines[at].id);
@@ -527,7 +527,7 @@ impl Services {
 
     /// Checks that every container with a volume runs on the machine that holds the volume's data
     /// (invariant S12).
-    fn look_at_homes(&mut self) {
+    fn check_homes(&mut self) {
         for (at, worker) in self.workers.iter().enumerate() {
             let running = worker.containers.values().filter(|container| container.running);
             let away = |volume: &&String| self.homes.get(*volume).is_some_and(|home| *home != at);
@@ -615,8 +615,8 @@ pub fn history(seed: u64, count: usize, bug: Option<Bug>) -> Result<(), String> 
         match rng.below(14) {
             0..=3 => {
                 let which = rng.index(2);
-                let most = if which == 0 { 12 } else { 2 * count as u64 };
-                let replicas = u32::try_from(1 + rng.below(most)).unwrap_or(1);
+                let max = if which == 0 { 12 } else { 2 * count as u64 };
+                let replicas = u32::try_from(1 + rng.below(max)).unwrap_or(1);
                 services.put_service(at, names[which], replicas, memory[which]);
             }
             4 => services.fault(&Fault::Kill(at)),

@@ -171,8 +171,8 @@ impl Swim {
             let at = self.now + u64::try_from(after.as_micros()).unwrap_or(u64::MAX / 2);
             self.push(at, from, Event::Timer(timer));
         }
-        while let Some(told) = runtime.to_notify() {
-            if let OwnedNotification::MemberDown(name) = told {
+        while let Some(notification) = runtime.to_notify() {
+            if let OwnedNotification::MemberDown(name) = notification {
                 self.downs.push((usize::from(name.at), from, self.now / 1_000));
             }
         }

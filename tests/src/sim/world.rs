@@ -507,11 +507,11 @@ impl World {
                     if let Some(arrivals) = self.arrivals.get_mut(&row.key.id) {
                         arrivals.entry(at).or_insert(self.now / 1_000);
                     }
-                    self.tell(at, || NodeChange::Row(row));
+                    self.notify(at, || NodeChange::Row(row));
                 }
-                Output::Gone(key) => self.tell(at, || NodeChange::Gone(key)),
+                Output::Gone(key) => self.notify(at, || NodeChange::Gone(key)),
                 Output::LivenessChange(node, liveness) => {
-                    self.tell(at, || NodeChange::LivenessChange(node, liveness));
+                    self.notify(at, || NodeChange::LivenessChange(node, liveness));
                     if let Some(subject) = self.index.get(&node).copied() {
                         self.seen.push(Seen { at_ms: self.now / 1_000, observer: at, subject, liveness });
                     }
@@ -536,7 +536,7 @@ impl World {
         }
     }
 
-    fn tell(&mut self, at: usize, fed: impl FnOnce() -> NodeChange) {
+    fn notify(&mut self, at: usize, fed: impl FnOnce() -> NodeChange) {
         if let Some(feed) = &mut self.feed {
             feed.push((at, fed()));
         }
@@ -546,7 +546,7 @@ impl World {
     pub fn fault(&mut self, fault: &Fault) {
         match fault {
             Fault::Kill(at) | Fault::PowerOff(at) => {
-                let told = matches!(fault, Fault::Kill(_));
+                let is_host_up = matches!(fault, Fault::Kill(_));
                 // Commit a random number of the pending write batches before the crash. In a real
                 // crash, data can have reached the disk even though the write was never confirmed.
                 let arrived = self.rng.index(self.machines[*at].writing.len() + 1);
@@ -555,7 +555,7 @@ impl World {
                 machine.writing.clear();
                 machine.node = None;
                 machine.start += 1;
-                machine.host_up = told;
+                machine.host_up = is_host_up;
                 machine.wake_at = u64::MAX;
                 machine.stalled_until = 0;
                 let links = std::mem::take(&mut machine.links);

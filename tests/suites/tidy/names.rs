@@ -1,14 +1,14 @@
-//! Checks the names and bindings of production code.
+//! Checks the names in all code, and the bindings of production code.
 
 use super::{code, is_test, none, sources, words};
 
 /// Words that say nothing about a value. Write `reply`, `query`, `request`, `limit` and the like.
 const VAGUE: [&str; 7] = ["told", "tell", "look", "asked", "said", "most", "beyond"];
 
-/// Returns the lines of production code for which `is_wrong` holds.
-fn lines_where(is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
+/// Returns the lines of code for which `is_wrong` holds.
+fn lines_where(includes_tests: bool, is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
     let mut found = Vec::new();
-    for (name, text) in sources().iter().filter(|(name, _)| !is_test(name)) {
+    for (name, text) in sources().iter().filter(|(name, _)| includes_tests || !is_test(name)) {
         let lines = code(text).filter(|(_, line)| is_wrong(line.trim()));
         found.extend(lines.map(|(at, line)| format!("{name}:{at}: {}", line.trim())));
     }
@@ -24,7 +24,7 @@ fn declares_vague_name(line: &str) -> bool {
 
 #[test]
 fn names_say_what_they_hold() {
-    none("replace the words listed in VAGUE", &lines_where(declares_vague_name));
+    none("replace the words listed in VAGUE", &lines_where(true, declares_vague_name));
 }
 
 /// Returns true for `let (a, b) = (x, y);`.
@@ -35,5 +35,5 @@ fn binds_tuple_literal(line: &str) -> bool {
 
 #[test]
 fn a_let_binds_one_value() {
-    none("write one `let` for each value", &lines_where(binds_tuple_literal));
+    none("write one `let` for each value", &lines_where(false, binds_tuple_literal));
 }

@@ -50,13 +50,13 @@ export const operatorsOnly = () =>
  * @param {Plan} plan
  * @param {string} [look] The class of the button.
  */
-export const action = (label, plan, look) => html`<${Action} label=${label} plan=${plan} look=${look} />`;
+export const action = (label, plan, variant) => html`<${Action} label=${label} plan=${plan} variant=${variant} />`;
 
-/** @param {{label: string, plan: Plan, look?: string}} props */
-function Action({ label, plan, look = plan.danger ? "danger" : "" }) {
+/** @param {{label: string, plan: Plan, variant?: string}} props */
+function Action({ label, plan, variant = plan.danger ? "danger" : "" }) {
   // The dialog keeps the plan from when it was opened, so that it changes what the user has seen.
   const [opened, setOpened] = useState(/** @type {{label: string, plan: Plan} | null} */ (null));
-  return html`<button class=${look} data-action ...${operatorsOnly()} onClick=${() => setOpened({ label, plan })}>
+  return html`<button class=${variant} data-action ...${operatorsOnly()} onClick=${() => setOpened({ label, plan })}>
       ${label}
     </button>
     ${

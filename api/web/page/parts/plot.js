@@ -33,7 +33,7 @@ const POWERS_OF_TWO = Array.from({ length: 60 }, (_, power) => 2 ** power);
 /** @param {number} index */
 const color = (index) => COLORS[index % COLORS.length];
 /** @param {Line} line */
-const peak = (line) => line.samples.reduce((most, [, value]) => Math.max(most, value), -Infinity);
+const peak = (line) => line.samples.reduce((max, [, value]) => Math.max(max, value), -Infinity);
 
 /** @param {PlotProps} props */
 export function Plot(props) {

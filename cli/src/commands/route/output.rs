@@ -31,7 +31,7 @@ impl Document {
         Self { output: None, format: format.map(str::to_owned) }
     }
 
-    pub(crate) fn is_asked(&self) -> bool {
+    pub(crate) fn is_requested(&self) -> bool {
         self.output.is_some() || self.format.is_some()
     }
 

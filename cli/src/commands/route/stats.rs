@@ -49,7 +49,7 @@ pub(crate) fn show(client: &Client, show: &Show) -> Result<(), Error> {
             sum.unrouted = routes::stats::Counts::default();
         }
         let nodes: Vec<String> = proxies.into_iter().map(|stats| stats.node).collect();
-        if show.document.is_asked() {
+        if show.document.is_requested() {
             show.document.print(&sum)?;
         } else {
             if show.watch && std::io::stdout().is_terminal() {

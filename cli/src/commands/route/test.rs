@@ -38,7 +38,7 @@ pub(crate) fn run(client: &Client, test: &Test) -> Result<ExitCode, Error> {
     };
     let explanation = client.call(&request::ProxyExplain { body: question.clone() })?;
     let code = if explanation.route.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
-    if document.is_asked() {
+    if document.is_requested() {
         document.print(&explanation)?;
     } else {
         print(&question, explanation);

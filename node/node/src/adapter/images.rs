@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 /// Interval at which a running mirror job checks whether it has been cancelled.
-const UNWANTED_LOOK: Duration = Duration::from_millis(200);
+const UNWANTED_POLL: Duration = Duration::from_millis(200);
 /// Maximum time for a registry to resolve a tag.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
 
@@ -136,7 +136,7 @@ impl Images for Host {
         let run = image::mirror::mirror(&store, &from, &to, &options, &image::progress::Silent);
         let ended = async {
             while !unwanted() {
-                tokio::time::sleep(UNWANTED_LOOK).await;
+                tokio::time::sleep(UNWANTED_POLL).await;
             }
         };
         let done = runtime.block_on(async {

@@ -21,9 +21,9 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 /// Maximum total time spent measuring the sizes of volumes for one request.
-const LOOK_WITHIN: Duration = Duration::from_secs(3);
+const INSPECT_WITHIN: Duration = Duration::from_secs(3);
 /// Maximum time spent measuring the size of one volume.
-const LOOK_EACH: Duration = Duration::from_millis(500);
+const INSPECT_EACH: Duration = Duration::from_millis(500);
 /// Size of one read or write, in bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
 /// While a received volume archive is unpacked, the part already read is deallocated
@@ -85,10 +85,10 @@ fn discard_arrival(engine: &Engine, volume: &str, copy: Option<&str>) -> Result<
 /// Returns the volumes of this host.
 fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
     let volumes = engine.volumes();
-    let end = Instant::now() + LOOK_WITHIN;
+    let end = Instant::now() + INSPECT_WITHIN;
     let mut all = Vec::new();
     for volume in volumes.list()? {
-        let usage = volumes.usage(&volume, end.min(Instant::now() + LOOK_EACH));
+        let usage = volumes.usage(&volume, end.min(Instant::now() + INSPECT_EACH));
         let users = volumes.users(&volume.name)?;
         let containers: Vec<_> = users.iter().filter_map(|id| engine.load(id).ok()).collect();
         let running = containers.iter().any(|container| container.state.status.is_active());
@@ -134,7 +134,7 @@ fn send(
             format!("the content of volume {volume} is on another file system: mount it on the other node").into()
         );
     }
-    let bytes = volumes.usage(&found, Instant::now() + LOOK_WITHIN).bytes;
+    let bytes = volumes.usage(&found, Instant::now() + INSPECT_WITHIN).bytes;
     let mut labels = found.labels;
     labels.retain(|key, _| ![MOVED, MOVED_AT, ANONYMOUS].contains(&key.as_str()));
     let mut talk = talk(stream)?;
@@ -417,7 +417,7 @@ impl traits::Volumes for Host {
         let space = rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(data));
         VolumeStatus {
             content: contents::inspect(engine, volume).0,
-            bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + LOOK_EACH).bytes),
+            bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + INSPECT_EACH).bytes),
             is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
             is_taken,
             free_bytes: space.map_or(0, |space| receivable_bytes(&space)),

@@ -18,7 +18,7 @@ const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 /// which systemd kills a stopping service.
 const EMPTY_WITHIN: Duration = Duration::from_secs(60);
 /// Interval between checks for remaining replicas.
-const EMPTY_LOOK: Duration = Duration::from_millis(50);
+const EMPTY_POLL: Duration = Duration::from_millis(50);
 /// Maximum time for `systemctl` to answer.
 const SYSTEMD_WITHIN: Duration = Duration::from_secs(2);
 
@@ -61,7 +61,7 @@ async fn empty(handle: &Handle, me: NodeId) {
         if handle.query(query).await != Some(true) {
             return;
         }
-        tokio::time::sleep(EMPTY_LOOK).await;
+        tokio::time::sleep(EMPTY_POLL).await;
     }
 }
 

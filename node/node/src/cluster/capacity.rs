@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Minimum interval between two measurements of the host's free resources.
-pub const LOOK_EVERY: Duration = Duration::from_secs(2);
+pub const POLL_EVERY: Duration = Duration::from_secs(2);
 /// Minimum interval between publishing changes in CPU or memory usage. These values fluctuate
 /// constantly, often on all hosts at once, and would otherwise flood the mesh with updates.
 pub const SOFT_EVERY: Duration = Duration::from_secs(30);
@@ -156,7 +156,7 @@ pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
                 }
             }
         }
-        tokio::time::sleep(LOOK_EVERY.max(cost * COST)).await;
+        tokio::time::sleep(POLL_EVERY.max(cost * COST)).await;
     }
 }
 

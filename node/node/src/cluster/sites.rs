@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Interval at which the site's summary is recomputed.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_EVERY: Duration = Duration::from_secs(10);
 
 /// Returns true if `now` has changed enough to be published again. `last` is the last
 /// published summary. The same thresholds apply as for a host.
@@ -61,7 +61,7 @@ pub(crate) async fn follow(mesh: Mesh, site: String) {
     let key = Key::owned(Table::SITE_SUMMARY, mesh.id(), "");
     let mut published: Option<Summary> = None;
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
         let (Ok(members), Ok(means)) = (mesh.members().await, capacity::of_all(&mesh).await) else { return };
         let Some(now) = due(&members, &site, &means, published.as_ref()) else { continue };
         let body = Body::json(&now).expect("the value serializes to JSON");

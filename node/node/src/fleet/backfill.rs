@@ -3,7 +3,7 @@
 //! Before a planned reboot, the node moves the rings into blocks. After every start, it fills the
 //! last gap in its samples from the summary that a peer keeps.
 
-use super::metrics::KEEPERS_ASKED;
+use super::metrics::KEEPERS_QUERIED;
 use super::summaries::{self, AGE_MAX_MS};
 use super::{Caller, ErrorKind, Fleet, FleetError, Request, Work, now_ms};
 use observe::Host;
@@ -65,7 +65,7 @@ async fn fill(fleet: &Fleet, gap: Recall) -> Result<(), FleetError> {
     let mut nodes = fleet.nodes(None).await?;
     // A read-only member is not trusted to write this node's history.
     nodes.retain(|node| node.peer.as_ref().is_some_and(|member| member.role > p2p::membership::Role::Reader));
-    let keepers = fleet.me().await?.keepers(&nodes, KEEPERS_ASKED);
+    let keepers = fleet.me().await?.keepers(&nodes, KEEPERS_QUERIED);
     let all = fleet.ask_all(keepers, &gap).await?;
     let count = |summary: &Vec<Series>| sample_times(summary).count();
     let mut summary = all.answers.into_iter().map(|(_, summary)| summary).max_by_key(count).unwrap_or_default();

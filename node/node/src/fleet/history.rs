@@ -16,13 +16,13 @@ use std::time::Duration;
 use tracing::warn;
 
 /// Interval between two looks at the scheduler. States that last less long may be missed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// In a large mesh the interval is this long for each task, because each look copies all tasks.
 const PAUSE_PER_TASK: Duration = Duration::from_millis(1);
 /// The interval stays below the pause after which the history counts as interrupted.
-const LOOK_EVERY_MAX: Duration = Duration::from_secs(8);
+const POLL_EVERY_MAX: Duration = Duration::from_secs(8);
 /// Number of peers that are asked for a time at which this node recorded nothing.
-const PEERS_ASKED: usize = 3;
+const PEERS_QUERIED: usize = 3;
 
 /// Records the history for as long as the node runs.
 pub(crate) async fn record(fleet: Fleet) {
@@ -37,7 +37,7 @@ pub(crate) async fn record(fleet: Fleet) {
             warn!("failed to record the history of tasks in {}: {error}", host.task_history_folder().display());
         }
         (writer, has_failed) = (returned, result.is_err());
-        tokio::time::sleep(pause.clamp(LOOK_EVERY, LOOK_EVERY_MAX)).await;
+        tokio::time::sleep(pause.clamp(POLL_EVERY, POLL_EVERY_MAX)).await;
     }
 }
 
@@ -97,7 +97,7 @@ async fn recorded(fleet: &Fleet, request: MapAt, warnings: &mut Vec<String>) -> 
     let mut peers = fleet.nodes(None).await?;
     peers.retain(|node| node.peer.is_some() && !node.is_down());
     peers.sort_by_key(|node| node.peer.as_ref().map(|member| member.joined_ms));
-    peers.truncate(PEERS_ASKED);
+    peers.truncate(PEERS_QUERIED);
     let all = fleet.ask_all(peers, &request).await?;
     let silent = all.warnings();
     if let Some((node, state)) = all.answers.into_iter().find_map(|(node, state)| Some((node, state?))) {

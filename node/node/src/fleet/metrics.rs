@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Number of living peers that are asked for the summaries of a silent node. It exceeds the number
 /// that keep them, because nodes may have joined since.
-pub(super) const KEEPERS_ASKED: usize = 4;
+pub(super) const KEEPERS_QUERIED: usize = 4;
 /// Maximum number of silent nodes whose summaries one query reads.
 const SILENT_MAX: usize = 16;
 
@@ -82,7 +82,7 @@ async fn summary<'a>(
     living: &[Node],
     request: Evaluate,
 ) -> Option<(&'a Node, Node, MetricsPart)> {
-    let all = fleet.ask_all(node.keepers(living, KEEPERS_ASKED), &request).await.ok()?;
+    let all = fleet.ask_all(node.keepers(living, KEEPERS_QUERIED), &request).await.ok()?;
     let best = all.answers.into_iter().filter(|(_, part)| points(part) > 0).max_by_key(|(_, part)| points(part));
     best.map(|(keeper, part)| (node, keeper, part))
 }

@@ -18,13 +18,13 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
 /// Interval for checking whether any mirror is due to run.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of mirror jobs that run at once on one node. Each job has its own registry
 /// connections and bandwidth limit.
 const RUNS_MAX: usize = 4;
 /// If a mirror job takes longer than this, the node publishes it as running, so that other nodes do
 /// not start the same job.
-const TELL_AFTER: Duration = Duration::from_secs(2);
+const PUBLISH_AFTER: Duration = Duration::from_secs(2);
 
 /// Maximum number of repositories with a pending push notification.
 const PUSHES_MAX: usize = 256;
@@ -157,7 +157,7 @@ pub(crate) async fn follow(context: Context) {
             tokio::select! {
                 change = changes.recv() => if change.is_none() { return },
                 _ = pushed.changed() => {}
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_EVERY) => {}
             }
         }
     }
@@ -262,7 +262,7 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     let mut work = std::pin::pin!(blocking(move || images.mirror(&job, &|| flag.load(Ordering::Relaxed))));
     let done = tokio::select! {
         done = &mut work => done,
-        () = tokio::time::sleep(TELL_AFTER) => {
+        () = tokio::time::sleep(PUBLISH_AFTER) => {
             publish(context, &state).await;
             work.await
         }

@@ -160,7 +160,7 @@ async fn speak(mut writer: impl AsyncWrite + Unpin, mut outgoing: mpsc::Receiver
 enum ExecError {
     /// The first frame did not arrive in time or was not a request.
     #[error("no exec request was received")]
-    NothingAsked,
+    NoRequest,
     /// The instance has not started, or is gone.
     #[error("the instance has no container on its node")]
     NoContainer,
@@ -171,7 +171,7 @@ enum ExecError {
 
 async fn begin<T: AsyncRead>(incoming: &mut Incoming<T>, service: &Service) -> Result<Running, ExecError> {
     let first = tokio::time::timeout(ASK_WITHIN, incoming.next()).await;
-    let Ok(Some(Frame::Request(ask))) = first else { return Err(ExecError::NothingAsked) };
+    let Ok(Some(Frame::Request(ask))) = first else { return Err(ExecError::NoRequest) };
     let start = Arc::clone(&service.start);
     blocking(move || start(&ask)).await
 }

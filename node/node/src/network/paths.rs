@@ -40,7 +40,7 @@ const READ_MAX: usize = 4_096;
 const OPEN_AGAIN_MS: Ms = 5_000;
 /// Interval for sending all ping results to the scheduler again, even unchanged ones. The scheduler
 /// forgets a node's result if that node drops out of its node list, even briefly.
-const TELL_EVERY_MS: Ms = 60_000;
+const REPORT_EVERY_MS: Ms = 60_000;
 
 /// The peer nodes to ping over the overlay network, and the local address to ping them from.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -90,7 +90,7 @@ pub(crate) async fn follow(mut context: Context) {
     let mut echo: Option<Echo> = None;
     let mut open_at = 0;
     let mut reported: BTreeMap<NodeId, Path> = BTreeMap::new();
-    let mut tell_all_at = 0;
+    let mut report_all_at = 0;
     loop {
         let now = context.clock.now();
         let targets = context.targets.borrow_and_update().clone();
@@ -126,9 +126,9 @@ pub(crate) async fn follow(mut context: Context) {
         if prober.poll_timeout() <= now {
             prober.poll(now).iter().for_each(|probe| socket.send(probe));
         }
-        let tells_all = now >= tell_all_at;
+        let tells_all = now >= report_all_at;
         if tells_all {
-            tell_all_at = now + TELL_EVERY_MS;
+            report_all_at = now + REPORT_EVERY_MS;
         }
         reported.retain(|node, _| targets.nodes.contains_key(node));
         for (node, path) in prober.paths() {
@@ -141,7 +141,7 @@ pub(crate) async fn follow(mut context: Context) {
                 reported.insert(node.clone(), path);
             }
         }
-        let pause = prober.poll_timeout().saturating_sub(context.clock.now()).min(TELL_EVERY_MS);
+        let pause = prober.poll_timeout().saturating_sub(context.clock.now()).min(REPORT_EVERY_MS);
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(pause)) => {}
             _ = socket.readable() => {}

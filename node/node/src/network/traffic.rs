@@ -39,7 +39,7 @@ use tokio::sync::{Notify, watch};
 const SETTLE: Duration = Duration::from_millis(10);
 /// Interval for polling the host's state and rechecking the network configuration, even if no
 /// change was signalled.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_EVERY: Duration = Duration::from_secs(2);
 
 /// Validates the overlay settings that a node has announced. Its container subnet must be a /24
 /// inside the overlay's range, and its host address must be a unicast address outside that range.
@@ -499,7 +499,7 @@ struct HostState {
 /// images and addresses. This can take seconds on a busy host, so it runs concurrently with route
 /// updates instead of delaying them.
 async fn poll_host(port: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>) -> HostState {
-    tokio::time::sleep(LOOK_EVERY).await;
+    tokio::time::sleep(POLL_EVERY).await;
     let unanswered = tend(&port).await;
     HostState { unanswered, inventory: inventory(&port).await, underlay: underlay(&mesh, &options).await }
 }

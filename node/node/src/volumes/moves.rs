@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Polling interval while volume moves are in progress.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_EVERY: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed step of a volume move.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Number of failed attempts after which a move is given up. The replica is down meanwhile.
@@ -70,7 +70,7 @@ pub(crate) async fn follow(context: Context) {
     loop {
         let Ok(rows) = mesh.rows_with(Table::VOLUME_HOME, "", true).await else { return };
         let moving = leaving(rows.clone(), &context.me);
-        let mut pause = LOOK_EVERY;
+        let mut pause = POLL_EVERY;
         for (id, copy) in context.volumes.copies.given_up(&moving.keys().collect()) {
             if !is_named(rows.clone(), &copy.volume, &copy.to) {
                 let volumes = context.volumes.clone();

@@ -8,7 +8,7 @@ use super::{Fault, Profile, STEP_MS, Services};
 /// Duration of the partition: long enough for both sides to replace the missing replicas.
 const CUT_MS: u64 = 20_000;
 /// Time after the partition heals during which the routes are checked.
-const LOOK_MS: u64 = 25_000;
+const OBSERVE_MS: u64 = 25_000;
 const REPLICAS: u32 = 4;
 
 impl Services {
@@ -55,7 +55,7 @@ pub fn healed(seed: u64, count: usize) -> Result<(), String> {
     services.run(CUT_MS);
     services.fault(&Fault::Heal);
     let healed_at = services.world.now_ms();
-    while services.world.now_ms() < healed_at + LOOK_MS {
+    while services.world.now_ms() < healed_at + OBSERVE_MS {
         services.run(STEP_MS);
         let late = services.world.now_ms() - healed_at;
         services

@@ -22,7 +22,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The most members that one build asks for cached steps. Each starts a process to answer.
-const ASKED_MAX: usize = 16;
+const QUERIED_MAX: usize = 16;
 /// The time after which a silent member is no longer asked for cached steps.
 const FIND_PATIENCE: Duration = Duration::from_secs(5);
 /// The longest lookup. A member may have to hash a large layer, but must not hold up every build.
@@ -95,7 +95,7 @@ impl<'a> Peers<'a> {
     fn query(&self, key: &Digest) -> Option<Record> {
         let open =
             |member: &Member| Some((member.clone(), self.open(member, self.session.cancel, FIND_PATIENCE).ok()?));
-        let connect = || Mutex::new(self.members().iter().take(ASKED_MAX).filter_map(open).collect());
+        let connect = || Mutex::new(self.members().iter().take(QUERIED_MAX).filter_map(open).collect());
         let mut streams = locked(self.streams.get_or_init(connect));
         streams.retain_mut(|(_, stream)| {
             stream.0.get_mut().deadline = Some(Instant::now() + FIND_MAX);

@@ -13,7 +13,8 @@ use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::path::Path;
 
-/// Unpacks an archive into `directory`, or returns the text of a Dockerfile. `name` is for messages.
+/// Unpacks an archive into `directory`, or returns the text of a Dockerfile.
+/// `name` is for messages.
 pub(super) fn unpack(
     stream: impl Read + Send,
     directory: &Path,
