@@ -8,7 +8,6 @@ use oci::{Digest, Platform};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use std::fmt::Debug;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -80,10 +79,13 @@ pub(crate) fn docker_json(bytes: &[u8]) -> String {
     size.map_or_else(|error| refusal(&error.to_string()), |size| format!("{}", size / 16))
 }
 
-/// Asserts that an accepted value is the same after it was stored. Returns the stored size.
-fn assert_storable<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T) -> usize {
+/// Asserts that an accepted value loads, and is stored the same again. Returns the stored size.
+///
+/// The values themselves may differ, because durations are stored in whole milliseconds.
+fn assert_storable<T: Serialize + DeserializeOwned>(value: &T) -> usize {
     let stored = serde_json::to_string(value).expect("an accepted value can be stored");
-    assert_eq!(&serde_json::from_str::<T>(&stored).expect("a stored value loads"), value);
+    let loaded: T = serde_json::from_str(&stored).expect("a stored value loads");
+    assert_eq!(serde_json::to_string(&loaded).expect("a loaded value can be stored"), stored);
     stored.len()
 }
 
