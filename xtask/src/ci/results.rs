@@ -180,15 +180,15 @@ mod tests {
         let path = std::env::temp_dir().join("shoal-results");
         let results = Results { path, table: File::create("/dev/null").unwrap(), totals: Mutex::default() };
         let mut command = Command::new("sh");
-        command.args(["-c", script, testkit::SKIP_MARKER]);
+        command.args(["-c", &script.replace("SKIP ", &format!("'{}'", testkit::SKIP_MARKER))]);
         results.run(Test { suite: "a".into(), name: "b".into(), command, is_ignored: false });
         results.totals().verdict(&["root"])
     }
 
     #[test]
     fn only_an_unexpected_skip_fails() {
-        assert_eq!(verdict("echo test b ... $0root >&2"), Ok(()));
-        assert!(verdict("echo $0kernel >&2").unwrap_err().starts_with("unexpected skip: a b"));
+        assert_eq!(verdict("echo test b ... SKIP root >&2"), Ok(()));
+        assert!(verdict("echo SKIP kernel >&2").unwrap_err().starts_with("unexpected skip: a b"));
     }
 
     #[test]
