@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use fuzz::{TARGETS, Target};
 use random::Random;
+use rustix::time::{ClockId, clock_gettime};
 
 /// Number of mutated inputs tried per fuzz target under `cargo test`. A target stops earlier if it
 /// reaches the time limit [`TEST_MAX`].
@@ -20,7 +21,7 @@ const ROUNDS: u64 = 4_000;
 /// Time limit per target when run as a test. Targets that create files can otherwise take minutes.
 const TEST_MAX: Duration = Duration::from_secs(8);
 
-/// An input fails if the fuzz target takes longer than this to process it. For comparison, the
+/// An input fails if the fuzz target spends more CPU time than this on it. For comparison, the
 /// slowest input of the seed corpus takes a millisecond.
 const SLOW: Duration = Duration::from_secs(2);
 
@@ -70,6 +71,11 @@ fn main() {
     }
 }
 
+/// Returns the CPU time of this process, which does not depend on the machine's load.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().expect("CPU time is not negative")
+}
+
 struct Session {
     name: &'static str,
     target: Target,
@@ -113,9 +119,9 @@ impl Session {
     /// before.
     fn attempt(&mut self, input: &[u8]) -> bool {
         self.inputs += 1;
-        let begun = Instant::now();
+        let begun = cpu_time();
         let outcome = std::panic::catch_unwind(|| (self.target)(input));
-        let took = begun.elapsed();
+        let took = cpu_time() - begun;
         match outcome {
             Ok(class) if took < SLOW => self.classes.insert(class),
             Ok(_) => self.keep(input, &format!("took {took:?}")),
