@@ -53,7 +53,7 @@ pub struct SessionView {
 
 /// The listener and the secret of a grant.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[schemars(rename = "StandbyListener", extend("x-public" = true))]
 #[expect(missing_debug_implementations, reason = "the secret must not be printed")]
 pub struct Standby {
     pub address: SocketAddr,

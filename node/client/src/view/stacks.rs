@@ -53,7 +53,7 @@ pub struct StackChange {
     pub warnings: Vec<String>,
 }
 
-/// The treatment of one service, secret or config. `Display` prints its line of a plan.
+/// The treatment of one service, secret or config.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct StackStep {
     pub action: StackAction,
@@ -62,7 +62,7 @@ pub struct StackStep {
     pub name: String,
 }
 
-/// The action of a [`StackStep`].
+/// The action of one step of a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum StackAction {
