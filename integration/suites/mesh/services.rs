@@ -230,11 +230,12 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     assert_eq!(version(&mesh, 8085), "three");
 
     // Check that a running instance is replaced when its health check starts to fail.
-    let ids = mesh.nodes[0].shoal(["ps", "-q", "--no-trunc"]).ok();
-    let id = ids.split_whitespace().next().expect("an instance runs on every node").to_owned();
-    let _ = mesh.nodes[0].shoal(["exec", &id, "rm", "/bin/probe"]).ok();
-    eventually("it was replaced", SLOW, || {
-        (!mesh.nodes[0].shoal(["ps", "-q", "--no-trunc"]).ok().contains(&id)).then_some(())
-    });
+    let (node, id) = mesh
+        .nodes
+        .iter()
+        .find_map(|node| Some((node, node.shoal(["ps", "-q", "--no-trunc"]).ok().lines().next()?.to_owned())))
+        .expect("an instance runs on some node");
+    let _ = node.shoal(["exec", &id, "rm", "/bin/probe"]).ok();
+    eventually("it was replaced", SLOW, || (!node.shoal(["ps", "-q", "--no-trunc"]).ok().contains(&id)).then_some(()));
     let _ = first.shoal(["service", "wait", "web"]).deadline(SLOW).ok();
 }
