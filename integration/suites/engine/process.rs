@@ -102,17 +102,16 @@ fn a_terminal_is_given_only_when_asked_for() {
 fn no_descriptor_and_no_state_leaks_with_the_installed_runtime_or_another() {
     let place = Place::new("runtimes");
     let installed = integration::binaries::shoal().with_file_name("shoal-runtime");
-    // The monitor treats a runtime in any other directory like runc.
     let other = place.host.root().join("other-runtime");
     std::os::unix::fs::symlink(&installed, &other).expect("the test has permission");
-    for (name, runtime, has_pid_file) in [("installed", installed, false), ("other", other, true)] {
+    for (name, runtime) in [("installed", installed), ("other", other)] {
         let run = |line: &str| place.cmd(line).env("SHOAL_RUNTIME", &runtime).run();
         let _ = run("run --rm BB no-such-program").expect_code(127);
         let listed = run("run --rm BB sh -c 'ls /proc/1/fd; true'").expect_code(0).stdout;
         assert_eq!(listed.split_whitespace().collect::<Vec<_>>(), ["0", "1", "2"], "{name}");
         let id = run(&format!("run -d --name {name} BB sleep 1000")).expect_code(0).stdout;
         let [bundle, state] = ["run/containers", "run/runtime"].map(|at| place.host.root().join(at).join(id.trim()));
-        assert_eq!(bundle.join("pid").exists(), has_pid_file, "{name}");
+        assert!(bundle.join("pid").exists(), "{name}");
         assert_eq!(place.ok(&format!("exec {name} echo inside")), "inside");
         let _ = place.ok(&format!("stop -t 0 {name}"));
         assert!(!state.exists(), "{name}");
