@@ -49,8 +49,46 @@ const MASKED: &str = "systemd-udevd.service systemd-udevd-kernel.socket systemd-
 /// Timeout for virtiofsd to start listening.
 const SOON: Duration = Duration::from_secs(20);
 
+/// The line that the init script writes to the console as its first step.
+const BOOTED: &str = "shoal-vm: the kernel has booted";
+
+/// Timeout for the kernel to reach the init script.
+const BOOT_WITHIN: Duration = Duration::from_secs(120);
+
 /// Boots the VM and runs the shell command `line`. Fails if the command fails.
+///
+/// On a busy host, the emulated kernel can lose its timer and hang before it starts any program.
+/// Only then is the VM started a second time.
 pub(super) fn boot(folder: &Path, line: &str) -> Result<()> {
+    let log = folder.join("log");
+    match boot_once(folder, line) {
+        Err(error) if log.exists() && !has_booted(&log) => {
+            eprintln!("{error}; starting the machine again");
+            boot_once(folder, line)
+        }
+        result => result,
+    }
+}
+
+fn has_booted(log: &Path) -> bool {
+    fs::read(log).is_ok_and(|text| String::from_utf8_lossy(&text).contains(BOOTED))
+}
+
+/// Waits until the kernel starts the init script. Kills the machine after [`BOOT_WITHIN`].
+fn wait_for_boot(machine: &mut Child, log: &Path) -> Result<()> {
+    let deadline = Instant::now() + testkit::scaled(BOOT_WITHIN);
+    while !has_booted(log) {
+        if Instant::now() > deadline || machine.try_wait().is_ok_and(|ended| ended.is_some()) {
+            let _ = machine.kill();
+            let _ = machine.wait();
+            return Err("the machine's kernel did not boot".to_owned());
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    Ok(())
+}
+
+fn boot_once(folder: &Path, line: &str) -> Result<()> {
     let kernel = Kernel::find()?;
     let initrd = folder.join("initrd");
     let status = folder.join("status");
@@ -63,6 +101,7 @@ pub(super) fn boot(folder: &Path, line: &str) -> Result<()> {
     // virtiofsd normally exits with the VM, but must be killed if the VM did not start.
     let _ = share.kill();
     let _ = share.wait();
+    let _ = fs::remove_file(&socket);
     ended.and_then(|()| outcome(&status)).inspect_err(|_| {
         let text = fs::read(&log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -88,7 +127,7 @@ fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path
     command.args([
         "-append",
         "console=ttyS0 quiet panic=-1 systemd.unit=shoal-vm.target systemd.show_status=0 systemd.log_level=warning \
-         random.trust_cpu=on mitigations=off apparmor=0 selinux=0",
+         random.trust_cpu=on mitigations=off no_timer_check apparmor=0 selinux=0",
     ]);
     // Give the VM three serial ports. The first writes the kernel console to a log file, the second
     // carries the command's output, and the third writes its exit code to a file.
@@ -99,6 +138,7 @@ fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|error| format!("start qemu-system-x86_64: {error}; run: apt-get install qemu-system-x86"))?;
+    wait_for_boot(&mut machine, log)?;
     let output = machine.stdout.take().expect("stdout is piped");
     for line in BufReader::new(output).split(b'\n').map_while(std::result::Result::ok) {
         println!("{}", String::from_utf8_lossy(&line).trim_end_matches('\r'));
@@ -210,6 +250,7 @@ impl Kernel {
         let first = FIRST.map(|module| module.rsplit('/').next().expect("a split has a last part")).join(" ");
         format!(
             "#!/bin/busybox sh
+echo '{BOOTED}'
 export PATH=/bin
 /bin/busybox --install -s /bin
 fail() {{ echo \"$1\"; poweroff -f; }}
