@@ -194,7 +194,9 @@ fn commands_check_the_volume_of_a_running_replica_first() {
     let running = container(node);
     let data = node.host.root().join("data");
     fs::rename(data.join("volumes/data"), data.join("unmounted")).expect("the volume exists");
-    expect_text(&shoal(node, "service restart db").run().expect_code(1).stderr, "missing");
+    // The new instance fails its preparation. If the node's periodic check has noticed the loss
+    // first, the instance is not scheduled, and the command waits.
+    expect_text(&shoal(node, "service restart --wait-timeout 20s db").run().expect_failure().stderr, "missing");
     assert_eq!(container(node), running);
     let _ = shoal(node, "volume adopt n1:typo").run().expect_failure();
     expect_text(&shoal(node, "mesh leave --yes").run().expect_success().stderr, "only data on this node: data");
