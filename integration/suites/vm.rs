@@ -9,7 +9,7 @@ use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
 /// Timeout for one VM run, long enough for a heavily loaded host.
-const DEADLINE: Duration = Duration::from_secs(1_000);
+const DEADLINE: Duration = Duration::from_secs(1_500);
 
 /// Test name prefixes that select the modules of the runtime suite whose results depend on the
 /// kernel or cgroup version.

@@ -85,7 +85,9 @@ fn run_integration(suites: &[Suite], results: &Results) -> Result<()> {
     let mut alone: Vec<Test> = tests.extract_if(.., |test| TIMED.contains(&test.name.as_str())).collect();
     // This task counts the mounts, cgroups and processes of the whole machine.
     alone.push(task("soak", &shell::own_program()?, &["soak", "runtime", "--ci"]));
-    let machines = tests.extract_if(.., |test| test.name.starts_with("vm::")).collect();
+    let mut machines: Vec<Test> = tests.extract_if(.., |test| test.name.starts_with("vm::")).collect();
+    // The machine with systemd is emulated and takes longest, so it starts first.
+    machines.sort_by_key(|test| !test.name.ends_with("systemd"));
     let workers = std::env::var("RUST_TEST_THREADS").ok().and_then(|count| count.parse().ok());
     run_phase("timed", Vec::new(), alone, 1, results);
     run_phase("integration", machines, tests, workers.unwrap_or(WORKERS).max(1), results);

@@ -81,7 +81,7 @@ fn wait_for_boot(machine: &mut Child, log: &Path) -> Result<()> {
         if Instant::now() > deadline || machine.try_wait().is_ok_and(|ended| ended.is_some()) {
             let _ = machine.kill();
             let _ = machine.wait();
-            return Err("the machine's kernel did not boot".to_owned());
+            return Err("the machine's kernel did not boot; check that qemu-system-x86 is installed".to_owned());
         }
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -112,7 +112,7 @@ fn boot_once(folder: &Path, line: &str) -> Result<()> {
 }
 
 fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path) -> Result<()> {
-    let mut command = Command::new("qemu-system-x86_64");
+    let mut command = in_own_session("qemu-system-x86_64");
     command.args(["-M", "q35", "-cpu", "max", "-accel", "tcg,thread=multi", "-smp", "2", "-m", &MEMORY.to_string()]);
     command.args(["-nodefaults", "-no-reboot", "-display", "none"]);
     command.args([
@@ -137,7 +137,7 @@ fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(|error| format!("start qemu-system-x86_64: {error}; run: apt-get install qemu-system-x86"))?;
+        .map_err(|error| format!("start qemu-system-x86_64: {error}"))?;
     wait_for_boot(&mut machine, log)?;
     let output = machine.stdout.take().expect("stdout is piped");
     for line in BufReader::new(output).split(b'\n').map_while(std::result::Result::ok) {
@@ -147,10 +147,20 @@ fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path
     if ended.success() { Ok(()) } else { Err(format!("qemu-system-x86_64: {ended}")) }
 }
 
+/// Returns a command that runs in a new session, and still ends with this process.
+///
+/// Linux divides the CPU between sessions (autogroups in sched(7)), and each node of another test
+/// has one. In the session of all tests, the machine would get a few percent.
+fn in_own_session(program: &str) -> Command {
+    let mut command = Command::new("setsid");
+    command.args(["setpriv", "--pdeathsig", "KILL", program]);
+    command
+}
+
 /// Starts virtiofsd to share the host's root, and waits until it listens.
 fn share(socket: &Path) -> Result<Child> {
     const PROGRAM: &str = "/usr/lib/qemu/virtiofsd";
-    let mut child = Command::new(PROGRAM)
+    let mut child = in_own_session(PROGRAM)
         .arg(format!("--socket-path={}", socket.display()))
         .args(["-o", "source=/", "-o", "cache=always", "-o", "sandbox=chroot", "--rlimit-nofile=0"])
         .stdout(Stdio::null())
