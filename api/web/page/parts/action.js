@@ -48,7 +48,7 @@ export const operatorsOnly = () =>
  * Returns a button that opens the dialog of an action.
  * @param {string} label
  * @param {Plan} plan
- * @param {string} [look] The class of the button.
+ * @param {string} [variant] The class of the button.
  */
 export const action = (label, plan, variant) => html`<${Action} label=${label} plan=${plan} variant=${variant} />`;
 
