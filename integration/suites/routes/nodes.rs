@@ -187,7 +187,7 @@ fn the_proxy_waits_for_a_port_that_a_program_holds_and_follows_its_binary() {
 
     let listener = at(&node.host.netns_path(), || TcpListener::bind("0.0.0.0:80").unwrap());
     add_route(node, "web");
-    await_warning(node, "port 80 is held by routes");
+    await_warning(node, "port 80 is held by suites");
     drop(listener);
     await_response(&mesh, node, " plain ");
 
