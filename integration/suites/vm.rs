@@ -46,8 +46,8 @@ fn runtime_suite() -> PathBuf {
     executables.next().expect("cargo names the executable of the suite")
 }
 
-/// Ensures that the VM with emulated CPUs runs alone, because it needs all host cores. The test for
-/// that VM takes the write lock; the other VM tests take read locks and can run in parallel.
+/// Under `cargo test`, keeps the other VMs from running beside the one with emulated CPUs. It has
+/// no effect in `./check`, which gives each test its own process and runs two VMs at a time.
 static CORES: RwLock<()> = RwLock::new(());
 
 #[test]

@@ -130,7 +130,7 @@ impl Mesh {
     /// regardless of clock skew. Use it for automatic updates to rows that operators also edit.
     ///
     /// # Errors
-    /// As [`Mesh::put_if`].
+    /// Returns the errors of [`Mesh::put_if`].
     pub async fn yield_if(
         &self,
         key: Key,
@@ -145,7 +145,7 @@ impl Mesh {
     /// A concurrent ordinary write overrides both.
     ///
     /// # Errors
-    /// As [`Mesh::put_if`].
+    /// Returns the errors of [`Mesh::put_if`].
     pub async fn claim_if(
         &self,
         key: Key,
@@ -185,7 +185,7 @@ impl Mesh {
     /// not exist.
     ///
     /// # Errors
-    /// As [`Mesh::put`].
+    /// Returns the errors of [`Mesh::put`].
     pub async fn delete(&self, key: Key, actor: Option<Actor>) -> Result<Written, Error> {
         self.request(move |task, answer| task.put(key, None, actor.as_ref(), answer)).await?
     }
@@ -263,7 +263,7 @@ impl Mesh {
     /// Opens a raw stream of `protocol` to `peer`, for bulk transfers.
     ///
     /// # Errors
-    /// As [`Mesh::call`].
+    /// Returns the errors of [`Mesh::call`].
     pub async fn open(&self, peer: NodeId, protocol: &str) -> Result<libp2p::Stream, Error> {
         let protocol = protocol.to_owned();
         self.request(move |task, answer| task.open(peer, protocol, answer)).await?
@@ -272,7 +272,7 @@ impl Mesh {
     /// Returns a channel of the raw `protocol` streams that members open to this node.
     ///
     /// # Errors
-    /// As [`Mesh::serve`].
+    /// Returns the errors of [`Mesh::serve`].
     pub async fn accept(&self, protocol: &str) -> Result<mpsc::Receiver<(NodeId, libp2p::Stream)>, Error> {
         let protocol = protocol.to_owned();
         let (sender, receiver) = mpsc::channel(64);

@@ -7,7 +7,7 @@ use service::history::RevisionOutcome;
 use service::{InstanceRow, Ms, NodeLiveness, RolloutFailure, RolloutRow, RolloutState, Slot};
 use std::collections::BTreeSet;
 
-/// How long a rollout must be stalled before the next node in the service's failover order takes it
+/// Time after which the next node in the service's failover order takes a stalled rollout
 /// over. The n-th fallback node waits n times as long.
 const ROLLOUT_PATIENCE_MS: u64 = 15_000;
 /// After a service changes, wait this long for the matching rollout record to be replicated here.

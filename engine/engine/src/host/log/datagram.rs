@@ -13,7 +13,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
-/// How long a send waits when the logging daemon's socket queue is full, before the line is
+/// Timeout for a send while the logging daemon's socket queue is full. After it, the line is
 /// dropped. This is ample for a healthy daemon, and too short to stall the container noticeably.
 const BUSY_MS: u8 = 100;
 
