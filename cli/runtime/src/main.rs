@@ -19,12 +19,7 @@ use std::ffi::OsString;
 use std::io::Write as _;
 
 #[cfg(not(test))]
-use runtime::host::sys::{memory::OneThread, process::RawArgv};
-
-/// An allocator tuned for a short-lived, single-threaded process.
-#[cfg(not(test))]
-#[global_allocator]
-static MEMORY: OneThread = OneThread::new();
+use runtime::host::sys::process::RawArgv;
 
 /// The C entry point, used to bypass Rust's start-up code.
 ///

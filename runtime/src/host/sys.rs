@@ -7,7 +7,6 @@ pub mod bpf;
 pub mod clone;
 pub mod exe;
 pub mod landlock;
-pub mod memory;
 pub mod mount;
 pub mod network;
 pub mod open;

@@ -158,7 +158,7 @@ fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
         end_data: end(data),
         // `start_brk` should be the start of the heap, but that address is unknown here, so pass
         // the heap's current end. This is harmless: the kernel only uses `start_brk` to limit how
-        // far the heap can shrink, and this process never shrinks it.
+        // far the heap can shrink, and malloc keeps the memory if it cannot return it.
         start_brk: brk,
         brk,
         start_stack: words as u64,
