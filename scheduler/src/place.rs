@@ -71,6 +71,8 @@ struct Candidate<'a> {
     free: Amount,
     reserved_devices: BTreeSet<String>,
     count: u32,
+    /// The part of `count` that ends as soon as its replacements work.
+    outgoing: u32,
     /// The number of instances of other services.
     others: u32,
     /// The resources that other stewards are about to reserve.
@@ -153,6 +155,7 @@ impl<'a> Placer<'a> {
                 free,
                 reserved_devices,
                 count,
+                outgoing: 0,
                 others: used.instances() - count,
                 expected: Amount::default(),
                 failed_at: None,
@@ -168,6 +171,22 @@ impl<'a> Placer<'a> {
     #[must_use]
     pub fn without(mut self, failing: BTreeSet<NodeId>) -> Self {
         self.failing = failing;
+        self
+    }
+
+    /// Spreads the service as if one instance on each of `nodes` had ended. These instances keep
+    /// their resources, and still count against the limit of replicas per node.
+    #[must_use]
+    pub fn replacing<'n>(mut self, nodes: impl Iterator<Item = &'n NodeId>) -> Self {
+        for node in nodes {
+            let is_there = |candidate: &&mut Candidate<'_>| candidate.node.id == *node;
+            let found = self.candidates.iter_mut().find(is_there);
+            let Some(candidate) = found.filter(|candidate| candidate.outgoing < candidate.count) else { continue };
+            candidate.outgoing += 1;
+            for (level, group) in candidate.groups.iter().enumerate() {
+                self.groups[level][*group] -= 1;
+            }
+        }
         self
     }
 
@@ -261,7 +280,9 @@ impl<'a> Placer<'a> {
     fn best_tier(&self, but: &BTreeMap<NodeId, Obstacle>) -> Vec<usize> {
         let key = |candidate: &Candidate<'_>, level: usize| match candidate.groups.get(level) {
             Some(group) => self.groups[level][*group],
-            None => candidate.count,
+            // A node on which the successor keeps failing must not be the only choice.
+            None if candidate.failed_at.is_some() => candidate.count,
+            None => candidate.count - candidate.outgoing,
         };
         let open = |candidate: &Candidate<'_>| !candidate.full && !but.contains_key(&candidate.node.id);
         let mut tier: Vec<usize> = (0..self.candidates.len()).filter(|&index| open(&self.candidates[index])).collect();
@@ -419,6 +440,20 @@ mod tests {
             }
         }
         (out, None)
+    }
+
+    #[test]
+    fn a_successor_takes_the_node_of_its_predecessor_unless_it_has_failed_there() {
+        let nodes = nodes(3);
+        let service = ServiceSpec::new("web", "a").accept().unwrap();
+        let one = Used { per_service: BTreeMap::from([("sid".to_owned(), 1)]), ..Used::default() };
+        let used = nodes.iter().map(|node| (node.id.clone(), one.clone())).collect();
+        for Node { id, .. } in &nodes {
+            let placer =
+                || Placer::new(&service, "sid", nodes.iter(), &used, &BTreeSet::new()).replacing([id].into_iter());
+            assert_eq!(placer().place().unwrap(), *id);
+            assert_ne!(placer().after_failures(&BTreeMap::from([(id.clone(), 1)])).place().unwrap(), *id);
+        }
     }
 
     #[test]

@@ -212,8 +212,14 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     });
     assert_eq!(version(&mesh, 8085), "one");
 
+    // The previous rollback left the same state behind, so wait for the spec of this one too.
+    let generation =
+        |node: usize| mesh.nodes[node].json(&["service", "inspect", "web"])[0]["service"]["generation"].as_u64();
+    let restored = generation(1).map(|before| before + 2);
     let _ = update(&["-d", "--update-failure-action", "rollback", "--update-order", "start-first"]).expect_success();
-    eventually("the update is rolled back", SLOW, || (rollout(&mesh, "web") == "rollback_completed").then_some(()));
+    eventually("the update is rolled back", SLOW, || {
+        (generation(2) >= restored && rollout(&mesh, "web") == "rollback_completed").then_some(())
+    });
     for _ in 0..10 {
         assert_eq!(version(&mesh, 8085), "one");
     }
@@ -230,12 +236,11 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     assert_eq!(version(&mesh, 8085), "three");
 
     // Check that a running instance is replaced when its health check starts to fail.
-    let (node, id) = mesh
-        .nodes
-        .iter()
-        .find_map(|node| Some((node, node.shoal(["ps", "-q", "--no-trunc"]).ok().lines().next()?.to_owned())))
-        .expect("an instance runs on some node");
-    let _ = node.shoal(["exec", &id, "rm", "/bin/probe"]).ok();
-    eventually("it was replaced", SLOW, || (!node.shoal(["ps", "-q", "--no-trunc"]).ok().contains(&id)).then_some(()));
+    let ids = mesh.nodes[0].shoal(["ps", "-q", "--no-trunc"]).ok();
+    let id = ids.split_whitespace().next().expect("an instance runs on every node").to_owned();
+    let _ = mesh.nodes[0].shoal(["exec", &id, "rm", "/bin/probe"]).ok();
+    eventually("it was replaced", SLOW, || {
+        (!mesh.nodes[0].shoal(["ps", "-q", "--no-trunc"]).ok().contains(&id)).then_some(())
+    });
     let _ = first.shoal(["service", "wait", "web"]).deadline(SLOW).ok();
 }

@@ -86,6 +86,18 @@ impl Core {
         (0..replicas).map(Slot::Number).filter(move |slot| !filled.contains(slot))
     }
 
+    /// Returns the node of each outdated instance that ends once its successor works. That
+    /// successor exists, has been requested, or is for one of the slots in `due`.
+    pub(super) fn outgoing<'a>(&'a self, known: &'a Known, due: &[(Slot, u32)]) -> Vec<&'a NodeId> {
+        let id = &known.row.id;
+        let live = self.instances_of(id).filter(|row| !row.phase.ended());
+        let (current, outdated): (Vec<_>, Vec<_>) = live.partition(|row| row.revision == known.service.revision);
+        let mut replaced: BTreeSet<&Slot> = due.iter().map(|(slot, _)| slot).collect();
+        replaced.extend(current.iter().map(|row| &row.slot));
+        replaced.extend(self.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot));
+        outdated.into_iter().filter(|row| replaced.contains(&row.slot)).map(|row| &row.node).collect()
+    }
+
     /// Returns, for each node, the last time at which a retry of the current revision failed there.
     pub(super) fn repeated_failures(&self, known: &Known) -> BTreeMap<NodeId, Ms> {
         let mut failures: BTreeMap<NodeId, Ms> = BTreeMap::new();

@@ -484,7 +484,10 @@ impl Core {
         let amount = known.service.spec.template.container.resources.reservations;
         {
             let failing = &self.without_image(known, wake) | &self.without_source(known);
+            // For a standby instance, `used` already leaves out the instances that are replaced.
+            let outgoing = if standby { Vec::new() } else { self.outgoing(known, &due) };
             let mut placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid)
+                .replacing(outgoing.into_iter())
                 .without(failing)
                 .after_failures(&self.repeated_failures(known))
                 .expecting(&self.expected_before(known));

@@ -74,6 +74,23 @@ fn an_update_of_many_services_does_not_gather_them_on_the_node_with_the_image() 
 }
 
 #[test]
+fn an_update_keeps_the_replicas_of_a_service_spread() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        for (seed, parallelism) in (0..12).zip([1, 2, 0].into_iter().cycle()) {
+            let mut sim = Sim::new(3, seed);
+            for (generation, image) in [(1, "a:0"), (2, "a:1")] {
+                let mut spec = spec(image, 3);
+                spec.update.order = order;
+                spec.update.parallelism = parallelism;
+                sim.put_service_as(&format!("s{seed}"), spec, generation, None);
+                sim.run(60_000);
+            }
+            assert_eq!((sim.count("a:1"), spread(&sim)), (3, [1, 1, 1]), "{order:?}, seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn a_replica_that_keeps_failing_tries_every_node() {
     let mut sim = Sim::new(3, 1);
     sim.put_service(spec("crash", 1), 1, None);
