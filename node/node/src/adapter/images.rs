@@ -53,6 +53,17 @@ fn tag_too(store: &Store, reference: &oci::Reference, target: &Descriptor) -> Re
     }
 }
 
+/// Runs a transfer on a runtime of its own. The node's runtime may shut down first, and its timers
+/// would then panic.
+fn block_on<T>(transfer: impl Future<Output = T>) -> Result<T, HostError> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.map_err(HostError::of)?;
+    let result = runtime.block_on(transfer);
+    // Do not wait for a name lookup that has timed out.
+    runtime.shutdown_background();
+    Ok(result)
+}
+
 impl Images for Host {
     fn has_image(&self, image: &str) -> bool {
         let config = ContainerConfig { image: image.to_owned(), ..ContainerConfig::default() };
@@ -61,21 +72,18 @@ impl Images for Host {
 
     fn resolve(&self, image: &str) -> Result<Digest, HostError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
-        let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
         let mut options = self.pull_options()?;
         options.limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..options.limits };
         let store = self.engine.images().map_err(HostError::of)?;
-        runtime.block_on(image::pull::resolve(&store, &reference, &options)).map_err(HostError::of)
+        block_on(image::pull::resolve(&store, &reference, &options))?.map_err(HostError::of)
     }
 
     fn pull(&self, image: &str) -> Result<(), StartError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let store = self.engine.images().map_err(HostError::of)?;
-        let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
         let options = self.pull_options()?;
         let pulled = image::pull::pull(&store, &reference, &options, &image::progress::Silent);
-        let record = runtime
-            .block_on(pulled)
+        let record = block_on(pulled)?
             .map_err(|error| StartError { kind: kind_of_pull(&error), cause: HostError::of(error) })?;
         Ok(tag_too(&store, &reference, &record.target)?)
     }
@@ -111,8 +119,7 @@ impl Images for Host {
             return Err(HostError::Unsigned { image: image.to_owned() });
         }
         let store = self.engine.images().map_err(HostError::of)?;
-        let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
-        runtime.block_on(image::peers::fetch(&store, &reference, &target, read))?;
+        block_on(image::peers::fetch(&store, &reference, &target, read))??;
         tag_too(&store, &reference, &target)
     }
 
@@ -130,7 +137,6 @@ impl Images for Host {
             dry_run: false,
         };
         let store = self.engine.images().map_err(HostError::of)?;
-        let runtime = tokio::runtime::Handle::try_current().map_err(HostError::of)?;
         let from = Place::Registry(from);
         let to = Place::Registry(to);
         let run = image::mirror::mirror(&store, &from, &to, &options, &image::progress::Silent);
@@ -139,12 +145,12 @@ impl Images for Host {
                 tokio::time::sleep(UNWANTED_POLL).await;
             }
         };
-        let done = runtime.block_on(async {
+        let done = block_on(async {
             tokio::select! {
                 done = run => done.map_err(HostError::of),
                 () = ended => Err(HostError::Unwanted),
             }
-        });
+        })?;
         let mut report = Report::default();
         for (tag, outcome) in done? {
             report.tags += 1;
@@ -172,6 +178,18 @@ mod tests {
     use ::engine::Roots;
     use futures::future::BoxFuture;
     use std::ops::Range;
+
+    #[test]
+    fn a_transfer_outlives_the_runtime_of_the_node() {
+        let folder = tempfile::tempdir().unwrap();
+        let host = Host::open_with(&Roots::below(folder.path()), |_| None).unwrap();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        let _entered = handle.enter();
+        let error = text::error::chain(&Images::resolve(&host, "127.0.0.1:1/a:1").unwrap_err());
+        assert!(error.contains("refused"), "{error}");
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn host_signature_policy_applies_to_service_images() {
