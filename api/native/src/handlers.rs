@@ -36,6 +36,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     ];
     routes.extend(client::cluster_endpoints!(on_node));
     routes.extend(client::service_endpoints!(on_node));
+    routes.extend(client::progress_endpoints!(with_progress));
     routes.extend(client::route_endpoints!(on_node));
     routes.extend(client::storage_endpoints!(on_node));
     routes.extend(client::fleet_endpoints!(on_fleet));
@@ -107,6 +108,10 @@ fn on_node<R: Operation>() -> Route {
     Route::new::<R>(|backend, call| Box::pin(call_node::<R>(backend, call)))
 }
 
+fn with_progress<R: Operation<Response: serde::Serialize>>() -> Route {
+    Route::new::<R>(|backend, call| Box::pin(call_with_progress::<R>(backend, call)))
+}
+
 fn on_fleet<R: FleetOperation>() -> Route {
     Route::new::<R>(|backend, call| Box::pin(call_fleet::<R>(backend, call)))
 }
@@ -114,6 +119,13 @@ fn on_fleet<R: FleetOperation>() -> Route {
 async fn call_node<R: Operation>(backend: Backend, call: Call) -> Answer {
     let response = backend.node(&call)?.call(&call.principal, call.parse::<R>()?).await?;
     Ok(reply::with_status(call.status(), &response))
+}
+
+async fn call_with_progress<R: Operation<Response: serde::Serialize>>(backend: Backend, call: Call) -> Answer {
+    if call.input.query.parse("progress") != Ok(true) {
+        return call_node::<R>(backend, call).await;
+    }
+    backend.node(&call)?.call_with_progress(&call.principal, call.parse::<R>()?).await.map(reply::events)
 }
 
 async fn call_fleet<R: FleetOperation>(backend: Backend, call: Call) -> Answer {

@@ -29,7 +29,7 @@ pub(crate) fn with_status<T: Payload>(status: u16, payload: &T) -> Response<Body
 
 pub(crate) fn problem(problem: Problem, request_id: &str) -> Response<Body> {
     let status = problem.kind as u16;
-    let bytes = serde_json::to_vec(&problem.document(request_id)).expect("the value serializes to JSON");
+    let bytes = serde_json::to_vec(&problem.document(Some(request_id))).expect("the value serializes to JSON");
     build(status, "application/problem+json", bytes.into())
 }
 

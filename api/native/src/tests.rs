@@ -4,7 +4,7 @@
 mod idle;
 
 use client::remote::{Trust, connect_tls};
-use client::view::{ApiTokenAsk, TokenAsk};
+use client::view::{ApiTokenAsk, ResolveImage, StackDefinition, TokenAsk};
 use client::{Client, Request as _, request};
 use http_body_util::{BodyExt as _, Full};
 use p2p::mesh::Intent;
@@ -111,9 +111,33 @@ fn a_connection_is_upgraded_over_tls_too() {
 #[test]
 fn a_reader_node_refuses_a_change_to_a_stack_itself() {
     let member = Bench::start();
-    let remove = request::StackRemove { name: "shop".to_owned(), dry_run: true };
-    let error = member.add_reader().client.call(&remove).unwrap_err();
-    assert_eq!(error.to_string(), "this node is a reader; ask a member");
+    let remove = request::StackRemove { name: "shop".to_owned(), dry_run: true, progress: false };
+    let reader = member.add_reader();
+    let refusal = "this node is a reader; ask a member";
+    assert_eq!(reader.client.call(&remove).unwrap_err().to_string(), refusal);
+    let remove = request::StackRemove { progress: true, ..remove };
+    assert_eq!(reader.client.call_with_progress(&remove, drop).unwrap_err().to_string(), refusal);
+}
+
+#[test]
+fn a_deploy_reports_each_step_before_a_later_one_fails() {
+    let bench = Bench::start();
+    let spec = |name| service::ServiceSpec::new(name, "a:1");
+    bench.client.call(&request::ServiceCreate { dry_run: false, resolve: Some(false), body: spec("taken") }).unwrap();
+    let deploy = |names: &[&'static str]| {
+        let services = names.iter().copied().map(spec).collect();
+        let body = StackDefinition { services, files: Vec::new(), resolve_image: ResolveImage::Never };
+        let request =
+            request::StackDeploy { name: "shop".to_owned(), prune: false, dry_run: false, progress: true, body };
+        let mut reported = Vec::new();
+        let result = bench.client.call_with_progress(&request, |part| reported.extend(part.steps));
+        (reported.iter().map(ToString::to_string).collect::<Vec<_>>(), result)
+    };
+    let (reported, result) = deploy(&["app"]);
+    assert_eq!((reported, result.unwrap().steps.len()), (vec!["create    app".to_owned()], 1));
+    let (reported, result) = deploy(&["app", "db", "taken"]);
+    assert_eq!(reported, ["unchanged app", "create    db"]);
+    assert_eq!(result.unwrap_err().status(), Some(409));
 }
 
 #[test]

@@ -10,9 +10,9 @@ use crate::commands::service::list::{print_services, ps_of, warn_of_missing_sour
 use crate::commands::service::logs;
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::error::Error;
-use crate::output::each;
 use crate::output::format::cell;
 use crate::output::listing::{Entry, Output};
+use crate::output::{each, warn};
 use clap::{Args, ValueEnum};
 use client::view::{self, ServiceView, StackAction, StackChange, StackDefinition, StackStep};
 use client::{Client, request};
@@ -21,10 +21,6 @@ use file::File;
 use service::STACK_LABEL;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::Duration;
-
-/// Maximum time for a deploy or removal, in which the node may ask a registry for each service.
-const CHANGE_WITHIN: Duration = Duration::from_secs(1_800);
 
 /// Policy for resolving image tags to digests, with the same values as in docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -56,7 +52,7 @@ pub(crate) struct Deploy {
 pub(crate) struct Plan {
     #[command(flatten)]
     file: File,
-    /// Remove the stack's services that are no longer in the compose file
+    /// Include the removal of the stack's services that are no longer in the compose file
     #[arg(long)]
     prune: bool,
     /// When to resolve image tags to digests
@@ -151,34 +147,38 @@ fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<Vec
         ResolveImage::Never => view::ResolveImage::Never,
     };
     let body = StackDefinition { services, files, resolve_image };
-    let steps = change(client, &request::StackDeploy { name, prune: plan.prune, dry_run, body })?;
-    steps.iter().for_each(|step| println!("{step}"));
-    Ok(steps)
+    let request = request::StackDeploy { name, prune: plan.prune, dry_run, progress: true, body };
+    change(client, &request, StackStep::to_string)
 }
 
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.stacks, |name| {
-        let steps = change(client, &request::StackRemove { name: name.to_owned(), dry_run: rm.dry_run })?;
-        Ok(steps.iter().map(StackStep::subject).collect::<Vec<_>>().join("\n"))
+        let request = request::StackRemove { name: name.to_owned(), dry_run: rm.dry_run, progress: true };
+        change(client, &request, StackStep::subject).map(|_| None)
     })
 }
 
-/// Sends a request that changes a stack, prints its warnings and returns its steps.
-fn change<R: client::Request<Response = StackChange>>(client: &Client, request: &R) -> Result<Vec<StackStep>, Error> {
-    // A node that hangs must fail the command within the client's usual timeout.
-    client.call_as::<client::Binary>(&request::Status)?;
-    let StackChange { steps, warnings } = match client.clone().with_timeout(CHANGE_WITHIN).call(request) {
+/// Sends a request that changes a stack. Prints each step as `line` formats it, and each warning,
+/// as soon as the node reports them. Returns the steps.
+fn change<R: client::Request<Response = StackChange>>(
+    client: &Client,
+    request: &R,
+    line: fn(&StackStep) -> String,
+) -> Result<Vec<StackStep>, Error> {
+    let print = |part: StackChange| {
+        part.steps.iter().for_each(|step| println!("{}", line(step)));
+        warn(&part.warnings);
+    };
+    match client.call_with_progress(request, print) {
         Err(error) if error.status() == Some(404) => {
             let is_older = client
                 .call(&request::OpenApi)
                 .is_ok_and(|api| api.get("paths").is_some_and(|paths| paths[R::ENDPOINT.path].is_null()));
             let restart = "the node runs an older version; restart it: shoal mesh down, then shoal mesh up --detach";
-            return Err(Error::from(error).hint(if is_older { restart } else { "shoal stack ls" }));
+            Err(Error::from(error).hint(if is_older { restart } else { "shoal stack ls" }))
         }
-        result => result?,
-    };
-    warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-    Ok(steps)
+        result => Ok(result?.steps),
+    }
 }
 
 pub(crate) fn config(_global: &Global, config: &Config) -> Result<(), Error> {
@@ -226,20 +226,4 @@ pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
         let name = cell(&stack["name"]);
         Entry { id: name.clone(), name: name.clone(), cells: vec![name, cell(&stack["services"])] }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_silent_node_does_not_get_the_long_timeout() {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("node.sock");
-        let _listener = client::socket::listen(&socket).unwrap();
-        let client = Client::new(socket).with_timeout(Duration::from_millis(50));
-        let (sender, failed) = std::sync::mpsc::sync_channel(1);
-        std::thread::spawn(move || sender.send(change(&client, &request::StackRemove::default()).is_err()));
-        assert_eq!(failed.recv_timeout(Duration::from_secs(60)), Ok(true));
-    }
 }

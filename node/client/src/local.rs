@@ -5,6 +5,7 @@ use crate::payload::Payload;
 use crate::view::{Done, FileChange, FileCreate, FileView, ServiceView};
 use crate::{request, socket};
 use hyper::{Response, StatusCode};
+use serde::de::DeserializeOwned;
 use serve::blocking::Body;
 use service::{FileKind, ServiceRow, ServiceSpec};
 use std::io::{BufRead as _, BufReader, Chain, Cursor, Read as _};
@@ -42,12 +43,22 @@ pub enum ClientError {
     /// The node answered a request for a stream with an ordinary response.
     #[error("the node did not upgrade the connection to a stream")]
     NotUpgraded,
+    /// The connection ended or timed out between two reports of progress.
+    #[error("the node stopped answering before it had finished")]
+    Unfinished,
 }
 
 impl ClientError {
     /// Returns the status code if the node refused the request.
     pub fn status(&self) -> Option<u16> {
         if let Self::Refused { status, .. } = self { Some(*status) } else { None }
+    }
+
+    /// Reads a problem document. Its own status applies if the response has none.
+    fn refused(status: Option<u16>, document: &[u8]) -> Self {
+        let problem: serde_json::Value = serde_json::from_slice(document).unwrap_or_default();
+        let status = status.or_else(|| problem["status"].as_u64()?.try_into().ok()).unwrap_or(500);
+        Self::Refused { status, detail: problem["detail"].as_str().unwrap_or("the node gave no reason").to_owned() }
     }
 }
 
@@ -118,6 +129,26 @@ impl Client {
         Ok(Events { lines, last_id: last_id.to_owned() })
     }
 
+    /// Sends a request whose parameter `progress` is set, passes each of the node's reports to
+    /// `on_progress`, and returns the response. The timeout applies to each report, and the node
+    /// sends keep-alives while it works.
+    pub fn call_with_progress<R: Request<Response: DeserializeOwned>>(
+        &self,
+        request: &R,
+        mut on_progress: impl FnMut(R::Response),
+    ) -> Result<R::Response, ClientError> {
+        let lines = self.send(self.connect()?, request.to_http()?)?.into_body();
+        for Event { kind, data } in (Events { lines, last_id: String::new() }) {
+            match kind.as_str() {
+                "progress" => on_progress(serde_json::from_str(&data).map_err(ClientError::Json)?),
+                "done" => return serde_json::from_str(&data).map_err(ClientError::Json),
+                "failed" => return Err(ClientError::refused(None, data.as_bytes())),
+                _ => {}
+            }
+        }
+        Err(ClientError::Unfinished)
+    }
+
     /// Upgrades a request to its protocol, and returns the read and write halves of the connection.
     pub fn upgrade(&self, request: &impl Request) -> Result<(UpgradeReader, UnixStream), ClientError> {
         let socket = self.connect()?;
@@ -136,9 +167,7 @@ impl Client {
         if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
         }
-        let problem: serde_json::Value = serde_json::from_slice(&read(response)?).unwrap_or_default();
-        let detail = problem["detail"].as_str().unwrap_or("the node gave no reason").to_owned();
-        Err(ClientError::Refused { status: status.as_u16(), detail })
+        Err(ClientError::refused(Some(status.as_u16()), &read(response)?))
     }
 
     /// Reads a service, applies `change` to its spec and stores the result. Begins again if another
@@ -259,6 +288,25 @@ fn read(response: Response<Body>) -> std::io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_that_falls_silent_between_two_steps_fails_the_call() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("node.sock");
+        let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let node = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let answer = "HTTP/1.1 200 OK\r\n\r\nevent: progress\ndata: {\"steps\": [], \"warnings\": []}\n\n";
+            std::io::Write::write_all(&mut stream, answer.as_bytes()).unwrap();
+            stream
+        });
+        let client = Client::new(socket).with_timeout(Duration::from_secs(1));
+        let mut reports = 0;
+        let result = client.call_with_progress(&request::StackRemove::default(), |_| reports += 1);
+        assert!(matches!(result, Err(ClientError::Unfinished)), "{result:?}");
+        assert_eq!(reports, 1);
+        drop(node.join());
+    }
 
     #[test]
     fn paths_and_queries_are_encoded() {

@@ -60,8 +60,8 @@ pub struct ProblemDocument {
 
 impl Problem {
     /// Returns the error as the HTTP API sends it.
-    pub fn document(self, request_id: &str) -> ProblemDocument {
-        let instance = Some(format!("urn:shoal:request:{request_id}"));
+    pub fn document(self, request_id: Option<&str>) -> ProblemDocument {
+        let instance = request_id.map(|id| format!("urn:shoal:request:{id}"));
         ProblemDocument {
             kind: "about:blank",
             title: self.title,

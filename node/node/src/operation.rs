@@ -23,6 +23,7 @@ mod mesh;
 mod mirrors;
 mod nodes;
 mod observe;
+mod progress;
 mod recovery;
 pub mod relay;
 mod routes;

@@ -2,7 +2,7 @@
 
 use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
 use crate::payload::{Binary, parse};
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemDocument};
 use crate::view::{
     Deployment, Done, FileChange, FileCreate, FileUpdate, FileView, InstanceView, LogView, PinView, RoutesView,
     ServiceView, StackChange, StackDefinition,
@@ -155,6 +155,11 @@ endpoints! {
 
     /// List published ports and services with their backends
     Routes: Reader GET "/v1/routes" => RoutesView;
+}
+
+endpoints! {
+    list progress_endpoints;
+
     /// Create or update the services, secrets and configs of a stack
     ///
     /// Ports, images, secrets and configs are checked before the first change. If a later step
@@ -164,13 +169,25 @@ endpoints! {
         prune: bool,
         /// Return the plan and change nothing
         dry_run: bool,
-    } where needs_member: true, body_bytes_max: LARGE_BODY_BYTES_MAX, check_body: Some(check_templates),
+        /// Send server-sent events: `progress` for each step, then `done` or `failed`
+        progress: bool,
+    } where
+        needs_member: true,
+        events: Some(stack_events),
+        body_bytes_max: LARGE_BODY_BYTES_MAX,
+        check_body: Some(check_templates),
         example: r#"{"services": [{"name": "shop_web", "template": {"image": "docker.io/library/nginx:1.27"}}]}"#;
     /// Remove a stack with its services, secrets and configs
     StackRemove(name): Operator DELETE "/v1/stacks/{name}" => StackChange, {
         /// Return the plan and change nothing
         dry_run: bool,
-    } where needs_member: true;
+        /// Send server-sent events: `progress` for each step, then `done` or `failed`
+        progress: bool,
+    } where needs_member: true, events: Some(stack_events);
+}
+
+fn stack_events(generator: &mut schemars::SchemaGenerator) -> serde_json::Value {
+    serde_json::json!({"anyOf": [generator.subschema_for::<StackChange>(), generator.subschema_for::<ProblemDocument>()]})
 }
 
 /// Rejects unknown fields inside the container config of a service spec. The config is parsed again

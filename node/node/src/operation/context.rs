@@ -1,6 +1,7 @@
 //! The parts that all operations share: the caller, the node's handles, and audited writes.
 
 use super::feed::Feeds;
+use super::stream::Event;
 use crate::fleet::{Fleet, NodeProcess};
 use crate::images::mirror::Pushes;
 use crate::instances::worker::Worker;
@@ -65,6 +66,8 @@ pub struct Principal {
 pub struct Call {
     pub(super) actor: Actor,
     pub(super) role: Role,
+    /// Takes the reports of the operation, if the caller follows its progress.
+    pub(super) progress: Option<mpsc::Sender<Event>>,
 }
 
 impl Principal {
@@ -82,7 +85,7 @@ impl Principal {
     }
 
     pub(super) fn authorize<R: Request>(&self, _: &R) -> Result<Call, Problem> {
-        self.check(R::ENDPOINT).map(|()| Call { actor: self.actor.clone(), role: self.role })
+        self.check(R::ENDPOINT).map(|()| Call { actor: self.actor.clone(), role: self.role, progress: None })
     }
 }
 
@@ -138,10 +141,15 @@ impl Context {
         request: R,
     ) -> Result<R::Response, Problem> {
         let call = principal.authorize(&request)?;
-        if self.needs_member(R::ENDPOINT).await? {
+        self.check_member(R::ENDPOINT).await?;
+        request.run(self, &call).await
+    }
+
+    pub(super) async fn check_member(&self, endpoint: &Endpoint) -> Result<(), Problem> {
+        if self.needs_member(endpoint).await? {
             return Err(Problem::forbidden("this node is a reader; ask a member"));
         }
-        request.run(self, &call).await
+        Ok(())
     }
 
     /// Returns true if this node is a reader, and lacks the rows that `endpoint` needs.

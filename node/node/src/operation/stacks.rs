@@ -25,49 +25,73 @@ impl Operation for StackDeploy {
         let (deployed, outside) = services(context, &self.name).await?;
         plan::check_ports(&self.body.services, &outside)?;
         let warnings = pin_images(context, call, &mut self, &deployed).await?;
-        let mut planned = StackChange { steps: Vec::new(), warnings: warnings.clone() };
-        deploy(context, call, &self, true, &mut planned).await?;
-        if self.dry_run {
-            return Ok(planned);
+        if !self.dry_run {
+            deploy(context, &call.without_progress(), &self, true, &mut StackChange::default()).await?;
         }
-        let mut done = StackChange { steps: Vec::new(), warnings };
-        deploy(context, call, &self, false, &mut done).await.map_err(|problem| with_progress(problem, &done))?;
-        Ok(done)
+        let mut change = StackChange::default();
+        record(call, &mut change, None, warnings).await?;
+        let deployed = deploy(context, call, &self, self.dry_run, &mut change).await;
+        finish(deployed, change, self.dry_run || self.progress)
     }
 }
 
 impl Operation for StackRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
-        let (deployed, _) = services(context, &self.name).await?;
-        let names: Vec<String> = deployed.into_iter().map(|row| row.spec.name).collect();
         let mut change = StackChange::default();
-        for name in &names {
-            apply(context, call, Step::Remove(name.clone()), self.dry_run, &mut change).await?;
-        }
-        for kind in FileKind::ALL {
-            for FileView { name, labels, services: mut users, .. } in secrets::list(context, kind).await? {
-                if labels.get(STACK_LABEL) != Some(&self.name) {
-                    continue;
-                }
-                users.retain(|user| !names.contains(user));
-                if !users.is_empty() {
-                    change
-                        .warnings
-                        .push(format!("{kind} {name} is kept, because these services use it: {}", users.join(", ")));
-                    continue;
-                }
-                if !self.dry_run {
-                    secrets::remove(context, call, kind, &name, false).await?;
-                }
-                change.steps.push(StackStep { action: StackAction::Remove, kind: Some(kind), name });
-            }
-        }
-        // A failed deploy can leave a stack that has only secrets or configs.
-        if change.steps.is_empty() && change.warnings.is_empty() {
-            return Err(Problem::not_found(format!("no stack {}", self.name)));
-        }
-        Ok(change)
+        let removed = remove(context, call, &self, &mut change).await;
+        finish(removed, change, self.dry_run || self.progress)
     }
+}
+
+/// Removes the services of a stack, and then its secrets and configs that no other service uses.
+async fn remove(
+    context: &Arc<Context>,
+    call: &Call,
+    stack: &StackRemove,
+    change: &mut StackChange,
+) -> Result<(), Problem> {
+    let (deployed, _) = services(context, &stack.name).await?;
+    let names: Vec<String> = deployed.into_iter().map(|row| row.spec.name).collect();
+    for name in &names {
+        apply(context, call, Step::Remove(name.clone()), stack.dry_run, change).await?;
+    }
+    for kind in FileKind::ALL {
+        for FileView { name, labels, services: mut users, .. } in secrets::list(context, kind).await? {
+            if labels.get(STACK_LABEL) != Some(&stack.name) {
+                continue;
+            }
+            users.retain(|user| !names.contains(user));
+            if !users.is_empty() {
+                let warning = format!("{kind} {name} is kept, because these services use it: {}", users.join(", "));
+                record(call, change, None, vec![warning]).await?;
+                continue;
+            }
+            if !stack.dry_run {
+                secrets::remove(context, call, kind, &name, false).await?;
+            }
+            let step = StackStep { action: StackAction::Remove, kind: Some(kind), name };
+            record(call, change, Some(step), Vec::new()).await?;
+        }
+    }
+    // A failed deploy can leave a stack that has only secrets or configs.
+    if change.steps.is_empty() && change.warnings.is_empty() {
+        return Err(Problem::not_found(format!("no stack {}", stack.name)));
+    }
+    Ok(())
+}
+
+/// Adds a finished step and its warnings to `change`, and reports them to the caller.
+async fn record(
+    call: &Call,
+    change: &mut StackChange,
+    step: Option<StackStep>,
+    warnings: Vec<String>,
+) -> Result<(), Problem> {
+    let part = StackChange { steps: Vec::from_iter(step), warnings };
+    call.report(&part).await?;
+    change.steps.extend(part.steps);
+    change.warnings.extend(part.warnings);
+    Ok(())
 }
 
 /// Returns the services of `stack`, and all others.
@@ -120,13 +144,18 @@ async fn deploy(
 ) -> Result<(), Problem> {
     let mut specs = stack.body.services.clone();
     for file in &stack.body.files {
-        let (action, current) = files::store(context, call, &stack.name, file, dry_run, &mut change.warnings).await?;
+        let mut warnings = Vec::new();
+        let stored = files::store(context, call, &stack.name, file, dry_run, &mut warnings).await;
+        // A change that fails for one service still has the warnings of the others.
+        record(call, change, None, warnings).await?;
+        let (action, current) = stored?;
         let references = specs.iter_mut().flat_map(|spec| &mut spec.template.files);
         for reference in references.filter(|reference| reference.refers_to(file.kind, &file.name)) {
             reference.version.clone_from(&current.version);
             reference.templated = current.templated;
         }
-        change.steps.push(StackStep { action, kind: Some(file.kind), name: current.name });
+        let step = StackStep { action, kind: Some(file.kind), name: current.name };
+        record(call, change, Some(step), Vec::new()).await?;
     }
     let (deployed, _) = services(context, &stack.name).await?;
     for step in plan::steps(specs, &deployed, stack.prune)? {
@@ -149,14 +178,9 @@ async fn apply(
         Step::Keep(name) => (StackAction::Unchanged, name.clone()),
         Step::Remove(name) => (StackAction::Remove, name.clone()),
     };
-    if !dry_run {
-        let warnings = Box::pin(write(context, call, step)).await;
-        change
-            .warnings
-            .extend(warnings.map_err(|problem| Problem { detail: format!("{name}: {problem}"), ..problem })?);
-    }
-    change.steps.push(StackStep { action, kind: None, name });
-    Ok(())
+    let warnings = if dry_run { Ok(Vec::new()) } else { Box::pin(write(context, call, step)).await };
+    let warnings = warnings.map_err(|problem| Problem { detail: format!("{name}: {problem}"), ..problem })?;
+    record(call, change, Some(StackStep { action, kind: None, name }), warnings).await
 }
 
 /// Runs the operation of `step`, and returns its warnings.
@@ -175,16 +199,20 @@ async fn write(context: &Arc<Context>, call: &Call, step: Step) -> Result<Vec<St
     Ok(view.warnings)
 }
 
-/// Adds the objects that a failed deploy has changed, and its warnings, to its error. The next
-/// deploy finds these objects unchanged, and would not warn again.
-fn with_progress(mut problem: Problem, done: &StackChange) -> Problem {
+/// Returns the change, or the error. Unless `is_plain` is set, the error also names the objects that
+/// have changed and their warnings, because the next deploy finds them unchanged and does not warn.
+fn finish(result: Result<(), Problem>, done: StackChange, is_plain: bool) -> Result<StackChange, Problem> {
+    let Err(mut problem) = result else { return Ok(done) };
+    if is_plain {
+        return Err(problem);
+    }
     let changed = done.steps.iter().filter(|step| step.action != StackAction::Unchanged);
     let subjects: Vec<String> = changed.map(StackStep::subject).collect();
     if !subjects.is_empty() {
         problem.detail += &format!(" (already changed: {})", subjects.join(", "));
     }
     problem.detail.extend(done.warnings.iter().map(|warning| format!("\nWARNING: {warning}")));
-    problem
+    Err(problem)
 }
 
 #[cfg(test)]
@@ -197,6 +225,6 @@ mod tests {
         let steps = vec![step(StackAction::Unchanged, "db"), step(StackAction::Create, "web")];
         let done = StackChange { steps, warnings: vec!["port 80 is held".to_owned()] };
         let expected = Problem::conflict("app: exists (already changed: web)\nWARNING: port 80 is held");
-        assert_eq!(with_progress(Problem::conflict("app: exists"), &done), expected);
+        assert_eq!(finish(Err(Problem::conflict("app: exists")), done, false).unwrap_err(), expected);
     }
 }

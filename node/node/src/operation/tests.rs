@@ -379,7 +379,7 @@ fn document(status: u16, answer: Result<impl Serialize, Problem>) -> String {
     }
     let (status, mut value) = match answer {
         Ok(value) => (status, serde_json::json!(value)),
-        Err(problem) => (problem.kind as u16, serde_json::json!(problem.document("1"))),
+        Err(problem) => (problem.kind as u16, serde_json::json!(problem.document(Some("1")))),
     };
     let status = hyper::StatusCode::from_u16(status).unwrap();
     fix(&mut value);

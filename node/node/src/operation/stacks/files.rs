@@ -61,10 +61,10 @@ pub(super) async fn store(
     if !dry_run {
         change = secrets::update(context, call, *kind, request(false)).await?;
     }
+    warnings.extend(change.warnings);
     if !change.failures.is_empty() {
         let advice = format!("{kind} {name} has the new value; repeat the command to update the remaining services");
         return Err(Problem::failed(format!("{}; {advice}", change.failures.join("; "))));
     }
-    warnings.extend(change.warnings);
     Ok((StackAction::Update, change.file))
 }
