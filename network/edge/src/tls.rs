@@ -123,8 +123,8 @@ impl Tls {
     /// It requests a client certificate if a route for that name has a `client_ca`. The certificate
     /// is optional, because other routes of the same host may not need one.
     pub(crate) fn config(&self, name: &str, purpose: Purpose) -> Option<Arc<ServerConfig>> {
-        let asks = |at: &usize| purpose != Purpose::AcmeChallenge && self.authorities[*at].covers(name);
-        let key = (purpose, (0..self.authorities.len()).filter(asks).collect());
+        let applies = |at: &usize| purpose != Purpose::AcmeChallenge && self.authorities[*at].covers(name);
+        let key = (purpose, (0..self.authorities.len()).filter(applies).collect());
         let mut configs = locked(&self.configs);
         if let Some(config) = configs.get(&key) {
             return Some(config.clone());

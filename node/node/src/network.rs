@@ -21,7 +21,7 @@ pub(crate) fn start(node: &mut Startup, facts: NodeFacts, edge: Edge) -> watch::
         symptoms: symptoms_tx,
         mesh: node.mesh.clone(),
         options: node.options.clone(),
-        port: Arc::clone(&node.engine),
+        engine: Arc::clone(&node.engine),
         handle: node.handle.clone(),
         me: node.me.clone(),
         facts,

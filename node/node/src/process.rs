@@ -54,16 +54,16 @@ impl Process {
     pub async fn start(
         options: Options,
         tls: Option<(SocketAddr, ApiEndpoint)>,
-        port: Arc<dyn Engine>,
+        engine: Arc<dyn Engine>,
         journal: Arc<Journal>,
     ) -> Result<Self, NodeError> {
         let clock = Clock::start();
-        let observed = port.roots().map(|roots| observe::Host::open(&roots)).transpose()?;
+        let observed = engine.roots().map(|roots| observe::Host::open(&roots)).transpose()?;
         let mesh = Mesh::start(options.mesh.clone()).await?;
         if mesh.joined() {
             refuse_double(&mesh, &options.mesh.name).await?;
         }
-        let (mut node, inputs) = Startup::new(options, mesh, port, clock);
+        let (mut node, inputs) = Startup::new(options, mesh, engine, clock);
         let mut facts = host::facts(&node.options);
         network::traffic::claim(&node.mesh, &node.options, &node.engine, &node.me, &mut facts).await;
         let secrets = secrets::start(&mut node).await?;
@@ -152,7 +152,7 @@ impl Process {
     /// Shuts the node down. `end` is `None` after a fatal error.
     async fn end(mut self, end: Option<End>) {
         let Context { mesh, handle, clock, worker, socket, state, .. } = &*self.context;
-        let port = worker.port();
+        let engine = worker.engine();
         match end {
             Some(End::Down) => absence::announce(mesh, handle, *clock, AbsenceKind::Process).await,
             Some(End::Reboot) => absence::announce(mesh, handle, *clock, AbsenceKind::Reboot).await,
@@ -164,7 +164,7 @@ impl Process {
             // Flush the scheduler's queued writes before stopping the tasks.
             let _ = tokio::time::timeout(SETTLE_WITHIN, self.writer.settled()).await;
         }
-        if let Some(roots) = port.roots().filter(|_| end == Some(End::Reboot)) {
+        if let Some(roots) = engine.roots().filter(|_| end == Some(End::Reboot)) {
             fleet::backfill::save(roots).await;
         }
         // A command whose connection this node carries waits until the socket is gone.
@@ -176,16 +176,16 @@ impl Process {
         let _ = mesh.stop().await;
         let me = NodeId::new(mesh.id());
         if end != Some(End::Left) {
-            let _ = tokio::task::spawn_blocking(move || port.rest()).await;
+            let _ = tokio::task::spawn_blocking(move || engine.rest()).await;
             return;
         }
-        if let Some(folder) = port.proxy_folder() {
+        if let Some(folder) = engine.proxy_folder() {
             edge::proxy::stop(&folder).await;
         }
         if let Err(error) = secrets::forget_keys(&self.folder) {
             warn!("failed to delete the keys for secrets: {error}");
         }
-        let removed = tokio::task::spawn_blocking(move || (clear(&*port, &me), port.unroute())).await;
+        let removed = tokio::task::spawn_blocking(move || (clear(&*engine, &me), engine.unroute())).await;
         if let Ok((cleared, unrouted)) = removed {
             for (what, error) in
                 [("failed to remove service containers", cleared), ("failed to remove the mesh network", unrouted)]
@@ -200,10 +200,10 @@ impl Process {
 
 /// Removes all service containers after this node has left the mesh. Continues after a failure and
 /// returns the first error.
-fn clear(port: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
-    let mut done = port.protect_images(&std::collections::BTreeSet::new());
-    for (_, container, _) in port.list(me)? {
-        let removed = port.stop(&container, 0).and_then(|()| port.remove(&container));
+fn clear(engine: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
+    let mut done = engine.protect_images(&std::collections::BTreeSet::new());
+    for (_, container, _) in engine.list(me)? {
+        let removed = engine.stop(&container, 0).and_then(|()| engine.remove(&container));
         done = done.and(removed);
     }
     done
@@ -278,18 +278,18 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn host_without_an_overlay_still_publishes_its_images() {
         let folder = tempfile::tempdir().unwrap();
-        let engine = Arc::new(Idle::default());
-        let port: Arc<dyn Engine> = Arc::<Idle>::clone(&engine);
-        let process = Process::start(options(folder.path()), None, port, journal()).await.unwrap();
+        let idle = Arc::new(Idle::default());
+        let engine: Arc<dyn Engine> = Arc::<Idle>::clone(&idle);
+        let process = Process::start(options(folder.path()), None, engine, journal()).await.unwrap();
         let pulled = Inventory { images: vec!["sha256:0123".to_owned()], ..Inventory::default() };
-        *engine.inventory.lock().unwrap() = Some(pulled);
+        *idle.inventory.lock().unwrap() = Some(pulled);
         let key = Key::owned(Table::NODE_FACTS, process.context.mesh.id(), "");
-        let tells = async || {
+        let is_listed = async || {
             let row = process.context.mesh.get(key.clone()).await.unwrap().unwrap();
             row.body.parse::<NodeFacts>().unwrap().images.contains("0123")
         };
         let published = async {
-            while !tells().await {
+            while !is_listed().await {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };

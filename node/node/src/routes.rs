@@ -30,7 +30,7 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Routes
         checks,
         edge: edge.clone(),
         mesh: node.mesh.clone(),
-        port: Arc::<dyn Engine>::clone(&node.engine),
+        engine: Arc::<dyn Engine>::clone(&node.engine),
         handle: node.handle.clone(),
         certificates: certificates.clone(),
         clock: node.clock,

@@ -150,16 +150,16 @@ impl Copies {
         let copies = Arc::clone(self);
         let id = copy.id.clone();
         let mesh = volumes.mesh.clone();
-        let port = Arc::clone(&volumes.port);
+        let engine = Arc::clone(&volumes.engine);
         let task = volumes.tasks.spawn("volume copy", async move {
             let shared = Arc::clone(&copies);
             let id = copy.id.clone();
             let progress =
                 move |done, total| shared.change(&id, begun, |state| (state.done, state.total) = (done, total));
             let problem = if copy.moves {
-                send(&mesh, port, &copy, progress).await.err()
+                send(&mesh, engine, &copy, progress).await.err()
             } else {
-                copies.send_held(&mesh, port, &copy, progress).await.err()
+                copies.send_held(&mesh, engine, &copy, progress).await.err()
             };
             let problem = problem.map(|error| error.to_string());
             copies.change(&copy.id, begun, |state| (state.ended, state.problem) = (true, problem));
@@ -174,31 +174,36 @@ impl Copies {
     async fn send_held(
         &self,
         mesh: &Mesh,
-        port: Arc<dyn traits::Volumes>,
+        engine: Arc<dyn traits::Volumes>,
         copy: &Copy,
         progress: impl Fn(u64, u64) + Send + 'static,
     ) -> Result<(), VolumeError> {
         let volume = &copy.volume;
-        let begun = self.begin_reading(&port, volume, &copy.new).await;
+        let begun = self.begin_reading(&engine, volume, &copy.new).await;
         let sent = match begun {
-            Ok(()) => send(mesh, Arc::clone(&port), copy, progress).await,
+            Ok(()) => send(mesh, Arc::clone(&engine), copy, progress).await,
             Err(why) => return Err(why),
         };
-        self.end_reading(&port, volume).await?;
+        self.end_reading(&engine, volume).await?;
         sent
     }
 
     /// Registers a copy operation as reading `volume`. If it is the first, also blocks containers
     /// from starting with the volume. Fails if the volume is in use or being moved.
-    async fn begin_reading(&self, port: &Arc<dyn traits::Volumes>, volume: &str, new: &str) -> Result<(), VolumeError> {
+    async fn begin_reading(
+        &self,
+        engine: &Arc<dyn traits::Volumes>,
+        volume: &str,
+        new: &str,
+    ) -> Result<(), VolumeError> {
         let mut readers = self.readers.lock().await;
         if !readers.contains_key(volume) {
-            let engine = Arc::clone(port);
-            if let Some(to) = blocking(move || engine.held_volumes()).await?.get(volume) {
+            let host = Arc::clone(engine);
+            if let Some(to) = blocking(move || host.held_volumes()).await?.get(volume) {
                 return Err(VolumeError::Leaving { volume: volume.to_owned(), to: to.clone() });
             }
-            if hold(port, volume, Some(&format!("{COPIED_TO}{new}"))).await? {
-                hold(port, volume, None).await?;
+            if hold(engine, volume, Some(&format!("{COPIED_TO}{new}"))).await? {
+                hold(engine, volume, None).await?;
                 return Err(VolumeError::Running { volume: volume.to_owned() });
             }
         }
@@ -208,7 +213,7 @@ impl Copies {
 
     /// Records that a copy operation has finished reading `volume`. If it was the last one, allows
     /// containers to start with the volume again.
-    async fn end_reading(&self, port: &Arc<dyn traits::Volumes>, volume: &str) -> Result<(), HostError> {
+    async fn end_reading(&self, engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<(), HostError> {
         let mut readers = self.readers.lock().await;
         let left = readers.get(volume).map_or(0, |count| count - 1);
         if left > 0 {
@@ -216,7 +221,7 @@ impl Copies {
             return Ok(());
         }
         readers.remove(volume);
-        hold(port, volume, None).await.map(drop)
+        hold(engine, volume, None).await.map(drop)
     }
 
     /// Returns true if the volume is currently being copied. Copies that are part of a volume move
@@ -273,17 +278,17 @@ impl Copies {
 /// with the volume meanwhile.
 async fn send(
     mesh: &Mesh,
-    port: Arc<dyn traits::Volumes>,
+    engine: Arc<dyn traits::Volumes>,
     copy: &Copy,
     progress: impl Fn(u64, u64) + Send + 'static,
 ) -> Result<(), VolumeError> {
     let sent = copy.clone();
-    let sender = Arc::clone(&port);
+    let sender = Arc::clone(&engine);
     let work = move |stream| sender.send_volume(&sent.volume, &sent.new, &sent.id, stream, &progress);
     if copy.to == NodeId::new(mesh.id()) {
         let (near, far) = tokio::io::duplex(BETWEEN_BYTES);
         let (taken, sent) =
-            tokio::join!(take(Arc::clone(&port), Arc::new(Semaphore::new(1)), far), with_thread(near, work));
+            tokio::join!(take(Arc::clone(&engine), Arc::new(Semaphore::new(1)), far), with_thread(near, work));
         let () = taken;
         sent??;
     } else {
@@ -300,11 +305,11 @@ const COPIED_TO: &str = "volume ";
 
 /// Locks a volume for a transfer to the destination `to`, so that no new container can start with
 /// it. If `to` is `None`, unlocks the volume. Returns true if the locked volume is still in use.
-async fn hold(port: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
-    let port = Arc::clone(port);
+async fn hold(engine: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
+    let engine = Arc::clone(engine);
     let volume = volume.to_owned();
     let to = to.map(str::to_owned);
-    blocking(move || port.hold_volume(&volume, to.as_deref())).await
+    blocking(move || engine.hold_volume(&volume, to.as_deref())).await
 }
 
 /// Runs blocking `work` on a thread, with a socket whose data is copied to and from `stream`.
@@ -336,7 +341,7 @@ async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mes
     tasks.spawn("volume server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             if served.mesh.role(peer).await.is_ok_and(|role| role >= Role::Member) {
-                served.tasks.spawn("volume", take(Arc::clone(&served.port), Arc::clone(&places), Peer(stream)));
+                served.tasks.spawn("volume", take(Arc::clone(&served.engine), Arc::clone(&places), Peer(stream)));
             }
         }
     });
@@ -358,8 +363,8 @@ async fn answer(
     }
     let answer = match calls::read::<Ask>(&bytes)? {
         Ask::Listen => {
-            let port = Arc::clone(&volumes.port);
-            serde_json::to_vec(&link::listen(&volumes.tasks, move |stream| take(port, permits, stream)).await?)
+            let engine = Arc::clone(&volumes.engine);
+            serde_json::to_vec(&link::listen(&volumes.tasks, move |stream| take(engine, permits, stream)).await?)
         }
         ask => volumes.do_here(ask).await?,
     };
@@ -369,17 +374,17 @@ async fn answer(
 type Json = Result<Vec<u8>, serde_json::Error>;
 
 /// Serves one transfer of a volume's content.
-async fn take(port: Arc<dyn traits::Volumes>, permits: Arc<Semaphore>, stream: impl Stream + 'static) {
+async fn take(engine: Arc<dyn traits::Volumes>, permits: Arc<Semaphore>, stream: impl Stream + 'static) {
     // If too many transfers are running, close the stream. The client can try again later.
     let Ok(_permit) = permits.try_acquire_owned() else { return };
-    let _ = with_thread(stream, move |stream| port.serve_volume(stream)).await;
+    let _ = with_thread(stream, move |stream| engine.serve_volume(stream)).await;
 }
 
 /// A handle to the volumes of this node and of other nodes.
 #[derive(Clone)]
 pub(crate) struct Volumes {
     pub(crate) mesh: Mesh,
-    pub(crate) port: Arc<dyn traits::Volumes>,
+    pub(crate) engine: Arc<dyn traits::Volumes>,
     pub(crate) copies: Arc<Copies>,
     pub(crate) fetches: Fetches,
     pub(crate) tasks: Spawner,
@@ -393,10 +398,10 @@ impl std::fmt::Debug for Volumes {
 
 impl Volumes {
     async fn do_here(&self, ask: Ask) -> Result<Json, VolumeError> {
-        let port = Arc::clone(&self.port);
+        let engine = Arc::clone(&self.engine);
         Ok(match ask {
-            Ask::List => serde_json::to_vec(&blocking(move || port.volumes()).await?),
-            Ask::Remove { volume } => serde_json::to_vec(&blocking(move || port.remove_volume(&volume)).await?),
+            Ask::List => serde_json::to_vec(&blocking(move || engine.volumes()).await?),
+            Ask::Remove { volume } => serde_json::to_vec(&blocking(move || engine.remove_volume(&volume)).await?),
             Ask::Discard { volume, copy } => {
                 // Refuse to discard the volume if the replicated table says that this node owns it
                 // or is about to receive it. A new move to this node may have begun since the
@@ -405,12 +410,12 @@ impl Volumes {
                 if homes::is_named(rows, &volume, &NodeId::new(self.mesh.id())) {
                     return Err(VolumeError::Needed { volume });
                 }
-                serde_json::to_vec(&blocking(move || port.discard_arrival(&volume, Some(&copy))).await?)
+                serde_json::to_vec(&blocking(move || engine.discard_arrival(&volume, Some(&copy))).await?)
             }
             Ask::Copy(copy) => serde_json::to_vec(&self.copies.ask(self, copy)?),
             Ask::Copies => serde_json::to_vec(&self.copies.all()),
             Ask::Status { volume, copy } => {
-                let status = crate::spawn_blocking(move || port.volume_status(&volume, &copy)).await;
+                let status = crate::spawn_blocking(move || engine.volume_status(&volume, &copy)).await;
                 serde_json::to_vec(&status.map_err(HostError::from)?)
             }
             Ask::Fetch { image } => serde_json::to_vec(&self.fetches.poll(&self.tasks, image).await),
@@ -430,7 +435,7 @@ impl Volumes {
     /// Connects an API client's stream to the node that has the volume.
     pub(crate) async fn pass(&self, mut client: impl Stream + 'static, node: &NodeId) {
         if *node == NodeId::new(self.mesh.id()) {
-            return take(Arc::clone(&self.port), Arc::new(Semaphore::new(1)), client).await;
+            return take(Arc::clone(&self.engine), Arc::new(Semaphore::new(1)), client).await;
         }
         let opened = match node.parse::<p2p::NodeId>() {
             Ok(peer) => link::open(&self.mesh, peer).await,
@@ -504,9 +509,9 @@ impl Volumes {
 
 /// Starts serving, checking and moving this node's volumes.
 pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volumes, p2p::mesh::Error> {
-    let port = Arc::clone(&node.engine);
+    let engine = Arc::clone(&node.engine);
     let volumes =
-        Volumes { mesh: node.mesh.clone(), port, copies: Arc::default(), fetches, tasks: node.tasks.spawner() };
+        Volumes { mesh: node.mesh.clone(), engine, copies: Arc::default(), fetches, tasks: node.tasks.spawner() };
     serve(&volumes, &mut node.tasks).await?;
     let context = moves::Context {
         volumes: volumes.clone(),

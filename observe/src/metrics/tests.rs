@@ -121,7 +121,8 @@ proptest! {
         rate: bool,
     ) {
         let query = query(150_000, 30_000, rate, aggregate);
-        let (mut tracks, mut parts) = (Vec::new(), Vec::new());
+        let mut tracks = Vec::new();
+        let mut parts = Vec::new();
         for (id, (start, values, clock_offset_ms)) in series.into_iter().enumerate() {
             tracks.push(track("m", &id.to_string(), start, &values));
             let shifted = track("m", &id.to_string(), start + clock_offset_ms, &values);

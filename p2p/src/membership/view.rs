@@ -407,7 +407,7 @@ impl View {
 
     /// Records that a message arrived from `node`. If the local node had reported that peer as
     /// unresponsive, returns a `Fine` status that the caller must publish to withdraw the report.
-    pub fn heard(&mut self, node: NodeId, now_ms: u64) -> Option<(NodeId, Verdict, Incarnation)> {
+    pub fn record_message(&mut self, node: NodeId, now_ms: u64) -> Option<(NodeId, Verdict, Incarnation)> {
         let watched = self.watched.get_mut(&node)?;
         if watched.found > Verdict::Fine {
             self.accused.insert(node);
@@ -704,8 +704,8 @@ mod tests {
         let now = 9_000;
         view.tick(TICK_MS);
         view.watched.get_mut(&NodeId(1)).unwrap().reported = Verdict::Missing;
-        assert_eq!(view.heard(NodeId(1), now), Some((NodeId(1), Verdict::Fine, (1, 1))));
-        assert_eq!(view.heard(NodeId(1), now), None);
+        assert_eq!(view.record_message(NodeId(1), now), Some((NodeId(1), Verdict::Fine, (1, 1))));
+        assert_eq!(view.record_message(NodeId(1), now), None);
     }
 
     #[test]
@@ -790,7 +790,7 @@ mod tests {
         let mut seq = 1;
         while now < 600_000 {
             now = view.due_ms().unwrap();
-            view.heard(third, now);
+            view.record_message(third, now);
             for (node, verdict, of) in view.tick(now).write {
                 assert_eq!(node, subject);
                 view.set_watch(NodeId(0), node, verdict, of, now);
@@ -819,7 +819,7 @@ mod tests {
         // When the peer restarts, it counts as alive immediately and its heartbeat timeouts are
         // reset.
         assert_eq!(view.set_facts(subject, facts("a"), Role::Member, (2, 1), now).unwrap().to, Liveness::Alive);
-        view.heard(third, now);
+        view.record_message(third, now);
         assert!(view.tick(now + 10).write.is_empty());
         view.reconsider(now);
         assert_eq!(view.liveness(subject), Some(Liveness::Alive));

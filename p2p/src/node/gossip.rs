@@ -64,7 +64,7 @@ impl Node {
         }
         link.heard_ms = now.ms;
         let extent = self.extent(peer);
-        if let Some((subject, verdict, of)) = self.view.heard(peer, now.ms) {
+        if let Some((subject, verdict, of)) = self.view.record_message(peer, now.ms) {
             self.say(now, subject, verdict, of);
         }
         match message {

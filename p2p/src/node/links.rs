@@ -293,7 +293,7 @@ impl Node {
         if hello.your_epoch > self.replica.epoch() && leaf.role > Role::Reader {
             self.bump(now, hello.your_epoch, false);
         }
-        if let Some((subject, verdict, of)) = self.view.heard(peer, now.ms) {
+        if let Some((subject, verdict, of)) = self.view.record_message(peer, now.ms) {
             self.say(now, subject, verdict, of);
         }
         let early = self.links.get_mut(&peer).map(|link| std::mem::take(&mut link.early)).unwrap_or_default();

@@ -304,8 +304,8 @@ fn rebuild(
     }
     let log = options.work_path().join(RESTORE_LOG);
     let answer =
-        criu::ask(Kind::Restore, &message, &inherit, &log, options.watched(), |heard, fd| match (&console, fd) {
-            (Some(socket), Some(master)) if heard.notification == "orphan-pts-master" => {
+        criu::ask(Kind::Restore, &message, &inherit, &log, options.watched(), |answer, fd| match (&console, fd) {
+            (Some(socket), Some(master)) if answer.notification == "orphan-pts-master" => {
                 console::send(socket.as_fd(), &master)
             }
             _ => Ok(()),

@@ -335,12 +335,12 @@ fn converse(
         let (length, fd) = match recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags) {
             Err(nix::Error::EINTR | nix::Error::ECONNRESET) => continue,
             Err(errno) => return Err(errno).during(operation),
-            Ok(heard) => {
-                let mut fds = heard.cmsgs().into_iter().flatten().flat_map(|part| match part {
+            Ok(message) => {
+                let mut fds = message.cmsgs().into_iter().flatten().flat_map(|part| match part {
                     ControlMessageOwned::ScmRights(fds) => fds,
                     _ => Vec::new(),
                 });
-                (heard.bytes, fds.next())
+                (message.bytes, fds.next())
             }
         };
         let fd = fd.map(adopt).transpose().during(operation)?;
@@ -351,11 +351,11 @@ fn converse(
         if answer.kind != NOTIFY {
             return Ok(RequestOutcome::Answer(answer));
         }
-        let heard = notified(&answer, fd);
+        let handled = notified(&answer, fd);
         let mut reply = Message::default();
-        reply.number(1, NOTIFY.cast_signed()).number(3, i64::from(heard.is_ok()));
+        reply.number(1, NOTIFY.cast_signed()).number(3, i64::from(handled.is_ok()));
         send(socket.as_raw_fd(), &reply.0, MsgFlags::MSG_NOSIGNAL).during(operation)?;
-        heard?;
+        handled?;
     }
 }
 

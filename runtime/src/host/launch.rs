@@ -396,9 +396,9 @@ fn can_exec_immediately(request: &Request, prepared: &Prepared) -> bool {
     let facts = &prepared.facts;
     let files = request.pid_file.is_none() && request.pidfd_socket.is_none() && request.notify.is_none();
     let hooks = prepared.container.spec.hooks.as_ref().is_some_and(|hooks| *hooks != oci::spec::Hooks::default());
-    let asks = plan.namespaces.has(Kind::User) || facts.rootless || facts.in_user_namespace;
+    let is_in_user_namespace = plan.namespaces.has(Kind::User) || facts.rootless || facts.in_user_namespace;
     let notifies = plan.process.seccomp.as_ref().is_some_and(|seccomp| seccomp.filter.notify);
-    files && !hooks && !asks && !notifies && !plan.process.terminal
+    files && !hooks && !is_in_user_namespace && !notifies && !plan.process.terminal
 }
 
 #[expect(clippy::too_many_arguments, reason = "the arguments need separate borrows")]

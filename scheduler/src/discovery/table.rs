@@ -93,7 +93,8 @@ pub fn build<'a>(
     rows.sort_by_key(|row| (row.created_ms, row.spec.name.clone()));
     let ids: BTreeMap<&str, &ServiceRow> = rows.iter().map(|row| (row.id.as_str(), *row)).collect();
     let mut doubtful: BTreeMap<String, Vec<Backend>> = BTreeMap::new();
-    let [mut small_only, mut silent] = [BTreeMap::new(), BTreeMap::new()];
+    let mut small_only = BTreeMap::new();
+    let mut silent = BTreeMap::new();
     let mut filled = BTreeSet::new();
     let mut away = Vec::new();
     for row in instances.filter(|row| row.works()) {

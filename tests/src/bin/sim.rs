@@ -7,7 +7,7 @@ use tests::sim::{figures, inject, random, services};
 
 const HELP: &str = "usage: sim --seed S | --seeds N [--from S]   random histories of 3 to 7 machines, or of
            [--nodes K] [--services]        K machines; --services: also run services (default: 7 machines)
-           [--tell]                        print counters after every step to standard error
+           [--verbose]                     print counters after every step to standard error
        sim --inject CLASS|all              inject a bug and print the checker's report
        sim --figures [NODES]               print mesh benchmarks (default: 1,000 machines)";
 
@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         _ => return usage(),
     };
     let with_services = words.iter().any(|word| word == "--services");
-    let tells = words.iter().any(|word| word == "--tell");
+    let is_verbose = words.iter().any(|word| word == "--verbose");
     let mut broken = 0;
     for seed in from..from + seeds {
         let outcome = if with_services {
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
             outcome.map_err(|why| format!("seed {seed}: {why}\n{replay}"))
         } else {
             random::seed_with_progress(seed, nodes, &mut |line| {
-                if tells {
+                if is_verbose {
                     eprintln!("{line}");
                 }
             })

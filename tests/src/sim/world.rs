@@ -206,7 +206,7 @@ pub struct World {
     index: BTreeMap<NodeId, usize>,
     pending: BTreeMap<(usize, u64), usize>,
     /// The index of the machine that sent the latest table sync message. Used to count round trips.
-    spoke: usize,
+    last_sync_sender: usize,
     seed: u64,
 }
 
@@ -306,7 +306,7 @@ impl World {
             rng: Rng(seed),
             index,
             pending: BTreeMap::new(),
-            spoke: usize::MAX,
+            last_sync_sender: usize::MAX,
             seed,
         }
     }

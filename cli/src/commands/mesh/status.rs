@@ -157,7 +157,7 @@ pub(crate) fn sites(client: &Client, output: &Output) -> Result<(), Error> {
                 free(|sum| sum.cpus.to_string()),
                 free(|sum| format!("{}%", sum.cpu_busy.div_ceil(10))),
                 free(|sum| show_memory(sum.memory_free_bytes)),
-                free(|sum| show_memory(sum.memory_free_most_bytes)),
+                free(|sum| show_memory(sum.memory_free_max_bytes)),
                 free(|sum| show_memory(sum.disk_free_bytes)),
             ],
         }

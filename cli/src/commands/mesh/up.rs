@@ -88,7 +88,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let roots = roots(global)?;
     let listen = tls_listener(&up.settings, &roots);
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
-    let port = node::adapter::Host::open(&roots)
+    let engine = node::adapter::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
     let docker_api =
         match up.settings.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose() {
@@ -123,7 +123,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
                 eprintln!("{ALREADY_MEMBER}");
             }
         };
-        let process = native::start(options, listen, Arc::new(port), journal).await?;
+        let process = native::start(options, listen, Arc::new(engine), journal).await?;
         process.run(stop, ready).await.map_err(Error::from)
     });
     // Limit the wait for background tasks, because stopping a container or copying an image can

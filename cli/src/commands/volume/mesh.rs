@@ -177,7 +177,7 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<(), Error> {
         name: copy.to.volume.clone(),
     };
     let bar = progress::Transfer::new(&copy.from.volume);
-    let mut heard = Instant::now();
+    let mut answered_at = Instant::now();
     loop {
         match client.call(&request) {
             Ok(CopyState { ended: true, problem: None, .. }) => break,
@@ -187,11 +187,11 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<(), Error> {
             }
             Ok(state) => {
                 bar.show(state.done, state.total);
-                heard = Instant::now();
+                answered_at = Instant::now();
             }
             // Ignore the error and retry, because the node may be restarting. The repeated request
             // resumes the copy where it stopped.
-            Err(error) if bar.is_begun() && heard.elapsed() < SILENT_MAX => drop(error),
+            Err(error) if bar.is_begun() && answered_at.elapsed() < SILENT_MAX => drop(error),
             Err(error) => return Err(error.into()),
         }
         std::thread::sleep(ASK_EVERY);

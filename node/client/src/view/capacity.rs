@@ -65,8 +65,8 @@ pub struct Summary {
     #[serde(default)]
     pub memory_free_bytes: u64,
     /// The most memory available on any single host, in bytes.
-    #[serde(default)]
-    pub memory_free_most_bytes: u64,
+    #[serde(default, rename = "memory_free_most_bytes")]
+    pub memory_free_max_bytes: u64,
     /// Total size of the file systems that hold the data directories, in bytes.
     #[serde(default)]
     pub disk_bytes: u64,
@@ -91,7 +91,7 @@ impl Summary {
             busy = busy.saturating_add(cpus.saturating_mul(host.cpu_busy));
             sum.memory_bytes = sum.memory_bytes.saturating_add(host.memory_bytes);
             sum.memory_free_bytes = sum.memory_free_bytes.saturating_add(host.memory_free_bytes);
-            sum.memory_free_most_bytes = sum.memory_free_most_bytes.max(host.memory_free_bytes);
+            sum.memory_free_max_bytes = sum.memory_free_max_bytes.max(host.memory_free_bytes);
             sum.disk_bytes = sum.disk_bytes.saturating_add(host.disk_bytes);
             sum.disk_free_bytes = sum.disk_free_bytes.saturating_add(host.disk_free_bytes);
         }

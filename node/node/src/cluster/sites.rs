@@ -24,7 +24,7 @@ pub fn should_publish(now: &Summary, last: &Summary) -> bool {
     let moved = |now: u64, then: u64, all: u64| thousandths(now.abs_diff(then), all) > STEP;
     size(now) != size(last)
         || moved(now.memory_free_bytes, last.memory_free_bytes, now.memory_bytes)
-        || moved(now.memory_free_most_bytes, last.memory_free_most_bytes, now.memory_bytes)
+        || moved(now.memory_free_max_bytes, last.memory_free_max_bytes, now.memory_bytes)
         || moved(now.disk_free_bytes, last.disk_free_bytes, now.disk_bytes)
         || now.cpu_busy.abs_diff(last.cpu_busy) > CPU_STEP
 }
@@ -153,7 +153,7 @@ mod tests {
         members.push(member(3, "far", None));
         let published = due(&members, "here", &means, None).unwrap();
         assert_eq!((published.nodes, published.cpus, published.cpu_busy), (2, 4, 200));
-        assert_eq!((published.memory_free_bytes, published.memory_free_most_bytes), (10 * GB, 6 * GB));
+        assert_eq!((published.memory_free_bytes, published.memory_free_max_bytes), (10 * GB, 6 * GB));
         assert_eq!(due(&members, "here", &means, Some(&published)), None, "nothing changed");
         let fuller = BTreeMap::from([("a".to_owned(), host(4, 100)), ("b".to_owned(), host(4, 300))]);
         assert!(due(&members, "here", &fuller, Some(&published)).is_some());

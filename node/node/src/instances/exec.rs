@@ -57,15 +57,15 @@ impl Service {
         let worker = worker.clone();
         let start = move |ask: &ExecRequest| -> Result<Running, ExecError> {
             let container = worker.container(&ask.instance).ok_or(ExecError::NoContainer)?;
-            Ok(worker.port().exec(&container, ask)?)
+            Ok(worker.engine().exec(&container, ask)?)
         };
         Self { protocol: PROTOCOL, start: Arc::new(start) }
     }
 
     /// Opens terminals in all containers of a node.
     pub(crate) fn terminals(worker: &Worker) -> Self {
-        let port = worker.port();
-        Self::with_terminals(move |ask| port.terminal(ask))
+        let engine = worker.engine();
+        Self::with_terminals(move |ask| engine.terminal(ask))
     }
 
     /// Opens terminals with `start`.

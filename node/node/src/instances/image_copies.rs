@@ -54,7 +54,7 @@ pub(crate) async fn protect(handle: Handle, worker: Worker) {
     let mut stored = None;
     while let Some(images) = handle.query(list).await {
         if let Some(images) = images.filter(|images| stored.as_ref() != Some(images)) {
-            let engine = worker.port();
+            let engine = worker.engine();
             match blocking(move || engine.protect_images(&images).map(|()| images)).await {
                 Ok(images) => stored = Some(images),
                 Err(error) => debug!("failed to store the list of the services' images: {error}"),

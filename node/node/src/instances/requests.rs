@@ -203,7 +203,7 @@ pub(crate) async fn ask_held(mesh: &Mesh, worker: &Worker, to: &NodeId, ports: &
 }
 
 async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {
-    let engine = worker.port();
+    let engine = worker.engine();
     let find = move || {
         let mut held = listening::unavailable(&ports, &[]);
         for container in

@@ -62,7 +62,7 @@ pub struct Worker {
     /// This node's description (such as its name), used to expand template variables in service
     /// specs.
     facts: Arc<NodeFacts>,
-    port: Arc<dyn Engine>,
+    engine: Arc<dyn Engine>,
     handle: Handle,
     state: Arc<Mutex<State>>,
     permits: Arc<Semaphore>,
@@ -167,7 +167,7 @@ impl Worker {
     pub(crate) fn new(
         me: NodeId,
         facts: NodeFacts,
-        port: Arc<dyn Engine>,
+        engine: Arc<dyn Engine>,
         handle: Handle,
         mesh: Mesh,
         secrets: Secrets,
@@ -176,7 +176,7 @@ impl Worker {
         Self {
             me,
             facts: Arc::new(facts),
-            port,
+            engine,
             handle,
             state: Arc::default(),
             permits: bound(OPERATIONS_MAX),
@@ -195,8 +195,8 @@ impl Worker {
     }
 
     /// Returns the engine.
-    pub(crate) fn port(&self) -> Arc<dyn Engine> {
-        Arc::clone(&self.port)
+    pub(crate) fn engine(&self) -> Arc<dyn Engine> {
+        Arc::clone(&self.engine)
     }
 
     /// Returns a tracker for the images that this node fetches before a volume moves here.
@@ -209,7 +209,7 @@ impl Worker {
                 fetched.map_or_else(|error| ImageState::Failed(error.to_string()), |()| ImageState::Present)
             })
         };
-        Fetches::new(self.port(), Arc::new(fetcher))
+        Fetches::new(self.engine(), Arc::new(fetcher))
     }
 
     /// Returns the container of an instance.
@@ -248,14 +248,14 @@ impl Worker {
         // this replica at once, one node gets all of its volumes.
         let now = kernel::time::now() / 1_000_000;
         for kept in home::kept(&request.service.spec, service_id, slot) {
-            let port = Arc::clone(&self.port);
+            let engine = Arc::clone(&self.engine);
             let wanted = Arc::clone(request);
             let mount = kept.mount.clone();
-            if !blocking(move || port.keeps(&wanted, &mount)).await? {
+            if !blocking(move || engine.keeps(&wanted, &mount)).await? {
                 continue;
             }
-            let port: Arc<dyn Volumes> = self.port();
-            if !homes::claim(&self.mesh, &port, &kept.volume, *number, now).await? {
+            let engine: Arc<dyn Volumes> = self.engine();
+            if !homes::claim(&self.mesh, &engine, &kept.volume, *number, now).await? {
                 return Ok(false);
             }
         }
@@ -265,12 +265,12 @@ impl Worker {
     /// Returns whether the content of one of the instance's volumes is being moved, copied or
     /// imported.
     async fn waits_for_volume(&self, request: &Arc<InstanceConfig>) -> bool {
-        let port = Arc::clone(&self.port);
+        let engine = Arc::clone(&self.engine);
         let request = Arc::clone(request);
         let is_busy = move || {
             let InstanceRow { slot, service_id, .. } = &request.instance;
             let kept = home::kept(&request.service.spec, service_id, slot);
-            kept.iter().any(|kept| !kept.volume.starts_with('/') && port.is_volume_busy(&kept.volume))
+            kept.iter().any(|kept| !kept.volume.starts_with('/') && engine.is_volume_busy(&kept.volume))
         };
         tokio::task::spawn_blocking(is_busy).await.unwrap_or(false)
     }
@@ -289,8 +289,8 @@ impl Worker {
     pub(crate) async fn logs(&self, id: &str, request: LogQuery) -> Result<LogPart, HostError> {
         // An instance without a container has no log.
         let Some(container) = self.container(id) else { return Ok(LogPart::default()) };
-        let port = Arc::clone(&self.port);
-        blocking(move || port.logs(&container, &request)).await
+        let engine = Arc::clone(&self.engine);
+        blocking(move || engine.logs(&container, &request)).await
     }
 
     /// Lists containers for as long as the node runs, and reports what changed.
@@ -379,14 +379,14 @@ impl Worker {
         // Fail early if the source directory of a bind mount is missing on this host. This must
         // happen before the replica's volumes are claimed below, because a claim would tie the
         // replica to this node, where it cannot run.
-        let port = Arc::clone(&self.port);
+        let engine = Arc::clone(&self.engine);
         let wanted = Arc::clone(&request);
-        if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&wanted)).await {
+        if let Ok(Some(path)) = crate::spawn_blocking(move || engine.missing_source(&wanted)).await {
             return Err(Observed::NoSource { path });
         }
-        let port = Arc::clone(&self.port);
+        let engine = Arc::clone(&self.engine);
         let image = request.instance.image.clone();
-        let present = crate::spawn_blocking(move || port.has_image(&image)).await.unwrap_or(false);
+        let present = crate::spawn_blocking(move || engine.has_image(&image)).await.unwrap_or(false);
         if !present {
             self.send(id, Observed::Preparing).await;
             let worker = self.clone();
@@ -428,9 +428,9 @@ impl Worker {
         let files = files.map_err(ended)?;
         let Ok(permit) = self.permits.acquire().await else { return Ok(()) };
         self.send(id, Observed::Starting).await;
-        let port = Arc::clone(&self.port);
+        let engine = Arc::clone(&self.engine);
         let config = Arc::clone(&request);
-        let started = blocking(move || port.start(&config, &files)).await;
+        let started = blocking(move || engine.start(&config, &files)).await;
         drop(permit);
         match started {
             // The container has started. The scheduler learns its state only from listings of the
@@ -460,9 +460,9 @@ impl Worker {
     async fn list_once(&self) -> Option<usize> {
         let _turn = self.listing.lock().await;
         let listing = self.state.lock().expect("the lock is not poisoned").begin_listing();
-        let port = Arc::clone(&self.port);
+        let engine = Arc::clone(&self.engine);
         let me = self.me.clone();
-        let listed = tokio::task::spawn_blocking(move || port.list(&me)).await.ok()?.ok()?;
+        let listed = tokio::task::spawn_blocking(move || engine.list(&me)).await.ok()?.ok()?;
         let count = listed.len();
         let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed);
         for (id, seen) in events {
@@ -478,9 +478,9 @@ impl Worker {
 
     /// Fetches an image unless this host has it.
     pub(crate) async fn ensure_image(&self, image: &str) -> Result<(), ImageError> {
-        let port = self.port();
+        let engine = self.engine();
         let name = image.to_owned();
-        if crate::spawn_blocking(move || port.has_image(&name)).await.unwrap_or(false) {
+        if crate::spawn_blocking(move || engine.has_image(&name)).await.unwrap_or(false) {
             return Ok(());
         }
         let _permit = self.pulls.acquire().await;
@@ -498,7 +498,7 @@ impl Worker {
 
     /// Gets an image from the peers that hold it, else from its registry.
     async fn obtain(&self, image: &str) -> Result<(), ImageError> {
-        let images: Arc<dyn Images> = self.port();
+        let images: Arc<dyn Images> = self.engine();
         let Err(peers) = blobs::fetch(&self.mesh, &images, image).await else {
             info!(image, "the image came from another node");
             return Ok(());
@@ -529,8 +529,8 @@ impl Worker {
             return;
         };
         let Ok(permit) = self.stops.acquire().await else { return };
-        let port = Arc::clone(&self.port);
-        let stopped = blocking(move || port.stop(&container, grace_ms)).await;
+        let engine = Arc::clone(&self.engine);
+        let stopped = blocking(move || engine.stop(&container, grace_ms)).await;
         drop(permit);
         self.state.lock().expect("the lock is not poisoned").act(id);
         match stopped {
@@ -558,8 +558,8 @@ impl Worker {
         };
         let Some(container) = container else { return };
         let Ok(_permit) = self.permits.acquire().await else { return };
-        let port = Arc::clone(&self.port);
-        let removed = blocking(move || port.stop(&container, 0).and_then(|()| port.remove(&container))).await;
+        let engine = Arc::clone(&self.engine);
+        let removed = blocking(move || engine.stop(&container, 0).and_then(|()| engine.remove(&container))).await;
         match removed {
             Ok(()) => info!("removed"),
             Err(error) => warn!("failed to remove: {error}"),

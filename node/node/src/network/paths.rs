@@ -117,8 +117,8 @@ pub(crate) async fn follow(mut context: Context) {
             }
         };
         prober.update(&targets.nodes);
-        for heard in socket.read() {
-            match heard {
+        for packet in socket.read() {
+            match packet {
                 EchoPacket::Answer(from, number) => prober.answered(now, from, number),
                 EchoPacket::Request(from) => prober.ping_received(now, from),
             }
@@ -212,7 +212,7 @@ impl Echo {
         let mut all = Vec::new();
         for _ in 0..READ_MAX {
             match recv(&self.socket, &mut packet[..], RecvFlags::empty()) {
-                Ok((length, _)) => all.extend(heard(&packet[..length], self.id)),
+                Ok((length, _)) => all.extend(parse_echo(&packet[..length], self.id)),
                 Err(Errno::INTR) => {}
                 Err(_) => break,
             }
@@ -244,7 +244,7 @@ fn checksum(packet: &[u8]) -> u16 {
 
 /// Parses a raw IPv4 packet. Returns `None` unless it is an ICMP echo request, or an echo reply
 /// with the identifier `own_id`.
-fn heard(packet: &[u8], own_id: u16) -> Option<EchoPacket> {
+fn parse_echo(packet: &[u8], own_id: u16) -> Option<EchoPacket> {
     let header = usize::from(packet.first()? & 0xf) * 4;
     let from = Ipv4Addr::from(<[u8; 4]>::try_from(packet.get(12..16)?).ok()?);
     let echo = packet.get(header..header + ECHO_BYTES)?;
@@ -271,11 +271,14 @@ mod tests {
             all
         };
         let peer = Ipv4Addr::new(10, 208, 1, 0);
-        assert_eq!(heard(&arrived(ECHO_REPLY), 7), Some(EchoPacket::Answer(peer, 9)));
-        assert_eq!(heard(&arrived(ECHO_REPLY), 8), None, "a reply to another program is ignored");
-        assert_eq!(heard(&arrived(ECHO_REQUEST), 8), Some(EchoPacket::Request(peer)));
+        assert_eq!(parse_echo(&arrived(ECHO_REPLY), 7), Some(EchoPacket::Answer(peer, 9)));
+        assert_eq!(parse_echo(&arrived(ECHO_REPLY), 8), None, "a reply to another program is ignored");
+        assert_eq!(parse_echo(&arrived(ECHO_REQUEST), 8), Some(EchoPacket::Request(peer)));
         let whole = arrived(ECHO_REPLY);
-        assert!((0..whole.len()).all(|length| heard(&whole[..length], 7).is_none()), "truncated packets are ignored");
-        assert_eq!(heard(&[0xff; 28], 7), None);
+        assert!(
+            (0..whole.len()).all(|length| parse_echo(&whole[..length], 7).is_none()),
+            "truncated packets are ignored"
+        );
+        assert_eq!(parse_echo(&[0xff; 28], 7), None);
     }
 }

@@ -222,7 +222,13 @@ fn dotted(text: &str) -> Option<Ipv4Addr> {
 
 /// Allocates an overlay subnet for this node's containers and records it in `facts`. A failure is
 /// only logged. Containers then use the host's default network instead.
-pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>, me: &NodeId, facts: &mut NodeFacts) {
+pub(crate) async fn claim(
+    mesh: &Mesh,
+    options: &Options,
+    engine: &Arc<dyn Engine>,
+    me: &NodeId,
+    facts: &mut NodeFacts,
+) {
     let mut taken = BTreeSet::new();
     for row in mesh.rows_with(Table::NODE_FACTS, "", true).await.unwrap_or_default() {
         let owner = row.key.owner().map(NodeId::new);
@@ -234,12 +240,12 @@ pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>
     }
     let cluster = mesh.cluster().to_string();
     let with6 = |subnet: Ipv4Net| (subnet, subnet6(&cluster, subnet));
-    if let Some(inventory) = inventory(port).await {
+    if let Some(inventory) = inventory(engine).await {
         let _ = apply_inventory(facts, inventory);
     }
-    let port = Arc::clone(port);
+    let engine = Arc::clone(engine);
     let candidates = candidates(me, &taken).into_iter().map(with6).collect::<Vec<_>>();
-    match blocking(move || port.claim(&candidates)).await {
+    match blocking(move || engine.claim(&candidates)).await {
         Ok(Some((subnet, since_ms))) => {
             // If this host's external address cannot be determined yet, use loopback. The periodic
             // refresh replaces it once a peer has joined.
@@ -261,9 +267,9 @@ const VOLUMES_MAX: usize = 512;
 const ADDRESSES_MAX: usize = 64;
 
 /// Returns the engine's list of images, networks, volumes and addresses of this host.
-async fn inventory(port: &Arc<dyn Engine>) -> Option<Inventory> {
-    let port = Arc::clone(port);
-    tokio::task::spawn_blocking(move || port.inventory()).await.ok()?
+async fn inventory(engine: &Arc<dyn Engine>) -> Option<Inventory> {
+    let engine = Arc::clone(engine);
+    tokio::task::spawn_blocking(move || engine.inventory()).await.ok()?
 }
 
 /// Copies the host's current images, networks, volumes and addresses into `facts`, the record that
@@ -299,8 +305,8 @@ async fn measure_disputed(context: &mut Context) -> bool {
         if facts.bytes.is_some() {
             continue;
         }
-        let port = Arc::clone(&context.port);
-        if let Ok(measured) = blocking(move || port.measure(&name)).await {
+        let engine = Arc::clone(&context.engine);
+        if let Ok(measured) = blocking(move || engine.measure(&name)).await {
             changed |= *facts != measured;
             *facts = measured;
         }
@@ -312,7 +318,7 @@ async fn measure_disputed(context: &mut Context) -> bool {
 pub(crate) struct Context {
     pub(crate) mesh: Mesh,
     pub(crate) options: Options,
-    pub(crate) port: Arc<dyn Engine>,
+    pub(crate) engine: Arc<dyn Engine>,
     pub(crate) handle: Handle,
     pub(crate) me: NodeId,
     pub(crate) facts: NodeFacts,
@@ -330,8 +336,9 @@ pub(crate) struct Context {
 pub(crate) async fn follow(mut context: Context) {
     let mut data_path = DataPath { is_due: true, ..DataPath::default() };
     let options = Arc::new(context.options.clone());
-    let begin_poll =
-        |context: &Context| Box::pin(poll_host(Arc::clone(&context.port), context.mesh.clone(), Arc::clone(&options)));
+    let begin_poll = |context: &Context| {
+        Box::pin(poll_host(Arc::clone(&context.engine), context.mesh.clone(), Arc::clone(&options)))
+    };
     let mut poll_host = begin_poll(&context);
     loop {
         let own = context.facts.overlay;
@@ -435,14 +442,14 @@ impl DataPath {
     }
 
     async fn apply(&mut self, context: &Context, next: Traffic) {
-        let port = Arc::clone(&context.port);
+        let engine = Arc::clone(&context.engine);
         let traffic = next.clone();
-        match blocking(move || port.route(&traffic)).await {
+        match blocking(move || engine.route(&traffic)).await {
             Ok(()) => {
                 sweep(context);
                 self.apply_error = None;
                 if self.applied.replace(next).is_none() {
-                    record_error(context, tend(&context.port).await, &mut self.resolver_error);
+                    record_error(context, tend(&context.engine).await, &mut self.resolver_error);
                 }
             }
             Err(error) => {
@@ -456,10 +463,10 @@ impl DataPath {
 /// Closes connections to containers that no longer exist. This runs in a background task, because
 /// it can be slow and must not delay route updates.
 fn sweep(context: &Context) {
-    let port = Arc::clone(&context.port);
+    let engine = Arc::clone(&context.engine);
     let me = context.me.clone();
     context.handle.tasks.spawn("connection sweep", async move {
-        if let Err(error) = blocking(move || port.sweep()).await {
+        if let Err(error) = blocking(move || engine.sweep()).await {
             let fault = format!("failed to close connections to removed containers: {error}");
             journal::fault("traffic", Subject::Node(&me), &fault);
         }
@@ -498,17 +505,17 @@ struct HostState {
 /// Sleeps, then reads the parts of the host's state that have no change notifications, such as its
 /// images and addresses. This can take seconds on a busy host, so it runs concurrently with route
 /// updates instead of delaying them.
-async fn poll_host(port: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>) -> HostState {
+async fn poll_host(engine: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>) -> HostState {
     tokio::time::sleep(POLL_EVERY).await;
-    let unanswered = tend(&port).await;
-    HostState { unanswered, inventory: inventory(&port).await, underlay: underlay(&mesh, &options).await }
+    let unanswered = tend(&engine).await;
+    HostState { unanswered, inventory: inventory(&engine).await, underlay: underlay(&mesh, &options).await }
 }
 
 /// Ensures that the DNS resolver for service containers is running. Returns an error message if it
 /// could not be started.
-async fn tend(port: &Arc<dyn Engine>) -> Option<String> {
-    let port = Arc::clone(port);
-    let error = blocking(move || port.tend()).await.err()?;
+async fn tend(engine: &Arc<dyn Engine>) -> Option<String> {
+    let engine = Arc::clone(engine);
+    let error = blocking(move || engine.tend()).await.err()?;
     Some(format!("this node's DNS resolver could not be started: {error}"))
 }
 
@@ -554,15 +561,15 @@ async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bo
     if context.handle.query(query).await != Some(true) {
         return false;
     }
-    let port = Arc::clone(&context.port);
-    if blocking(move || port.unroute()).await.is_err() {
+    let engine = Arc::clone(&context.engine);
+    if blocking(move || engine.unroute()).await.is_err() {
         let text =
             format!("subnet {} was claimed first by another node: drain this node so that it can switch", own.subnet);
         journal::fault("traffic", Subject::Node(&context.me), &text);
         return false;
     }
-    let Context { mesh, options, port, me, facts, .. } = context;
-    claim(mesh, options, port, me, facts).await;
+    let Context { mesh, options, engine, me, facts, .. } = context;
+    claim(mesh, options, engine, me, facts).await;
     true
 }
 

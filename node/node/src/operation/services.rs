@@ -102,7 +102,7 @@ impl Operation for request::ImagePin {
             return Err(Problem::bad_request("missing query parameter `image`"));
         }
         let image = &self.image;
-        Ok(pin_image(&context.mesh, &(context.worker.port() as Arc<dyn Images>), image).await)
+        Ok(pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image).await)
     }
 }
 

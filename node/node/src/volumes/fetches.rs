@@ -50,9 +50,9 @@ impl Fetches {
 
     /// Returns the state of an image, and starts to fetch it if needed.
     pub(super) async fn poll(&self, tasks: &Spawner, image: String) -> ImageState {
-        let port = Arc::clone(&self.images);
+        let images = Arc::clone(&self.images);
         let name = image.clone();
-        if crate::spawn_blocking(move || port.has_image(&name)).await.unwrap_or(false) {
+        if crate::spawn_blocking(move || images.has_image(&name)).await.unwrap_or(false) {
             return ImageState::Present;
         }
         let Some(result) = self.start(tasks, image) else { return ImageState::Fetching };

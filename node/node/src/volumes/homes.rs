@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// and the volume has not lost its data.
 pub(crate) async fn claim(
     mesh: &Mesh,
-    port: &Arc<dyn traits::Volumes>,
+    engine: &Arc<dyn traits::Volumes>,
     volume: &str,
     slot: u32,
     now: Ms,
@@ -30,10 +30,10 @@ pub(crate) async fn claim(
     let row = match home::claim(before.clone(), volume, slot, &me, now) {
         Claim::Refused => return Ok(false),
         Claim::Write(row) => row,
-        Claim::Held if !is_data_missing(port, volume).await? => return Ok(true),
+        Claim::Held if !is_data_missing(engine, volume).await? => return Ok(true),
         Claim::Held => {
             let Some(row) = before.clone() else { return Ok(false) };
-            let Some(node) = gone_to(mesh, port, volume, row.since_ms).await? else { return Ok(false) };
+            let Some(node) = gone_to(mesh, engine, volume, row.since_ms).await? else { return Ok(false) };
             let body = Body::json(&VolumeHome { node, ..row }).expect("the value serializes to JSON");
             let wanted = key.clone();
             let written = mesh.put_if(None, key, body, move |get| read(get(&wanted)) == before).await;
@@ -44,20 +44,20 @@ pub(crate) async fn claim(
     if !is_named(rows.clone(), volume, &me) {
         // Set aside any copy that a cancelled move left on this node, so that the service does not
         // start with stale data.
-        let port = Arc::clone(port);
+        let engine = Arc::clone(engine);
         let volume = volume.to_owned();
-        blocking(move || port.discard_arrival(&volume, None)).await?;
+        blocking(move || engine.discard_arrival(&volume, None)).await?;
     }
     if homes(rows).any(|(_, home)| home.volume == volume && home.home() == Some(&me)) {
         // The replica would create the volume, and so hide that another replica's data is missing.
-        if is_data_missing(port, volume).await? {
+        if is_data_missing(engine, volume).await? {
             return Err(VolumeError::Missing { volume: volume.to_owned() });
         }
     } else {
         // A host folder is prepared by the operator, so only an abandoned one counts as old.
         let is_abandoned =
             |row: &VolumeHome| row.left.contains(&me) || (row.given_up.is_some() && !volume.starts_with('/'));
-        prepare_new(Arc::clone(port), volume.to_owned(), before.as_ref().is_some_and(is_abandoned)).await?;
+        prepare_new(Arc::clone(engine), volume.to_owned(), before.as_ref().is_some_and(is_abandoned)).await?;
     }
     let body = Body::json(&row).expect("the value serializes to JSON");
     let wanted = key.clone();
@@ -70,22 +70,22 @@ pub(crate) async fn claim(
     }
 }
 
-async fn prepare_new(port: Arc<dyn traits::Volumes>, volume: String, must_be_empty: bool) -> Result<(), VolumeError> {
+async fn prepare_new(engine: Arc<dyn traits::Volumes>, volume: String, must_be_empty: bool) -> Result<(), VolumeError> {
     blocking(move || {
-        if must_be_empty && port.volume_status(&volume, "").content == Content::Filled {
+        if must_be_empty && engine.volume_status(&volume, "").content == Content::Filled {
             return Err(VolumeError::Stale { volume });
         }
-        port.expect_new_volume(&volume);
+        engine.expect_new_volume(&volume);
         Ok(())
     })
     .await
 }
 
 /// Returns true if a volume that has its home on this node has lost its data.
-pub(crate) async fn is_data_missing(port: &Arc<dyn traits::Volumes>, volume: &str) -> Result<bool, VolumeError> {
-    let port = Arc::clone(port);
+pub(crate) async fn is_data_missing(engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<bool, VolumeError> {
+    let engine = Arc::clone(engine);
     let volume = volume.to_owned();
-    blocking(move || Ok(port.is_data_missing(&volume))).await
+    blocking(move || Ok(engine.is_data_missing(&volume))).await
 }
 
 /// Returns true if any of the ownership records in `rows` says that `volume` is stored on `node` or
@@ -107,16 +107,16 @@ pub(super) fn homes(rows: Vec<Row>) -> impl Iterator<Item = (Row, VolumeHome)> {
 /// of a network partition moved the volume.
 pub(crate) async fn gone_to(
     mesh: &Mesh,
-    port: &Arc<dyn traits::Volumes>,
+    engine: &Arc<dyn traits::Volumes>,
     volume: &str,
     since: u64,
 ) -> Result<Option<NodeId>, VolumeError> {
     if volume.starts_with('/') {
         return Ok(None);
     }
-    let port = Arc::clone(port);
+    let engine = Arc::clone(engine);
     let volume = volume.to_owned();
-    let Some((name, _)) = blocking(move || port.volume_moved_to(&volume)).await?.filter(|(_, at)| *at > since) else {
+    let Some((name, _)) = blocking(move || engine.volume_moved_to(&volume)).await?.filter(|(_, at)| *at > since) else {
         return Ok(None);
     };
     let members = mesh.members().await?;

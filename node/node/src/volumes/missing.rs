@@ -34,9 +34,9 @@ async fn check(context: &Context) -> Option<()> {
     let mut missing = BTreeMap::new();
     for (volume, since_ms) in homes {
         // If the volume has moved away, the replica's next start corrects the outdated home.
-        if is_data_missing(&context.volumes.port, &volume).await.ok()?
+        if is_data_missing(&context.volumes.engine, &volume).await.ok()?
             && missing.len() < PUBLISHED_MAX
-            && !matches!(gone_to(mesh, &context.volumes.port, &volume, since_ms).await, Ok(Some(_)))
+            && !matches!(gone_to(mesh, &context.volumes.engine, &volume, since_ms).await, Ok(Some(_)))
         {
             let noticed_ms = published.get(&volume).copied().unwrap_or_else(|| context.clock.unix_ms());
             missing.insert(volume, noticed_ms);

@@ -191,14 +191,14 @@ async fn advance<'a>(context: &Context, group: &[Departure<'a>]) -> Result<(), (
 /// Advances the copy of one volume. Returns true if the target has all of it.
 async fn step(context: &Context, departure: &Departure<'_>) -> Result<bool, VolumeError> {
     let &Departure { volume, to, homes } = departure;
-    let Volumes { mesh, port, copies, .. } = &context.volumes;
+    let Volumes { mesh, engine, copies, .. } = &context.volumes;
     let id = copy_id(volume, &context.me);
     let waits = format!("wait/{volume}");
-    let host = Arc::clone(port);
+    let host = Arc::clone(engine);
     let name = volume.to_owned();
-    if !blocking(move || host.has_volume(&name)).await? || is_data_missing(port, volume).await? {
+    if !blocking(move || host.has_volume(&name)).await? || is_data_missing(engine, volume).await? {
         let since = homes.iter().map(|(_, home)| home.since_ms).max().unwrap_or(0);
-        let node = gone_to(mesh, port, volume, since).await?;
+        let node = gone_to(mesh, engine, volume, since).await?;
         let node = node.ok_or_else(|| VolumeError::Missing { volume: volume.to_owned() })?;
         let now = context.clock.unix_ms();
         return write(context, homes, |home| arrived(home, Some(&node), now)).await.map(|()| false);
@@ -217,7 +217,7 @@ async fn step(context: &Context, departure: &Departure<'_>) -> Result<bool, Volu
     let target = target.ok_or(VolumeError::TargetDown)?;
     let waits_for = match copies.is_read(volume).await {
         true => Some("waits until another copy of it has finished"),
-        false => hold(port, volume, Some(&target.name)).await?.then_some("waits until its containers have stopped"),
+        false => hold(engine, volume, Some(&target.name)).await?.then_some("waits until its containers have stopped"),
     };
     if let Some(why) = waits_for {
         // Cancel any transfer that has already started, because the data may still change.
@@ -278,15 +278,15 @@ async fn give_up(context: &Context, group: &[Departure<'_>], cause: &VolumeError
 /// Renames this node's old copy of a volume that has moved to node `to`. If the replicated table
 /// does not show the move as complete, unlocks the volume for local containers instead.
 async fn retire(context: &Context, volume: &str, to: &str) -> Result<(), VolumeError> {
-    let Volumes { mesh, port, .. } = &context.volumes;
+    let Volumes { mesh, engine, .. } = &context.volumes;
     let rows = mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
-    let port = Arc::clone(port);
+    let engine = Arc::clone(engine);
     let name = volume.to_owned();
     let to = to.to_owned();
     if !has_moved(rows, volume, &context.me) {
-        return Ok(blocking(move || port.hold_volume(&name, None)).await.map(drop)?);
+        return Ok(blocking(move || engine.hold_volume(&name, None)).await.map(drop)?);
     }
-    let kept = blocking(move || port.retire_volume(&name, &to)).await?;
+    let kept = blocking(move || engine.retire_volume(&name, &to)).await?;
     journal::note("volume", Subject::Volume(volume), &format!("its data has moved; the old copy here is {kept}"));
     Ok(())
 }
@@ -324,9 +324,9 @@ fn arrived(home: &VolumeHome, to: Option<&NodeId>, now: u64) -> VolumeHome {
 /// crash. Each one is unlocked, or renamed if its move had completed. Returns false if any cleanup
 /// failed.
 async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
-    let Volumes { port, copies, .. } = &context.volumes;
-    let engine = Arc::clone(port);
-    let Ok(held) = blocking(move || engine.held_volumes()).await else { return false };
+    let Volumes { engine, copies, .. } = &context.volumes;
+    let host = Arc::clone(engine);
+    let Ok(held) = blocking(move || host.held_volumes()).await else { return false };
     let held: Vec<_> = held.into_iter().filter(|(volume, _)| !moving.contains(volume)).collect();
     if held.is_empty() {
         return true;
@@ -339,11 +339,11 @@ async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
         let settled = if to.starts_with(COPIED_TO) {
             // This volume was locked for a copy, and a crash interrupted that copy. Copying does
             // not modify the source volume, so it only needs to be unlocked.
-            hold(port, &volume, None).await.map(drop).map_err(VolumeError::from)
+            hold(engine, &volume, None).await.map(drop).map_err(VolumeError::from)
         } else if volume.contains(RETIRED) {
-            let port = Arc::clone(port);
+            let engine = Arc::clone(engine);
             let name = volume.clone();
-            blocking(move || port.retire_volume(&name, &to)).await.map(drop).map_err(VolumeError::from)
+            blocking(move || engine.retire_volume(&name, &to)).await.map(drop).map_err(VolumeError::from)
         } else {
             retire(context, &volume, &to).await
         };

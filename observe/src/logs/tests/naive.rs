@@ -118,7 +118,8 @@ proptest! {
         };
         let check = || {
             let compare = |search: &Search| {
-                let (expected, answer) = (naive(search), rig.search(search));
+                let expected = naive(search);
+                let answer = rig.search(search);
                 assert!(answer.lines.iter().map(|line| &line.text).eq(expected.iter().rev().take(limit)), "{search:?}");
                 assert_eq!(answer.more, expected.len() > limit, "{search:?}");
                 answer.lines

@@ -61,7 +61,7 @@ impl World {
         self.counts.messages += 1;
         self.counts.bytes += bytes;
         *self.counts.lane_bytes.entry(message.lane()).or_default() += bytes;
-        if message.lane() == Lane::Repair && std::mem::replace(&mut self.spoke, from) != from {
+        if message.lane() == Lane::Repair && std::mem::replace(&mut self.last_sync_sender, from) != from {
             self.counts.turns += 1;
         }
         if let Message::Push { rows, .. } = &message {

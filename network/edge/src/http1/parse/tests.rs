@@ -120,7 +120,8 @@ proptest! {
     #[test]
     fn a_head_is_found_however_its_bytes_arrive(text in "(a|\r\n|\r\n|\r|\n){0,12}") {
         let whole = Scanner::default().take(&mut text.as_str().into(), LineEnds::CrLf);
-        let (mut scanner, mut input) = (Scanner::default(), BytesMut::new());
+        let mut scanner = Scanner::default();
+        let mut input = BytesMut::new();
         let dripped = text.bytes().find_map(|byte| {
             input.extend_from_slice(&[byte]);
             scanner.take(&mut input, LineEnds::CrLf).transpose()

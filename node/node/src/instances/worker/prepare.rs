@@ -35,15 +35,15 @@ impl Worker {
                 .collect()
         };
         let volumes = self.handle.query(at_home).await?;
-        let port = self.port();
-        crate::spawn_blocking(move || volumes.into_iter().find(|volume| port.is_data_missing(volume))).await.ok()?
+        let engine = self.engine();
+        crate::spawn_blocking(move || volumes.into_iter().find(|volume| engine.is_data_missing(volume))).await.ok()?
     }
 
     /// Checks the host paths and volumes, fetches the image, and decrypts the secrets and configs.
     async fn check_start(&self, config: &Arc<InstanceConfig>) -> Result<(), Observed> {
-        let port = self.port();
+        let engine = self.engine();
         let shared = Arc::clone(config);
-        if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&shared)).await {
+        if let Ok(Some(path)) = crate::spawn_blocking(move || engine.missing_source(&shared)).await {
             return Err(Observed::NoSource { path });
         }
         if let Some(volume) = self.missing_volume(config).await {

@@ -34,7 +34,7 @@ pub(super) fn free_id(core: &Core, mut rng: Rng, now: Ms) -> String {
 
 /// Returns an error for container options that the engine rejects on every node.
 pub(super) fn check_template(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
-    let checked = context.worker.port().check_template(&spec.template.container);
+    let checked = context.worker.engine().check_template(&spec.template.container);
     checked.map_err(Problem::refused)
 }
 
@@ -45,8 +45,8 @@ pub(super) async fn networks_exist(
     spec: &ServiceSpec,
     before: &[NetworkRef],
 ) -> Result<(), Problem> {
-    let port = context.worker.port();
-    let own = tokio::task::spawn_blocking(move || port.inventory()).await.ok().flatten();
+    let engine = context.worker.engine();
+    let own = tokio::task::spawn_blocking(move || engine.inventory()).await.ok().flatten();
     let own: BTreeSet<String> = own.map(|inventory| inventory.networks.into_iter().collect()).unwrap_or_default();
     let new: Vec<NetworkRef> = spec
         .template
@@ -74,7 +74,7 @@ pub(super) async fn networks_exist(
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.
 pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec) -> Vec<String> {
     let pin =
-        pin_image(&context.mesh, &(context.worker.port() as Arc<dyn Images>), &spec.template.container.image).await;
+        pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), &spec.template.container.image).await;
     spec.template.container.image = pin.image;
     pin.warning.into_iter().collect()
 }

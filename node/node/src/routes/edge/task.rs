@@ -41,7 +41,7 @@ const LIST_EVERY: Duration = Duration::from_secs(10);
 pub(crate) struct Context {
     pub(crate) edge: Edge,
     pub(crate) mesh: Mesh,
-    pub(crate) port: Arc<dyn Proxy>,
+    pub(crate) engine: Arc<dyn Proxy>,
     pub(crate) handle: Handle,
     pub(crate) certificates: Certificates,
     pub(crate) checks: Checks,
@@ -132,7 +132,7 @@ impl Task {
             edge.wake();
             !mesh.has_stopped()
         };
-        if let Err(error) = self.context.port.watch_running(Box::new(changed)) {
+        if let Err(error) = self.context.engine.watch_running(Box::new(changed)) {
             let text = format!("failed to watch the containers, so their routes change late: {error}");
             journal::fault("route", Subject::Node(&self.me), &text);
         }
@@ -174,8 +174,8 @@ impl Task {
             return Some(None);
         }
         self.stored = rows::read(&self.context.mesh).await.ok()?;
-        let port = Arc::clone(&self.context.port);
-        match blocking(move || port.running()).await {
+        let engine = Arc::clone(&self.context.engine);
+        match blocking(move || engine.running()).await {
             Ok(containers) => self.containers = Some(Arc::new(containers)),
             Err(error) => return Some(Some(format!("failed to list the containers: {error}"))),
         }
@@ -197,7 +197,7 @@ impl Task {
         let present = published.iter().filter(|(own, _)| all_ports.contains(&own.port)).cloned().collect();
         let reserved = self.holders.update(present, Instant::now());
         let choose = |task: &Self| {
-            let requested = task.context.port.requested_ports(&all_ports);
+            let requested = task.context.engine.requested_ports(&all_ports);
             let users = Users { published, reserved: &reserved, requested: &requested, open: &task.open };
             entry_points::choose(all, &plan.routes, users)
         };
@@ -211,7 +211,7 @@ impl Task {
 
     fn offer(&mut self, all: BTreeSet<u16>, releasable: BTreeSet<u16>) {
         let next = (all, releasable);
-        if next != self.offered && self.context.port.offer_ports(&next.0, &next.1).is_ok() {
+        if next != self.offered && self.context.engine.offer_ports(&next.0, &next.1).is_ok() {
             self.offered = next;
         }
     }
@@ -263,7 +263,7 @@ impl Task {
     }
 
     async fn ensure(&mut self) -> Result<(), String> {
-        let program = self.context.port.proxy_program().map_err(|error| error.to_string())?;
+        let program = self.context.engine.proxy_program().map_err(|error| error.to_string())?;
         let workers = self.stored.settings.as_ref().ok().and_then(|settings| settings.workers);
         self.process.ensure(&Launch { program, workers }).await.map_err(|error| error.to_string())
     }
@@ -311,7 +311,7 @@ impl Task {
     }
 
     fn publish(&mut self, state: State) {
-        let Context { edge, port, traffic, .. } = &self.context;
+        let Context { edge, engine, traffic, .. } = &self.context;
         let faults = state
             .plan
             .routes
@@ -326,7 +326,7 @@ impl Task {
         self.reported = problems;
         let is_new = edge.state().is_none_or(|before| before.plan.open_endpoints != state.plan.open_endpoints);
         if is_new {
-            port.set_routed(&state.plan.open_endpoints);
+            engine.set_routed(&state.plan.open_endpoints);
         }
         edge.publish(state);
         if is_new {
