@@ -143,18 +143,7 @@ impl Error {
     }
 
     fn of_chain(error: &dyn std::error::Error) -> Self {
-        let message = error.to_string();
-        let mut causes = Vec::new();
-        let mut next = error.source();
-        while let Some(cause) = next {
-            let text = cause.to_string();
-            // Skip causes that the message already includes.
-            if !message.contains(&text) {
-                causes.push(text);
-            }
-            next = cause.source();
-        }
-        Self { causes, ..Self::new(message) }
+        Self { causes: text::error::causes(error), ..Self::new(error.to_string()) }
     }
 
     /// Converts a failed request to the node. A conflict has exit code 5.

@@ -2,18 +2,24 @@
 
 use std::error::Error;
 
-/// Joins the messages of an error and its causes with colons. Skips a message that is empty or
-/// that an outer message already includes.
+/// Joins the messages of an error and its [`causes`] with colons.
 pub fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
+    let outermost = Some(error.to_string()).filter(|message| !message.is_empty());
+    outermost.into_iter().chain(causes(error)).collect::<Vec<_>>().join(": ")
+}
+
+/// Returns the messages of an error's causes, outermost first. Skips a message that is empty or
+/// that the outer messages already include.
+pub fn causes(error: &dyn Error) -> Vec<String> {
+    let mut outer = error.to_string();
+    let mut causes = Vec::new();
     for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
-        if text.is_empty() {
-            text = cause;
-        } else if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
+        if !outer.contains(&cause) {
+            outer = format!("{outer}: {cause}");
+            causes.push(cause);
         }
     }
-    text
+    causes
 }
 
 #[cfg(test)]

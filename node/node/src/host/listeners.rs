@@ -4,6 +4,7 @@
 //! whole connection table, which takes about 10 ms per family even on an idle host.
 
 use kernel::netlink::{Family, Socket};
+use kernel::socket::{TCP_LISTEN, parse_table};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
@@ -19,8 +20,6 @@ const INET: u8 = 2;
 const FAMILIES: [(u8, &str); 2] = [(INET, "/proc/net/tcp"), (10, "/proc/net/tcp6")];
 /// The protocol number `IPPROTO_TCP`.
 const TCP: u8 = 6;
-/// The kernel's socket state `TCP_LISTEN`.
-const LISTEN: u32 = 10;
 /// Timeout for the netlink reply, which is normally immediate.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
@@ -50,7 +49,7 @@ fn ask(family: u8) -> io::Result<Vec<SocketAddr>> {
     socket.set_timeout(ANSWER_WITHIN)?;
     let mut request = [0; REQUEST_BYTES];
     request[..2].copy_from_slice(&[family, TCP]);
-    request[4..8].copy_from_slice(&(1u32 << LISTEN).to_ne_bytes());
+    request[4..8].copy_from_slice(&(1u32 << TCP_LISTEN).to_ne_bytes());
     let answers = socket.dump(BY_FAMILY, &request)?;
     // `struct inet_diag_msg` has the big-endian source port at byte 4, and the address at byte 8.
     let sockets = answers.iter().filter_map(|answer| {
@@ -64,14 +63,9 @@ fn ask(family: u8) -> io::Result<Vec<SocketAddr>> {
     Ok(sockets.collect())
 }
 
-/// Adds the listening ports (state `0A`) from the text of `/proc/net/tcp` or `tcp6` to `found`.
+/// Adds the listening ports from the text of `/proc/net/tcp` or `tcp6` to `found`.
 fn read(table: &str, found: &mut BTreeSet<u16>) {
-    for line in table.lines().skip(1) {
-        let mut words = line.split_whitespace().skip(1);
-        let (Some(local), Some("0A")) = (words.next(), words.nth(1)) else { continue };
-        let port = local.rsplit_once(':').and_then(|(_, port)| u16::from_str_radix(port, 16).ok());
-        found.extend(port);
-    }
+    found.extend(parse_table(table).filter(|socket| socket.state == TCP_LISTEN).map(|socket| socket.local.port()));
 }
 
 #[cfg(test)]

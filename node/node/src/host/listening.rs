@@ -2,17 +2,12 @@
 //! leaves no trace in the application's log.
 
 use container::{HostPort, Protocol};
+use kernel::socket::{TCP_LISTEN, UDP_BOUND, parse_table};
 use network::host::{container_ports, forwarded_ports, is_resolver};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
-
-/// Value of the state column in `/proc/net/tcp` for a listening socket (`TCP_LISTEN`).
-const LISTENS: &str = "0A";
-/// Value of the state column in `/proc/net/udp` for a bound, unconnected socket (the kernel reuses
-/// `TCP_CLOSE`).
-const BOUND: &str = "07";
 
 /// Returns true if all `ports` (`8000/tcp,53/udp`) are open in the network namespace of process
 /// `pid`. If the socket table cannot be read, the ports count as open.
@@ -20,7 +15,7 @@ const BOUND: &str = "07";
 pub fn everywhere(pid: i32, ports: &str) -> bool {
     let open = |protocol: &str| -> Option<BTreeSet<u16>> {
         let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{file}"));
-        let state = if protocol == "tcp" { LISTENS } else { BOUND };
+        let state = if protocol == "tcp" { TCP_LISTEN } else { UDP_BOUND };
         let mut found = bound(&read(protocol).ok()?, state);
         // Ignore a missing `tcp6` or `udp6` file, because a kernel without IPv6 has neither.
         found.extend(read(&format!("{protocol}6")).map(|text| bound(&text, state)).unwrap_or_default());
@@ -64,7 +59,7 @@ pub fn held(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
         if !ports.iter().any(|port| port.protocol == protocol) {
             continue;
         }
-        let state = if protocol == Protocol::Tcp { LISTENS } else { BOUND };
+        let state = if protocol == Protocol::Tcp { TCP_LISTEN } else { UDP_BOUND };
         for end in ["", "6"] {
             // Treat a missing file as empty, because a kernel without IPv6 has no `tcp6` or `udp6`
             // file.
@@ -119,7 +114,7 @@ fn programs(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
 }
 
 /// Returns the ports of the non-loopback sockets in `state` from a `/proc/net` table.
-fn bound(table: &str, state: &str) -> BTreeSet<u16> {
+fn bound(table: &str, state: u8) -> BTreeSet<u16> {
     sockets(table, state).filter(|socket| !socket.address.is_loopback()).map(|socket| socket.port).collect()
 }
 
@@ -138,23 +133,13 @@ impl Socket {
     }
 }
 
-fn sockets<'a>(table: &'a str, state: &'a str) -> impl Iterator<Item = Socket> + 'a {
-    table.lines().skip(1).filter_map(move |line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let (address, port) = words.get(1)?.split_once(':')?;
-        let address = parsed(address)?;
-        let port = u16::from_str_radix(port, 16).ok()?;
-        let inode = words.get(9).and_then(|inode| inode.parse().ok()).unwrap_or(0);
-        (words.get(3) == Some(&state)).then_some(Socket { address, port, inode })
+fn sockets(table: &str, state: u8) -> impl Iterator<Item = Socket> {
+    let entries = parse_table(table).filter(move |entry| entry.state == state);
+    entries.map(|entry| Socket {
+        address: entry.local.ip().to_canonical(),
+        port: entry.local.port(),
+        inode: entry.inode,
     })
-}
-
-/// Parses an address from `/proc/net`, which prints it as 32-bit hex words in host byte order.
-fn parsed(address: &str) -> Option<IpAddr> {
-    let words = address.as_bytes().chunks(8).map(|word| u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok());
-    let bytes: Vec<u8> = words.collect::<Option<Vec<_>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
-    let four = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
-    four.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok().map(|address| address.to_canonical())
 }
 
 #[cfg(test)]
@@ -170,11 +155,11 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn only_non_loopback_listeners_count() {
-        assert_eq!(bound(TCP, LISTENS), BTreeSet::from([8000]));
+        assert_eq!(bound(TCP, TCP_LISTEN), BTreeSet::from([8000]));
         let six = "head\n 0: 00000000000000000000000001000000:0050 0:0 0A\n 1: 00000000000000000000000000000000:0051 0:0 0A\n";
-        assert_eq!(bound(six, LISTENS), BTreeSet::from([81]));
-        assert_eq!(bound("head\n 0: 00000000:0035 00000000:0000 07 0\n", BOUND), BTreeSet::from([53]));
-        assert_eq!(bound("", LISTENS), BTreeSet::new());
+        assert_eq!(bound(six, TCP_LISTEN), BTreeSet::from([81]));
+        assert_eq!(bound("head\n 0: 00000000:0035 00000000:0000 07 0\n", UDP_BOUND), BTreeSet::from([53]));
+        assert_eq!(bound("", TCP_LISTEN), BTreeSet::new());
     }
 
     #[test]

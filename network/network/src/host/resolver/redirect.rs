@@ -10,9 +10,10 @@ use crate::host::firewall::table::PortElement;
 use crate::host::reserve;
 use crate::{Error, Step};
 use container::Protocol;
+use kernel::socket::{TCP_TIME_WAIT, parse_table};
 use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -158,22 +159,8 @@ pub fn is_resolver(address: IpAddr, port: u16) -> bool {
 /// Parses `/proc/net/{udp,tcp,udp6,tcp6}` and returns the local addresses bound to `port`. Skips
 /// sockets in TIME_WAIT.
 fn bound(text: &str, port: u16) -> Vec<IpAddr> {
-    const TIME_WAIT: &str = "06";
-    let address = |line: &str| {
-        let mut words = line.split_whitespace().skip(1);
-        let (host, own) = words.next()?.split_once(':')?;
-        if u16::from_str_radix(own, 16) != Ok(port) || words.nth(1) == Some(TIME_WAIT) {
-            return None;
-        }
-        // The address is printed as 32-bit words in native byte order.
-        let parts = host.as_bytes().chunks(8).map(|part| u32::from_str_radix(std::str::from_utf8(part).ok()?, 16).ok());
-        let bytes: Vec<u8> = parts.collect::<Option<Vec<_>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
-        match bytes.len() {
-            4 => Some(Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?).into()),
-            _ => Some(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).into()),
-        }
-    };
-    text.lines().filter_map(address).collect()
+    let sockets = parse_table(text).filter(|socket| socket.local.port() == port && socket.state != TCP_TIME_WAIT);
+    sockets.map(|socket| socket.local.ip()).collect()
 }
 
 #[cfg(test)]
@@ -183,7 +170,7 @@ mod tests {
     #[test]
     fn parses_bound_addresses_from_proc_net() {
         let text = "  sl  local_address rem_address   st tx_queue\n   0: 0100007F:0035 00000000:0000 07 0\n   1: 0100000A:0036 00000000:0000 07 0\n   2: 0100000A:0035 00000000:0000 06 0\n   3: 00000000000000000000000001000000:0035 0:0 07 0\n";
-        assert_eq!(bound(text, 53), [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)]);
+        assert_eq!(bound(text, 53), [IpAddr::V4(Ipv4Addr::LOCALHOST), std::net::Ipv6Addr::LOCALHOST.into()]);
         assert_eq!(bound("nonsense\n: :\n0: é:0035", 53), Vec::<IpAddr>::new());
     }
 
