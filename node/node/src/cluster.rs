@@ -5,7 +5,7 @@
 pub(crate) mod absence;
 pub mod capacity;
 pub(crate) mod facts;
-pub(crate) mod naming;
+pub mod naming;
 pub(crate) mod policy;
 pub mod sites;
 pub mod tables;

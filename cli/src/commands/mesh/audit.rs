@@ -21,7 +21,7 @@ pub(crate) struct Audit {
 pub(crate) fn run(client: &Client, audit: &Audit) -> Result<(), Error> {
     let members = client.call(&request::Members)?;
     let mut rows: Vec<Value> =
-        client.call_as(&request::Rows { table: "audit".to_owned(), prefix: None, watch: false })?;
+        client.call_as(&request::Rows { table: p2p::table::Table::AUDIT.to_string(), prefix: None, watch: false })?;
     rows.retain(|row| row["deleted"] != true);
     rows.sort_by_key(|row| row["body"]["at_ms"].as_u64());
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();

@@ -15,13 +15,12 @@ use native::ApiListen;
 use node::Clock;
 use node::journal::Journal;
 use node::journal::spool::BoundedFile;
-use p2p::mesh::{Change, Intent};
-use p2p::table::Table;
+use p2p::mesh::Intent;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{Read, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -114,7 +113,8 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         let name = options.mesh.name.clone();
         let ready = move |mesh: &p2p::Mesh, tasks: &p2p::supervisor::Spawner| {
             keep(&folder, up.settings.clone());
-            tasks.spawn("name keeper", keep_name(mesh.clone(), name, folder, up.settings));
+            let save = move |name| keep(&folder, SavedSettings { name: Some(name), ..up.settings.clone() });
+            tasks.spawn("name keeper", node::cluster::naming::follow_renames(mesh.clone(), name, save));
             if let Some(task) = docker_api {
                 tasks.spawn("Docker API", task);
             }
@@ -181,26 +181,6 @@ fn resumed(global: &Global, mut settings: SavedSettings) -> Result<SavedSettings
 fn keep(folder: &Path, kept: SavedSettings) {
     if let Err(error) = kept.save(folder) {
         error.report();
-    }
-}
-
-/// Saves the node's new name whenever it renames itself after a name collision. Runs until the mesh
-/// stops.
-async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut settings: SavedSettings) {
-    while let Ok(mut changes) = mesh.watch(Table::NODE).await {
-        while let Some(change) = changes.recv().await {
-            // Skip changes to the records of other nodes. Any other notification may mean that this
-            // node was renamed: either its own record changed, or some changes were missed.
-            let tells = !matches!(&change, Change::Row(row) if row.key.owner() != Some(mesh.id()));
-            if tells
-                && let Ok(status) = mesh.status().await
-                && status.name != name
-            {
-                name = status.name;
-                settings.name = Some(name.clone());
-                keep(&folder, settings.clone());
-            }
-        }
     }
 }
 

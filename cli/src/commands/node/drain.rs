@@ -7,6 +7,7 @@ use crate::output::each;
 use clap::Args;
 use client::view::{CopyState, NodePatch, NodeView, VolumesAtDrain};
 use client::{Client, request};
+use p2p::table::Table;
 use scheduler::core::moves::Move;
 use service::{Availability, MoveFailure, VolumeHome};
 use std::collections::BTreeSet;
@@ -211,9 +212,10 @@ fn follow_volumes(client: &Client, node: &NodeView, progress: &mut Progress) -> 
     let mut started = BTreeSet::new();
     progress.printed = None;
     loop {
-        let rows = client.call(&request::Rows { table: "volume-home".to_owned(), prefix: None, watch: false })?;
-        let homes = rows.into_iter().filter_map(|row| serde_json::from_value::<VolumeHome>(row.body?).ok());
-        let here: Vec<VolumeHome> = homes.filter(|home| home.node == node.id).collect();
+        let rows = client.call(&request::Rows { table: Table::VOLUME_HOME.to_string(), prefix: None, watch: false })?;
+        let bodies = rows.into_iter().filter_map(|row| row.body).filter(|body| body["node"] == *node.id);
+        // A row that cannot be read must not count as a volume that has left.
+        let here: Vec<VolumeHome> = bodies.map(serde_json::from_value).collect::<Result<_, _>>()?;
         for VolumeHome { volume, moving_to, move_failure, .. } in &here {
             if let Some(MoveFailure { to, message, .. }) = move_failure {
                 let error = Error::new(format!("failed to move volume {volume} from {name} to {to}: {message}"));
