@@ -74,8 +74,9 @@ impl Docker {
                 .hint("start Docker, or name its socket with --from")
         })?;
         let request = serve::Request::get(path).header("host", "docker").body(Vec::new()).map_err(Error::other)?;
-        let response = serve::blocking::send(socket, request, Some(timeout))
-            .map_err(|error| Error::from(error).context("failed to read Docker's response"))?;
+        let response = serve::blocking::send(socket, request, Some(timeout)).map_err(|error| {
+            Error::from(error).context(format!("failed to read Docker's response from {}", self.socket.display()))
+        })?;
         let status = response.status().as_u16();
         let body = response.into_body();
         if status == 200 {
