@@ -196,7 +196,9 @@ fn commands_check_the_volume_of_a_running_replica_first() {
     fs::rename(data.join("volumes/data"), data.join("unmounted")).expect("the volume exists");
     // The new instance fails its preparation. If the node's periodic check has noticed the loss
     // first, the instance is not scheduled, and the command waits.
-    expect_text(&shoal(node, "service restart --wait-timeout 20s db").run().expect_failure().stderr, "missing");
+    let restart = shoal(node, "service restart --wait-timeout 20s db").run();
+    let code = if restart.stderr.contains("has not converged") { 4 } else { 1 };
+    expect_text(&restart.expect_code(code).stderr, "missing");
     assert_eq!(container(node), running);
     let _ = shoal(node, "volume adopt n1:typo").run().expect_failure();
     expect_text(&shoal(node, "mesh leave --yes").run().expect_success().stderr, "only data on this node: data");
