@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 cases! { "seccomp":
     errno_and_kill_actions_are_applied,
     a_default_errno_is_used ["runc": "1.1.5 predates defaultErrnoRet in some builds"],
+    a_profile_need_not_allow_brk,
     argument_conditions_are_evaluated,
     several_rules_of_one_call_are_alternatives,
     unknown_calls_of_a_profile_are_skipped,
@@ -59,6 +60,20 @@ fn a_default_errno_is_used(subject: &Subject) {
     });
     let output = subject.run(&bundle).stderr;
     assert!(output.contains("'/tmp/x': Too many links"), "{output}");
+}
+
+/// Without no_new_privs, the runtime loads the filter before it copies the large environment.
+fn a_profile_need_not_allow_brk(subject: &Subject) {
+    let mut bundle = Bundle::new(&["probe", "syscalls", "83", "83"]);
+    let process = &mut bundle.config["process"];
+    process["noNewPrivileges"] = false.into();
+    let large = (0..60).map(|number| json!(format!("V{number}={}", "x".repeat(20_000))));
+    process["env"].as_array_mut().expect("the bundle sets PATH").extend(large);
+    bundle.config["linux"]["seccomp"] = json!({
+        "defaultAction": "SCMP_ACT_ALLOW", "architectures": ["SCMP_ARCH_X86_64"],
+        "syscalls": [{"names": ["brk", "mkdir"], "action": "SCMP_ACT_ERRNO"}]
+    });
+    assert_eq!(subject.report(&bundle), json!({"83": "errno 1"}));
 }
 
 fn argument_conditions_are_evaluated(subject: &Subject) {

@@ -17,7 +17,7 @@ use nix::unistd::AccessFlags;
 use super::super::procfs::Procfs;
 use super::super::sys::process::{self as sys, CapSets};
 use super::super::sys::schedule;
-use super::super::sys::seccomp::install as install_filter;
+use super::super::sys::seccomp::{avoid_brk, install as install_filter};
 use super::streams::Streams;
 use crate::error::{During, Error, Result};
 use crate::host::handshake::{Channel, FromChild, ToChild};
@@ -237,6 +237,7 @@ pub fn finish(process: &Process, channel: &Channel) -> Result<()> {
 }
 
 fn install(seccomp: &Seccomp, channel: &Channel) -> Result<()> {
+    avoid_brk();
     let listener =
         install_filter(&seccomp.filter.program, seccomp.filter.flags).during(|| "install the seccomp filter")?;
     let Some(listener) = listener else { return Ok(()) };

@@ -30,6 +30,16 @@ pub fn install(program: &[sock_filter], flags: u32) -> io::Result<Option<OwnedFd
     Ok(Some(unsafe { OwnedFd::from_raw_fd(fd) }))
 }
 
+/// Makes malloc grow and shrink the heap without `brk` from now on. A profile for a Go program may
+/// deny that call, and glibc would take the error code for the heap's new end.
+pub fn avoid_brk() {
+    // SAFETY: `mallopt` only sets two thresholds of the allocator.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 0);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, libc::c_int::MAX);
+    }
+}
+
 /// Makes the child spawned by `command` install the filter right before `execve`.
 pub fn install_in(command: &mut Command, program: Vec<sock_filter>, flags: u32) {
     // SAFETY: the closure runs between fork and execve, where only async-signal-safe code is
