@@ -156,7 +156,7 @@ impl Error {
             ClientError::Connect { .. } => plain.hint("start one with `shoal mesh up --detach`"),
             ClientError::NotUpgraded => plain.hint("the node runs an older version: upgrade it"),
             ClientError::Unfinished => {
-                plain.hint("the printed steps are done; check `shoal mesh status` and repeat the command")
+                plain.hint("the change may be incomplete; check `shoal mesh status` and repeat the command")
             }
             ClientError::Refused { status: 409, .. } => plain.code(5),
             ClientError::Refused { .. } | ClientError::Io(_) | ClientError::Json(_) => plain,

@@ -1,7 +1,6 @@
 //! The parts that all operations share: the caller, the node's handles, and audited writes.
 
 use super::feed::Feeds;
-use super::stream::Event;
 use crate::fleet::{Fleet, NodeProcess};
 use crate::images::mirror::Pushes;
 use crate::instances::worker::Worker;
@@ -66,8 +65,8 @@ pub struct Principal {
 pub struct Call {
     pub(super) actor: Actor,
     pub(super) role: Role,
-    /// Takes the reports of the operation, if the caller follows its progress.
-    pub(super) progress: Option<mpsc::Sender<Event>>,
+    /// Takes the kind and the JSON of each report, if the caller follows the operation's progress.
+    pub(super) progress: Option<mpsc::Sender<(&'static str, String)>>,
 }
 
 impl Principal {

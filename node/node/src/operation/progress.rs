@@ -34,11 +34,25 @@ impl Context {
             // Nobody reads the result if the caller has disconnected.
             let _ = sender.send(last).await;
         });
-        let events = futures::stream::unfold(receiver, |mut receiver| async move {
-            let next = tokio::time::timeout(KEEP_ALIVE, receiver.recv()).await;
-            Some((next.unwrap_or(Some(Event::KeepAlive))?, receiver))
+        let events = futures::stream::unfold((Arc::clone(self), receiver), |(context, mut receiver)| async move {
+            let event = tokio::select! {
+                report = receiver.recv() => {
+                    report.map(|(kind, json)| Event::Data { id: None, kind: kind.to_owned(), json })?
+                }
+                () = context.next_keep_alive() => Event::KeepAlive,
+            };
+            Some((event, (context, receiver)))
         });
         Ok(tokens::while_valid(self, principal.actor.clone(), events.boxed()))
+    }
+
+    /// Waits for the interval of keep-alives, and then for an answer of the scheduler and the mesh.
+    /// If one of them hangs, the stream falls silent and the client's timeout ends the command.
+    async fn next_keep_alive(&self) {
+        tokio::time::sleep(KEEP_ALIVE).await;
+        // A task that has ended makes the operation fail, so only the delay matters here.
+        let _ = self.query(|_, _| ()).await;
+        let _ = self.mesh.status().await;
     }
 }
 
@@ -56,7 +70,6 @@ impl Call {
     }
 }
 
-fn event(kind: &str, data: &impl Serialize) -> Event {
-    let json = serde_json::to_string(data).expect("a response serializes to JSON");
-    Event::Data { id: None, kind: kind.to_owned(), json }
+fn event(kind: &'static str, data: &impl Serialize) -> (&'static str, String) {
+    (kind, serde_json::to_string(data).expect("a response serializes to JSON"))
 }

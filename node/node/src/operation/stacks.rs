@@ -29,9 +29,10 @@ impl Operation for StackDeploy {
             deploy(context, &call.without_progress(), &self, true, &mut StackChange::default()).await?;
         }
         let mut change = StackChange::default();
+        // This report also fails if the caller has disconnected during the checks.
         record(call, &mut change, None, warnings).await?;
         let deployed = deploy(context, call, &self, self.dry_run, &mut change).await;
-        finish(deployed, change, self.dry_run || self.progress)
+        finish(deployed, change, !self.dry_run && !self.progress)
     }
 }
 
@@ -39,7 +40,7 @@ impl Operation for StackRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
         let mut change = StackChange::default();
         let removed = remove(context, call, &self, &mut change).await;
-        finish(removed, change, self.dry_run || self.progress)
+        finish(removed, change, !self.dry_run && !self.progress)
     }
 }
 
@@ -199,11 +200,11 @@ async fn write(context: &Arc<Context>, call: &Call, step: Step) -> Result<Vec<St
     Ok(view.warnings)
 }
 
-/// Returns the change, or the error. Unless `is_plain` is set, the error also names the objects that
+/// Returns the change, or the error. With `name_changes`, the error also names the objects that
 /// have changed and their warnings, because the next deploy finds them unchanged and does not warn.
-fn finish(result: Result<(), Problem>, done: StackChange, is_plain: bool) -> Result<StackChange, Problem> {
+fn finish(result: Result<(), Problem>, done: StackChange, name_changes: bool) -> Result<StackChange, Problem> {
     let Err(mut problem) = result else { return Ok(done) };
-    if is_plain {
+    if !name_changes {
         return Err(problem);
     }
     let changed = done.steps.iter().filter(|step| step.action != StackAction::Unchanged);
@@ -225,6 +226,6 @@ mod tests {
         let steps = vec![step(StackAction::Unchanged, "db"), step(StackAction::Create, "web")];
         let done = StackChange { steps, warnings: vec!["port 80 is held".to_owned()] };
         let expected = Problem::conflict("app: exists (already changed: web)\nWARNING: port 80 is held");
-        assert_eq!(finish(Err(Problem::conflict("app: exists")), done, false).unwrap_err(), expected);
+        assert_eq!(finish(Err(Problem::conflict("app: exists")), done, true).unwrap_err(), expected);
     }
 }
