@@ -99,6 +99,7 @@ fn a_stack_is_deployed_named_reached_and_removed() {
     ));
     let out = deploy(&["--detach"]).expect_failure();
     assert!(out.stderr.contains("failed to find image 127.0.0.1:1/db"), "{}", out.stderr);
+    assert!(!out.stderr.contains("Each node will access"), "a refused deploy starts nothing: {}", out.stderr);
     assert!(!first.shoal(["config", "ls"]).ok().contains("shop_"));
     assert!(!first.shoal(["service", "ls"]).ok().contains("shop_"));
 

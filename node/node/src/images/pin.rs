@@ -20,21 +20,25 @@ const REGISTRY_WITHIN: Duration = Duration::from_secs(4);
 /// from other nodes of the mesh.
 const NO_REGISTRY: &str = "localhost";
 
-/// Pins an image name to its digest. A name that is invalid or already pinned is returned
-/// unchanged.
+/// Pins an image name to its digest, or returns it unchanged with a warning.
 pub(crate) async fn pin(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> PinView {
-    let Ok(reference) = image.parse::<Reference>() else { return kept(image, None) };
-    if reference.digest().is_some() {
-        return kept(image, None);
+    match resolve(mesh, images, image).await {
+        Ok(image) => PinView { image, warning: None },
+        Err(why) => PinView { image: image.to_owned(), warning: Some(warning(image, &why)) },
     }
-    let why = match registry(images, &reference, image).await {
-        Ok(digest) => return pinned(&reference, digest),
-        Err(why) => why,
+}
+
+/// Returns an image name with its digest. A name that is invalid or already pinned is returned
+/// unchanged. Fails with the registry's error if no node has the image either.
+pub(crate) async fn resolve(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Result<String, TagError> {
+    let Some(reference) = image.parse::<Reference>().ok().filter(|reference| reference.digest().is_none()) else {
+        return Ok(image.to_owned());
     };
-    match held(mesh, images, image).await {
-        Some(digest) => pinned(&reference, digest),
-        None => kept(image, Some(&why.to_string())),
-    }
+    let digest = match registry(images, &reference, image).await {
+        Ok(digest) => digest,
+        Err(why) => held(mesh, images, image).await.ok_or(why)?,
+    };
+    Ok(pinned(&reference, digest))
 }
 
 /// Returns true for `localhost/` images, which can only come from the mesh.
@@ -42,25 +46,21 @@ pub(crate) fn names_no_registry(image: &str) -> bool {
     image.parse::<Reference>().is_ok_and(|reference| reference.registry() == NO_REGISTRY)
 }
 
-fn pinned(reference: &Reference, digest: Digest) -> PinView {
-    PinView { image: reference.with_digest(digest).familiar(), warning: None }
+fn pinned(reference: &Reference, digest: Digest) -> String {
+    reference.with_digest(digest).familiar()
 }
 
-/// Builds the result for an image whose tag was not resolved to a digest: the unchanged name. If
-/// `why` gives a reason, adds a warning worded like docker's.
-fn kept(image: &str, why: Option<&str>) -> PinView {
-    let warning = why.map(|why| {
-        format!(
-            "image {image} could not be accessed on a registry to record its digest, and no node of the mesh holds it. Each node \
-             will access {image} independently, possibly leading to different nodes running different versions of the image ({why})"
-        )
-    });
-    PinView { image: image.to_owned(), warning }
+/// Returns the warning for a tag that was not resolved to a digest, worded like docker's.
+pub(crate) fn warning(image: &str, why: &TagError) -> String {
+    format!(
+        "image {image} could not be accessed on a registry to record its digest, and no node of the mesh holds it. Each node \
+         will access {image} independently, possibly leading to different nodes running different versions of the image ({why})"
+    )
 }
 
 /// An error from resolving a tag at its registry.
 #[derive(Debug, Error)]
-enum TagError {
+pub(crate) enum TagError {
     /// The image name starts with `localhost/`, so there is no registry to ask.
     #[error("{registry}/ names no registry", registry = NO_REGISTRY)]
     NoRegistry,
@@ -106,13 +106,12 @@ mod tests {
     #[test]
     fn pinned_name_keeps_its_tag_and_unpinned_name_has_a_warning() {
         let digest = Digest::sha256(b"x");
-        let shown = |name: &str| pinned(&name.parse().unwrap(), digest).image;
+        let shown = |name: &str| pinned(&name.parse().unwrap(), digest);
         assert_eq!(shown("localhost/mesh:1"), format!("localhost/mesh:1@{digest}"));
         assert_eq!(shown("nginx"), format!("nginx:latest@{digest}"));
         assert_eq!(shown("10.0.0.1:5000/a/b:v2"), format!("10.0.0.1:5000/a/b:v2@{digest}"));
-        let left = kept("a:1", Some("refused"));
-        assert_eq!(left.image, "a:1");
-        assert!(left.warning.unwrap().ends_with("versions of the image (refused)"));
+        let warning = warning("a:1", &TagError::NoRegistry);
+        assert!(warning.ends_with("versions of the image (localhost/ names no registry)"), "{warning}");
     }
 
     #[test]

@@ -8,9 +8,11 @@ mod plan;
 
 use super::context::{Call, Context, Operation};
 use super::secrets;
+use crate::host::traits::Images;
+use crate::images::pin;
 use client::Problem;
-use client::request::{ImagePin, ServiceCreate, ServiceRemove, ServiceUpdate, StackDeploy, StackRemove};
-use client::view::{FileView, PinView, StackAction, StackChange, StackStep};
+use client::request::{ServiceCreate, ServiceRemove, ServiceUpdate, StackDeploy, StackRemove};
+use client::view::{FileView, StackAction, StackChange, StackStep};
 use plan::{Image, Step};
 use service::{FileKind, STACK_LABEL, ServiceRow};
 use std::collections::BTreeMap;
@@ -24,7 +26,7 @@ impl Operation for StackDeploy {
         }
         let (deployed, outside) = services(context, &self.name).await?;
         plan::check_ports(&self.body.services, &outside)?;
-        let warnings = pin_images(context, call, &mut self, &deployed).await?;
+        let warnings = pin_images(context, &mut self, &deployed).await?;
         if !self.dry_run {
             deploy(context, &call.without_progress(), &self, true, &mut StackChange::default()).await?;
         }
@@ -104,33 +106,33 @@ async fn services(context: &Context, stack: &str) -> Result<(Vec<ServiceRow>, Ve
 /// Replaces the image tags of the services by digests, and returns warnings. Each tag is resolved
 /// once. Fails if an image is neither found nor deployed.
 async fn pin_images(
-    context: &Arc<Context>,
-    call: &Call,
+    context: &Context,
     stack: &mut StackDeploy,
     deployed: &[ServiceRow],
 ) -> Result<Vec<String>, Problem> {
-    let mut pins: BTreeMap<String, PinView> = BTreeMap::new();
+    let images: Arc<dyn Images> = context.worker.engine();
+    let mut pins = BTreeMap::new();
     for spec in &mut stack.body.services {
         let tag = &spec.template.container.image;
         spec.template.container.image = match plan::image(spec, deployed, stack.body.resolve_image) {
             Image::Use(image) => image,
             Image::Resolve { fallback } => {
                 if !pins.contains_key(tag) {
-                    pins.insert(tag.clone(), ImagePin { image: tag.clone() }.run(context, call).await?);
+                    pins.insert(tag.clone(), pin::resolve(&context.mesh, &images, tag).await);
                 }
                 match &pins[tag] {
-                    PinView { image, warning: None } => image.clone(),
-                    PinView { image: _, warning: Some(cause) } => fallback.ok_or_else(|| missing_image(tag, cause))?,
+                    Ok(image) => image.clone(),
+                    Err(cause) => fallback.ok_or_else(|| missing_image(tag, cause))?,
                 }
             }
         };
     }
-    Ok(pins.into_values().filter_map(|pin| pin.warning).collect())
+    Ok(pins.iter().filter_map(|(tag, pin)| Some(pin::warning(tag, pin.as_ref().err()?))).collect())
 }
 
-fn missing_image(tag: &str, cause: &str) -> Problem {
+fn missing_image(tag: &str, cause: &pin::TagError) -> Problem {
     Problem::refused(format!(
-        "failed to find image {tag} in its registry or on any node; nothing was changed ({cause}); push the image or \
+        "failed to find image {tag} in its registry or on any node ({cause}); nothing was changed; push the image or \
          load it on a node; `--resolve-image never` deploys without this check"
     ))
 }
