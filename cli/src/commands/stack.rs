@@ -52,7 +52,7 @@ pub(crate) struct Deploy {
 pub(crate) struct Plan {
     #[command(flatten)]
     file: File,
-    /// Include the removal of the stack's services that are no longer in the compose file
+    /// Remove the stack's services that are no longer in the compose file; a plan only lists them
     #[arg(long)]
     prune: bool,
     /// When to resolve image tags to digests

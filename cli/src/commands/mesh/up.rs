@@ -253,7 +253,8 @@ fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
     let client = local_client(global)?;
     if health(&client).is_some() {
         let text = format!("a node already runs here: {} answers", options.socket.display());
-        return Err(Error::new(text).hint("inspect it: shoal mesh status; stop it: shoal mesh down"));
+        return Err(Error::new(text)
+            .hint("inspect it: shoal mesh status; stop it: shoal mesh down; a second node needs its own SHOAL_ROOT"));
     }
     let folder = &options.mesh.dir;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
